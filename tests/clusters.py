@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import os
-import shutil
 import signal
-import socket
-import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
-
-from tests.conftest import IN_CI, Project
+from tests.conftest import Project
+from tests.plugin import require_program
 from tests.processes import Process, wait_until
+from tests.servers import is_listening, running
 
 # Notes who runs it, waits while the file "hold" exists, and fails if there is one named "fail".
 MIGRATION = """
@@ -109,28 +105,8 @@ class Clusters:
             sys.stdout.write(f"{process.pid} ended with {process.end()}:\n{process.output}\n")
 
 
-def free_port() -> int:
-    with closing(socket.create_server(("127.0.0.1", 0))) as server:
-        return int(server.getsockname()[1])
-
-
 @contextmanager
-def server(port: int, *command: str) -> Iterator[None]:
-    """Run a server while the block does. Without the program the test is skipped."""
-    program = shutil.which(command[0], path=f"{os.environ['PATH']}:/usr/sbin:/sbin")
-    if program is None and not IN_CI:
-        pytest.skip(f"no {command[0]}")
-    process = subprocess.Popen(
-        [program or command[0], *command[1:]], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
-    )
-    try:
-        wait_until(lambda: _listens(port))
+def server(port: int, program: str, *arguments: str) -> Iterator[None]:
+    """Run a server such as Redis, which listens on the port, until the end of the block."""
+    with running([require_program(program), *arguments], lambda: is_listening(port)):
         yield
-    finally:
-        process.kill()
-        process.wait()
-
-
-def _listens(port: int) -> bool:
-    with closing(socket.socket()) as client:
-        return client.connect_ex(("127.0.0.1", port)) == 0

@@ -19,10 +19,8 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.writer import MigrationWriter
 
 from tests.processes import MANAGE, ForkServer, fork_server
-from tests.settings import SERVER, VENDOR
+from tests.settings import VENDOR
 
-# In CI a test that lacks its server fails; elsewhere it is skipped.
-IN_CI = os.environ.get("CI", "").lower() not in {"", "0", "false"}
 ROOT = Path(__file__).parent.parent
 collect_ignore = []
 if VENDOR != "sqlite":  # The database makes no difference to these.
@@ -72,13 +70,8 @@ def empty_database(alias: str) -> None:
 @pytest.fixture(scope="session")
 def _databases(django_db_blocker: Any) -> Iterator[None]:
     with django_db_blocker.unblock():
-        try:
-            for alias in connections:
-                create_database(alias)
-        except Exception as error:
-            if IN_CI:
-                raise
-            pytest.skip(f"no {SERVER} server: {error}")
+        for alias in connections:
+            create_database(alias)
         yield
         for alias in connections:
             drop_database(alias)

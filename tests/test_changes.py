@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 from operator import attrgetter
 from typing import Any
 
+import django
 import pytest
 from django.core.exceptions import ValidationError
 from django.core.management import CommandError, call_command
@@ -275,6 +276,9 @@ class Deployment:
 SOME = CHANGES[{"postgresql": 0, "mysql": 1}[VENDOR] :: 2] if VENDOR != "sqlite" else CHANGES
 # There are many pairs, and most are alike.
 SOME = SOME + PAIRS[:: int(os.environ.get("SYZYGY_TEST_PAIRS", "8"))]
+if VENDOR == "sqlite" and django.VERSION < (6, 1):
+    # Django itself fails to apply this change.
+    SOME = [change for change in SOME if change.id != "create-and-allow-pairs"]
 
 
 @pytest.fixture(autouse=True)

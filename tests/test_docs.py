@@ -28,6 +28,7 @@ from django.utils import timezone
 
 from syzygy import conf
 from tests.conftest import ROOT
+from tests.plugin import require_program
 from tests.processes import ForkServer
 from tests.settings import VENDOR
 
@@ -108,6 +109,7 @@ class Shop:
 @pytest.fixture(scope="session")
 def deployed(tmp_path_factory: pytest.TempPathFactory, processes: ForkServer) -> Path:
     """The shop as it is deployed, with some orders."""
+    require_program("git")
     shop = Shop(ROOT / "docs" / "examples" / "shop", tmp_path_factory.mktemp("docs"), processes)
     for command in ("migrate", "loaddata orders"):
         output, code = shop.run(f"python manage.py {command}")

@@ -9,6 +9,7 @@ from django.core.management import CommandError, call_command
 from django.db import migrations, models
 
 from tests.conftest import Project
+from tests.plugin import require_program
 
 PRODUCT = migrations.CreateModel("Product", [("id", models.BigAutoField(primary_key=True))])
 IDENTITY = ("-c", "user.name=x", "-c", "user.email=x@example.com")
@@ -18,6 +19,7 @@ UNSAFE = migrations.RenameModel("Product", "Article")
 @pytest.fixture
 def repository(project: Project, monkeypatch: pytest.MonkeyPatch) -> Project:
     """A repository of its own, in which nothing is committed yet."""
+    require_program("git")
     monkeypatch.chdir(project.folder)
     for key in [key for key in os.environ if key.startswith("GIT_")]:
         monkeypatch.delenv(key)

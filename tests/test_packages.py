@@ -6,7 +6,6 @@ in CI it fails.
 
 from __future__ import annotations
 
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -14,15 +13,10 @@ from django.conf import settings
 from django.db import DatabaseError, connection, transaction
 from django.utils import timezone
 
-from tests.conftest import IN_CI, ROOT
+from tests.conftest import ROOT
+from tests.plugin import require_module
 from tests.processes import ForkServer
 from tests.test_docs import Shop, find_blocks
-
-
-def need(module: str) -> None:
-    """Skip a test whose package is missing."""
-    if not (IN_CI or find_spec(module)):
-        pytest.skip(f"{module} is missing")
 
 
 def succeed(shop: Shop, command: str) -> str:
@@ -71,7 +65,7 @@ def tenants(
     tmp_path: Path, processes: ForkServer, database: None, monkeypatch: pytest.MonkeyPatch
 ) -> Shop:
     """A shop with a tenant, and a new release."""
-    need("django_tenants")
+    require_module("django_tenants")
     monkeypatch.setenv("PYTHONPATH", str(ROOT))  # For the processes of --executor=subprocess.
     shop = Shop(ROOT / "docs" / "examples" / "shop", tmp_path, processes)
     server = {**settings.DATABASES["default"], "ENGINE": "django_tenants.postgresql_backend"}
@@ -132,7 +126,7 @@ def test_tenants(tenants: Shop) -> None:
 
 
 def test_linear_migrations(tmp_path: Path, processes: ForkServer) -> None:
-    need("django_linear_migrations")
+    require_module("django_linear_migrations")
     shop = Shop(ROOT / "docs" / "examples" / "shop", tmp_path, processes)
     apps = "INSTALLED_APPS = ['shop', 'syzygy', 'django_linear_migrations']"
     shop.write("config/settings.py", apps)
@@ -237,7 +231,7 @@ APPS = [
 
 def test_fields_and_triggers(tmp_path: Path, processes: ForkServer, database: None) -> None:
     for app in APPS:
-        need(app)
+        require_module(app)
     shop = Shop(ROOT / "docs" / "examples" / "shop", tmp_path, processes)
     apps = ["syzygy", "django.contrib.contenttypes", "django.contrib.auth", *APPS, "shop"]
     server = settings.DATABASES["default"]

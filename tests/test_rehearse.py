@@ -48,6 +48,7 @@ from syzygy.rehearsal import run
 from syzygy.rehearsal.releases import find_deployed
 from tests.changes import BASE, CHANGES, Change, char, develop, money
 from tests.conftest import Project
+from tests.plugin import require_program
 
 VENDOR = connection.vendor
 CONTRIB = ["django.contrib.contenttypes", "django.contrib.auth"]
@@ -593,6 +594,7 @@ def test_command(project: Project, database: None, capsys: pytest.CaptureFixture
 def test_since_a_commit(project: Project, database: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(project.folder)
     develop(project, ProjectState(), BASE)
+    require_program("git")
     for command in (["init", "-q"], ["add", "."], ["commit", "-qm", "The running release"]):
         subprocess.run(["git", "-c", "user.name=x", "-c", "user.email=x", *command], check=True)
     project.add("shop", "0002_size", [m.AddField("Product", "size", IntegerField(default=1))])

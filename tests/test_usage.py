@@ -18,7 +18,8 @@ from django.utils import timezone
 from syzygy.schema.conversions import ConvertFields
 from syzygy.schema.usage import find_need
 from tests.changes import brand, char, develop, money
-from tests.conftest import IN_CI, Project
+from tests.conftest import Project
+from tests.plugin import IN_CI
 from tests.processes import wait_until
 from tests.test_changes import migrate, snapshot
 from tests.test_conversions import Rollout
@@ -47,7 +48,7 @@ def is_counted() -> bool:
 
 def need_counts() -> None:
     if not is_counted():
-        assert not IN_CI or connection.vendor == "sqlite"
+        assert not IN_CI
         pytest.skip("The server counts no queries.")
 
 
@@ -69,6 +70,7 @@ def serve(*releases: Any) -> bool:
     return bool(releases)
 
 
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite counts no queries.")
 def test_waits_for_the_old_release(rollout: Rollout) -> None:
     need_counts()
     project, log = rollout.project, rollout.project.folder / "log"
@@ -81,6 +83,7 @@ def test_waits_for_the_old_release(rollout: Rollout) -> None:
     assert "  Applying shop.0002_by_hand... OK" in log.read_text()
 
 
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite counts no queries.")
 def test_waits_in_vain(rollout: Rollout, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("time.sleep", lambda seconds: serve(rollout.old))
     need_counts()

@@ -45,6 +45,7 @@ from django.db.models import (  # noqa: E402
 
 from tests.conftest import Project, create_database, drop_database  # noqa: E402
 from tests.processes import fork_server  # noqa: E402
+from tests.servers import database_server  # noqa: E402
 
 ROWS, WRITERS, LONG = 500_000, 4, 20
 ARGUMENTS = [("idle", "long"), ("syzygy", "plain")]
@@ -181,7 +182,7 @@ def measure(project: Project, *, is_plain: bool, is_long: bool) -> None:
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory() as folder, fork_server() as processes:
+    with database_server(), tempfile.TemporaryDirectory() as folder, fork_server() as processes:
         sys.path.insert(0, folder)
         project = Project(Path(folder), settings, processes)
         project.add("shop", "0001_old", OLD)

@@ -26,5 +26,6 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with: {python-version: "3.14"}
-      - run: pip install --group test -e . https://github.com/django/django/archive/main.tar.gz
-      - run: pytest -n 4
+      - run: pip install -e ".[test]" https://github.com/django/django/archive/main.tar.gz
+      - run: sudo apt-get update -q && sudo apt-get install -qy memcached redis-server
+      - run: pytest -n auto

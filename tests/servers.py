@@ -1,0 +1,304 @@
+"""Throwaway servers for the tests and the benchmarks.
+
+Each server listens on a free port of the loopback interface, and runs until the end of a ``with``
+block. A script gets the database server that ``SYZYGY_TEST_DB`` selects like this::
+
+    with database_server():
+        create_database("default")
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from tests import settings
+
+HOST = "127.0.0.1"
+USER = "syzygy"
+PASSWORD = "syzygy"
+STARTUP_TIMEOUT = 120  # seconds
+
+# The data is thrown away, so the servers don't wait for the disk. The tests of "migrate --wait"
+# need pg_stat_statements or the Performance Schema.
+POSTGRESQL_OPTIONS = [
+    "--fsync=off",
+    "--full_page_writes=off",
+    "--max_connections=200",
+    "--shared_preload_libraries=pg_stat_statements",
+    "--unix_socket_directories=",
+]
+MYSQL_OPTIONS = [
+    "--character-set-server=utf8mb4",
+    "--innodb-flush-log-at-trx-commit=0",
+    "--performance-schema=ON",
+    "--skip-log-bin",
+    "--skip-name-resolve",
+]
+MYSQL_ACCOUNT = f"""\
+CREATE USER {USER} IDENTIFIED BY '{PASSWORD}';
+GRANT ALL ON *.* TO {USER} WITH GRANT OPTION;
+"""
+
+Command = Sequence[str | Path]
+
+
+class ServerUnavailable(Exception):
+    """A server isn't installed, doesn't start or can't be reached."""
+
+
+@contextmanager
+def database_server() -> Iterator[None]:
+    """Provide the database server that ``SYZYGY_TEST_DB`` selects.
+
+    If the variable names a kind of server, start one. Within the block, ``settings.DATABASES``
+    points to that server, and the variable holds its URL, so that subprocesses share the server.
+    Django may be set up before the block or within it. Raise ``ServerUnavailable``.
+    """
+    if settings.VENDOR == "sqlite":
+        yield
+        return
+    if settings.VENDOR == "mysql" and not find_spec("MySQLdb"):
+        raise ServerUnavailable("The driver for MySQL is missing. Run: pip install mysqlclient")
+
+    selection = os.environ["SYZYGY_TEST_DB"]
+    if "://" in selection:
+        check_reachable(selection)
+        yield
+        return
+
+    with interrupt_on_termination(), throwaway_server(selection) as port:
+        url = f"{settings.VENDOR}://{USER}:{PASSWORD}@{HOST}:{port}"
+        # Django's connections hold these dictionaries, so they are changed in place.
+        for database in settings.DATABASES.values():
+            database.update(settings.parse_url(url))
+        os.environ["SYZYGY_TEST_DB"] = url
+        try:
+            yield
+        finally:
+            os.environ["SYZYGY_TEST_DB"] = selection
+
+
+def check_reachable(url: str) -> None:
+    """Raise ``ServerUnavailable`` unless a server listens at the URL."""
+    address = settings.parse_url(url)
+    host, port = address["HOST"], address["PORT"]
+    if not is_listening(port, host):
+        raise ServerUnavailable(f"SYZYGY_TEST_DB names {host}:{port}, but no server listens there.")
+
+
+def throwaway_server(kind: str) -> AbstractContextManager[int]:
+    """Return a context manager that runs a database server of this kind and yields its port."""
+    if kind == "mysql":
+        return mysql_server()
+    if kind == "mariadb":
+        return mariadb_server()
+    return postgresql_server(major_version=kind.removeprefix("postgresql"))
+
+
+@contextmanager
+def postgresql_server(major_version: str) -> Iterator[int]:
+    """Run PostgreSQL and yield its port. If ``major_version`` is empty, any version will do."""
+    postgres = find_server(
+        f"PostgreSQL {major_version}".strip(),
+        program="postgres",
+        version_pattern=rf"\(PostgreSQL\) {major_version}",
+    )
+    programs = postgres.resolve().parent
+    port = free_port()
+
+    def is_ready() -> bool:
+        # PostgreSQL listens before it accepts connections.
+        check: Command = [programs / "pg_isready", "--quiet", f"--host={HOST}", f"--port={port}"]
+        return subprocess.run(check, check=False).returncode == 0
+
+    with server_directory() as directory:
+        data = directory / "data"
+        # C.UTF-8 doesn't exist on every system.
+        locale = ["--locale=C", "--encoding=UTF8"]
+        account = [f"--username={USER}", "--auth=trust"]
+        initialize([programs / "initdb", "--no-sync", *locale, *account, data], directory)
+        address = [f"--listen_addresses={HOST}", f"--port={port}"]
+        with running(
+            [postgres, "-D", data, *address, *POSTGRESQL_OPTIONS],
+            is_ready,
+            # Unlike SIGKILL, this stops the backends and releases the shared memory.
+            stop_signal=signal.SIGQUIT,
+            **unprivileged(directory),
+        ):
+            yield port
+
+
+@contextmanager
+def mysql_server() -> Iterator[int]:
+    """Run MySQL and yield its port."""
+    # MariaDB installs a program of the same name.
+    mysqld = find_server("MySQL", program="mysqld", version_pattern=r"Ver (?!.*MariaDB)")
+    with server_directory() as directory:
+        command: Command = [mysqld, "--no-defaults", f"--datadir={directory}/data"]
+        initialize([*command, "--initialize-insecure"], directory)
+        with running_mysqld([*command, "--mysqlx=OFF"], directory) as port:
+            yield port
+
+
+@contextmanager
+def mariadb_server() -> Iterator[int]:
+    """Run MariaDB and yield its port."""
+    mariadbd = find_server("MariaDB", program="mariadbd")
+    install_db = find_server("MariaDB", program="mariadb-install-db")
+    with server_directory() as directory:
+        options = ["--no-defaults", f"--datadir={directory}/data"]
+        initialize([install_db, *options, "--skip-test-db"], directory)
+        with running_mysqld([mariadbd, *options], directory) as port:
+            yield port
+
+
+@contextmanager
+def running_mysqld(command: Command, directory: Path) -> Iterator[int]:
+    """Run MySQL or MariaDB with an account for the tests, and yield the port."""
+    port = free_port()
+    init_file = directory / "account.sql"
+    init_file.write_text(MYSQL_ACCOUNT)
+    init_file.chmod(0o644)
+    address = [f"--bind-address={HOST}", f"--port={port}", f"--socket={directory}/socket"]
+    with running(
+        [*command, *address, f"--init-file={init_file}", *MYSQL_OPTIONS],
+        lambda: is_listening(port),
+        **unprivileged(directory),
+    ):
+        yield port
+
+
+# Programs
+
+
+def find_programs(name: str) -> list[Path]:
+    """Return the programs of this name: those on the PATH first, then those that Debian hides."""
+    directories: list[str | Path] = [
+        *os.get_exec_path(),
+        "/usr/sbin",
+        *sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True),
+    ]
+    paths = [shutil.which(name, path=directory) for directory in directories]
+    return [Path(path) for path in paths if path]
+
+
+def find_server(title: str, program: str, version_pattern: str = "") -> Path:
+    """Return the first program whose ``--version`` matches, or raise ``ServerUnavailable``."""
+    for path in find_programs(program):
+        if not version_pattern:
+            return path
+        result = subprocess.run([path, "--version"], capture_output=True, text=True, check=False)
+        if re.search(version_pattern, result.stdout):
+            return path
+    raise ServerUnavailable(
+        f'{title} was not found. Install it and put its program "{program}" on the PATH, '
+        "or set SYZYGY_TEST_DB to the URL of a running server."
+    )
+
+
+def unprivileged(directory: Path) -> dict[str, Any]:
+    """Return the arguments for ``Popen`` that run a program in the directory, and not as root.
+
+    PostgreSQL and MySQL refuse to run as root.
+    """
+    if os.geteuid() != 0:
+        return {"cwd": directory}
+    nobody = pwd.getpwnam("nobody")
+    return {"cwd": directory, "user": nobody.pw_uid, "group": nobody.pw_gid, "extra_groups": []}
+
+
+@contextmanager
+def server_directory() -> Iterator[Path]:
+    """Yield a temporary directory that an ``unprivileged`` program can write to."""
+    with tempfile.TemporaryDirectory(prefix="syzygy-server-") as name:
+        if os.geteuid() == 0:
+            shutil.chown(name, user="nobody")
+        yield Path(name)
+
+
+def initialize(command: Command, directory: Path) -> None:
+    """Run the program that creates the data directory of a server."""
+    result = subprocess.run(
+        command, capture_output=True, text=True, check=False, **unprivileged(directory)
+    )
+    if result.returncode != 0:
+        raise ServerUnavailable(f"{command[0]} failed:\n{result.stdout}{result.stderr}")
+
+
+@contextmanager
+def running(
+    command: Command,
+    is_ready: Callable[[], bool],
+    stop_signal: signal.Signals = signal.SIGKILL,
+    **popen_arguments: Any,
+) -> Iterator[None]:
+    """Start a server, wait until it is ready, and stop it at the end of the block.
+
+    Raise ``ServerUnavailable`` with the log of the server if it doesn't become ready.
+    """
+    with tempfile.TemporaryFile("w+") as log:
+        process = subprocess.Popen(
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=subprocess.STDOUT,
+            **popen_arguments,
+        )
+        try:
+            deadline = time.monotonic() + STARTUP_TIMEOUT
+            while not is_ready():
+                if process.poll() is not None or time.monotonic() > deadline:
+                    log.seek(0)
+                    raise ServerUnavailable(f"{command[0]} didn't start:\n{log.read()}")
+                time.sleep(0.02)
+            yield
+        finally:
+            process.send_signal(stop_signal)
+            process.wait()
+
+
+@contextmanager
+def interrupt_on_termination() -> Iterator[None]:
+    """Treat SIGTERM and SIGHUP like Ctrl+C, so that the servers are stopped in these cases, too."""
+    # A signal that is ignored, as under nohup, stays ignored.
+    fatal_signals = [
+        number
+        for number in (signal.SIGTERM, signal.SIGHUP)
+        if signal.getsignal(number) == signal.SIG_DFL
+    ]
+    for number in fatal_signals:
+        signal.signal(number, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        for number in fatal_signals:
+            signal.signal(number, signal.SIG_DFL)
+
+
+# Ports
+
+
+def free_port() -> int:
+    with socket.create_server((HOST, 0)) as listener:
+        return int(listener.getsockname()[1])
+
+
+def is_listening(port: int, host: str = HOST) -> bool:
+    try:
+        socket.create_connection((host, port), timeout=5).close()
+    except OSError:
+        return False
+    return True
