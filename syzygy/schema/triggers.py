@@ -117,10 +117,3 @@ class Editor(BaseDatabaseSchemaEditor):
         super()._remake_table(model, *args, **options)
         for (sql,) in found:
             self.execute(sql, None)
-
-    def _delete_composed_index(self, *args: Any) -> None:
-        try:
-            super()._delete_composed_index(*args)
-        except ValueError as error:
-            if "(0)" not in str(error):  # Else a later migration took it back.
-                raise

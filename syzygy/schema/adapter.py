@@ -1,0 +1,286 @@
+"""Fits the operations of a migration to the transitional schema.
+
+Django computes the SQL of an operation from the difference between two states. During a rollout
+the database is less strict than the models declare, so an unchanged operation would also undo what
+the transitional schema provides, or drop a constraint that is already gone. The adapted operation
+changes what the original changes, and leaves the rest of the column as it is.
+
+Only copies are changed, never a loaded migration or operation.
+"""
+
+from collections.abc import Iterable, Sequence
+from copy import copy
+from functools import partial
+from typing import Any
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import Migration
+from django.db.migrations import operations as ops
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+from django.db.models import NOT_PROVIDED
+
+from syzygy.constants import Stage
+from syzygy.schema import batches
+from syzygy.schema.conversions import ConvertFields, EndBackwards
+from syzygy.schema.defaults import NEW, NULL, get_mark, has_own_values, with_default
+from syzygy.schema.names import exchange_names
+from syzygy.schema.transitional import Parts, get_part, get_together
+from syzygy.stages.fields import ModelKey, change, find_common, find_field, has_constraint, has_room
+from syzygy.stages.ordering import find_code, flatten
+from syzygy.stages.restrictions import get_unique_sets
+from syzygy.stages.rules import model_key
+
+
+def copy_models(state: ProjectState) -> ProjectState:
+    """Return a copy of a state without its rendered models, which operations change quickly."""
+    models = {key: model.clone() for key, model in state.models.items()}
+    return ProjectState(models, real_apps=state.real_apps)
+
+
+class Adapter:
+    """Adapts one migration that is about to be applied or reverted.
+
+    ``declared`` is the state before the migration as the files have it, and ``actual`` the same
+    state as the database has it. ``conversions`` are those that have yet to end, each with the
+    label of its app.
+    """
+
+    def __init__(
+        self,
+        connection: BaseDatabaseWrapper,
+        stage: Stage,
+        declared: ProjectState,
+        actual: ProjectState,
+        conversions: Sequence[tuple[str, ConvertFields]],
+    ) -> None:
+        self.connection = connection
+        self.stage = stage
+        self.declared = copy_models(declared)
+        self.actual = copy_models(actual)
+        self.conversions = conversions
+
+    def adapt(self, migration: Migration) -> Migration:
+        """Return a copy of the migration, with operations that suit the database."""
+        adapted = copy(migration)
+        adapted.operations = self._adapt_all(migration.operations, migration.app_label)
+        return adapted
+
+    def _adapt_all(self, operations: Sequence[Operation], app_label: str) -> list[Operation]:
+        adapted = []
+        for position, operation in enumerate(operations):
+            steps = self._adapt(operation, app_label, operations[position + 1 :])
+            operation.state_forwards(app_label, self.declared)
+            for step in steps:
+                step.state_forwards(app_label, self.actual)
+            adapted += steps
+        return adapted
+
+    def _adapt(  # noqa: PLR0911 - one case for each kind of operation
+        self, operation: Operation, app_label: str, following: Sequence[Operation]
+    ) -> list[Operation]:
+        """Return the operations that take the place of one."""
+        if isinstance(operation, ops.SeparateDatabaseAndState):
+            return [self._adapt_separate(operation, app_label)]
+        model = model_key(operation, app_label)
+        if model is None or model not in self.actual.models:
+            return [operation]
+        if isinstance(operation, ops.AddField):
+            return self._add_field(operation, model, following)
+        if isinstance(operation, ops.AlterField):
+            return self._alter_field(operation, model)
+        if isinstance(operation, ops.RenameField):
+            return [exchange_names(operation, self.actual.models[model].fields)]
+        if isinstance(operation, ops.AlterUniqueTogether):
+            dropped = get_together(self.declared, model) - get_together(self.actual, model)
+            return [_without_unique_sets(operation, dropped)]
+        if isinstance(operation, ops.RemoveConstraint):
+            key = (*model, (operation.name,))
+            if get_part(self.declared, key) and not get_part(self.actual, key):
+                return [ops.SeparateDatabaseAndState(state_operations=[operation])]
+        return [operation]
+
+    def _adapt_separate(self, operation: ops.SeparateDatabaseAndState, app_label: str) -> Operation:
+        if not operation.database_operations:
+            return operation
+        # As in Django, the database operations have a state of their own.
+        inner = copy(self)
+        inner.declared = copy_models(self.declared)
+        inner.actual = copy_models(self.actual)
+        adapted = copy(operation)
+        adapted.database_operations = inner._adapt_all(operation.database_operations, app_label)
+        return adapted
+
+    def _add_field(
+        self, operation: ops.AddField, model: ModelKey, following: Sequence[Operation]
+    ) -> list[Operation]:
+        """Add a column that the old release can omit, or that a conversion fills."""
+        field = operation.field
+        if conversion := self._find_conversion(operation, model):
+            return self._add_converted_field(operation, conversion)
+        if has_own_values(field):
+            empty = change(field, null=True, default=NOT_PROVIDED)
+            optional = with_default(field, self.connection)
+            steps: list[Operation] = [
+                _with_field(operation, empty),
+                ops.AlterField(operation.model_name, operation.name, optional),
+            ]
+            # Otherwise the executor fills the column afterwards, in short transactions.
+            if any(find_code(each, model[0]) for each in flatten(following)):
+                steps.append(ops.RunPython(partial(_fill_own_values, model, operation)))
+            return steps
+        if self.stage is Stage.PRE_DEPLOY:
+            return [_with_field(operation, with_default(field, self.connection))]
+        return [operation]
+
+    def _find_conversion(self, operation: ops.AddField, model: ModelKey) -> ConvertFields | None:
+        for app_label, conversion in self.conversions:
+            is_same_model = (app_label, conversion.model_name_lower) == model
+            if is_same_model and operation.name in conversion.forwards:
+                return conversion
+        return None
+
+    def _add_converted_field(
+        self, operation: ops.AddField, conversion: ConvertFields
+    ) -> list[Operation]:
+        # NULL tells the sync triggers that a release hasn't written the column.
+        field = change(operation.field, db_default=NOT_PROVIDED)
+        field = with_default(field, self.connection, empty=NULL)
+        end = EndBackwards(conversion.model_name, conversion.forwards, conversion.backwards)
+        return [_with_field(operation, field), end]
+
+    def _alter_field(self, operation: ops.AlterField, model: ModelKey) -> list[Operation]:
+        """Alter a column, and keep what the transitional schema has added to it."""
+        declared = find_field(self.declared, *model, operation.name)
+        actual = find_field(self.actual, *model, operation.name)
+        if declared is None or actual is None:
+            return [operation]
+        field = _keep_relaxations(declared, actual, operation.field)
+        fills_nulls = actual.null and not field.null
+        has_temporary_default = actual.has_db_default() and not declared.has_db_default()
+        keeps_default = (
+            has_temporary_default
+            and not field.has_db_default()
+            and find_common(actual, field) is not None
+        )
+        if keeps_default and not fills_nulls:
+            return [_with_field(operation, change(field, db_default=actual.db_default))]
+        if self.stage is Stage.PRE_DEPLOY and (fills_nulls or actual.has_db_default()):
+            # The old release omits the column. This default is also the one for existing NULLs.
+            field = with_default(field, self.connection, get_mark(actual) or NEW)
+        steps = [_with_field(operation, field)]
+        if keeps_default and not field.has_db_default():
+            # In a step of its own, or Django would replace the NULLs with the temporary default.
+            steps.append(_with_field(operation, change(field, db_default=actual.db_default)))
+        return steps
+
+
+class BackwardAdapter(Adapter):
+    """Adapts a migration that is about to be reverted.
+
+    ``dropped`` has the keys of constraints that the migration leaves in the models, but that the
+    transitional schema lacks.
+    """
+
+    dropped: Iterable[Any] = ()
+
+    def _adapt(
+        self, operation: Operation, app_label: str, following: Sequence[Operation]
+    ) -> list[Operation]:
+        model = model_key(operation, app_label)
+        dropped = {key[2] for key in self.dropped if key[:2] == model}
+        if isinstance(operation, ops.AddConstraint) and (operation.constraint.name,) in dropped:
+            return [ops.SeparateDatabaseAndState(state_operations=[operation])]
+        if isinstance(operation, ops.AlterUniqueTogether):
+            return [_without_unique_sets(operation, dropped)]
+        return super()._adapt(operation, app_label, following)
+
+    def _add_field(
+        self, operation: ops.AddField, model: ModelKey, following: Sequence[Operation]
+    ) -> list[Operation]:
+        if conversion := self._find_conversion(operation, model):
+            return self._add_converted_field(operation, conversion)
+        return [operation]
+
+    def _alter_field(self, operation: ops.AlterField, model: ModelKey) -> list[Operation]:
+        return [operation]
+
+
+def find_early_defaults(migration: Migration, actual: ProjectState) -> Parts:
+    """Return the nullable columns that an adapted migration makes required, with their defaults.
+
+    A large table gets the NOT NULL check before the migration's transaction. From then on an
+    INSERT that omits the column needs the default.
+    """
+    parts: Parts = {}
+    for operation in migration.operations:
+        if isinstance(operation, ops.AlterField):
+            key = migration.app_label, operation.model_name_lower, operation.name
+            old, new = find_field(actual, *key), operation.field
+            becomes_required = old is not None and old.null and not new.null
+            if becomes_required and new.has_db_default() and not old.has_db_default():
+                parts[key] = change(old, db_default=new.db_default)
+    return parts
+
+
+def with_historical_models(migration: Migration, state: ProjectState) -> Migration:
+    """Return a copy of a migration whose ``RunPython`` operations get the models of this state.
+
+    ``state`` is the one that the migration follows in Django's order. With the state of the
+    database, code would see temporary defaults, and would cascade a deletion along a foreign key
+    whose removal is only postponed.
+    """
+    state = copy_models(state)
+    adapted = copy(migration)
+    adapted.operations = []
+    for operation in migration.operations:
+        adapted.operations.append(_with_models(operation, migration.app_label, state))
+        operation.state_forwards(migration.app_label, state)
+    return adapted
+
+
+def _with_models(operation: Operation, app_label: str, state: ProjectState) -> Operation:
+    if isinstance(operation, ops.SeparateDatabaseAndState):
+        inner = Migration("database_operations", app_label)
+        inner.operations = operation.database_operations
+        operation = copy(operation)
+        operation.database_operations = with_historical_models(inner, state).operations
+    elif isinstance(operation, ops.RunPython) and operation.code is not ops.RunPython.noop:
+        code, historical = operation.code, copy_models(state)
+        operation = copy(operation)
+        operation.code = lambda apps, schema_editor: code(historical.apps, schema_editor)
+    return operation
+
+
+def _keep_relaxations(declared: Any, actual: Any, altered: Any) -> Any:
+    """Return the altered field, as relaxed as the actual one in all that it doesn't change."""
+    field = altered
+    is_widened = has_room(actual, altered) and not has_room(altered, actual)
+    if is_widened and has_room(altered, declared):
+        names = "blank db_column db_comment db_default db_index default null unique".split()
+        options = {name: getattr(altered, name) for name in names}
+        field = change(actual, db_collation=getattr(altered, "db_collation", None), **options)
+    if actual.null and not declared.null and not altered.null:
+        field = change(field, null=True)
+    if declared.unique and altered.unique and not actual.unique:
+        field = change(field, unique=False)
+    if has_constraint(declared) and has_constraint(altered) and not has_constraint(actual):
+        field = change(field, db_constraint=False)
+    return field
+
+
+def _with_field(operation: ops.AddField | ops.AlterField, field: Any) -> Operation:
+    adapted = copy(operation)
+    adapted.field = field
+    return adapted
+
+
+def _without_unique_sets(operation: ops.AlterUniqueTogether, dropped: set[Any]) -> Operation:
+    declared = get_unique_sets(operation.option_value)
+    if declared.isdisjoint(dropped):
+        return operation
+    return ops.AlterUniqueTogether(operation.name, declared - dropped)
+
+
+def _fill_own_values(model: ModelKey, addition: ops.AddField, apps: Any, editor: Any) -> None:
+    batches.fill_defaults(editor.connection, apps.get_model(*model), addition.name, addition.field)
