@@ -1,0 +1,5 @@
+import sys
+
+from tests.simulator.cli import main
+
+sys.exit(main())

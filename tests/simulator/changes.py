@@ -1,0 +1,512 @@
+"""What a pull request does to the project.
+
+Each change is a frozen dataclass with plain values, so that it has a JSON form. ``apply()`` alters
+a design, or raises ``Impossible`` and alters nothing. Shrinking relies on that: after it has
+removed the change that adds a field, the other changes of that field are skipped.
+"""
+
+from dataclasses import dataclass
+from enum import StrEnum, auto
+from typing import ClassVar
+
+from tests.simulator.design import (
+    CONDITIONAL_RULES,
+    DECIMALS,
+    INDEXABLE,
+    INTEGERS,
+    MODEL_NAMES,
+    PARENTS,
+    SCALARS,
+    TEXTS,
+    WITH_DB_DEFAULT,
+    Design,
+    Field,
+    Kind,
+    Model,
+    Rule,
+    RuleKind,
+    get_family,
+)
+
+# What a hand-written conversion adds to each value. A value that was merely copied is noticed.
+CONVERSION_OFFSET = 5
+
+
+class Impossible(Exception):
+    """A change doesn't apply to the current models."""
+
+
+def require(condition: object) -> None:
+    """Raise ``Impossible`` unless the condition holds."""
+    if not condition:
+        raise Impossible
+
+
+class Initial(StrEnum):
+    """How a new field gets its value in existing rows."""
+
+    NULL = auto()
+    DEFAULT = auto()
+    DB_DEFAULT = auto()
+
+
+class DeclaredStage(StrEnum):
+    """The stage that a data migration declares."""
+
+    NONE = auto()
+    PRE_DEPLOY = auto()
+    POST_DEPLOY = auto()
+
+
+@dataclass(frozen=True)
+class Change:
+    """A change that concerns one model."""
+
+    # Whether the change needs a pull request of its own.
+    stands_alone: ClassVar[bool] = False
+
+    model: str
+
+    def apply(self, design: Design) -> None:
+        """Alter the design, or raise ``Impossible``."""
+        self.get_model(design)
+
+    def get_model(self, design: Design) -> Model:
+        """Return the model, or raise ``Impossible``."""
+        require(self.model in design.models)
+        return design.models[self.model]
+
+
+@dataclass(frozen=True)
+class FieldChange(Change):
+    """A change that concerns one field."""
+
+    name: str
+
+    def get_field(self, design: Design) -> Field:
+        """Return the field, or raise ``Impossible`` if it is missing or spare."""
+        model = self.get_model(design)
+        require(self.name in model.fields)
+        require(not model.fields[self.name].is_spare)
+        return model.fields[self.name]
+
+    def add_field(self, design: Design, kind: Kind) -> Field:
+        """Add the field and return it, or raise ``Impossible`` if its name is taken."""
+        model = self.get_model(design)
+        require(model.is_name_free(self.name))
+        require(f"{self.model}.{self.name}" not in design.removed)
+        model.fields[self.name] = Field(design.new_identity(), kind)
+        return model.fields[self.name]
+
+
+def remove_field(design: Design, model: Model, field_name: str) -> None:
+    """Remove a field with its indexes and constraints."""
+    del model.fields[field_name]
+    model.rules = [rule for rule in model.rules if field_name not in rule.field_names]
+    design.removed.add(f"{model.name}.{field_name}")
+
+
+def rename_field(model: Model, old_name: str, new_name: str) -> None:
+    """Rename a field, also in its indexes and constraints."""
+    model.fields[new_name] = model.fields.pop(old_name)
+    for rule in model.get_rules(old_name):
+        rule.field_names[rule.field_names.index(old_name)] = new_name
+
+
+# Changes of models.py, for which makemigrations writes the migrations.
+
+
+@dataclass(frozen=True)
+class CreateModel(Change):
+    """Create a model without fields."""
+
+    has_big_key: bool = True
+
+    def apply(self, design: Design) -> None:
+        require(self.model not in design.models)
+        require(self.model not in design.removed)
+        if self.model in PARENTS:
+            require(PARENTS[self.model] in design.models)
+        design.models[self.model] = Model(design.new_identity(), self.model, self.has_big_key)
+
+
+@dataclass(frozen=True)
+class DeleteModel(Change):
+    """Delete a model, and the relations to it."""
+
+    def apply(self, design: Design) -> None:
+        self.get_model(design)
+        require(all(PARENTS.get(name) != self.model for name in design.models))
+        del design.models[self.model]
+        design.removed.add(self.model)
+        for model in design.models.values():
+            for name, field in list(model.fields.items()):
+                if field.related_model == self.model:
+                    remove_field(design, model, name)
+
+
+@dataclass(frozen=True)
+class WidenKey(Change):
+    """Change the primary key from ``AutoField`` to ``BigAutoField``."""
+
+    def apply(self, design: Design) -> None:
+        model = self.get_model(design)
+        require(not model.has_big_key)
+        require(self.model not in PARENTS)
+        model.has_big_key = True
+
+
+@dataclass(frozen=True)
+class AddField(FieldChange):
+    """Add a field that holds a plain value."""
+
+    kind: Kind
+    initial: Initial
+
+    def apply(self, design: Design) -> None:
+        if self.initial is Initial.DB_DEFAULT:
+            require(self.kind in WITH_DB_DEFAULT)
+        field = self.add_field(design, self.kind)
+        if self.initial is Initial.NULL:
+            field.null = True
+        elif self.initial is Initial.DEFAULT:
+            field.default = 1
+        else:
+            field.db_default = 1
+
+
+@dataclass(frozen=True)
+class AddToken(FieldChange):
+    """Add a required unique field with a callable default."""
+
+    def apply(self, design: Design) -> None:
+        field = self.add_field(design, Kind.TOKEN)
+        field.unique = True
+        field.default = 1
+
+
+@dataclass(frozen=True)
+class AddRelation(FieldChange):
+    """Add a nullable foreign key, or a many-to-many field."""
+
+    kind: Kind
+    to: str
+
+    def apply(self, design: Design) -> None:
+        require(self.to in design.models)
+        require(MODEL_NAMES.index(self.to) < MODEL_NAMES.index(self.model))
+        field = self.add_field(design, self.kind)
+        field.related_model = self.to
+        field.null = self.kind is Kind.FOREIGN_KEY
+        field.db_index = True
+
+
+@dataclass(frozen=True)
+class AddGeneratedField(FieldChange):
+    """Add a stored generated field that depends on an integer field."""
+
+    source: str
+
+    def apply(self, design: Design) -> None:
+        source = FieldChange(self.model, self.source).get_field(design)
+        require(source.kind in INTEGERS)
+        field = self.add_field(design, Kind.GENERATED)
+        field.generated_from = self.source
+
+
+@dataclass(frozen=True)
+class AddSpareField(FieldChange):
+    """Add a field that no release uses until ``ConvertByHand`` moves data into it."""
+
+    null: bool
+
+    def apply(self, design: Design) -> None:
+        field = self.add_field(design, Kind.BIG_INTEGER)
+        field.is_spare = True
+        field.null = self.null
+        if not self.null:
+            field.default = 1
+
+
+@dataclass(frozen=True)
+class RemoveField(FieldChange):
+    """Remove a field with its indexes and constraints."""
+
+    def apply(self, design: Design) -> None:
+        self.get_field(design)
+        model = self.get_model(design)
+        require(not model.is_generating(self.name))
+        remove_field(design, model, self.name)
+
+
+@dataclass(frozen=True)
+class AllowNull(FieldChange):
+    """Add ``null=True``."""
+
+    def apply(self, design: Design) -> None:
+        field = self.get_field(design)
+        require(field.is_written and not field.null)
+        field.null = True
+
+
+@dataclass(frozen=True)
+class ForbidNull(FieldChange):
+    """Remove ``null=True``, and possibly add a default that replaces the NULLs."""
+
+    add_default: bool
+
+    def apply(self, design: Design) -> None:
+        field = self.get_field(design)
+        require(field.is_written and field.null)
+        field.null = False
+        if self.add_default and field.kind in SCALARS and not field.unique:
+            field.default = 1
+
+
+@dataclass(frozen=True)
+class ToggleUnique(FieldChange):
+    """Add or remove ``unique=True``."""
+
+    def apply(self, design: Design) -> None:
+        field = self.get_field(design)
+        require(field.kind in INDEXABLE and field.db_default is None)
+        field.unique = not field.unique
+
+
+@dataclass(frozen=True)
+class ToggleIndex(FieldChange):
+    """Add or remove ``db_index=True``."""
+
+    def apply(self, design: Design) -> None:
+        field = self.get_field(design)
+        require(field.kind in INDEXABLE)
+        field.db_index = not field.db_index
+
+
+@dataclass(frozen=True)
+class ToggleForeignKeyConstraint(FieldChange):
+    """Add or remove ``db_constraint=False``."""
+
+    def apply(self, design: Design) -> None:
+        field = self.get_field(design)
+        require(field.kind is Kind.FOREIGN_KEY)
+        field.db_constraint = not field.db_constraint
+
+
+@dataclass(frozen=True)
+class SetDefault(FieldChange):
+    """Add, change or remove the ``default``."""
+
+    value: int | None
+
+    def apply(self, design: Design) -> None:
+        field = self.get_field(design)
+        require(field.kind in SCALARS and field.default != self.value)
+        field.default = self.value
+
+
+@dataclass(frozen=True)
+class SetDatabaseDefault(FieldChange):
+    """Add, change or remove the ``db_default``."""
+
+    value: int | None
+
+    def apply(self, design: Design) -> None:
+        field = self.get_field(design)
+        require(field.kind in WITH_DB_DEFAULT and not field.unique)
+        require(field.db_default != self.value)
+        field.db_default = self.value
+
+
+@dataclass(frozen=True)
+class Resize(FieldChange):
+    """Make a field larger or smaller."""
+
+    kind: Kind
+
+    def apply(self, design: Design) -> None:
+        field = self.get_field(design)
+        model = self.get_model(design)
+        require(self.kind in get_family(field.kind) and self.kind is not field.kind)
+        require(not model.is_generating(self.name))  # PostgreSQL refuses that.
+        if self.kind is Kind.TEXT:  # MySQL has neither indexes nor constant defaults for it.
+            require(not field.unique and not field.db_index and field.db_default is None)
+            require(not model.get_rules(self.name))
+        field.kind = self.kind
+
+
+@dataclass(frozen=True)
+class ToggleRule(FieldChange):
+    """Add an index or constraint on one or two fields, or remove it if it exists."""
+
+    kind: RuleKind
+    other_name: str
+
+    def apply(self, design: Design) -> None:
+        model = self.get_model(design)
+        rule = Rule(self.kind, [self.name])
+        if self.other_name != self.name and self.kind is not RuleKind.CHECK:
+            rule.field_names.append(self.other_name)
+        if rule in model.rules:
+            model.rules.remove(rule)
+            return
+        fields = [FieldChange(self.model, name).get_field(design) for name in rule.field_names]
+        require(all(field.kind in INDEXABLE for field in fields))
+        if self.kind is RuleKind.CHECK or self.kind in CONDITIONAL_RULES:
+            require(fields[-1].kind in INTEGERS)
+        if self.kind is RuleKind.UNIQUE_TOGETHER:
+            require(len(fields) == 2)
+        model.rules.append(rule)
+
+
+@dataclass(frozen=True)
+class RenameKeepingColumn(FieldChange):
+    """Rename a field, and keep its column with ``db_column``, as makemigrations advises."""
+
+    # Django doesn't detect the rename of a field that also changes in another way.
+    stands_alone = True
+
+    new_name: str
+
+    def apply(self, design: Design) -> None:
+        field = self.get_field(design)
+        model = self.get_model(design)
+        require(field.is_written and not model.is_generating(self.name))
+        require(model.is_name_free(self.new_name))
+        if field.db_column is None:
+            field.db_column = f"{self.name}_id" if field.kind is Kind.FOREIGN_KEY else self.name
+        rename_field(model, self.name, self.new_name)
+
+
+@dataclass(frozen=True)
+class ChangeType(FieldChange):
+    """Turn an integer into text or back. With a new column, makemigrations writes a conversion."""
+
+    stands_alone = True
+
+    def apply(self, design: Design) -> None:
+        field = self.get_field(design)
+        model = self.get_model(design)
+        require(field.kind in {Kind.INTEGER, Kind.CHAR_10})
+        require(not model.get_rules(self.name) and not model.is_generating(self.name))
+        field.kind = Kind.CHAR_10 if field.kind is Kind.INTEGER else Kind.INTEGER
+        field.db_column = f"{self.name}_{design.new_identity()}"
+        field.is_converted = True
+
+
+# Changes whose migration is written by hand. source.py has their operations.
+
+
+@dataclass(frozen=True)
+class HandWritten(FieldChange):
+    """A change whose migration doesn't come from makemigrations."""
+
+    stands_alone = True
+
+
+@dataclass(frozen=True)
+class RenameColumn(HandWritten):
+    """Rename a field and its column, with Syzygy's ``RenameField``."""
+
+    new_name: str
+
+    def apply(self, design: Design) -> None:
+        field = self.get_field(design)
+        model = self.get_model(design)
+        require(field.is_written and field.db_column is None)
+        require(model.is_name_free(self.new_name))
+        # Django's RenameField leaves the old name in expressions, indexes and constraints.
+        require(not model.is_generating(self.name))
+        require(all(rule.kind is RuleKind.UNIQUE_TOGETHER for rule in model.get_rules(self.name)))
+        rename_field(model, self.name, self.new_name)
+
+
+@dataclass(frozen=True)
+class ConvertByHand(HandWritten):
+    """Move the values of an integer field to a spare field, with ``ConvertFields``."""
+
+    target: str
+
+    def apply(self, design: Design) -> None:
+        field = self.get_field(design)
+        model = self.get_model(design)
+        require(field.kind in INTEGERS and field.db_default is None)
+        require(not model.get_rules(self.name) and not model.is_generating(self.name))
+        require(self.target in model.fields and model.fields[self.target].is_spare)
+        target = model.fields[self.target]
+        target.identity = field.identity
+        target.offset = field.offset + CONVERSION_OFFSET
+        target.is_spare = False
+        target.is_converted = True
+        remove_field(design, model, self.name)
+
+
+@dataclass(frozen=True)
+class FillNulls(HandWritten):
+    """A data migration that replaces the NULLs of a field by a constant."""
+
+    value: int
+    stage: DeclaredStage
+
+    def apply(self, design: Design) -> None:
+        field = self.get_field(design)
+        require(field.kind in [*TEXTS, *INTEGERS, *DECIMALS])
+        require(not self.get_model(design).is_unique(self.name))
+
+
+@dataclass(frozen=True)
+class FillWithRunPython(FillNulls):
+    """Replace NULLs with ``RunPython``."""
+
+
+@dataclass(frozen=True)
+class FillWithBackfill(FillNulls):
+    """Replace NULLs with ``Backfill``."""
+
+
+@dataclass(frozen=True)
+class SaveAllRows(Change):
+    """A data migration that reads and writes all columns of a model, and changes no value."""
+
+    stands_alone = True
+
+    stage: DeclaredStage
+
+
+@dataclass(frozen=True)
+class Squash(Change):
+    """Squash the last migrations of the model's app, whether they are deployed or not."""
+
+    stands_alone = True
+
+    count: int
+
+
+CHANGE_CLASSES: list[type[Change]] = [
+    AddField,
+    AddGeneratedField,
+    AddRelation,
+    AddSpareField,
+    AddToken,
+    AllowNull,
+    ChangeType,
+    ConvertByHand,
+    CreateModel,
+    DeleteModel,
+    FillWithBackfill,
+    FillWithRunPython,
+    ForbidNull,
+    RemoveField,
+    RenameColumn,
+    RenameKeepingColumn,
+    Resize,
+    SaveAllRows,
+    SetDatabaseDefault,
+    SetDefault,
+    Squash,
+    ToggleForeignKeyConstraint,
+    ToggleIndex,
+    ToggleRule,
+    ToggleUnique,
+    WidenKey,
+]

@@ -1,0 +1,208 @@
+"""Runs management commands, each in a forked process.
+
+A fork costs a fraction of a new interpreter, as Django and Syzygy are already imported.
+"""
+
+import functools
+import gc
+import importlib
+import io
+import itertools
+import os
+import pickle
+import re
+import signal
+import sys
+import traceback
+from collections.abc import Callable
+from contextlib import redirect_stderr, redirect_stdout
+from dataclasses import dataclass
+from enum import Enum, auto
+from pathlib import Path
+from typing import Any, NoReturn
+from unittest import mock
+
+import sqlparse
+from django.core.management import CommandError, call_command
+from django.db import DEFAULT_DB_ALIAS, DatabaseError, DataError, IntegrityError, connections
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.questioner import MigrationQuestioner
+from django.test import override_settings
+
+from syzygy.exceptions import AmbiguousPlan, AmbiguousStage
+from tests.simulator import plain_operations
+from tests.simulator.databases import Database
+from tests.simulator.design import APPS
+
+TIMEOUT_SECONDS = 120
+# The driver raises this error as an OperationalError.
+MYSQL_INVALID_USE_OF_NULL = 1138
+WRITING_STATEMENT = re.compile(r"\s*(ALTER|CREATE|DROP|UPDATE|INSERT|DELETE)\b")
+PRELOADED_MODULES = [
+    "django.contrib.staticfiles.finders",
+    "django.core.management.commands.squashmigrations",
+    "django.db.models.sql.compiler",
+    "django.test.signals",
+    "django.utils.translation.trans_null",
+    "syzygy.apps",
+    "syzygy.management.commands.makemigrations",
+    "syzygy.management.commands.migrate",
+    "syzygy.operations",
+]
+
+
+class Status(Enum):
+    """How a command ended."""
+
+    SUCCEEDED = auto()
+    # It raised a CommandError on purpose.
+    DECLINED = auto()
+    # The database rejected a statement because of the rows, or for another reason.
+    ROWS_REJECTED = auto()
+    STATEMENT_REJECTED = auto()
+    # It raised any other exception, even if that was wrapped in a CommandError.
+    CRASHED = auto()
+    KILLED = auto()
+
+
+@dataclass(frozen=True)
+class Command:
+    """A command line of ``manage.py``, and the circumstances in which it runs."""
+
+    folder: Path
+    database: Database
+    arguments: list[str]
+    # Whether Syzygy is left out of INSTALLED_APPS.
+    is_plain: bool = False
+    # The PostgreSQL role that the connection assumes.
+    role: str | None = None
+    # The answer to "Was this field renamed?".
+    confirms_renames: bool = False
+    # The number of the writing statement before which the process is killed.
+    kill_at: int | None = None
+
+
+@dataclass(frozen=True)
+class Report:
+    """The result of a command."""
+
+    status: Status
+    error: str = ""
+    output: str = ""
+
+
+def preload() -> None:
+    """Do once what each forked process would otherwise have to do."""
+    for module in PRELOADED_MODULES:
+        importlib.import_module(module)
+    # On SQLite, Django parses the definition of a table each time that it looks at it.
+    sqlparse.parse = functools.cache(sqlparse.parse)
+    # A garbage collection would copy all pages of memory that the processes share.
+    gc.collect()
+    gc.freeze()
+
+
+def run_command(command: Command) -> Report:
+    """Run a command in a forked process, and wait for it."""
+    read_end, write_end = os.pipe()
+    process_id = os.fork()
+    if process_id == 0:
+        _run_child(command, write_end)
+    os.close(write_end)
+    with open(read_end, "rb") as pipe:
+        answer = pipe.read()
+    _, wait_status = os.waitpid(process_id, 0)
+    exit_code = os.waitstatus_to_exitcode(wait_status)
+    if exit_code == -signal.SIGKILL and command.kill_at:
+        return Report(Status.KILLED)
+    if exit_code == -signal.SIGALRM:
+        return Report(Status.CRASHED, f"Still running after {TIMEOUT_SECONDS} seconds.")
+    if not answer:
+        return Report(Status.CRASHED, f"The process ended with {exit_code}.")
+    report: Report = pickle.loads(answer)
+    return report
+
+
+def _run_child(command: Command, write_end: int) -> NoReturn:
+    try:
+        gc.disable()
+        signal.alarm(TIMEOUT_SECONDS)
+        with open(write_end, "wb") as pipe:
+            pickle.dump(_execute(command), pipe)
+    finally:
+        # Skip all cleanup: the connections and files belong to the parent.
+        os._exit(0)
+
+
+def _execute(command: Command) -> Report:
+    output = io.StringIO()
+    try:
+        with redirect_stdout(output), redirect_stderr(output):
+            _set_up_project(command)
+            call_command(*command.arguments)
+            if command.arguments[0] == "squashmigrations":
+                # Django may write a migration with circular dependencies or invalid operations.
+                importlib.invalidate_caches()
+                MigrationLoader(None).project_state().apps.get_models()
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - the report has the error.
+        status = classify(error)
+        if status is not Status.DECLINED:
+            traceback.print_exc(file=output)
+        message = " ".join(f"{type(error).__name__}: {error}".split())
+        return Report(status, message, output.getvalue())
+    return Report(Status.SUCCEEDED, output=output.getvalue())
+
+
+def classify(error: BaseException) -> Status:
+    """Return the status for an exception. A CommandError may only be the wrapper of another."""
+    if not isinstance(error, CommandError | DatabaseError):
+        return Status.CRASHED
+    while isinstance(error, CommandError) and error.__cause__ is not None:
+        error = error.__cause__
+    if isinstance(error, CommandError | AmbiguousPlan | AmbiguousStage):
+        return Status.DECLINED
+    if isinstance(error, IntegrityError | DataError):
+        return Status.ROWS_REJECTED
+    if isinstance(error, DatabaseError) and error.args[:1] == (MYSQL_INVALID_USE_OF_NULL,):
+        return Status.ROWS_REJECTED
+    if isinstance(error, DatabaseError):
+        return Status.STATEMENT_REJECTED
+    return Status.CRASHED
+
+
+def _set_up_project(command: Command) -> None:
+    """Make this process one of the project. Nothing has to be restored, as the process ends."""
+    sys.dont_write_bytecode = True
+    sys.path.insert(0, str(command.folder))
+    options = {"assume_role": command.role} if command.role else {}
+    connection = command.database.connect(DEFAULT_DB_ALIAS, **options)
+    connections.settings[DEFAULT_DB_ALIAS] = connection.settings_dict
+    if command.kill_at:
+        connection.execute_wrappers.append(_make_killer(command.kill_at))
+    if command.is_plain:
+        override_settings(INSTALLED_APPS=APPS).enable()
+        mock.patch.multiple(
+            "syzygy.operations",
+            Backfill=plain_operations.Backfill,
+            ConvertFields=plain_operations.ConvertFields,
+            RenameField=plain_operations.RenameField,
+        ).start()
+    else:
+        override_settings(INSTALLED_APPS=["syzygy", *APPS]).enable()
+    mock.patch.multiple(
+        MigrationQuestioner,
+        ask_rename=lambda *question: command.confirms_renames,
+        ask_rename_model=lambda *question: False,
+    ).start()
+
+
+def _make_killer(kill_at: int) -> Callable[..., Any]:
+    """Return an execute wrapper that kills the process before a writing statement."""
+    numbers = itertools.count(1)
+
+    def execute_or_die(execute: Callable[..., Any], sql: object, *arguments: object) -> Any:
+        if WRITING_STATEMENT.match(str(sql)) and next(numbers) == kill_at:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return execute(sql, *arguments)
+
+    return execute_or_die

@@ -1,0 +1,180 @@
+"""The models of one release, as plain data."""
+
+from dataclasses import dataclass, field
+from enum import StrEnum, auto
+
+# The app of each model. A model refers only to those before it, so the order is also the one in
+# which rows are inserted. The two apps depend on each other.
+APP_LABELS = {"Brand": "shop", "Product": "shop", "Lead": "crm", "Offer": "shop", "Book": "shop"}
+MODEL_NAMES = list(APP_LABELS)
+APPS = ["shop", "crm"]
+# Multi-table inheritance: the parent of each model that has one.
+PARENTS = {"Book": "Product"}
+
+
+def get_field_names(model_name: str) -> list[str]:
+    """Return the names that fields of a model can have. They are few, so that changes collide."""
+    if model_name in PARENTS:
+        return ["x", "y", "z"]
+    return ["a", "b", "c", "d", "e"]
+
+
+class Kind(StrEnum):
+    """The type of a field."""
+
+    CHAR_10 = auto()
+    CHAR_30 = auto()
+    TEXT = auto()
+    SMALL_INTEGER = auto()
+    INTEGER = auto()
+    BIG_INTEGER = auto()
+    POSITIVE_INTEGER = auto()
+    DECIMAL_8_2 = auto()
+    DECIMAL_9_3 = auto()
+    DECIMAL_11_1 = auto()
+    BOOLEAN = auto()
+    DATETIME = auto()
+    UUID = auto()
+    JSON = auto()
+    # A unique UUID with a callable default.
+    TOKEN = auto()
+    GENERATED = auto()
+    FOREIGN_KEY = auto()
+    MANY_TO_MANY = auto()
+
+
+CHARS = [Kind.CHAR_10, Kind.CHAR_30]
+TEXTS = [*CHARS, Kind.TEXT]
+SIGNED_INTEGERS = [Kind.SMALL_INTEGER, Kind.INTEGER, Kind.BIG_INTEGER]
+INTEGERS = [*SIGNED_INTEGERS, Kind.POSITIVE_INTEGER]
+DECIMALS = [Kind.DECIMAL_8_2, Kind.DECIMAL_9_3, Kind.DECIMAL_11_1]
+SCALARS = [*TEXTS, *INTEGERS, *DECIMALS, Kind.BOOLEAN, Kind.DATETIME, Kind.UUID, Kind.JSON]
+RELATIONS = [Kind.FOREIGN_KEY, Kind.MANY_TO_MANY]
+# What all databases support.
+INDEXABLE = [*CHARS, *INTEGERS, *DECIMALS, Kind.DATETIME, Kind.UUID, Kind.FOREIGN_KEY]
+WITH_DB_DEFAULT = [*CHARS, *INTEGERS, *DECIMALS, Kind.BOOLEAN]
+
+
+def get_family(kind: Kind) -> list[Kind]:
+    """Return the kinds to which a field of this kind can be altered in place."""
+    for family in (TEXTS, INTEGERS, DECIMALS):
+        if kind in family:
+            return family
+    return [kind]
+
+
+class RuleKind(StrEnum):
+    """The type of an index or constraint in a model's ``Meta``."""
+
+    INDEX = auto()
+    CHECK = auto()
+    UNIQUE = auto()
+    UNIQUE_TOGETHER = auto()
+    # These cover the first field, in the rows in which the last field isn't negative.
+    CONDITIONAL_INDEX = auto()
+    CONDITIONAL_UNIQUE = auto()
+
+
+UNIQUE_RULES = [RuleKind.UNIQUE, RuleKind.UNIQUE_TOGETHER, RuleKind.CONDITIONAL_UNIQUE]
+CONDITIONAL_RULES = [RuleKind.CONDITIONAL_INDEX, RuleKind.CONDITIONAL_UNIQUE]
+
+
+@dataclass
+class Rule:
+    """An index or constraint."""
+
+    kind: RuleKind
+    field_names: list[str]
+
+
+@dataclass
+class Field:
+    """A field. Its ``identity`` follows its data through renames and conversions."""
+
+    identity: int
+    kind: Kind
+    null: bool = False
+    unique: bool = False
+    db_index: bool = False
+    # Small numbers, which stand for a value of the field's kind.
+    default: int | None = None
+    db_default: int | None = None
+    db_column: str | None = None
+    related_model: str | None = None
+    db_constraint: bool = True
+    # The field to whose value a generated field adds one.
+    generated_from: str | None = None
+    # What conversions have added to each value.
+    offset: int = 0
+    is_converted: bool = False
+    # A spare field is the future target of a conversion. No release uses it yet.
+    is_spare: bool = False
+
+    @property
+    def is_written(self) -> bool:
+        """Whether releases assign values to the field."""
+        return not self.is_spare and self.kind not in {Kind.GENERATED, Kind.MANY_TO_MANY}
+
+
+@dataclass
+class Model:
+    """A model. ``fields`` has neither the primary key nor inherited fields."""
+
+    identity: int
+    name: str
+    has_big_key: bool
+    fields: dict[str, Field] = field(default_factory=dict)
+    rules: list[Rule] = field(default_factory=list)
+
+    def get_rules(self, field_name: str) -> list[Rule]:
+        """Return the indexes and constraints that refer to a field."""
+        return [rule for rule in self.rules if field_name in rule.field_names]
+
+    def is_unique(self, field_name: str) -> bool:
+        """Return whether two rows may be forbidden to have the same value in a field."""
+        if self.fields[field_name].unique:
+            return True
+        return any(rule.kind in UNIQUE_RULES for rule in self.get_rules(field_name))
+
+    def allows_negative(self, field_name: str) -> bool:
+        """Return whether a field accepts negative integers."""
+        if self.fields[field_name].kind not in SIGNED_INTEGERS:
+            return False
+        return all(rule.kind is not RuleKind.CHECK for rule in self.get_rules(field_name))
+
+    def is_generating(self, field_name: str) -> bool:
+        """Return whether a generated field depends on a field."""
+        return any(other.generated_from == field_name for other in self.fields.values())
+
+    def is_name_free(self, field_name: str) -> bool:
+        """Return whether neither a field nor a column has this name."""
+        columns = {other.db_column for other in self.fields.values()}
+        return field_name not in self.fields and columns.isdisjoint(
+            [field_name, f"{field_name}_id"]
+        )
+
+
+@dataclass
+class Design:
+    """All models of a release."""
+
+    models: dict[str, Model] = field(default_factory=dict)
+    last_identity: int = 0
+    # The models and fields that the current pull request has removed. It can't add them again, as
+    # makemigrations would see no removal.
+    removed: set[str] = field(default_factory=set)
+
+    def new_identity(self) -> int:
+        """Reserve an identity for a model or field."""
+        self.last_identity += 1
+        return self.last_identity
+
+    def get_models(self) -> list[Model]:
+        """Return the models, each after those that it can refer to."""
+        return [self.models[name] for name in MODEL_NAMES if name in self.models]
+
+    def get_lineage(self, model: Model) -> list[Model]:
+        """Return the models whose tables hold a row of this model: its parent, and itself."""
+        if model.name in PARENTS:
+            return [self.models[PARENTS[model.name]], model]
+        return [model]

@@ -1,0 +1,282 @@
+"""A random history for a seed."""
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from random import Random
+from typing import Any, TypeVar
+
+from tests.simulator import changes
+from tests.simulator.changes import Change, DeclaredStage, FieldChange, Impossible, Initial
+from tests.simulator.design import (
+    DECIMALS,
+    INTEGERS,
+    MODEL_NAMES,
+    SCALARS,
+    TEXTS,
+    Design,
+    Kind,
+    RuleKind,
+    get_field_names,
+)
+from tests.simulator.history import Extra, History, Pipeline, PullRequest, Rollout
+
+T = TypeVar("T")
+
+ROLLOUTS = 3
+CHANGES_IN_FIRST_RELEASE = 12
+# How often the arguments of a change are drawn before another type of change is tried.
+ATTEMPTS = 20
+
+PIPELINE_WEIGHTS = {
+    Pipeline.NORMAL: 9,
+    Pipeline.REPEATED: 1,
+    Pipeline.FORGOTTEN: 2,
+    Pipeline.ABANDONED: 2,
+    Pipeline.DOWNTIME: 1,
+    Pipeline.FAKED: 1,
+    Pipeline.KILLED: 3,
+    Pipeline.ROLLBACK: 1,
+    Pipeline.UNDO: 2,
+    Pipeline.ABANDONED_UNDO: 1,
+}
+
+
+@dataclass(frozen=True)
+class Theme:
+    """What the pull requests of a history are mostly about."""
+
+    weights: Mapping[type[Change], float]
+    # The types of new fields, and the numbers of pull requests in a rollout, to choose from.
+    kinds: list[Kind]
+    pull_request_counts: list[int]
+    # The probability that a change is about the same field as the change before it.
+    focus: float
+
+
+FIRST_RELEASE_WEIGHTS: Mapping[type[Change], float] = {
+    changes.AddField: 10,
+    changes.AddRelation: 3,
+    changes.AddToken: 0.3,
+    changes.AddGeneratedField: 0.5,
+    changes.AddSpareField: 0.7,
+    changes.ForbidNull: 1,
+    changes.SetDefault: 1,
+    changes.ToggleUnique: 1,
+    changes.ToggleIndex: 1,
+    changes.ToggleRule: 3,
+}
+SCHEMA = Theme(
+    weights={
+        changes.CreateModel: 1,
+        changes.DeleteModel: 0.7,
+        changes.WidenKey: 0.7,
+        changes.AddField: 5,
+        changes.AddRelation: 2,
+        changes.AddToken: 0.5,
+        changes.AddGeneratedField: 1,
+        changes.AddSpareField: 1,
+        changes.RemoveField: 4,
+        changes.AllowNull: 1.5,
+        changes.ForbidNull: 2,
+        changes.ToggleUnique: 2,
+        changes.ToggleIndex: 1,
+        changes.ToggleForeignKeyConstraint: 1,
+        changes.SetDefault: 2,
+        changes.SetDatabaseDefault: 1,
+        changes.Resize: 3,
+        changes.ToggleRule: 4,
+        changes.RenameKeepingColumn: 1,
+        changes.RenameColumn: 2,
+        changes.ChangeType: 1,
+        changes.ConvertByHand: 3,
+        changes.SaveAllRows: 1.5,
+        changes.FillWithBackfill: 0.5,
+        changes.Squash: 1.5,
+    },
+    kinds=[*SCALARS, Kind.CHAR_10, Kind.INTEGER, Kind.INTEGER],
+    pull_request_counts=[1, 1, 2, 2, 3],
+    focus=0.4,
+)
+# Long sequences of changes to one field, whose order decides what the rows hold in the end.
+DATA = Theme(
+    weights={
+        changes.AddField: 4,
+        changes.AddSpareField: 0.5,
+        changes.RemoveField: 1.5,
+        changes.AllowNull: 3,
+        changes.ForbidNull: 5,
+        changes.SetDefault: 3,
+        changes.SetDatabaseDefault: 2,
+        changes.Resize: 2,
+        changes.ToggleIndex: 0.5,
+        changes.ToggleRule: 0.7,
+        changes.RenameKeepingColumn: 0.7,
+        changes.RenameColumn: 1,
+        changes.ChangeType: 0.5,
+        changes.ConvertByHand: 1.5,
+        changes.FillWithRunPython: 4,
+        changes.FillWithBackfill: 4,
+        changes.Squash: 0.7,
+    },
+    kinds=[*TEXTS, *INTEGERS, *DECIMALS],
+    pull_request_counts=[2, 3, 4],
+    focus=0.75,
+)
+# Changes for which Syzygy copies values. Only these histories have extras. They have no RunPython,
+# which an extra defeats in plain Django, too.
+COPIES = Theme(
+    weights={
+        changes.AddField: 1,
+        changes.AddSpareField: 2,
+        changes.RemoveField: 1,
+        changes.ForbidNull: 1,
+        changes.WidenKey: 1,
+        changes.Resize: 4,
+        changes.RenameColumn: 3,
+        changes.ChangeType: 2,
+        changes.ConvertByHand: 4,
+        changes.FillWithBackfill: 2,
+    },
+    kinds=[Kind.INTEGER, Kind.INTEGER, Kind.SMALL_INTEGER, Kind.CHAR_10, Kind.DECIMAL_8_2],
+    pull_request_counts=[1, 1, 2],
+    focus=0.2,
+)
+
+
+def generate_history(seed: int, pipelines: Collection[Pipeline]) -> History:
+    """Return the history for a seed. Its changes don't depend on the choice of pipelines."""
+    random = Random(seed)
+    theme = random.choice([SCHEMA, SCHEMA, SCHEMA, DATA, DATA, COPIES])
+    extra = random.choice(list(Extra)) if theme is COPIES else Extra.NONE
+    has_large_tables = random.random() < 0.75
+    team = Team(random, theme)
+    first_release = team.invent_first_release()
+    releases = [team.invent_release() for _ in range(ROLLOUTS)]
+    weights = {
+        pipeline: PIPELINE_WEIGHTS[pipeline] for pipeline in Pipeline if pipeline in pipelines
+    }
+    rollouts = [_plan_rollout(random, weights, pull_requests) for pull_requests in releases]
+    return History(first_release, rollouts, has_large_tables, extra)
+
+
+def _plan_rollout(
+    random: Random, weights: Mapping[Pipeline, float], pull_requests: list[PullRequest]
+) -> Rollout:
+    pipeline = _choose_weighted(random, weights)
+    if pipeline is Pipeline.KILLED:
+        return Rollout(pipeline, pull_requests, random.randint(1, 8), random.randint(1, 6))
+    return Rollout(pipeline, pull_requests)
+
+
+def _choose_weighted(random: Random, weights: Mapping[T, float]) -> T:
+    return random.choices(list(weights), list(weights.values()))[0]
+
+
+class Team:
+    """Invents pull requests, and keeps the design to which they lead."""
+
+    def __init__(self, random: Random, theme: Theme) -> None:
+        self.random = random
+        self.theme = theme
+        self.design = Design()
+        # The field that was changed last.
+        self.recent = FieldChange("Product", "a")
+
+    def invent_first_release(self) -> PullRequest:
+        """Return the changes that create the first models."""
+        model_names = ["Brand", "Product", "Lead"]
+        if self.random.random() < 0.4:
+            model_names.append("Book")
+        pull_request: PullRequest = []
+        for model_name in model_names:
+            creation = changes.CreateModel(model_name, has_big_key=self._toss())
+            creation.apply(self.design)
+            pull_request.append(creation)
+        for _ in range(CHANGES_IN_FIRST_RELEASE):
+            pull_request.append(self._invent_change(FIRST_RELEASE_WEIGHTS))
+        return pull_request
+
+    def invent_release(self) -> list[PullRequest]:
+        """Return the pull requests of a rollout."""
+        count = self.random.choice(self.theme.pull_request_counts)
+        return [self._invent_pull_request() for _ in range(count)]
+
+    def _invent_pull_request(self) -> PullRequest:
+        self.design.removed.clear()
+        first = self._invent_change(self.theme.weights)
+        if first.stands_alone or self.random.random() < 0.7:
+            return [first]
+        weights = {
+            change_class: weight
+            for change_class, weight in self.theme.weights.items()
+            if not change_class.stands_alone
+        }
+        return [first, self._invent_change(weights)]
+
+    def _invent_change(self, weights: Mapping[type[Change], float]) -> Change:
+        """Apply a change that is possible to the design, and return it."""
+        while True:
+            change_class = _choose_weighted(self.random, weights)
+            is_focused = self.random.random() < self.theme.focus
+            if change_class.__name__.startswith("Add"):
+                is_focused = self.random.random() < 0.1  # Only possible after a removal.
+            for _ in range(ATTEMPTS):
+                subject = self.recent if is_focused else self._choose_field()
+                change = self._draw_change(change_class, subject)
+                try:
+                    change.apply(self.design)
+                except Impossible:
+                    continue
+                self._remember(change)
+                return change
+
+    def _remember(self, change: Change) -> None:
+        if isinstance(change, changes.RenameColumn | changes.RenameKeepingColumn):
+            self.recent = FieldChange(change.model, change.new_name)
+        elif isinstance(change, changes.ConvertByHand):
+            self.recent = FieldChange(change.model, change.target)
+        elif isinstance(change, FieldChange):
+            self.recent = FieldChange(change.model, change.name)
+
+    def _choose_field(self) -> FieldChange:
+        model_name = self.random.choice(MODEL_NAMES)
+        return FieldChange(model_name, self.random.choice(get_field_names(model_name)))
+
+    def _toss(self) -> bool:
+        return self.random.random() < 0.5
+
+    def _draw_change(self, change_class: type[Change], subject: FieldChange) -> Change:
+        """Return a change with random arguments, which may be impossible."""
+        arguments = self._draw_arguments(change_class, subject.model)
+        if issubclass(change_class, FieldChange):
+            arguments["name"] = subject.name
+        return change_class(subject.model, **arguments)
+
+    def _draw_arguments(self, change_class: type[Change], model_name: str) -> dict[str, Any]:
+        choose = self.random.choice
+        other_name = choose(get_field_names(model_name))
+        initial = choose([Initial.NULL, Initial.NULL, Initial.DEFAULT, *Initial])
+        relation = choose([Kind.FOREIGN_KEY, Kind.FOREIGN_KEY, Kind.MANY_TO_MANY])
+        default = choose([None, 1, 2])
+        stage = choose(list(DeclaredStage))
+        filling = {"value": self.random.randint(70, 99), "stage": stage}
+        arguments: dict[type[Change], dict[str, Any]] = {
+            changes.CreateModel: {"has_big_key": self._toss()},
+            changes.AddField: {"kind": choose(self.theme.kinds), "initial": initial},
+            changes.AddRelation: {"kind": relation, "to": choose(MODEL_NAMES)},
+            changes.AddGeneratedField: {"source": other_name},
+            changes.AddSpareField: {"null": self._toss()},
+            changes.ForbidNull: {"add_default": self.random.random() < 0.7},
+            changes.SetDefault: {"value": default},
+            changes.SetDatabaseDefault: {"value": default},
+            changes.Resize: {"kind": choose([*TEXTS, *INTEGERS, *DECIMALS])},
+            changes.ToggleRule: {"kind": choose(list(RuleKind)), "other_name": other_name},
+            changes.RenameKeepingColumn: {"new_name": other_name},
+            changes.RenameColumn: {"new_name": other_name},
+            changes.ConvertByHand: {"target": other_name},
+            changes.FillWithRunPython: filling,
+            changes.FillWithBackfill: filling,
+            changes.SaveAllRows: {"stage": stage},
+            changes.Squash: {"count": self.random.randint(2, 5)},
+        }
+        return arguments.get(change_class, {})

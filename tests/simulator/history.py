@@ -1,0 +1,122 @@
+"""A history of a project as plain data, and its JSON form."""
+
+from dataclasses import asdict, dataclass, fields
+from enum import EnumType, StrEnum
+from typing import Any
+
+from tests.simulator.changes import CHANGE_CLASSES, Change
+
+PullRequest = list[Change]
+
+
+class Pipeline(StrEnum):
+    """How a release is deployed."""
+
+    # migrate --pre-deploy, the rollout, migrate.
+    NORMAL = "normal"
+    # Each command runs twice, and a pod of the old release runs migrate when it restarts.
+    REPEATED = "repeated"
+    # migrate isn't run after the rollout. A later deployment applies the postponed migrations.
+    FORGOTTEN = "forgotten"
+    # The rollout fails, and the old release goes on. The next release has the same migrations.
+    ABANDONED = "abandoned"
+    # The old release stops, migrate applies everything, and the new release starts.
+    DOWNTIME = "downtime"
+    # As before, but the schema is changed by hand, and migrate --fake records the migrations.
+    FAKED = "faked"
+    # Each command is first killed at one of its statements, while a release goes on serving.
+    KILLED = "killed"
+    # A whole deployment, and both stages of migrate APP NAME.
+    ROLLBACK = "rollback"
+    # A whole deployment, and both stages of migrate --undo.
+    UNDO = "undo"
+    # The rollout fails, and migrate --undo reverts the pre-deploy stage.
+    ABANDONED_UNDO = "abandoned-undo"
+
+
+class Extra(StrEnum):
+    """What the tables have on PostgreSQL that Django doesn't know."""
+
+    NONE = "none"
+    ROW_SECURITY = "row-security"
+    RULE = "rule"
+    TRIGGER = "trigger"
+    VIEW = "view"
+
+
+@dataclass(frozen=True)
+class Rollout:
+    """The pull requests of a release, and how it is deployed."""
+
+    pipeline: Pipeline
+    pull_requests: list[PullRequest]
+    # For Pipeline.KILLED: the number of the writing statement before which each stage is killed.
+    kill_pre_deploy_at: int = 0
+    kill_post_deploy_at: int = 0
+
+
+@dataclass(frozen=True)
+class History:
+    """A first release, and the rollouts that follow it."""
+
+    first_release: PullRequest
+    rollouts: list[Rollout]
+    # These two only have an effect on PostgreSQL.
+    has_large_tables: bool = False
+    extra: Extra = Extra.NONE
+
+
+def dump_history(history: History) -> dict[str, Any]:
+    """Return the JSON form of a history."""
+    return {
+        "has_large_tables": history.has_large_tables,
+        "extra": history.extra,
+        "first_release": _dump_changes(history.first_release),
+        "rollouts": [_dump_rollout(rollout) for rollout in history.rollouts],
+    }
+
+
+def _dump_rollout(rollout: Rollout) -> dict[str, Any]:
+    data: dict[str, Any] = {
+        "pipeline": rollout.pipeline,
+        "pull_requests": [_dump_changes(changes) for changes in rollout.pull_requests],
+    }
+    if rollout.pipeline is Pipeline.KILLED:
+        data["kill_pre_deploy_at"] = rollout.kill_pre_deploy_at
+        data["kill_post_deploy_at"] = rollout.kill_post_deploy_at
+    return data
+
+
+def _dump_changes(changes: PullRequest) -> list[dict[str, Any]]:
+    return [{"change": type(change).__name__, **asdict(change)} for change in changes]
+
+
+def load_history(data: dict[str, Any]) -> History:
+    """Return the history for a JSON form. Other keys, such as a description, are ignored."""
+    return History(
+        first_release=[_load_change(change) for change in data["first_release"]],
+        rollouts=[_load_rollout(rollout) for rollout in data["rollouts"]],
+        has_large_tables=data["has_large_tables"],
+        extra=Extra(data["extra"]),
+    )
+
+
+def _load_rollout(data: dict[str, Any]) -> Rollout:
+    return Rollout(
+        pipeline=Pipeline(data["pipeline"]),
+        pull_requests=[list(map(_load_change, changes)) for changes in data["pull_requests"]],
+        kill_pre_deploy_at=data.get("kill_pre_deploy_at", 0),
+        kill_post_deploy_at=data.get("kill_post_deploy_at", 0),
+    )
+
+
+def _load_change(data: dict[str, Any]) -> Change:
+    classes = {change_class.__name__: change_class for change_class in CHANGE_CLASSES}
+    change_class = classes[data["change"]]
+    arguments = {}
+    for parameter in fields(change_class):
+        value = data[parameter.name]
+        if isinstance(parameter.type, EnumType):
+            value = parameter.type(value)
+        arguments[parameter.name] = value
+    return change_class(**arguments)

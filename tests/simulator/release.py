@@ -1,0 +1,265 @@
+"""A live release: its models, its own connection, and the queries that it runs.
+
+All releases live in the simulator's process, each with its own app registry.
+
+A row is identified by a key, which is its primary key in each table, and the target of its
+relations. Its other values all stand for one number, so that rows with different numbers satisfy
+all unique constraints.
+"""
+
+import itertools
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Any
+from unittest import mock
+from uuid import UUID
+
+from django.apps.registry import Apps
+from django.db import transaction
+from django.db.migrations.state import AppConfigStub
+from django.db.models.options import Options
+
+from tests.simulator import source
+from tests.simulator.databases import Database
+from tests.simulator.design import APP_LABELS, APPS, TEXTS, Design, Field, Kind, Model
+
+# The key and number of rows that are rolled back. It is above all others, and fits a smallint.
+PROBE_KEY = 29_000
+EPOCH = datetime(1900, 1, 1, tzinfo=UTC)
+LARGEST_VALUES = {
+    Kind.CHAR_10: "x" * 10,
+    Kind.CHAR_30: "x" * 30,
+    Kind.TEXT: "x" * 300,
+    Kind.SMALL_INTEGER: 2**15 - 1,
+    Kind.INTEGER: 2**31 - 1,
+    Kind.BIG_INTEGER: 2**62,
+    Kind.POSITIVE_INTEGER: 2**31 - 1,
+    Kind.DECIMAL_8_2: Decimal("999999.99"),
+    Kind.DECIMAL_9_3: Decimal("999999.999"),
+    Kind.DECIMAL_11_1: Decimal("9999999999.9"),
+}
+# Stands for the primary key, whose cell says that the row exists.
+KEY_IDENTITY = 0
+
+_aliases = (f"release_{number}" for number in itertools.count())
+
+
+@dataclass(frozen=True)
+class Cell:
+    """One field of one row, whatever a release calls the model and the field."""
+
+    model_identity: int
+    field_identity: int
+    key: int
+
+
+class Probe(Enum):
+    """Unusual rows that the models allow. Each is inserted and rolled back."""
+
+    REQUIRED_ONLY = "only what is required"
+    NULLS = "NULL"
+    LARGEST = "the largest values"
+    NEGATIVE = "negative values"
+    DUPLICATES = "duplicates"
+
+
+def get_value(field: Field, key: int, number: int) -> object:
+    """Return the value that stands for a number in a field of a row."""
+    number += field.offset
+    if field.kind in TEXTS:
+        return str(number)
+    values = {
+        Kind.BOOLEAN: number % 2 == 1,
+        Kind.DATETIME: EPOCH + timedelta(days=number),
+        Kind.UUID: UUID(int=number),
+        Kind.TOKEN: UUID(int=number),
+        Kind.JSON: {"number": number},
+        Kind.FOREIGN_KEY: key,
+        Kind.MANY_TO_MANY: [key],
+    }
+    return values.get(field.kind, number)
+
+
+def get_attname(name: str, field: Field) -> str:
+    """Return the attribute that holds the value of a field's column."""
+    return f"{name}_id" if field.kind is Kind.FOREIGN_KEY else name
+
+
+def load_models(design: Design) -> Apps:
+    """Execute the models.py files of a design, and return the registry with their models."""
+    registry = Apps([AppConfigStub(app_label) for app_label in APPS])
+    with mock.patch.object(Options, "default_apps", registry):
+        for app_label in APPS:
+            exec(source.render_models(design, app_label), {"__name__": f"{app_label}.models"})
+    return registry
+
+
+class Release:
+    """Uses a database through the models of a design."""
+
+    def __init__(self, design: Design, database: Database) -> None:
+        self.design = design
+        self.registry = load_models(design)
+        self.connection = database.connect(next(_aliases))
+
+    def close(self) -> None:
+        """Close the connection."""
+        self.connection.close()
+
+    def _get_cells(self, model: Model, key: int) -> list[Cell]:
+        """Return the cells that ``write()`` sets in a model's own table."""
+        cells = [
+            Cell(model.identity, field.identity, key)
+            for field in model.fields.values()
+            if field.is_written or field.kind is Kind.MANY_TO_MANY
+        ]
+        return [Cell(model.identity, KEY_IDENTITY, key), *cells]
+
+    def write(self, key: int, number: int) -> list[Cell]:
+        """Insert or update the row with a key in each table. Return the cells that were set."""
+        cells = []
+        for model in self.design.get_models():
+            values = self._get_values(model, key, number)
+            rows = self._get_rows(model).filter(pk=key)
+            exists = rows.update(**values) if values else rows.exists()
+            if not exists:
+                rows.create(pk=key, **values)
+            for name, field in model.fields.items():
+                if field.kind is Kind.MANY_TO_MANY:
+                    getattr(rows.get(), name).add(key)
+            cells += self._get_cells(model, key)
+        return cells
+
+    def insert_nulls(self, key: int, number: int) -> None:
+        """Insert a row in each table that has NULL wherever that is allowed."""
+        for model in self.design.get_models():
+            values = self._get_values(model, key, number)
+            for _, name, field in self._get_written_fields(model):
+                if field.null:
+                    values[get_attname(name, field)] = None
+            self._get_rows(model).create(pk=key, **values)
+
+    def edit(self, key: int, number: int) -> list[Cell]:
+        """Load, change and save the existing rows with a key. Return the cells that were set."""
+        cells = []
+        for model in self.design.get_models():
+            row = self._get_rows(model).filter(pk=key).first()
+            if row is None:
+                continue
+            for owner, name, field in self._get_written_fields(model):
+                # The other release may not have written the row to which a relation would refer.
+                if field.kind is not Kind.FOREIGN_KEY:
+                    setattr(row, name, get_value(field, key, number))
+                    cells.append(Cell(owner.identity, field.identity, key))
+            row.save()
+        return cells
+
+    def read(self) -> dict[Cell, object]:
+        """Return all values of all rows."""
+        values: dict[Cell, object] = {}
+        for model in self.design.get_models():
+            rows = self._get_rows(model)
+            for row in rows:
+                values[Cell(model.identity, KEY_IDENTITY, row.pk)] = row.pk
+                for name, field in model.fields.items():
+                    if field.kind is not Kind.MANY_TO_MANY:
+                        cell = Cell(model.identity, field.identity, row.pk)
+                        values[cell] = getattr(row, get_attname(name, field))
+            for name, field in model.fields.items():
+                if field.kind is Kind.MANY_TO_MANY:
+                    for key, links in self._read_links(model, name).items():
+                        values[Cell(model.identity, field.identity, key)] = links
+        return values
+
+    def _read_links(self, model: Model, name: str) -> dict[int, list[int]]:
+        links: dict[int, list[int]] = {}
+        for key, related_key in self._get_rows(model).values_list("pk", name):
+            links.setdefault(key, [])
+            if related_key is not None:
+                links[key].append(related_key)
+        return links
+
+    def insert_probe(
+        self, model: Model, probe: Probe, existing_key: int, converted: Collection[int]
+    ) -> None:
+        """Insert an unusual row, with the rows to which it refers.
+
+        The fields with the ``converted`` identities get ordinary values: docs/converting.rst says
+        that the database refuses a value that the conversion can't compute.
+        """
+        count = 2 if probe is Probe.DUPLICATES else 1
+        for key in range(PROBE_KEY, PROBE_KEY + count):
+            self._insert_related_rows(model, key)
+            values = self._get_values(model, key, key)
+            for owner, name, field in self._get_written_fields(model):
+                if field.identity not in converted:
+                    _adjust_value(values, probe, owner, name, existing_key)
+            # The database chooses the primary key.
+            self._get_rows(model).create(**values)
+
+    def _insert_related_rows(self, model: Model, key: int) -> None:
+        for _, _, field in self._get_written_fields(model):
+            if field.related_model is None:
+                continue
+            related_model = self.design.models[field.related_model]
+            rows = self._get_rows(related_model)
+            if not rows.filter(pk=key).exists():
+                self._insert_related_rows(related_model, key)
+                # With other values than the probe, which shares a table with it if it is a child.
+                rows.create(pk=key, **self._get_values(related_model, key, key + 100))
+
+    def delete(self, model: Model, key: int) -> None:
+        """Delete a row, and those that refer to it."""
+        self._get_rows(model).filter(pk=key).delete()
+
+    @contextmanager
+    def rolled_back(self) -> Iterator[None]:
+        """Run queries in a transaction, check its deferred constraints, and roll it back."""
+        with transaction.atomic(self.connection.alias):
+            yield
+            if self.connection.features.can_defer_constraint_checks:
+                self.connection.check_constraints()
+            transaction.set_rollback(True, self.connection.alias)
+
+    def _get_rows(self, model: Model) -> Any:
+        model_class = self.registry.get_model(APP_LABELS[model.name], model.name)
+        return model_class._default_manager.using(self.connection.alias)
+
+    def _get_written_fields(self, model: Model) -> Iterator[tuple[Model, str, Field]]:
+        """Yield the fields that a row has, also inherited ones, each with its model and name."""
+        for owner in self.design.get_lineage(model):
+            for name, field in owner.fields.items():
+                if field.is_written:
+                    yield owner, name, field
+
+    def _get_values(self, model: Model, key: int, number: int) -> dict[str, object]:
+        return {
+            get_attname(name, field): get_value(field, key, number)
+            for _, name, field in self._get_written_fields(model)
+        }
+
+
+def _adjust_value(
+    values: dict[str, object], probe: Probe, model: Model, name: str, existing_key: int
+) -> None:
+    """Give a field the unusual value of a probe, if the model allows that."""
+    field = model.fields[name]
+    attname = get_attname(name, field)
+    has_default = field.default is not None or field.db_default is not None
+    match probe:
+        case Probe.REQUIRED_ONLY if has_default and not model.is_unique(name):
+            del values[attname]
+        case Probe.REQUIRED_ONLY if field.null and not has_default:
+            del values[attname]
+        case Probe.NULLS if field.null:
+            values[attname] = None
+        case Probe.LARGEST if field.kind in LARGEST_VALUES:
+            values[attname] = LARGEST_VALUES[field.kind]
+        case Probe.NEGATIVE if model.allows_negative(name):
+            values[attname] = -5
+        case Probe.DUPLICATES if not model.is_unique(name):
+            values[attname] = get_value(field, existing_key, PROBE_KEY)

@@ -1,0 +1,363 @@
+"""Plays a history: builds each release, and deploys it with the pipeline of its rollout."""
+
+import logging
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from pathlib import Path
+
+from tests.simulator import extras
+from tests.simulator.commands import Command, Report, Status, run_command
+from tests.simulator.databases import Database, Schema
+from tests.simulator.history import Extra, History, Pipeline, PullRequest, Rollout
+from tests.simulator.project import Project
+from tests.simulator.reference import Reference, compare_schemas
+from tests.simulator.release import Release
+from tests.simulator.results import Outcome, Result, Stop
+from tests.simulator.traffic import Traffic
+
+logger = logging.getLogger(__name__)
+
+
+class Refusal(Exception):
+    """``migrate --pre-deploy`` has declined on purpose, and has changed nothing."""
+
+
+@dataclass(frozen=True)
+class Build:
+    """The files of a release, and the schema that plain Django creates from them."""
+
+    project: Project
+    schema: Schema
+
+
+class Simulation:
+    """One run of one history.
+
+    Between rollouts, one release is live in the role "old". It is that of ``deployed``, which is
+    older than ``latest`` if a rollout was abandoned or rolled back.
+    """
+
+    deployed: Build
+    latest: Build
+
+    def __init__(
+        self, history: History, folder: Path, database: Database, plain_database: Database
+    ) -> None:
+        if database.vendor != "postgresql":
+            history = replace(history, has_large_tables=False, extra=Extra.NONE)
+        self.history = history
+        self.folder = folder
+        self.database = database
+        self.reference = Reference(plain_database)
+        self.traffic = Traffic()
+        self.rollouts = 0
+        self.refusals = 0
+        # Whether all migrations of the latest release are applied.
+        self.is_complete = True
+        # Whether plain Django has applied this rollout to rows like the live ones.
+        self.are_rows_proven = False
+        # When the first rollout after that of the deployed release began, for --undo.
+        self.undo_time: str | None = None
+
+    def run(self) -> Result:
+        """Play the history on empty databases."""
+        self.database.reset()
+        self.reference.database.reset()
+        try:
+            self._install_first_release()
+            for rollout in self.history.rollouts:
+                self.rollouts += 1
+                self._roll_out(rollout)
+        except Stop as stop:
+            message = " ".join(str(stop).split())
+            return Result(stop.outcome, message, self.rollouts, self.refusals)
+        finally:
+            self.traffic.stop("old")
+            self.traffic.stop("new")
+        return Result(Outcome.OK, "", self.rollouts, self.refusals)
+
+    def _install_first_release(self) -> None:
+        project = Project.start(self.folder / "release_0", self.database)
+        self.latest = self.deployed = self._build(project, [self.history.first_release])
+        self._migrate()
+        compare_schemas(self.database.read_schema(), self.latest.schema, "the first migrate")
+        self._start("old", self.deployed)
+        self.traffic.keys += [next(self.traffic.numbers), next(self.traffic.numbers)]
+
+    def _build(self, project: Project, pull_requests: list[PullRequest]) -> Build:
+        """Merge pull requests, and let plain Django apply their migrations."""
+        for pull_request in pull_requests:
+            project.merge(pull_request)
+            self.traffic.note_conversions(project.design)
+        self.traffic.keys += self.reference.migrate(project)
+        return Build(project, self.reference.database.read_schema())
+
+    def _roll_out(self, rollout: Rollout) -> None:
+        logger.info("=== Rollout %s: %s", self.rollouts, rollout.pipeline)
+        if self.is_complete:
+            self._add_resting_rows()
+        project = self.latest.project.copy_to(self.folder / f"release_{self.rollouts}")
+        self.latest = self._build(project, rollout.pull_requests)
+        self.are_rows_proven = self.is_complete and bool(self.reference.resting_keys)
+        self.undo_time = self.undo_time or datetime.now(UTC).isoformat(" ")
+        self._correct_rows()
+        pipelines = {
+            Pipeline.NORMAL: self._deploy,
+            Pipeline.REPEATED: self._deploy_repeating_commands,
+            Pipeline.FORGOTTEN: self._deploy_without_post_deploy,
+            Pipeline.ABANDONED: self._abandon,
+            Pipeline.DOWNTIME: self._deploy_with_downtime,
+            Pipeline.FAKED: self._deploy_by_hand,
+            Pipeline.KILLED: lambda: self._deploy_killing_commands(rollout),
+            Pipeline.ROLLBACK: self._deploy_and_roll_back,
+            Pipeline.UNDO: self._deploy_and_undo,
+            Pipeline.ABANDONED_UNDO: self._abandon_and_undo,
+        }
+        try:
+            pipelines[rollout.pipeline]()
+        except Refusal:
+            self.refusals += 1
+            self._deploy_with_downtime()
+
+    # The pipelines.
+
+    def _deploy(self) -> None:
+        self._begin_rollout()
+        self._stop("old")
+        self._post_deploy()
+        self._promote_new_release()
+
+    def _deploy_repeating_commands(self) -> None:
+        self._pre_deploy()
+        self._migrate("--pre-deploy")
+        self._start("new", self.latest)
+        self.traffic.serve()
+        # Only if the old release has no postponed migrations of its own.
+        if self.are_rows_proven:
+            self._migrate(build=self.deployed)
+            self.traffic.step = "migrate by a pod of the old release"
+            self.traffic.serve()
+        self._stop("old")
+        self._migrate()
+        self._post_deploy()
+        self._promote_new_release()
+
+    def _deploy_without_post_deploy(self) -> None:
+        self._begin_rollout()
+        self._stop("old")
+        self._promote_new_release()
+
+    def _abandon(self) -> None:
+        self._begin_rollout()
+        self._stop("new")
+
+    def _deploy_with_downtime(self) -> None:
+        """Apply all migrations while no release is live. This is the way out of a refusal, too."""
+        self.traffic.stop("old")
+        report = self._try_migrate()
+        if report.status is Status.ROWS_REJECTED and not self.are_rows_proven:
+            raise Stop(Outcome.IMPOSSIBLE, f"the rows need a correction halfway: {report.error}")
+        self._check_success(report)
+        self._start("new", self.latest)
+        self._check_complete()
+        self._promote_new_release()
+
+    def _deploy_by_hand(self) -> None:
+        """Let plain Django stand in for an administrator, and record the migrations by --fake."""
+        if not self.are_rows_proven:
+            self._deploy()
+            return
+        self.traffic.stop("old")
+        [(last_id,)] = self.database.query_rows("SELECT max(id) FROM django_migrations")
+        report = run_command(replace(self._make_command(["migrate"]), is_plain=True))
+        if report.status is not Status.SUCCEEDED:
+            raise Stop(Outcome.IMPOSSIBLE, report.error)
+        self.database.execute(f"DELETE FROM django_migrations WHERE id > {last_id}")
+        snapshot = self.database.take_snapshot()
+        self._migrate("--fake")
+        if self.database.take_snapshot() != snapshot:
+            raise Stop(Outcome.COMMAND, "migrate --fake has changed tables")
+        self._deploy_with_downtime()
+
+    def _deploy_killing_commands(self, rollout: Rollout) -> None:
+        self._kill(["migrate", "--pre-deploy"], rollout.kill_pre_deploy_at)
+        self._begin_rollout()
+        self._stop("old")
+        self._kill(["migrate"], rollout.kill_post_deploy_at)
+        self._post_deploy()
+        self._promote_new_release()
+
+    def _deploy_and_roll_back(self) -> None:
+        """Roll back to a named migration. That needs a rollout with migrations of one app."""
+        old_project = self.deployed.project
+        new_files = self.latest.project.get_migration_files() - old_project.get_migration_files()
+        app_labels = {path.parts[0] for path in new_files}
+        all_files = self.latest.project.get_migration_files()
+        is_squashed = any("_squashed_" in path.name for path in all_files)
+        if len(app_labels) != 1 or is_squashed:
+            self._deploy()
+            return
+        [app_label] = app_labels
+        self._deploy_and_revert(app_label, old_project.get_migration_names(app_label)[-1])
+
+    def _deploy_and_undo(self) -> None:
+        self._deploy_and_revert(f"--undo={self.undo_time}")
+
+    def _deploy_and_revert(self, *target: str) -> None:
+        self._begin_rollout()
+        self._stop("old")
+        self._post_deploy()
+        self.traffic.keys += self.reference.give_up_resting_rows()
+        self._correct_rows()
+        try:
+            self._pre_deploy(*target)
+        except Refusal:  # The team keeps the new release.
+            self.refusals += 1
+            self._promote_new_release()
+            return
+        self._start("old", self.deployed)
+        self.traffic.serve()
+        self._stop("new")
+        self._migrate(*target)
+        self._check_reverted()
+
+    def _abandon_and_undo(self) -> None:
+        self._abandon()
+        self.traffic.keys += self.reference.give_up_resting_rows()
+        self._correct_rows()
+        if not self._migrate_unless_refused(f"--undo={self.undo_time}"):
+            self.refusals += 1
+            return
+        self._check_reverted()
+
+    # The steps of which the pipelines consist.
+
+    def _begin_rollout(self) -> None:
+        """Run the pre-deploy stage, and let both releases serve."""
+        self._pre_deploy()
+        self._start("new", self.latest)
+        self.traffic.serve()
+
+    def _pre_deploy(self, *target: str) -> None:
+        """Run ``migrate --pre-deploy``, or raise ``Refusal``."""
+        if not self._migrate_unless_refused("--pre-deploy", *target):
+            raise Refusal
+        self.is_complete = False
+
+    def _post_deploy(self) -> None:
+        self._migrate()
+        self._check_complete()
+
+    def _check_complete(self) -> None:
+        """Compare the database with plain Django's, and let the new release serve."""
+        step = self.traffic.step
+        compare_schemas(self.database.read_schema(), self.latest.schema, step)
+        with self.traffic.expecting_success("new", "read"):
+            self.reference.compare_rows(self.traffic.releases["new"], step)
+        self.traffic.serve()
+        self.is_complete = True
+
+    def _check_reverted(self) -> None:
+        """Check that the database is that of the old release again."""
+        step = self.traffic.step
+        self.traffic.serve()
+        self._correct_rows()
+        # The old release may have postponed migrations of its own.
+        self._migrate(build=self.deployed)
+        compare_schemas(self.database.read_schema(), self.deployed.schema, step)
+        self.undo_time = None
+
+    def _start(self, role: str, build: Build) -> None:
+        self.traffic.start(role, Release(build.project.design, self.database))
+
+    def _stop(self, role: str) -> None:
+        """Stop one of two releases."""
+        self.traffic.stop(role)
+        self._correct_rows()
+
+    def _promote_new_release(self) -> None:
+        self.traffic.start("old", self.traffic.releases.pop("new"))
+        self.deployed = self.latest
+        self.undo_time = None
+
+    def _add_resting_rows(self) -> None:
+        full_key = next(self.traffic.numbers)
+        sparse_key = next(self.traffic.numbers)
+        with self.traffic.expecting_success("old", "write"):
+            self.reference.add_resting_rows(self.traffic.releases["old"], full_key, sparse_key)
+
+    def _correct_rows(self) -> None:
+        self.traffic.correct_rows()
+        if self.history.has_large_tables:
+            self.database.enlarge_tables()
+
+    # Running migrate.
+
+    def _make_command(self, arguments: list[str], build: Build | None = None) -> Command:
+        folder = (build or self.latest).project.folder
+        role = None if self.history.extra is Extra.NONE else extras.OWNER_ROLE
+        return Command(folder, self.database, [*arguments, "--noinput"], role=role)
+
+    def _run(self, command: Command) -> Report:
+        report = run_command(command)
+        self.traffic.step = _describe(command)
+        logger.info("[%s] $ %s", command.folder.name, " ".join(command.arguments))
+        logger.info("%s%s", report.output, report.error)
+        return report
+
+    def _try_migrate(self, *arguments: str, build: Build | None = None) -> Report:
+        """Run migrate. If it fails cleanly because of an extra, run it again without the extra."""
+        command = self._make_command(["migrate", *arguments], build)
+        if self.history.extra is Extra.NONE or self.rollouts == 0:
+            return self._run(command)
+        with extras.installed(self.history.extra, self.database, self.database.get_tables()):
+            report = self._run(command)
+        if report.status in {Status.SUCCEEDED, Status.CRASHED}:
+            return report
+        self.traffic.step += f" failed because of a {self.history.extra}"
+        for role in self.traffic.releases:
+            self.traffic.check_values(role)
+        if len(self.traffic.releases) == 1:
+            self.traffic.serve()
+            self._correct_rows()
+        return self._run(command)
+
+    def _migrate(self, *arguments: str, build: Build | None = None) -> None:
+        """Run migrate with the files of a build, by default the latest. It has to succeed."""
+        self._check_success(self._try_migrate(*arguments, build=build))
+
+    def _migrate_unless_refused(self, *arguments: str) -> bool:
+        """Run migrate, and return whether it succeeded. The only alternative is a refusal."""
+        snapshot = self.database.take_snapshot()
+        applied_migrations = self.database.read_applied_migrations()
+        report = self._try_migrate(*arguments)
+        if report.status is not Status.DECLINED:
+            self._check_success(report)
+            return True
+        current = self.database.take_snapshot()
+        if self.history.extra is not Extra.NONE:  # A release has served after the first attempt.
+            current = replace(current, rows=snapshot.rows)
+        if current != snapshot or self.database.read_applied_migrations() != applied_migrations:
+            message = f"{self.traffic.step} refuses after it has made changes: {report.error}"
+            raise Stop(Outcome.COMMAND, message)
+        return False
+
+    def _kill(self, arguments: list[str], kill_at: int) -> None:
+        """Kill a command, unless it has fewer statements, and let the live release go on."""
+        report = self._run(replace(self._make_command(arguments), kill_at=kill_at))
+        if report.status is Status.KILLED:
+            self.traffic.step += " was killed"
+            self.traffic.serve()
+            self._correct_rows()
+
+    def _check_success(self, report: Report) -> None:
+        if report.status is not Status.SUCCEEDED:
+            status = report.status.name.lower().replace("_", " ")
+            raise Stop(Outcome.COMMAND, f"{self.traffic.step}: {status}: {report.error}")
+
+
+def _describe(command: Command) -> str:
+    """Return a command line without what differs from run to run."""
+    words = [argument.partition("=")[0] for argument in command.arguments]
+    words.remove("--noinput")
+    return " ".join(words)

@@ -1,0 +1,247 @@
+"""The Python source of the simulated project: its models, and hand-written migrations."""
+
+from collections import defaultdict
+
+from tests.simulator import changes
+from tests.simulator.changes import CONVERSION_OFFSET, Change, DeclaredStage
+from tests.simulator.design import (
+    APP_LABELS,
+    CONDITIONAL_RULES,
+    DECIMALS,
+    PARENTS,
+    TEXTS,
+    Design,
+    Field,
+    Kind,
+    Model,
+    Rule,
+    RuleKind,
+)
+
+MODELS_HEADER = """\
+import decimal
+import uuid
+
+from django.db import models
+from django.db.models.functions import Cast
+from django.utils import timezone
+"""
+
+MIGRATION = """\
+from functools import partial
+
+from django.db import migrations, models
+from django.db.models.functions import Coalesce
+
+import data_migrations
+from syzygy import Stage, operations
+
+
+class Migration(migrations.Migration):
+    {attributes}
+    dependencies = [({app_label!r}, {dependency!r})]
+    operations = [{operations}]
+"""
+
+# In a module of their own, so that squashed migrations can import the functions.
+DATA_MIGRATIONS = """\
+def save_all_rows(apps, schema_editor, *, model):
+    for row in apps.get_model(model).objects.all():
+        row.save()
+
+
+def fill_nulls(apps, schema_editor, *, model, name, value):
+    apps.get_model(model).objects.filter(**{name: None}).update(**{name: value})
+"""
+
+FIELD_CLASSES = {
+    Kind.CHAR_10: "CharField",
+    Kind.CHAR_30: "CharField",
+    Kind.TEXT: "TextField",
+    Kind.SMALL_INTEGER: "SmallIntegerField",
+    Kind.INTEGER: "IntegerField",
+    Kind.BIG_INTEGER: "BigIntegerField",
+    Kind.POSITIVE_INTEGER: "PositiveIntegerField",
+    Kind.DECIMAL_8_2: "DecimalField",
+    Kind.DECIMAL_9_3: "DecimalField",
+    Kind.DECIMAL_11_1: "DecimalField",
+    Kind.BOOLEAN: "BooleanField",
+    Kind.DATETIME: "DateTimeField",
+    Kind.UUID: "UUIDField",
+    Kind.JSON: "JSONField",
+    Kind.TOKEN: "UUIDField",
+    Kind.GENERATED: "GeneratedField",
+    Kind.FOREIGN_KEY: "ForeignKey",
+    Kind.MANY_TO_MANY: "ManyToManyField",
+}
+FIXED_ARGUMENTS = {
+    Kind.CHAR_10: ["max_length=10"],
+    Kind.CHAR_30: ["max_length=30"],
+    Kind.DECIMAL_8_2: ["max_digits=8", "decimal_places=2"],
+    Kind.DECIMAL_9_3: ["max_digits=9", "decimal_places=3"],
+    Kind.DECIMAL_11_1: ["max_digits=11", "decimal_places=1"],
+    Kind.GENERATED: ["output_field=models.BigIntegerField()", "db_persist=True"],
+    Kind.FOREIGN_KEY: ["on_delete=models.CASCADE", "related_name='+'"],
+    Kind.MANY_TO_MANY: ["related_name='+'"],
+}
+
+
+def get_label(model_name: str) -> str:
+    """Return the name of a model with its app."""
+    return f"{APP_LABELS[model_name]}.{model_name}"
+
+
+def render_models(design: Design, app_label: str) -> str:
+    """Return the models.py of an app."""
+    models = [model for model in design.get_models() if APP_LABELS[model.name] == app_label]
+    return "\n\n".join([MODELS_HEADER, *map(_render_model, models)])
+
+
+def _render_model(model: Model) -> str:
+    if model.name in PARENTS:
+        lines = [f"class {model.name}({PARENTS[model.name]}):"]
+    else:
+        key_class = "BigAutoField" if model.has_big_key else "AutoField"
+        lines = [
+            f"class {model.name}(models.Model):",
+            f"    id = models.{key_class}(primary_key=True)",
+        ]
+    for name, field in model.fields.items():
+        lines.append(f"    {name} = {_render_field(field)}")
+    lines.append("    class Meta:")
+    lines.append(f"        app_label = {APP_LABELS[model.name]!r}")
+    options = defaultdict(list)
+    for rule in model.rules:
+        options[_get_meta_option(rule)].append(_render_rule(model, rule))
+    for option, rules in options.items():
+        lines.append(f"        {option} = [{', '.join(rules)}]")
+    return "\n".join(lines) + "\n"
+
+
+def _render_field(field: Field) -> str:
+    field_class = FIELD_CLASSES[field.kind]
+    arguments = [*FIXED_ARGUMENTS.get(field.kind, [])]
+    if field.related_model:
+        arguments.append(f"to={get_label(field.related_model)!r}")
+    if field.generated_from:
+        arguments.append(f"expression=Cast({field.generated_from!r}, models.BigIntegerField()) + 1")
+    if field.kind is Kind.FOREIGN_KEY and field.unique:
+        field_class = "OneToOneField"
+    elif field.unique:
+        arguments.append("unique=True")
+    elif field.is_written:
+        arguments.append(f"db_index={field.db_index}")
+    arguments += _render_column_options(field)
+    return f"models.{field_class}({', '.join(arguments)})"
+
+
+def _render_column_options(field: Field) -> list[str]:
+    options = []
+    if field.null:
+        options.append("null=True")
+    if field.db_column:
+        options.append(f"db_column={field.db_column!r}")
+    if not field.db_constraint:
+        options.append("db_constraint=False")
+    if field.default is not None:
+        options.append(f"default={_render_default(field.kind, field.default)}")
+    if field.db_default is not None:
+        options.append(f"db_default={_render_default(field.kind, field.db_default)}")
+    return options
+
+
+def _render_default(kind: Kind, number: int) -> str:
+    if kind in TEXTS:
+        return f"'{number}'"
+    if kind in DECIMALS:
+        return f"decimal.Decimal('{number}')"
+    defaults = {
+        Kind.BOOLEAN: str(number == 1),
+        Kind.DATETIME: "timezone.now",
+        Kind.UUID: f"uuid.UUID(int={number})",
+        Kind.TOKEN: "uuid.uuid4",
+        Kind.JSON: "dict" if number == 1 else "list",
+    }
+    return defaults.get(kind, str(number))
+
+
+def _get_meta_option(rule: Rule) -> str:
+    if rule.kind is RuleKind.UNIQUE_TOGETHER:
+        return "unique_together"
+    if rule.kind in {RuleKind.INDEX, RuleKind.CONDITIONAL_INDEX}:
+        return "indexes"
+    return "constraints"
+
+
+def _render_rule(model: Model, rule: Rule) -> str:
+    if rule.kind is RuleKind.UNIQUE_TOGETHER:
+        return repr(tuple(rule.field_names))
+    identities = [str(model.fields[name].identity) for name in rule.field_names]
+    name = "_".join([model.name.lower(), rule.kind, *identities])
+    condition = f"condition=models.Q({rule.field_names[-1]}__gte=0)"
+    if rule.kind is RuleKind.CHECK:
+        return f"models.CheckConstraint({condition}, name={name!r})"
+    rule_class = "Index" if _get_meta_option(rule) == "indexes" else "UniqueConstraint"
+    if rule.kind in CONDITIONAL_RULES:
+        return f"models.{rule_class}(fields={rule.field_names[:1]}, {condition}, name={name!r})"
+    return f"models.{rule_class}(fields={rule.field_names}, name={name!r})"
+
+
+def render_migration(change: Change, before: Design, dependency: str) -> str:
+    """Return the migration for a hand-written change of the design ``before``."""
+    attributes = ""
+    model = change.model.lower()
+    label = get_label(change.model)
+    match change:
+        case changes.RenameColumn(name=name, new_name=new_name):
+            arguments = f"{model!r}, {name!r}, {new_name!r}, stage=Stage.PRE_DEPLOY"
+            operations = f"operations.RenameField({arguments})"
+        case changes.ConvertByHand():
+            operations = _render_conversion(change, before.models[change.model])
+        case changes.FillWithBackfill(name=name, value=value, stage=stage):
+            attributes = "atomic = False"
+            arguments = f"{model!r}, {name!r}, {value}, stage={_render_stage(stage)}"
+            operations = f"operations.Backfill({arguments})"
+        case changes.FillWithRunPython(name=name, value=value, stage=stage):
+            attributes = f"stage = {_render_stage(stage)}"
+            arguments = f"model={label!r}, name={name!r}, value={value}"
+            operations = _render_run_python("fill_nulls", arguments)
+        case changes.SaveAllRows(stage=stage):
+            attributes = f"stage = {_render_stage(stage)}"
+            operations = _render_run_python("save_all_rows", f"model={label!r}")
+        case _:
+            raise TypeError(f"{change} has no hand-written migration.")
+    return MIGRATION.format(
+        attributes=attributes,
+        app_label=APP_LABELS[change.model],
+        dependency=dependency,
+        operations=operations,
+    )
+
+
+def _render_stage(stage: DeclaredStage) -> str:
+    return "None" if stage is DeclaredStage.NONE else f"Stage.{stage.name}"
+
+
+def _render_run_python(function: str, arguments: str) -> str:
+    code = f"partial(data_migrations.{function}, {arguments})"
+    return f"migrations.RunPython({code}, migrations.RunPython.noop)"
+
+
+def _render_conversion(change: changes.ConvertByHand, model: Model) -> str:
+    source = model.fields[change.name]
+    target = model.fields[change.target]
+    forwards = f"models.F({change.name!r}) + {CONVERSION_OFFSET}"
+    backwards = f"models.F({change.target!r}) - {CONVERSION_OFFSET}"
+    # docs/converting.rst: if only one side allows NULL, say what it becomes on the other side.
+    if source.null and not target.null:
+        forwards = f"Coalesce({forwards}, {CONVERSION_OFFSET})"
+    if target.null and not source.null:
+        backwards = f"Coalesce({backwards}, 0)"
+    model_name = model.name.lower()
+    return (
+        f"operations.ConvertFields({model_name!r}, "
+        f"forwards={{{change.target!r}: {forwards}}}, "
+        f"backwards={{{change.name!r}: {backwards}}}), "
+        f"migrations.RemoveField({model_name!r}, {change.name!r})"
+    )
