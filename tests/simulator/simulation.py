@@ -174,6 +174,7 @@ class Simulation:
             raise Stop(Outcome.IMPOSSIBLE, report.error)
         self.database.execute(f"DELETE FROM django_migrations WHERE id > {last_id}")
         snapshot = self.database.take_snapshot()
+        self._migrate_unless_refused("--pre-deploy", "--fake")
         self._migrate("--fake")
         if self.database.take_snapshot() != snapshot:
             raise Stop(Outcome.COMMAND, "migrate --fake has changed tables")
