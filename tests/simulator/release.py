@@ -127,7 +127,9 @@ class Release:
             rows = self._get_rows(model).filter(pk=key)
             exists = rows.update(**values) if values else rows.exists()
             if not exists:
-                rows.create(pk=key, **values)
+                row = rows.create(pk=key, **values)
+                # Applications often save a new object again. It lacks what triggers have computed.
+                row.save()
             for name, field in model.fields.items():
                 if field.kind is Kind.MANY_TO_MANY:
                     getattr(rows.get(), name).add(key)
