@@ -15,7 +15,7 @@ class Shrinker:
     """Tries simpler histories, and keeps each one that has the same fault."""
 
     def __init__(self, history: History, result: Result, play: Callable[[History], Result]) -> None:
-        self.history = replace(history, rollouts=history.rollouts[: result.rollouts])
+        self.history = _until_fault(history, result)
         self.result = result
         self.play = play
 
@@ -36,11 +36,15 @@ class Shrinker:
             candidate = candidates[failures]
             result = self.play(candidate)
             if result.signature == self.result.signature:
-                self.history = candidate
+                self.history = _until_fault(candidate, result)
                 self.result = result
-                candidates = list(get_candidates(candidate))
+                candidates = list(get_candidates(self.history))
             else:
                 failures += 1
+
+
+def _until_fault(history: History, result: Result) -> History:
+    return replace(history, rollouts=history.rollouts[: result.rollouts])
 
 
 def _without_each(items: list[T]) -> Iterator[list[T]]:
