@@ -35,6 +35,8 @@ from tests.simulator.databases import Database
 from tests.simulator.design import APPS
 
 TIMEOUT_SECONDS = 120
+# The exit code of makemigrations --noinput if a new required field has no default.
+MAKEMIGRATIONS_NEEDS_ANSWER = 3
 # The driver raises this error as an OperationalError.
 MYSQL_INVALID_USE_OF_NULL = 1138
 WRITING_STATEMENT = re.compile(r"\s*(ALTER|CREATE|DROP|UPDATE|INSERT|DELETE)\b")
@@ -55,7 +57,7 @@ class Status(Enum):
     """How a command ended."""
 
     SUCCEEDED = auto()
-    # It raised a CommandError on purpose.
+    # It raised a CommandError on purpose, or makemigrations had to ask a question.
     DECLINED = auto()
     # The database rejected a statement because of the rows, or for another reason.
     ROWS_REJECTED = auto()
@@ -155,6 +157,8 @@ def _execute(command: Command) -> Report:
 
 def classify(error: BaseException) -> Status:
     """Return the status for an exception. A CommandError may only be the wrapper of another."""
+    if isinstance(error, SystemExit) and error.code == MAKEMIGRATIONS_NEEDS_ANSWER:
+        return Status.DECLINED
     if not isinstance(error, CommandError | DatabaseError):
         return Status.CRASHED
     while isinstance(error, CommandError) and error.__cause__ is not None:
