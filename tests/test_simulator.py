@@ -33,6 +33,8 @@ def simulate(*arguments: str) -> None:
     command = [sys.executable, "-m", "tests.simulator", *arguments]
     process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert process.returncode == 0, process.stdout + process.stderr
+    # A history that plain Django can't play proves little.
+    assert process.stdout.count(Outcome.IMPOSSIBLE.name) <= 2, process.stdout
 
 
 def get_changes(history: History) -> list[Change]:

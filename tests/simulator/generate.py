@@ -27,6 +27,13 @@ CHANGES_IN_FIRST_RELEASE = 12
 # How often the arguments of a change are drawn before another type of change is tried.
 ATTEMPTS = 20
 
+ADDITIONS = [
+    changes.AddField,
+    changes.AddGeneratedField,
+    changes.AddRelation,
+    changes.AddSpareField,
+    changes.AddToken,
+]
 PIPELINE_WEIGHTS = {
     Pipeline.NORMAL: 9,
     Pipeline.REPEATED: 1,
@@ -74,7 +81,7 @@ SCHEMA = Theme(
         changes.AddRelation: 2,
         changes.AddToken: 0.5,
         changes.AddGeneratedField: 1,
-        changes.AddSpareField: 1,
+        changes.AddSpareField: 2,
         changes.RemoveField: 4,
         changes.AllowNull: 1.5,
         changes.ForbidNull: 2,
@@ -101,7 +108,7 @@ SCHEMA = Theme(
 DATA = Theme(
     weights={
         changes.AddField: 4,
-        changes.AddSpareField: 0.5,
+        changes.AddSpareField: 1,
         changes.RemoveField: 1.5,
         changes.AllowNull: 3,
         changes.ForbidNull: 5,
@@ -127,7 +134,7 @@ DATA = Theme(
 COPIES = Theme(
     weights={
         changes.AddField: 1,
-        changes.AddSpareField: 2,
+        changes.AddSpareField: 4,
         changes.RemoveField: 1,
         changes.ForbidNull: 1,
         changes.WidenKey: 1,
@@ -199,7 +206,26 @@ class Team:
     def invent_release(self) -> list[PullRequest]:
         """Return the pull requests of a rollout."""
         count = self.random.choice(self.theme.pull_request_counts)
-        return [self._invent_pull_request() for _ in range(count)]
+        pull_requests = []
+        for _ in range(count):
+            pull_request = self._invent_pull_request()
+            pull_requests.append(pull_request)
+            # Other spare fields are left for a conversion in a later rollout.
+            if isinstance(pull_request[0], changes.AddSpareField) and self.random.random() < 0.7:
+                pull_requests += self._invent_conversion(pull_request[0])
+        return pull_requests
+
+    def _invent_conversion(self, spare: changes.AddSpareField) -> list[PullRequest]:
+        """Return a pull request that converts a field to the spare one, or none if none can."""
+        for name in get_field_names(spare.model):
+            conversion = changes.ConvertByHand(spare.model, name, target=spare.name)
+            try:
+                conversion.apply(self.design)
+            except Impossible:
+                continue
+            self._remember(conversion)
+            return [[conversion]]
+        return []
 
     def _invent_pull_request(self) -> PullRequest:
         self.design.removed.clear()
@@ -218,8 +244,8 @@ class Team:
         while True:
             change_class = _choose_weighted(self.random, weights)
             is_focused = self.random.random() < self.theme.focus
-            if change_class.__name__.startswith("Add"):
-                is_focused = self.random.random() < 0.1  # Only possible after a removal.
+            if change_class in ADDITIONS:  # The recent name is only free after a removal.
+                is_focused = self.random.random() < 0.1
             for _ in range(ATTEMPTS):
                 subject = self.recent if is_focused else self._choose_field()
                 change = self._draw_change(change_class, subject)

@@ -128,12 +128,12 @@ class Simulation:
         self._promote_new_release()
 
     def _deploy_repeating_commands(self) -> None:
+        has_postponed_migrations = not self.is_complete
         self._pre_deploy()
         self._migrate("--pre-deploy")
         self._start("new", self.latest)
         self.traffic.serve()
-        # Only if the old release has no postponed migrations of its own.
-        if self.are_rows_proven:
+        if not has_postponed_migrations:  # For those, the rows would need a correction first.
             self._migrate(build=self.deployed)
             self.traffic.step = "migrate by a pod of the old release"
             self.traffic.serve()
