@@ -14,6 +14,7 @@ from django.db.migrations import Migration
 from syzygy.exceptions import AmbiguousPlan
 from tests.settings import VENDOR
 from tests.simulator.changes import CHANGE_CLASSES, Change, CreateModel, RenameColumn
+from tests.simulator.cli import parse_seeds
 from tests.simulator.commands import Status, classify
 from tests.simulator.generate import generate_history
 from tests.simulator.history import History, Pipeline, dump_history, load_history
@@ -22,8 +23,8 @@ from tests.simulator.shrink import Shrinker
 
 ROOT = Path(__file__).parent.parent
 REGRESSIONS = ROOT / "tests" / "simulator" / "regressions.jsonl"
-# In batches, which can run in parallel. Each batch starts an interpreter.
-SEEDS = ["0,1,3", "4:7"]
+# Together these have every type of change. The two batches can run in parallel.
+SEEDS = ["1,18,19,23,28,33,36,39,43", "46,47,57,61,63,66,70,77,78"]
 # Rollbacks and killed commands have known faults.
 SKIPPED_PIPELINES = [Pipeline.KILLED, Pipeline.ROLLBACK, Pipeline.UNDO, Pipeline.ABANDONED_UNDO]
 
@@ -61,8 +62,8 @@ def test_fixed_faults_stay_fixed(tmp_path: Path) -> None:
     simulate("--replay", str(histories))
 
 
-def test_every_type_of_change_is_generated() -> None:
-    histories = [generate_history(seed, list(Pipeline)) for seed in range(100)]
+def test_fixed_seeds_have_every_type_of_change() -> None:
+    histories = [generate_history(seed, list(Pipeline)) for seed in parse_seeds(",".join(SEEDS))]
     generated = {type(change) for history in histories for change in get_changes(history)}
     assert generated == set(CHANGE_CLASSES)
 
