@@ -1,6 +1,7 @@
 """Which migrations are new since a git commit."""
 
 import ast
+import logging
 import os
 import subprocess
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -13,6 +14,8 @@ from django.db.migrations import Migration
 from django.db.migrations.loader import MigrationLoader
 
 from syzygy.stages.ordering import Key
+
+logger = logging.getLogger("syzygy")
 
 
 def find_new(migrations: Collection[Key], ref: str) -> set[Key]:
@@ -45,7 +48,8 @@ def find_edited(migrations: Mapping[Key, Migration], ref: str) -> Iterator[tuple
     """
     try:
         start = run_git("merge-base", ref, "HEAD").strip()  # Others may have added some since.
-    except CommandError:  # A shallow clone doesn't tell.
+    except CommandError:
+        logger.warning("Edited migrations aren't checked: git finds no merge base with %s.", ref)
         return
     names = run_git("diff", "--name-only", "--no-renames", "--diff-filter=DM", "-z", start)
     top, files = top_level(), _find_files(migrations, names.split("\0"))

@@ -27,6 +27,10 @@ _POSTGRESQL = [
     "WHERE name IN ('idle_in_transaction_session_timeout', 'transaction_timeout')",
     "SELECT pg_try_advisory_xact_lock(hashtext('syzygy migrate'), {schema})",
 ]
+_LOST = (
+    "The server has ended the connection that held the migration lock, so another process may be "
+    "migrating. Run the command again."
+)
 # What each thread has locked, by the alias of the database. An attempt tells whether it still has.
 _held: dict[tuple[int, str], Generator[bool, None, None]] = {}
 
@@ -77,13 +81,11 @@ def claim(recorder: MigrationRecorder, migration: Migration, *, is_applied: bool
 def check_lock(connection: BaseDatabaseWrapper) -> None:
     """Raise ``CommandError`` if this process had the lock, and has lost it."""
     lock = _held.get((threading.get_ident(), connection.alias))
-    with suppress(Error):
-        if lock is None or next(lock, False):
-            return
-    raise CommandError(
-        "The server has ended the connection that held the migration lock, so another process may "
-        "be migrating. Run the command again."
-    )
+    try:
+        if lock is not None and not next(lock, False):
+            raise CommandError(_LOST)
+    except Error as error:
+        raise CommandError(f"{_LOST}\n{error}".strip()) from error
 
 
 def _lock_transaction(connection: BaseDatabaseWrapper) -> Generator[bool, None, None]:
@@ -124,8 +126,9 @@ def _lock_session(connection: BaseDatabaseWrapper) -> Generator[bool, None, None
         while True:
             yield fetch(connection, take)[0][0] == 1
     finally:
-        with suppress(Error):
-            fetch(connection, "DO RELEASE_ALL_LOCKS()")  # It has one for each attempt.
+        # A session that has ended has lost its locks. A live one has a lock for each attempt.
+        if connection.connection is not None and connection.is_usable():
+            connection.connection.cursor().execute("DO RELEASE_ALL_LOCKS()")
 
 
 def _lock_file(connection: BaseDatabaseWrapper) -> Generator[bool, None, None]:

@@ -549,7 +549,25 @@ REFUSED = {
     "add-unique-null-then-add-unique-text": "NULL",
     "add-with-together-then-add-with-check": "Move one",
     "add-with-together-then-add-with-unique-set": "Move one",
-    "db-constraint-added-and-back": "follows",
+    # The second pull request lifts a restriction of the first, which is more than a constraint.
+    "db-default-removed-and-back": "lifts",
+    "db-default-removed-then-db-default-changed": "lifts",
+    "db-default-removed-then-remove-db-default": "lifts",
+    "narrow-integer-and-back": "lifts",
+    "narrow-text-and-back": "lifts",
+    "null-to-db-default-and-back": "lifts",
+    "null-to-required-and-back": "lifts",
+    "null-to-required-then-remove-null": "lifts",
+    "other-scale-and-back": "lifts",
+    "other-scale-then-widen-decimal": "lifts",
+    "other-sign-and-back": "lifts",
+    "other-sign-then-comments": "lifts",
+    "other-sign-then-db-default-added": "lifts",
+    "other-sign-then-db-index-added": "lifts",
+    "other-sign-then-only-python": "lifts",
+    "other-sign-then-widen-integer": "lifts",
+    "swap-together-and-back": "lifts",
+    "widen-and-tighten-text-and-back": "lifts",
 }
 
 

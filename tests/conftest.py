@@ -9,7 +9,7 @@ import signal
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from subprocess import CompletedProcess
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import pytest
 import sqlparse
@@ -20,6 +20,9 @@ from django.db.migrations.writer import MigrationWriter
 
 from tests.processes import MANAGE, ForkServer, fork_server
 from tests.settings import VENDOR
+
+if TYPE_CHECKING:
+    from tests.books import Books
 
 ROOT = Path(__file__).parent.parent
 collect_ignore = []
@@ -159,3 +162,13 @@ def project(
 ) -> Project:
     monkeypatch.syspath_prepend(tmp_path)
     return Project(tmp_path, settings, processes)
+
+
+@pytest.fixture
+def books(
+    project: Project, database: None, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> Books:
+    from tests.books import Books  # It needs Django to be set up, and imports this module.
+
+    settings.INSTALLED_APPS = ["syzygy", "tests.shop", "tests.press"]
+    return Books(project, monkeypatch)

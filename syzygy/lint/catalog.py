@@ -86,7 +86,7 @@ def check(code: str) -> Callable[[Check], Check]:
 
 # What breaks a release at once in the wrong stage. Others do so if it writes certain values.
 SURE = {"add-field", "create-model", "delete-model", "drop-by-sql", "remove-field"}
-SURE |= {"add-default", "remove-default"}
+SURE |= {"add-default", "convert-fields", "remove-default"}
 
 
 @check("unsafe")

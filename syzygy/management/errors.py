@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from traceback import walk_tb
 from typing import Any
 
@@ -32,11 +32,13 @@ def explained() -> Iterator[None]:
     """
     try:
         yield
-    except CommandError:
+    except CommandError as error:
+        if notes := vars(error).pop("__notes__", None):  # Django prints only the message.
+            error.args = ("\n".join([str(error), *notes]),)
         raise
     except Exception as error:
         if text := _explain(error):
-            raise CommandError(text) from error
+            raise CommandError("\n".join([text, *getattr(error, "__notes__", [])])) from error
         raise
 
 
@@ -92,7 +94,9 @@ def _explain_refusal(error: DatabaseError, found: dict[type, Any], step: str) ->
         advice = "If an interrupted run has done this already, do the rest of the migration by hand"
         lines.append(f'{advice}, and run "{command}{name_database(executor.connection.alias)}".')
     if isinstance(error, IntegrityError):
-        with suppress(Exception):  # This is help, and must not hide the error.
+        try:
             state, connection = executor.get_state(), executor.connection
             lines += find_obstacles(migration.app_label, migration.operations, state, connection)
+        except Exception as failure:  # noqa: BLE001 - the first error matters more
+            lines.append(f"Syzygy can't name the rows: {type(failure).__name__}: {failure}")
     return "\n".join([*lines, "Correct the cause, and run the command again."])

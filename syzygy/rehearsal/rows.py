@@ -7,8 +7,8 @@ from datetime import date, timedelta
 from random import Random
 from typing import Any
 
-from django.core.exceptions import ValidationError
-from django.db import router, transaction
+from django.core.exceptions import FieldError, ValidationError
+from django.db import DatabaseError, router, transaction
 from django.db.models import AutoField, BaseConstraint, F, ForeignKey, Model, Q, UniqueConstraint
 from django.db.models.fields.proxy import OrderWrt
 
@@ -109,8 +109,11 @@ class RowFactory:
         try:
             with transaction.atomic(using=self.alias):
                 constraint.validate(model, row, exclude=unknown, using=self.alias)
-        except Exception as error:  # noqa: BLE001 - Django can't tell; the database will.
-            return not isinstance(error, ValidationError)
+        except ValidationError:
+            return False
+        except (DatabaseError, FieldError):
+            # Django can't evaluate the constraint without the row. The INSERT is going to tell.
+            return True
         return True
 
 

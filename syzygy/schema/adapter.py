@@ -31,6 +31,19 @@ from syzygy.stages.ordering import find_code, flatten
 from syzygy.stages.restrictions import get_unique_sets
 from syzygy.stages.rules import model_key
 
+# The options of a field that affect its column, apart from the column's type.
+_OPTIONS_BESIDE_TYPE = (
+    "blank",
+    "db_collation",
+    "db_column",
+    "db_comment",
+    "db_default",
+    "db_index",
+    "default",
+    "null",
+    "unique",
+)
+
 
 def copy_models(state: ProjectState) -> ProjectState:
     """Return a copy of a state without its rendered models, which operations change quickly."""
@@ -82,6 +95,10 @@ class Adapter:
         """Return the operations that take the place of one."""
         if isinstance(operation, ops.SeparateDatabaseAndState):
             return [self._adapt_separate(operation, app_label)]
+        if isinstance(operation, ConvertFields):
+            conversion = copy(operation)
+            conversion.is_pre_deploy = self.stage is Stage.PRE_DEPLOY
+            return [conversion]
         model = model_key(operation, app_label)
         if model is None or model not in self.actual.models:
             return [operation]
@@ -257,9 +274,8 @@ def _keep_relaxations(declared: Any, actual: Any, altered: Any) -> Any:
     field = altered
     is_widened = has_room(actual, altered) and not has_room(altered, actual)
     if is_widened and has_room(altered, declared):
-        names = "blank db_column db_comment db_default db_index default null unique".split()
-        options = {name: getattr(altered, name) for name in names}
-        field = change(actual, db_collation=getattr(altered, "db_collation", None), **options)
+        options = {name: getattr(altered, name, None) for name in _OPTIONS_BESIDE_TYPE}
+        field = change(actual, **options)
     if actual.null and not declared.null and not altered.null:
         field = change(field, null=True)
     if declared.unique and altered.unique and not actual.unique:

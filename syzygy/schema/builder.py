@@ -8,11 +8,11 @@ a column has. To build what another statement does, add its template to :meth:`B
 """
 
 import re
-from contextlib import suppress
+from collections.abc import Callable
 from hashlib import sha256
 from typing import Any, NamedTuple
 
-from django.db import Error, IntegrityError, transaction
+from django.db import IntegrityError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import split_identifier
 
@@ -21,25 +21,43 @@ from syzygy.schema.waits import get_patience
 
 PREFIX = "syzygy_ahead_"
 
-# What has a temporary name: that, its table, how to remove it, and whether it is complete. The
-# parameters are a pattern of names, and twice the table; without one, all in the search path.
+# The parameters are a pattern of names, and twice the table; without one, all in the search path.
 _FIND_BUILT = """
-    SELECT name, owner::text, statement, is_valid FROM (
+    SELECT name, owner::text, statement, is_valid, column_name FROM (
         SELECT conname, conrelid::regclass,
-        format('ALTER TABLE %%s DROP CONSTRAINT %%I', conrelid::regclass, conname), convalidated
+        format('ALTER TABLE %%s DROP CONSTRAINT %%I', conrelid::regclass, conname), convalidated, ''
         FROM pg_constraint UNION ALL
         SELECT proname, tgrelid::regclass,
-        format('DROP FUNCTION %%s CASCADE', tgfoid::regproc), true
+        format('DROP FUNCTION %%s CASCADE', tgfoid::regproc), tgenabled = 'A', ''
         FROM pg_proc p JOIN pg_trigger ON tgfoid = p.oid UNION ALL
         SELECT split_part(description, ' ', 1), attrelid::regclass,
-        format('ALTER TABLE %%s DROP COLUMN %%I', attrelid::regclass, attname), true
+        format('ALTER TABLE %%s DROP COLUMN %%I', attrelid::regclass, attname), true, attname::text
         FROM pg_attribute JOIN pg_description ON (objoid, objsubid) = (attrelid, attnum) UNION ALL
         SELECT relname, indrelid::regclass,
-        format('DROP INDEX CONCURRENTLY %%s', oid::regclass), indisvalid
+        format('DROP INDEX CONCURRENTLY %%s', oid::regclass), indisvalid, ''
         FROM pg_class JOIN pg_index ON indexrelid = oid
-    ) AS found (name, owner, statement, is_valid)
+    ) AS found (name, owner, statement, is_valid, column_name)
     WHERE name ~ %s AND (owner = to_regclass(%s) OR %s::text IS NULL AND pg_table_is_visible(owner))
 """
+
+
+class Built(NamedTuple):
+    """An object that was built ahead of its migration, and has a temporary name.
+
+    A column has that name in its comment, and ``column`` is its own name. ``is_valid`` tells that
+    an index or a constraint is complete, or that a trigger is enabled.
+    """
+
+    name: str
+    table: str
+    drop_sql: str
+    is_valid: bool
+    column: str
+
+    @property
+    def is_new_column(self) -> bool:
+        """Whether it is a column that a migration adds, rather than a shadow column."""
+        return bool(self.column) and not self.column.startswith(PREFIX)
 
 
 def read_table(connection: BaseDatabaseWrapper, options: Any) -> tuple[dict[str, Any], Any]:
@@ -84,8 +102,9 @@ class Work(NamedTuple):
 class Builder:
     """Builds on one connection.
 
-    ``made`` has the temporary names that it gave, ``twins`` the names of columns that take the
-    place of others, by table and column.
+    ``made`` has the temporary names that it gave, and ``harmless`` those of the objects that can't
+    reject a write. ``twins`` has the names of columns that take the place of others, by table and
+    column.
     """
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
@@ -93,6 +112,7 @@ class Builder:
         self.patience: Any = get_patience(connection)
         self.editor: Any = type(connection).SchemaEditorClass
         self.made: list[str] = []
+        self.harmless: set[str] = set()
         self.twins: dict[tuple[str, str], str] = {}
 
     def plan(self, template: str, parts: dict[str, Any]) -> Work:
@@ -105,6 +125,8 @@ class Builder:
         finish = [template % parts]
         if template.startswith("CREATE ") and " INDEX " in template:
             build = [(template % renamed).replace(" INDEX ", " INDEX CONCURRENTLY ", 1)]
+            if not template.startswith("CREATE UNIQUE "):
+                self.harmless.add(new)
             schema, _ = split_identifier(table)
             finish = [f"""ALTER INDEX {f'"{schema}".' * bool(schema)}{new} RENAME TO {name}"""]
         elif template == editor.sql_create_unique:
@@ -132,14 +154,20 @@ class Builder:
                     parts[name] = parts[name].replace(column, twin)
         return parts
 
-    def build(self, work: Work) -> Work:
-        """Build it, unless an earlier run has. Raises ``IntegrityError`` if rows are in the way."""
+    def build(self, work: Work, before_validation: Callable[[], None] = lambda: None) -> Work:
+        """Build it, unless an earlier run has. Raises ``IntegrityError`` if rows are in the way.
+
+        ``before_validation`` is called before the last statement, which reads the existing rows.
+        """
 
         def build() -> None:
             if not self.is_valid(work):
                 self.clean([work.new], work.table)
-                for statement in work.build:
+                *preparations, validation = work.build
+                for statement in preparations:
                     self.ask(statement)
+                before_validation()
+                self.ask(validation)
 
         try:
             self.patience.retry(build)
@@ -150,17 +178,18 @@ class Builder:
 
     def is_valid(self, work: Work) -> bool | None:
         """Return whether it is built and valid; ``None`` if it isn't there."""
-        return next((row[3] for row in self.find_built(work.new, work.table)), None)
+        return next((each.is_valid for each in self.find_built(work.new, work.table)), None)
 
-    def find_built(self, pattern: str = f"^{PREFIX}", table: str = "") -> list[Any]:
-        """Return what has such a temporary name: that, its table, and how to remove it."""
-        return fetch(self.connection, _FIND_BUILT, pattern, table or None, table or None)
+    def find_built(self, pattern: str = f"^{PREFIX}", table: str = "") -> list[Built]:
+        """Return the objects whose temporary names match a regular expression."""
+        rows = fetch(self.connection, _FIND_BUILT, pattern, table or None, table or None)
+        return [Built(*row) for row in rows]
 
     def clean(self, names: list[str], table: str = "") -> None:
-        """Remove what has these temporary names."""
-        with suppress(Error):  # The connection may be gone.
-            while left := names and self.find_built("|".join(names), table):
-                self.ask(left[0][2])
+        """Drop the objects that have these temporary names."""
+        # Dropping one object can drop others, so look again each time.
+        while names and (leftovers := self.find_built("|".join(names), table)):
+            self.ask(leftovers[0].drop_sql)
 
     def name(self, sql: str) -> str:
         """Return the temporary name that stands for a statement until the migration runs."""

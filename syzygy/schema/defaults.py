@@ -13,9 +13,10 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.models import NOT_PROVIDED, Field, Func, Value
 from django.db.models.functions import Cast, Now
+from django.db.models.sql import Query
 from django.utils import timezone
 
-from syzygy.schema import fetch
+from syzygy.schema import fetch, insert_params
 from syzygy.stages.fields import change
 
 # How a DEFAULT begins that was kept for a new column: the next ``migrate`` drops it.
@@ -92,6 +93,15 @@ def find_mark(default: str) -> str:
 def get_mark(field: Any) -> str:
     """Return the mark of a field's DEFAULT, or ""."""
     return find_mark(getattr(field.db_default, "extra", {}).get("template", ""))
+
+
+def is_null_default(connection: BaseDatabaseWrapper, default: Any) -> bool:
+    """Return whether a ``db_default`` is a marked DEFAULT whose value is NULL."""
+    if not find_mark(getattr(default, "extra", {}).get("template", "")):
+        return False
+    query = Query(None)
+    compiled = query.get_compiler(connection=connection).compile(default.resolve_expression(query))
+    return bool(fetch(connection, f"SELECT ({insert_params(connection, *compiled)}) IS NULL")[0][0])
 
 
 def has_own_values(field: Any) -> bool:

@@ -1,7 +1,6 @@
 """Existing rows that will be in the way of a waiting migration."""
 
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from typing import Any, TypeAlias
 
 from django.db import DatabaseError, transaction
@@ -13,6 +12,7 @@ from django.db.models import CheckConstraint, Count, Q, QuerySet, UniqueConstrai
 from django.db.models.functions import Length, Round
 
 from syzygy.schema import fetch, insert_params
+from syzygy.schema.errors import STATEMENT_TIMEOUT, get_code, get_reason
 from syzygy.stages.fields import get_kind, has_room
 from syzygy.stages.ordering import flatten
 from syzygy.stages.rules import model_key
@@ -92,8 +92,12 @@ def _count(rows: QuerySet[Any], connection: BaseDatabaseWrapper) -> tuple[int | 
     if getattr(connection, "mysql_is_mariadb", False):
         start = f"SET STATEMENT max_statement_time = {PATIENCE} FOR {start}"
     query = insert_params(connection, *rows.query.get_compiler(connection=connection).as_sql())
-    with suppress(DatabaseError), transaction.atomic(using=connection.alias):
-        if connection.vendor == "postgresql":
-            fetch(connection, f"SET LOCAL statement_timeout = {limit}")
-        return fetch(connection, f"{start} ({query}) AS found")[0][0], query
-    return "not counted, as the table is big", query
+    try:
+        with transaction.atomic(using=connection.alias):
+            if connection.vendor == "postgresql":
+                fetch(connection, f"SET LOCAL statement_timeout = {limit}")
+            return fetch(connection, f"{start} ({query}) AS found")[0][0], query
+    except DatabaseError as error:
+        if get_code(error) in STATEMENT_TIMEOUT:
+            return "not counted, as the table is big", query
+        return f"not counted ({get_reason(error)})", query

@@ -10,9 +10,8 @@ from typing import Any
 from django.core.management import CommandError
 from django.db import DatabaseError
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 
-from syzygy.schema import fetch
+from syzygy.schema import fetch, views
 from syzygy.stages.fields import leave_out
 
 # How the names of indexes begin that a table has as long as it has triggers.
@@ -100,14 +99,18 @@ def follow(table: str, name: str, code: str) -> list[str]:
 
 def drop(connection: BaseDatabaseWrapper, name: str) -> None:
     """Drop the triggers of this name, if there are any."""
+    for statement in get_drop_sql(connection, name):
+        fetch(connection, statement)
+
+
+def get_drop_sql(connection: BaseDatabaseWrapper, name: str) -> list[str]:
+    """Return the statements that drop the triggers of this name, if there are any."""
     if connection.vendor == "postgresql":
-        fetch(connection, f"DROP FUNCTION IF EXISTS {name} CASCADE")
-    else:
-        fetch(connection, f"DROP TRIGGER IF EXISTS {name}_0")
-        fetch(connection, f"DROP TRIGGER IF EXISTS {name}")
+        return [f"DROP FUNCTION IF EXISTS {name} CASCADE"]
+    return [f"DROP TRIGGER IF EXISTS {name}_0", f"DROP TRIGGER IF EXISTS {name}"]
 
 
-class Editor(BaseDatabaseSchemaEditor):
+class Editor(views.Editor):
     """Django's schema editor. Triggers stay when it copies a table on SQLite, which drops them."""
 
     def _remake_table(self, model: Any, *args: Any, **options: Any) -> None:

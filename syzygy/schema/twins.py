@@ -2,9 +2,9 @@
 
 PostgreSQL would write the table anew, and lock it meanwhile. Instead the column gets a *twin* of
 the new type: a trigger keeps it in step, and :mod:`~syzygy.schema.batches` fills its old rows.
-Indexes and constraints are built on it, too. In the transaction of the migration the twin takes the
-place of the column, which only changes names. :func:`make_twins` does all this for
-:mod:`~syzygy.schema.online`.
+Indexes and constraints are built on it, too. Once the server has confirmed that both columns are
+equal in every row, the twin takes the place of the column in the transaction of the migration,
+which only changes names. :mod:`~syzygy.schema.allowlist` decides which tables may get a twin.
 
 An empty copy of the table tells what PostgreSQL makes of Django's statements: whether it writes the
 table anew, and which indexes, constraints and defaults the column has afterwards.
@@ -16,36 +16,24 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
-from django.db import transaction
+from django.core.management import CommandError
+from django.db import NotSupportedError, ProgrammingError, transaction
 
 from syzygy.schema import fetch, triggers
-from syzygy.schema.batches import fill_table
+from syzygy.schema.allowlist import find_obstacle_to_replacement
+from syzygy.schema.batches import fill_table, find_key_columns
 from syzygy.schema.builder import Builder, Step
+from syzygy.schema.errors import get_reason
+from syzygy.schema.verification import find_unverified_row
 
 _EMPTY = "pg_temp.syzygy_copy"
-# What is in the way of a second column: the parameters are the table and its column.
-FIND_OBSTACLE = """
-    WITH t AS (SELECT * FROM pg_class WHERE oid = to_regclass(%s))
-    SELECT 'it has partitions or inherits' FROM t WHERE relkind <> 'r'
-    OR EXISTS (SELECT FROM pg_inherits WHERE t.oid IN (inhrelid, inhparent)) UNION ALL
-    SELECT 'a publication replicates it' FROM t WHERE relreplident = 'i'
-    OR EXISTS (SELECT FROM pg_publication_tables WHERE (schemaname, tablename)
-               = (relnamespace::regnamespace::text, relname)) UNION ALL
-    SELECT 'privileges are granted on ' || attname FROM pg_attribute JOIN t ON attrelid = oid
-    WHERE attname = (parse_ident(%s)::name[])[1] AND attacl IS NOT NULL LIMIT 1
-"""
-# What else uses a column, but for the constraints that are dropped before.
-_FIND_USER = """
-    SELECT concat(pg_describe_object(classid, objid, objsubid), ' uses ', attname)
-    FROM pg_attribute JOIN pg_depend d ON refclassid = 'pg_class'::regclass
-    AND (refobjid, refobjsubid) = (attrelid, attnum)
-    LEFT JOIN pg_attrdef a ON (classid, objid) = ('pg_attrdef'::regclass, a.oid)
-    LEFT JOIN pg_constraint f ON (classid, objid) = ('pg_constraint'::regclass, f.oid)
-    WHERE attrelid = to_regclass(%s) AND attname = (parse_ident(%s)::name[])[1]
-    AND NOT (classid = 'pg_class'::regclass AND objsubid = 0)
-    AND (adrelid, adnum) IS DISTINCT FROM (attrelid, attnum)
-    AND (contype IS NULL OR contype = 'x'
-         OR (contype = 'f' AND conname !~ '^syzygy_' AND conname <> ALL(%s::text[]))) LIMIT 1
+# The changes of type that every value survives. The sync trigger of another one may reject a write.
+_LOSSLESS = {("smallint", "integer"), ("smallint", "bigint"), ("integer", "bigint")}
+# The privileges on a sequence, apart from those of its owner.
+_FIND_GRANTS = """
+    SELECT privilege_type, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END,
+    is_grantable
+    FROM pg_class, aclexplode(relacl) WHERE oid = to_regclass(%s) AND grantee <> relowner
 """
 # The indexes and checks of a table: how a statement begins that makes one, its name, and the rest.
 _FIND_PARTS = """
@@ -88,18 +76,44 @@ class Twin(NamedTuple):
     default: str | None
 
 
-def make_twins(
-    builder: Builder, steps: list[Step], table: str
-) -> Iterator[tuple[str, Callable[[], Iterable[str]]]]:
-    """Make twins for the columns of a big table that get another type, if it is written anew.
+class TwinPlan(NamedTuple):
+    """The twins of one table, by the keys of Django's statements, and what to build on them."""
 
-    ``steps`` are the statements of the migration. Yields the key of each that a twin is about, and
-    the function that returns the statements by which the twin takes the place of its column.
+    table: str
+    twins: dict[str, Twin]
+    parts: list[Any]
+    # The statements that drop a constraint which may have been dropped with its column by then.
+    late_drops: list[Step]
+
+
+def plan_twins(builder: Builder, steps: list[Step], table: str) -> TwinPlan | None:
+    """Return the twins for the columns of a table that the migration would rewrite it for.
+
+    ``steps`` are the statements of the migration. Returns ``None`` if no twin is needed, or if
+    the table can't get one; then it prints why. Changes nothing.
     """
-    is_typed = any(_find_column(step, table) for step in steps)
-    twins, parts = _plan(builder, steps, table) if is_typed else ({}, [])
-    if not twins:
-        return
+    if not any(find_retyped_column(step, table) for step in steps):
+        return None
+    try:
+        return _plan(builder, steps, table)
+    except (NotSupportedError, ProgrammingError) as error:
+        # The role may not create temporary tables, or the statement needs an earlier one.
+        builder.patience.say(
+            f"\n    {table} is locked if its new type requires a rewrite, because the change "
+            f"can't be tried on a temporary table: {get_reason(error)}."
+        )
+        return None
+
+
+def make_twins(
+    builder: Builder, plan: TwinPlan
+) -> Iterator[tuple[str, Callable[[], Iterable[str]]]]:
+    """Add and fill the twins of a table, and build their indexes and constraints.
+
+    Yields the key of each statement that a twin is about, and the function that returns the
+    statements by which the twin takes the place of its column.
+    """
+    table, twins, parts = plan.table, plan.twins, plan.parts
     disk = builder.ask("SELECT pg_size_pretty(pg_total_relation_size(to_regclass(%s)))", table)
     names = ", ".join(twin.column for twin in twins.values())
     builder.patience.say(
@@ -107,7 +121,9 @@ def make_twins(
         f"This may need {disk} of disk for a while."
     )
     for _, column, name, kind, cast, *_ in twins.values():
-        if len(builder.find_built(name, table)) < 2:  # The column, and its trigger.
+        if (find_type(builder, table, column), kind) in _LOSSLESS:
+            builder.harmless.add(name)
+        if not _is_in_sync(builder, table, name):
             builder.clean([name], table)
             builder.run(
                 f"ALTER TABLE {table} ADD COLUMN {name} {kind}",
@@ -124,28 +140,61 @@ def make_twins(
         swap = partial(_swap, builder, twin, list(_build(builder, twin, own)))
         builder.twins[table, twin.column] = twin.name
         yield key, swap
+    for step in plan.late_drops:
+        statement = f"ALTER TABLE {table} DROP CONSTRAINT IF EXISTS {step.get('name')}"
+        yield step.key, partial(list, [statement])
 
 
-def _plan(builder: Builder, steps: list[Step], table: str) -> tuple[dict[str, Twin], list[Any]]:
-    """Return the twins that are needed, by their statements, and the indexes and checks to build.
+def verify_twins(builder: Builder, plan: TwinPlan) -> None:
+    """Let the server compare each twin with its column. Raises ``CommandError`` if they differ."""
+    connection = builder.connection
+    keys = [connection.ops.quote_name(name) for name in find_key_columns(connection, plan.table)]
+    for twin in plan.twins.values():
+        # As text, because not every type has an equality operator.
+        copied = f'{twin.name}::text COLLATE "C"'
+        expected = f'({twin.column}::{twin.type})::text COLLATE "C"'
+        condition = f"{copied} IS NOT DISTINCT FROM {expected}"
+        key = find_unverified_row(connection, plan.table, keys, condition)
+        if key is not None:
+            raise CommandError(
+                f"In row {key} of {plan.table}, the shadow column of {twin.column} doesn't hold "
+                "its value. The column wasn't changed.\nRun the command again to start over."
+            )
 
-    Returns none if something is in the way: Django alters the table then.
-    """
+
+def find_type(builder: Builder, table: str, column: str) -> str:
+    """Return the type that a column has now, as SQL. The names are quoted."""
+    return str(builder.ask(_FIND_COLUMN, table, column))
+
+
+def _is_in_sync(builder: Builder, table: str, name: str) -> bool:
+    """Return whether a twin exists, and its trigger is enabled."""
+    column_and_trigger = builder.find_built(name, table)
+    return len(column_and_trigger) == 2 and all(each.is_valid for each in column_and_trigger)
+
+
+def _plan(builder: Builder, steps: list[Step], table: str) -> TwinPlan | None:
+    """Run the statements on an empty copy of the table, to find out which twins are needed."""
     twins: dict[str, Twin] = {}
     dropped: list[str] = []
+    late_drops: list[Step] = []
+    existing = {name for _, name, _ in fetch(builder.connection, _FIND_PARTS, table, table)}
     with _empty_copy(builder, table):
         for step in steps:
             if "DROP " in step.template and "name" in step.parts:
                 name = step.get("name")
                 dropped.append(name[1:-1])
-                builder.ask(f"ALTER TABLE {_EMPTY} DROP CONSTRAINT IF EXISTS {name}")
-                builder.ask(f"DROP INDEX IF EXISTS pg_temp.{name}")
-            elif (column := _find_column(step, table)) and _is_rewritten(builder, step):
-                obstacle = builder.ask(FIND_OBSTACLE, table, column)
-                if obstacle := obstacle or builder.ask(_FIND_USER, table, column, dropped):
+                if step.get("table") == table:
+                    builder.ask(f"ALTER TABLE {_EMPTY} DROP CONSTRAINT IF EXISTS {name}")
+                    builder.ask(f"DROP INDEX IF EXISTS pg_temp.{name}")
+                    if twins and name[1:-1] in existing and "DROP CONSTRAINT" in step.template:
+                        late_drops.append(step)
+            elif (column := find_retyped_column(step, table)) and _is_rewritten(builder, step):
+                obstacle = find_obstacle_to_replacement(builder.connection, table, column, dropped)
+                if obstacle:
                     line = f"\n    {table} is locked while it is rewritten: {obstacle}."
                     builder.patience.say(line)
-                    return {}, []
+                    return None
                 found = fetch(builder.connection, _FIND_COLUMN, _EMPTY, column)
                 kind, is_required, default, *_ = found[0]
                 cast = f"::{kind}" * (f" USING {column}::" in step.sql)
@@ -154,10 +203,11 @@ def _plan(builder: Builder, steps: list[Step], table: str) -> tuple[dict[str, Tw
         for twin in twins.values():
             builder.ask(f"ALTER TABLE {_EMPTY} DROP COLUMN IF EXISTS {twin.name}")  # Begun before.
             builder.ask(f"ALTER TABLE {_EMPTY} RENAME {twin.column} TO {twin.name}")
-        return twins, fetch(builder.connection, _FIND_PARTS, _EMPTY, _EMPTY)
+        parts = fetch(builder.connection, _FIND_PARTS, _EMPTY, _EMPTY)
+    return TwinPlan(table, twins, parts, late_drops) if twins else None
 
 
-def _find_column(step: Step, table: str) -> str:
+def find_retyped_column(step: Step, table: str) -> str:
     """Return the column of a table that gets another type by this statement, if one does."""
     found = re.match("ALTER COLUMN (.+?) TYPE ", step.get("changes"))
     return found[1] if found and step.get("table") == table else ""
@@ -207,10 +257,16 @@ def _swap(builder: Builder, twin: Twin, finish: list[str]) -> Iterator[str]:
     """Yield the statements by which a twin takes the place of its column."""
     table, column, name, *_ = twin
     alter = f"ALTER TABLE {table}"
+    if not _is_in_sync(builder, table, name):
+        raise CommandError(
+            f"The sync trigger of {table}.{column} was disabled or dropped, so its shadow column "
+            "may be out of date. The column wasn't changed.\nRun the command again to start over."
+        )
     # The table is locked, so that its sequence stands still.
     *_, comment, sequence, add_identity = fetch(builder.connection, _FIND_COLUMN, table, column)[0]
     if add_identity:
         last = builder.ask(f"SELECT concat_ws(', ', last_value, is_called::text) FROM {sequence}")
+        grants = fetch(builder.connection, _FIND_GRANTS, sequence)
     elif sequence:
         yield f"ALTER SEQUENCE {sequence} OWNED BY {table}.{name}"
     yield f"DROP FUNCTION {twin.name} CASCADE"
@@ -224,3 +280,14 @@ def _swap(builder: Builder, twin: Twin, finish: list[str]) -> Iterator[str]:
     if add_identity:
         yield f"{alter} ALTER COLUMN {column} {add_identity}"
         yield f"SELECT setval('{sequence}', {last})"
+        yield from _restore_grants(builder, sequence, grants)
+
+
+def _restore_grants(builder: Builder, sequence: str, grants: list[Any]) -> Iterator[str]:
+    """Yield the statements that give a new sequence the privileges of the one it replaces."""
+    # ALTER DEFAULT PRIVILEGES may have granted some that the old sequence didn't have.
+    for privilege, role, _ in fetch(builder.connection, _FIND_GRANTS, sequence):
+        yield f"REVOKE {privilege} ON SEQUENCE {sequence} FROM {role}"
+    for privilege, role, is_grantable in grants:
+        option = " WITH GRANT OPTION" if is_grantable else ""
+        yield f"GRANT {privilege} ON SEQUENCE {sequence} TO {role}{option}"

@@ -6,6 +6,7 @@ pg_stat_statements, MySQL and MariaDB in their performance_schema.
 
 import re
 import time
+from collections.abc import Callable
 from typing import Any, TypeAlias
 
 from django.core.management import CommandError
@@ -14,6 +15,7 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.schema import fetch
 from syzygy.schema.columns import Columns
+from syzygy.schema.errors import ACCESS_DENIED, UNDEFINED_TABLE, get_code, get_reason
 from syzygy.schema.transitional import Parts
 from syzygy.schema.waits import get_patience
 
@@ -33,6 +35,8 @@ _FIND_QUERIES = {
         AND (digest IS NULL OR (schema_name = database() AND digest_text REGEXP %s))
     """,
 }
+# The server keeps no statistics: pg_stat_statements isn't installed, or isn't loaded.
+_NO_STATISTICS = {*UNDEFINED_TABLE, "55000"}
 # Not changes of the schema, nor back-ups: COPY, and on MySQL what says SQL_NO_CACHE.
 _USES_ROWS = re.compile(r"(?i)\(*(WITH|SELECT(?! SQL_NO_CACHE)|INSERT|UPDATE|DELETE|DECLARE)\b")
 # A table, and the other name that a query may give it.
@@ -86,6 +90,19 @@ def find_need(query: str, gone: Names, defaults: Names) -> str:
     return ".".join(min(needed, default=())).strip(".")
 
 
+def _has_statistics(connection: Any, say: Callable[[str], None]) -> bool:
+    """Return whether the server keeps statistics of its queries, and this user may read them."""
+    try:
+        fetch(connection, _FIND_QUERIES[connection.vendor], "^$")
+    except DatabaseError as error:
+        if get_code(error) in ACCESS_DENIED:
+            say(f"Not waiting for running queries, as they can't be read: {get_reason(error)}")
+        elif get_code(error) not in _NO_STATISTICS:
+            raise
+        return False
+    return True
+
+
 def wait_until_unused(connection: Any, gone: Names, defaults: Names, limit: float) -> None:
     """Wait until nobody needs this any more. Raises ``CommandError`` if that takes too long."""
     patience, tables = get_patience(connection), {re.escape(t) for t, _ in gone | defaults}
@@ -97,10 +114,9 @@ def wait_until_unused(connection: Any, gone: Names, defaults: Names, limit: floa
         rows = fetch(connection, _FIND_QUERIES[connection.vendor], "|".join(tables))
         return {query: (calls, find_need(query, gone, defaults)) for query, calls in rows}
 
-    try:
-        found = look()
-    except DatabaseError:  # The server doesn't count, or this user may not know.
+    if not _has_statistics(connection, patience.say):
         return
+    found = look()
     start = seen = time.monotonic()
     while time.monotonic() < seen + min(QUIET, limit):
         if connection.vendor == "mysql" and not any(need for _, need in found.values()):

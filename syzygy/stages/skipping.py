@@ -63,7 +63,7 @@ def restore_skipped(graph: MigrationGraph, applied: Container[Key]) -> None:
     for key in graph.nodes:
         if key in applied:
             continue
-        for operation in graph.nodes[key].operations:
+        for operation in _get_migration(graph, key).operations:
             for later_key, later in _find_applied_successors(graph, key, applied):
                 if removes_constraint_of(later, operation):
                     skip(graph, key, operation, later_key, later)
@@ -86,13 +86,18 @@ def _find_applied_successors(
     """Yield the operations of the applied migrations that follow one in its app, in order."""
     for later_key in reversed(graph.backwards_plan(key)):
         if later_key in applied and later_key[0] == key[0]:
-            for operation in graph.nodes[later_key].operations:
+            for operation in _get_migration(graph, later_key).operations:
                 yield later_key, operation
 
 
 def _replace(graph: MigrationGraph, key: Key, skipped: Skipped) -> None:
-    migration: Migration = copy(graph.nodes[key])
+    migration = copy(_get_migration(graph, key))
     operations: list[Any] = list(migration.operations)
     operations[operations.index(skipped.operation)] = skipped
     migration.operations = operations
     graph.nodes[key] = migration
+
+
+def _get_migration(graph: MigrationGraph, key: Key) -> Migration:
+    migration: Any = graph.nodes[key]  # Only a graph that is being built has nodes without one.
+    return migration  # type: ignore[no-any-return]

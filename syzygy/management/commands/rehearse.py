@@ -7,6 +7,7 @@ from typing import Any
 from django.core.management.base import CommandParser
 from django.db import connections
 
+from syzygy.executor import find_refusal
 from syzygy.lint import reporters
 from syzygy.management import Interruptible
 from syzygy.management.errors import explained
@@ -63,6 +64,8 @@ class Command(Interruptible):
         with redirect_stdout(sys.stderr):
             deployed = find_deployed(options["database"], options["since"])
             report = rehearse(options["database"], deployed, revert=options["revert"])
+            if options["since"] is None:  # Only the real database has its triggers and policies.
+                report.add_refusal(find_refusal(connections[options["database"]]))
         self.stdout.write(FORMATS[options["format"]](report))
         if report.findings:
             sys.exit(1)
