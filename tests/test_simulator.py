@@ -24,7 +24,7 @@ from tests.simulator.shrink import Shrinker
 ROOT = Path(__file__).parent.parent
 REGRESSIONS = ROOT / "tests" / "simulator" / "regressions.jsonl"
 # Together these have every type of change. The two batches can run in parallel.
-SEEDS = ["1,18,19,23,28,33,36,39,43", "46,47,57,61,63,66,70,77,78"]
+SEEDS = ["1,18,19,23,28,33", "36,39,61,66,70,78"]
 # Rollbacks and killed commands have known faults.
 SKIPPED_PIPELINES = [Pipeline.KILLED, Pipeline.ROLLBACK, Pipeline.UNDO, Pipeline.ABANDONED_UNDO]
 

@@ -165,13 +165,17 @@ def classify(error: BaseException) -> Status:
         error = error.__cause__
     if isinstance(error, CommandError | AmbiguousPlan | AmbiguousStage):
         return Status.DECLINED
+    if isinstance(error, DatabaseError):
+        return _classify_database_error(error)
+    return Status.CRASHED
+
+
+def _classify_database_error(error: DatabaseError) -> Status:
     if isinstance(error, IntegrityError | DataError):
         return Status.ROWS_REJECTED
-    if isinstance(error, DatabaseError) and error.args[:1] == (MYSQL_INVALID_USE_OF_NULL,):
+    if error.args[:1] == (MYSQL_INVALID_USE_OF_NULL,):
         return Status.ROWS_REJECTED
-    if isinstance(error, DatabaseError):
-        return Status.STATEMENT_REJECTED
-    return Status.CRASHED
+    return Status.STATEMENT_REJECTED
 
 
 def _set_up_project(command: Command) -> None:
