@@ -127,8 +127,8 @@ def test_failure_after_the_backfill_says_how_many_rows_were_changed(books: Books
     books.deploy(*ROWS, n=IntegerField(null=True))
     books.count_as_large()
     books.add(REQUIRE)
-    with connection.execute_wrapper(fail):
-        with pytest.raises(CommandError, match="replaced with the default in 2 rows of"):
-            migrate()
+    note = "replaced with the default in 2 rows of"
+    with connection.execute_wrapper(fail), pytest.raises(CommandError, match=note):
+        migrate()
     assert applied() == ["0001"]
     assert column("n") == [7, 7, 1]

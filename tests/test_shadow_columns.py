@@ -163,9 +163,9 @@ def test_shadow_column_that_may_lack_values_does_not_replace_its_column(
     """The table changes after it has passed the allow-list."""
     before = schema()
     large.add(WIDEN)
-    with before_statement(start, lambda: execute(sql)):
-        with pytest.raises(CommandError, match=complaint):
-            migrate(PRE)
+    interference = before_statement(start, lambda: execute(sql))
+    with interference, pytest.raises(CommandError, match=complaint):
+        migrate(PRE)
     assert column("n") == [1, 2]
     assert schema() == before
 
