@@ -19,6 +19,7 @@ from tempfile import TemporaryDirectory, mkdtemp
 
 import django
 from django.conf import settings
+from django.db import DEFAULT_DB_ALIAS
 
 from tests import settings as test_settings
 from tests.servers import database_server
@@ -105,6 +106,8 @@ class Simulator:
         for database in (self.database, self.plain_database):
             database.create()
             stack.callback(database.drop)
+        # In Django 5.2, fields ask the default connection for the features of the server.
+        self.plain_database.connect(DEFAULT_DB_ALIAS)
 
     def play(self, history: History) -> Result:
         """Play a history in a new folder."""
