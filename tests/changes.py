@@ -519,7 +519,8 @@ CHANGES = [
     change("together-then-another", SIZE | {"Product.note": char()}, {"Product": TOGETHER},
            {"Product": {"unique_together": {("name", "note")}}}, refused="lifts"),
     change("rename-then-remove-it", {"Product.note": char()},
-           [RenameField("product", "note", "text", Stage.PRE_DEPLOY)], {"Product.text": None}),
+           [RenameField("product", "note", "text", Stage.PRE_DEPLOY)], {"Product.text": None},
+           refused="two names"),
     change("create-and-allow-pairs", {}, [
         m.CreateModel("Deal", [("id", BigAutoField(primary_key=True)), ("size", IntegerField()),
                                ("note", char())], {"unique_together": {("size", "note")}}),

@@ -303,3 +303,15 @@ def test_field_that_is_renamed_in_python_and_then_removed_gets_no_copy(books: Bo
     migrate()
     books.assert_same_as_django()
     execute("INSERT INTO shop_book (title) VALUES ('b')")
+
+
+def test_postponed_field_may_have_a_name_that_a_postponed_migration_gives_it(books: Books) -> None:
+    books.deploy("'a', NULL", n=IntegerField(null=True))
+    books.add(Backfill("Book", "n", 7), atomic=False)
+    keep_column = m.AlterField("Book", "n", IntegerField(null=True, db_column="n"))
+    books.add(keep_column, m.RenameField("Book", "n", "size"))
+    books.add(m.AlterField("Book", "size", IntegerField(default=3, db_column="n")))
+    migrate(PRE)
+    migrate()
+    assert column("n") == [7]
+    books.assert_same_as_django()

@@ -289,3 +289,20 @@ def test_account_of_the_sync_triggers_is_named(books: Books) -> None:
     books.add(ADD, CONVERT, REMOVE)
     [(account,)] = query("SELECT current_user()")
     assert f"run as the account {account}" in migrate(PRE)
+
+
+def test_renamed_column_gets_no_default_during_the_rollout(books: Books) -> None:
+    """The old release omits the new name, so the default would replace what it writes."""
+    books.deploy("'a', '12'", code=char())
+    books.add(RenameField("Book", "code", "isbn", Stage.PRE_DEPLOY))
+    books.add(m.AlterField("Book", "isbn", char(db_default="none")))
+    with pytest.raises(CommandError, match="gets a db_default in the same rollout"):
+        migrate(PRE)
+
+
+def test_migrating_another_app_keeps_both_names_of_a_column(books: Books) -> None:
+    books.deploy("'a', '12'", code=char())
+    books.add(RenameField("Book", "code", "isbn", Stage.PRE_DEPLOY))
+    migrate(PRE)
+    migrate("press")
+    assert column("code") == column("isbn") == ["12"]

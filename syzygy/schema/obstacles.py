@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator
 from typing import Any, TypeAlias
 
+from django.core.exceptions import FieldDoesNotExist, FieldError
 from django.db import DatabaseError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import operations as ops
@@ -31,7 +32,13 @@ def find_obstacles(
         key = model_key(operation, app_label)
         model: Any = state.apps.get_model(*key) if key in state.models else None
         if model and operation.allow_migrate_model(connection.alias, model):
-            for wrong, rows in _find_wrong(operation, model):
+            try:
+                checks = list(_find_wrong(operation, model))
+            except (FieldDoesNotExist, FieldError) as error:
+                # Another postponed operation adds the field, or gives it this name.
+                yield f"Rows that would stop this migration can't be counted yet: {error}"
+                continue
+            for wrong, rows in checks:
                 count, query = _count(rows.using(connection.alias).order_by(), connection)
                 if count:
                     found = f"{wrong} in {model._meta.db_table}: {count}."
