@@ -14,9 +14,9 @@ from django.core.management import CommandError
 from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
-from django.db.migrations.recorder import MigrationRecorder
 
 from syzygy import conf
+from syzygy.loader import Recorder
 from syzygy.schema import fetch
 
 # The last statement tells whether the lock is taken. The one before it keeps the server from ending
@@ -61,7 +61,7 @@ def migration_lock(connection: BaseDatabaseWrapper, say: Callable[[str], None]) 
             del _held[holder]
 
 
-def claim(recorder: MigrationRecorder, migration: Migration, *, is_applied: bool) -> None:
+def claim(recorder: Recorder, migration: Migration, *, is_applied: bool) -> None:
     """Make sure that no other process has applied or reverted a migration, or is about to.
 
     ``is_applied`` is what the plan says. Called first in the migration's transaction, this keeps
@@ -71,9 +71,7 @@ def claim(recorder: MigrationRecorder, migration: Migration, *, is_applied: bool
     check_lock(connection)
     if connection.vendor == "postgresql" and connection.in_atomic_block:
         fetch(connection, 'LOCK TABLE "django_migrations" IN SHARE ROW EXCLUSIVE MODE')
-    names = [migration.name, *(name for _, name in migration.replaces)]
-    records = recorder.migration_qs.filter(app=migration.app_label, name__in=names)
-    if records.exists() is not is_applied:
+    if recorder.is_recorded(migration) is not is_applied:
         verb = "reverted" if is_applied else "applied"
         raise CommandError(f"Another process has {verb} {migration}. Run the command again.")
 

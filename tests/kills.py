@@ -40,9 +40,7 @@ def before_each_change(see: Callable[[str], None]) -> Iterator[None]:
     statements: list[str] = []
 
     def run(execute: Callable[..., Any], sql: str, params: Any, *rest: Any) -> Any:
-        # On SQLite, Django may record a migration later than it changes the table.
-        is_late = connection.vendor == "sqlite" and "django_migrations" in sql
-        if sql.startswith(TABLES + ROWS) and not is_late:
+        if sql.startswith(TABLES + ROWS):
             whole = " ".join(map(str, [sql, *(params or ())]))
             statements.append(re.sub(r"_[0-9a-f]{12,}|\d", "", whole))
             is_lasting = connection.vendor == "mysql" and sql.startswith(TABLES)

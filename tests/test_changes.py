@@ -21,6 +21,7 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
 from django.utils import timezone
 
+from syzygy.journal import TABLE
 from tests.changes import BASE, CHANGES, PAIRS, Change, develop
 from tests.conftest import Project
 from tests.settings import VENDOR
@@ -188,10 +189,10 @@ SCHEMA = {
 
 
 def schema(alias: str = "default") -> list[str]:
-    """The columns, constraints and indexes of all tables."""
+    """The columns, constraints and indexes of all tables but the journal."""
     with connections[alias].cursor() as cursor:
         if connection.vendor == "mysql":
-            return sorted(describe_on_mysql(cursor))
+            return sorted(line for line in describe_on_mysql(cursor) if not line.startswith(TABLE))
         cursor.execute(SCHEMA[connection.vendor])
         found = cursor.fetchall()
     if connection.vendor == "sqlite":  # Those of a table are one text there.
@@ -200,7 +201,7 @@ def schema(alias: str = "default") -> list[str]:
             for table, sql in found
             for part in re.split(r", | \(", re.sub(r'\)$|"', "", sql))
         ]
-    return sorted(f"{table} {part}" for table, part in found)
+    return sorted(f"{table} {part}" for table, part in found if table != TABLE)
 
 
 def describe_on_mysql(cursor: Any) -> Iterator[str]:

@@ -158,7 +158,9 @@ def test_batches_grow_slowly(products: Project, monkeypatch: pytest.MonkeyPatch)
     products.add("shop", "0002_fill", [Backfill("Product", "slug", "x")], atomic=False)
     with CaptureQueriesContext(connection) as queries:
         migrate()
-    assert sum(query["sql"].startswith("UPDATE") for query in queries) == 4
+    assert (
+        sum(query["sql"].startswith("UPDATE") and "shop_" in query["sql"] for query in queries) == 4
+    )
 
 
 class ReadReplica:

@@ -1,0 +1,115 @@
+"""Decides which rollout a ``migrate`` command belongs to, and keeps its record up to date."""
+
+from collections.abc import Collection, Container, Iterable, Mapping
+
+from django.utils import timezone
+
+from syzygy.constants import Stage
+from syzygy.journal import Entry, Journal, MigrationKey, Rollout, Status
+
+
+class RolloutTracker:
+    """Records one ``migrate`` command in the journal.
+
+    ``current`` is the newest rollout that the command has worked on, if there is one.
+    """
+
+    def __init__(self, journal: Journal) -> None:
+        self.journal = journal
+        self.current: Rollout | None = None
+
+    def begin_pre_deploy(
+        self, stages: Mapping[MigrationKey, Stage], known: Container[MigrationKey]
+    ) -> None:
+        """Record that ``migrate --pre-deploy`` is about to change the database.
+
+        ``stages`` has the pending migrations, and ``known`` all that this release has.
+        """
+        last = self.journal.get_last()
+        entries = {key: Entry(stages[key]) for key in self._find_unclaimed(stages)}
+        if last and last.status is Status.EXPANDING and stages:
+            # No release has gone out since that attempt failed, so this is the same rollout.
+            last.migrations.update(entries)
+            last.began = timezone.now()
+            self.journal.save(last)
+            self.current = last
+        elif entries:
+            self.current = self.journal.add(Status.EXPANDING, entries)
+        elif stages:
+            self.current = self._find_owner(stages)
+        elif last and last.status is Status.COMPLETE and last.migrations:
+            is_older_release = any(key not in known for key in last.migrations)
+            if not is_older_release:
+                # A release without migrations. Its rollback must not undo the release before it.
+                self.journal.add(Status.COMPLETE, {})
+
+    def end_pre_deploy(self) -> None:
+        """Record that ``migrate --pre-deploy`` has succeeded."""
+        for rollout in self.journal.get_open():
+            if self.current and rollout.id == self.current.id:
+                rollout.status = Status.EXPANDED
+                self.journal.save(rollout)
+
+    def begin_post_deploy(self, pending: Collection[MigrationKey]) -> None:
+        """Record that a plain ``migrate`` is about to apply these migrations."""
+        if unclaimed := self._find_unclaimed(pending):
+            self.current = self.journal.add(Status.APPLYING, {key: Entry() for key in unclaimed})
+        else:
+            self.current = self._find_owner(pending)
+
+    def end_post_deploy(self, applied: Container[MigrationKey], app_label: str | None) -> None:
+        """Close the rollouts that a plain ``migrate``, of one app or of all, has completed.
+
+        ``applied`` has the applied migrations that this release knows, so an older release can't
+        complete the rollout of a newer one.
+        """
+        has_later_completed = False
+        for rollout in reversed(self.journal.get_open()):
+            is_complete = all(
+                key in applied and app_label in {None, key[0]} for key in rollout.migrations
+            )
+            # The files of an earlier rollout are missing, then: its release was withdrawn.
+            is_superseded = has_later_completed and app_label is None
+            if is_complete or is_superseded:
+                rollout.status = Status.COMPLETE
+                self.journal.save(rollout)
+                has_later_completed = True
+                self.current = self.current or rollout
+
+    def set_faked(self, key: MigrationKey, *, is_faked: bool) -> None:
+        """Record whether a migration that is about to be recorded as applied has really run."""
+        for rollout in self.journal.get_open():
+            entry = rollout.migrations.get(key)
+            if entry and entry.is_faked != is_faked:
+                entry.is_faked = is_faked
+                self.journal.save(rollout)
+
+    def withdraw(self, keys: Container[MigrationKey]) -> None:
+        """Take migrations out of the open rollouts. If they come back, that is a new rollout."""
+        for rollout in self.journal.get_open():
+            kept = {key: entry for key, entry in rollout.migrations.items() if key not in keys}
+            if kept != rollout.migrations:
+                rollout.migrations = kept
+                rollout.status = rollout.status if kept else Status.UNDONE
+                self.journal.save(rollout)
+
+    def set_status(self, rollouts: Iterable[Rollout], status: Status) -> None:
+        """Give these rollouts another status, unless they are undone."""
+        ids = {rollout.id for rollout in rollouts}
+        for rollout in self.journal.get_since(min(ids)) if ids else ():
+            if rollout.id in ids and rollout.status not in {status, Status.UNDONE}:
+                rollout.status = status
+                self.journal.save(rollout)
+
+    def _find_unclaimed(self, keys: Collection[MigrationKey]) -> list[MigrationKey]:
+        if not keys:
+            return []
+        claimed = {key for rollout in self.journal.get_open() for key in rollout.migrations}
+        return [key for key in keys if key not in claimed]
+
+    def _find_owner(self, keys: Collection[MigrationKey]) -> Rollout | None:
+        """Return the newest open rollout that has one of these migrations."""
+        for rollout in reversed(self.journal.get_open()) if keys else ():
+            if not rollout.migrations.keys().isdisjoint(keys):
+                return rollout
+        return None

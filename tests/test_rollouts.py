@@ -1,0 +1,221 @@
+"""The journal records each rollout, and ``--undo`` reverts exactly those that it is given."""
+
+from __future__ import annotations
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import IntegrityError, connection
+from django.db import migrations as m
+from django.db.migrations.recorder import MigrationRecorder
+from django.db.models import BigAutoField, IntegerField
+from django.db.models.functions import Cast
+from django.utils import timezone
+
+from syzygy import Stage
+from syzygy.operations import ConvertFields, RenameField
+from tests.books import Books, applied, char, column, execute, migrate, query
+
+PRE = "--pre-deploy"
+CONVERSION = (
+    m.AddField("Book", "n", IntegerField(null=True)),
+    ConvertFields("Book", {"n": Cast("code", IntegerField())}, {"code": Cast("n", char())}),
+    m.RemoveField("Book", "code"),
+)
+
+
+def add_nullable(books: Books, name: str) -> None:
+    books.add(m.AddField("Book", name, IntegerField(null=True)))
+
+
+def roll_out() -> None:
+    migrate(PRE)
+    migrate()
+
+
+def roll_back(*argument: str) -> str:
+    migrate(PRE, "--undo", *argument)
+    return migrate("--undo", *argument)
+
+
+def has_journal() -> bool:
+    return "syzygy_rollout" in connection.introspection.table_names()
+
+
+@pytest.fixture
+def two_rollouts(books: Books) -> Books:
+    """The first rollout has added a field, and the second has only removed another one."""
+    books.deploy("'a', '12'", code=char())
+    add_nullable(books, "size")
+    roll_out()
+    books.add(m.RemoveField("Book", "code"))
+    roll_out()
+    return books
+
+
+def test_new_database_gets_no_journal(books: Books) -> None:
+    books.deploy()
+    roll_out()
+    assert not has_journal()
+    assert "No rollout is on record" in roll_back()
+    assert applied() == ["0001"]
+
+
+def test_database_that_a_test_runner_has_kept_gets_no_journal(books: Books) -> None:
+    books.deploy()
+    add_nullable(books, "size")
+    call_command("migrate", run_syncdb=True, interactive=False, verbosity=0)
+    assert applied() == ["0001", "0002"]
+    assert not has_journal()
+
+
+@pytest.mark.parametrize("option", ["--plan", "--check"])
+def test_asking_records_nothing(books: Books, option: str) -> None:
+    books.deploy(code=char(null=True))
+    books.add(m.RemoveField("Book", "code"))
+    migrate(PRE, option)
+    assert not has_journal()
+
+
+def test_each_step_prints_the_command_that_undoes_it(books: Books) -> None:
+    books.deploy(code=char())
+    books.add(m.RemoveField("Book", "code"))
+    assert migrate(PRE).endswith("To undo it: migrate --pre-deploy --undo 1\n")
+    assert migrate().endswith("To undo it: migrate --pre-deploy --undo 1\n")
+    assert "--undo" not in migrate()
+
+
+def test_undo_reverts_the_last_rollout_and_never_goes_further(two_rollouts: Books) -> None:
+    roll_back()
+    assert applied() == ["0001", "0002"]
+    assert "An earlier rollout needs its id. Rollout 1 began at" in roll_back()
+    assert applied() == ["0001", "0002"]
+
+
+def test_undo_with_an_id_reverts_the_later_rollouts_too(two_rollouts: Books) -> None:
+    assert "Undo rollouts 1, 2" in roll_back("1")
+    assert applied() == ["0001"]
+
+
+def test_unknown_id_is_refused(two_rollouts: Books) -> None:
+    for argument in ("0", "3"):
+        with pytest.raises(CommandError, match=f"no rollout {argument}. The last one is 2."):
+            migrate("--undo", argument)
+
+
+def test_rollback_of_a_release_without_migrations_reverts_nothing(two_rollouts: Books) -> None:
+    roll_out()
+    assert "No migration of rollout 3 is applied" in roll_back()
+    assert applied() == ["0001", "0002", "0003"]
+
+
+def test_migrations_that_go_out_again_are_a_new_rollout(two_rollouts: Books) -> None:
+    roll_back()
+    assert "--undo 3" in migrate(PRE)
+    migrate()
+    migrate("shop", "0002")
+    assert "--undo 4" in migrate(PRE)
+
+
+def test_failed_and_corrected_attempt_is_one_rollout(books: Books) -> None:
+    books.deploy()
+    add_nullable(books, "size")
+    books.project.add("shop", "0003_fails", [m.RunSQL("SELECT nothing", "")])
+    with pytest.raises(CommandError, match="nothing"):
+        migrate(PRE)
+    books.project.path("shop", "0003_fails").unlink()
+    add_nullable(books, "pages")
+    roll_out()
+    roll_back()
+    assert applied() == ["0001"]
+
+
+@pytest.mark.parametrize("is_by_time", [False, True])
+def test_postponed_migration_belongs_to_the_rollout_that_postponed_it(
+    books: Books, is_by_time: bool
+) -> None:
+    books.deploy(code=char())
+    books.add(m.RemoveField("Book", "code"))
+    migrate(PRE)  # Its "migrate" is forgotten.
+    start = timezone.now().isoformat()
+    add_nullable(books, "size")
+    roll_out()
+    roll_back(*([start] if is_by_time else []))
+    assert applied() == ["0001", "0002"]
+
+
+def test_undo_keeps_the_temporary_changes_of_an_earlier_rollout(books: Books) -> None:
+    books.deploy(code=char(), pages=IntegerField(null=True))
+    books.add(m.AddField("Book", "size", IntegerField(default=3)))
+    books.add(RenameField("Book", "pages", "length", Stage.PRE_DEPLOY))
+    books.add(m.RemoveField("Book", "code"))
+    migrate(PRE)
+    add_nullable(books, "weight")
+    migrate(PRE)
+    migrate("--undo")
+    assert applied() == ["0001", "0002", "0003"]
+    execute("INSERT INTO shop_book (title, code, pages) VALUES ('oldest', 'x', 1)")
+    execute("INSERT INTO shop_book (title, size, length) VALUES ('old', 4, 2)")
+    assert column("length") == [1, 2]
+
+
+def test_undo_restores_a_column_of_a_rollout_that_has_applied_nothing(books: Books) -> None:
+    books.deploy(code=char())
+    books.add(m.RemoveField("Book", "code"))
+    migrate(PRE)
+    migrate("--undo")
+    with pytest.raises(IntegrityError):
+        execute("INSERT INTO shop_book (title) VALUES ('new')")
+
+
+@pytest.mark.parametrize("option", ["--fake", "--fake-initial"])
+def test_undo_drops_nothing_that_was_faked(books: Books, option: str) -> None:
+    books.deploy()
+    execute("CREATE TABLE press_post (id integer PRIMARY KEY)")
+    execute("INSERT INTO press_post VALUES (1)")
+    create = m.CreateModel("Post", [("id", BigAutoField(primary_key=True))])
+    books.project.add("press", "0009_initial", [create], initial=True)
+    migrate(option)
+    roll_back()
+    assert query("SELECT id FROM press_post") == [(1,)]
+    assert applied() == ["0001"]
+
+
+def test_undo_leaves_a_migration_that_was_recorded_by_hand(books: Books) -> None:
+    books.deploy()
+    start = timezone.now().isoformat()
+    execute("ALTER TABLE shop_book ADD COLUMN size integer")
+    add_nullable(books, "size")
+    MigrationRecorder(connection).record_applied("shop", "0002_step")
+    add_nullable(books, "pages")
+    roll_out()
+    roll_back(start)
+    assert applied() == ["0001", "0002"]
+
+
+def test_older_release_does_not_complete_the_rollout_of_a_newer_one(books: Books) -> None:
+    books.deploy()
+    add_nullable(books, "size")
+    migrate(PRE)
+    books.project.path("shop", "0002_step").unlink()
+    assert "--undo" not in migrate()
+    assert query("SELECT status FROM syzygy_rollout") == [("expanded",)]
+
+
+def test_pruning_keeps_the_first_part_of_a_conversion(books: Books) -> None:
+    books.deploy("'a', '12'", code=char(null=True))
+    books.add(*CONVERSION)
+    migrate(PRE)
+    assert applied() == ["0001"]
+    assert "No migrations to prune" in migrate("shop", "--prune")
+    migrate("shop", "0002")
+    assert column("n") == [12]
+    books.assert_same_as_django()
+
+
+def test_refusal_names_a_forgotten_migrate(books: Books) -> None:
+    books.deploy(code=char())
+    books.add(m.RemoveField("Book", "code"))
+    migrate(PRE)
+    books.add(m.AddField("Book", "code", IntegerField(null=True)))
+    with pytest.raises(CommandError, match=r'Rollout 1 isn\'t complete.* run "migrate" with'):
+        migrate(PRE)
