@@ -15,7 +15,9 @@ from django.db.models import (
     DecimalField,
     F,
     ForeignKey,
+    GeneratedField,
     IntegerField,
+    JSONField,
     PositiveIntegerField,
     Q,
     UniqueConstraint,
@@ -132,3 +134,24 @@ def test_failure_after_the_backfill_says_how_many_rows_were_changed(books: Books
         migrate()
     assert applied() == ["0001"]
     assert column("n") == [7, 7, 1]
+
+
+@only_postgresql
+def test_nulls_stay_if_a_generated_column_would_violate_a_constraint(books: Books) -> None:
+    books.deploy(*ROWS, n=IntegerField(null=True))
+    following = GeneratedField(expression=F("n") + 1, output_field=IntegerField(), db_persist=True)
+    books.add(m.AddField("Book", "following", following))
+    books.count_as_large()
+    books.add(*add_constraint(UniqueConstraint(fields=["following"], name="one")))
+    with pytest.raises(CommandError, match='"one"'):
+        migrate()
+    assert column("n") == [None, None, 1]
+
+
+def test_json_default_may_satisfy_a_check(books: Books) -> None:
+    books.deploy("'a', NULL", n=JSONField(null=True))
+    books.count_as_large()
+    empty = CheckConstraint(condition=Q(n={}), name="empty")
+    books.add(m.AlterField("Book", "n", JSONField(default=dict)), m.AddConstraint("Book", empty))
+    migrate()
+    books.assert_same_as_django()

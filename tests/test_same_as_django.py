@@ -27,6 +27,7 @@ from django.utils import timezone
 
 from syzygy.operations import Backfill
 from tests.books import Books, applied, char, column, execute, migrate, query
+from tests.settings import VENDOR
 from tests.test_changes import schema
 
 PRE = "--pre-deploy"
@@ -315,3 +316,48 @@ def test_postponed_field_may_have_a_name_that_a_postponed_migration_gives_it(boo
     migrate()
     assert column("n") == [7]
     books.assert_same_as_django()
+
+
+def test_data_migration_does_not_overtake_a_changed_database_default(books: Books) -> None:
+    books.deploy(n=IntegerField(null=True, db_default=1))
+    books.add(m.AlterField("Book", "n", IntegerField(null=True, db_default=2)))
+    books.add(m.RunPython(create_book, NOOP))
+    with pytest.raises(CommandError, match=r"It follows shop\.0002_step"):
+        migrate(PRE)
+
+
+@pytest.mark.parametrize("kind", [models.TextField, models.JSONField])
+def test_nullable_text_loses_its_temporary_default(books: Books, kind: Any) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "note", kind(null=True, default="x")))
+    migrate(PRE)
+    migrate()
+    books.assert_same_as_django()
+    execute("INSERT INTO shop_book (title) VALUES ('b')")
+    assert column("note")[-1] is None
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "CREATE UNIQUE INDEX by_title ON shop_book (title)",
+        "CREATE VIEW titles AS SELECT title FROM shop_book",
+    ],
+)
+def test_temporary_change_keeps_what_sql_has_added(books: Books, sql: str) -> None:
+    books.deploy("'a', 'x'", code=char())
+    books.execute_in_both(sql)
+    books.add(m.RemoveField("Book", "code"))
+    migrate(PRE)
+    migrate()
+    books.assert_same_as_django()
+
+
+@pytest.mark.skipif(VENDOR != "sqlite", reason="Only SQLite copies the table.")
+def test_temporary_change_is_refused_if_it_would_lose_an_unknown_column(books: Books) -> None:
+    books.deploy("'a', 'x'", code=char())
+    execute("ALTER TABLE shop_book ADD COLUMN extra integer DEFAULT 5")
+    books.add(m.RemoveField("Book", "code"))
+    with pytest.raises(CommandError, match="would lose its column extra"):
+        migrate(PRE)
+    assert column("extra") == [5]

@@ -14,7 +14,12 @@ from django.db.models import (
     AutoField,
     BigAutoField,
     BigIntegerField,
+    CheckConstraint,
+    F,
+    FloatField,
+    GeneratedField,
     IntegerField,
+    Q,
     SmallIntegerField,
     UniqueConstraint,
 )
@@ -54,6 +59,12 @@ OBSTACLES = {
         "CREATE FUNCTION label(shop_book) RETURNS text LANGUAGE sql AS 'SELECT $1.title'",
         "function label(shop_book)",
     ),
+    "function-that-inserts": (
+        "CREATE FUNCTION seed() RETURNS void LANGUAGE plpgsql AS "
+        "$$BEGIN INSERT INTO shop_book VALUES (9, 'c', 3); END$$",
+        "the function seed() may rely on the order of its columns",
+    ),
+    "no-inherit": ("ALTER TABLE shop_book ADD CONSTRAINT own CHECK (n > 0) NO INHERIT", "own"),
     "column-privilege": ("GRANT SELECT (n) ON shop_book TO PUBLIC", "privileges are granted on n"),
     "statistics": ("CREATE STATISTICS pairs ON title, n FROM shop_book", "statistics object pairs"),
     "statistics-target": ("ALTER TABLE shop_book ALTER n SET STATISTICS 7", "statistics target"),
@@ -174,16 +185,20 @@ def fill_the_disk() -> None:
     raise OperationalError("No space left on device")
 
 
+def press_ctrl_c() -> None:
+    raise KeyboardInterrupt
+
+
 def end_the_session() -> None:
     execute("SELECT pg_terminate_backend(pg_backend_pid())")
 
 
 @only_postgresql
-@pytest.mark.parametrize("failure", [fill_the_disk, end_the_session])
+@pytest.mark.parametrize("failure", [fill_the_disk, press_ctrl_c, end_the_session])
 def test_old_release_can_write_after_a_failure(large: Books, failure: Callable[[], None]) -> None:
     unique = UniqueConstraint(fields=["title"], name="one")
     large.add(m.AlterField("Book", "n", SmallIntegerField()), m.AddConstraint("Book", unique))
-    with before_statement("LOCK TABLE", failure), pytest.raises(CommandError):
+    with before_statement("LOCK TABLE", failure), pytest.raises((CommandError, KeyboardInterrupt)):
         migrate()
     execute("INSERT INTO shop_book (title, n) VALUES ('a', NULL), ('a', 1000000)")
 
@@ -221,3 +236,46 @@ def test_column_of_a_table_with_a_trigger_is_not_renamed_online(books: Books) ->
     assert schema() == before
     migrate()
     assert column("name") == ["a"]
+
+
+@only_postgresql
+def test_generated_column_gets_no_shadow_column(large: Books) -> None:
+    def twice(output_field: Any) -> Any:
+        return GeneratedField(expression=F("n") * 2, output_field=output_field, db_persist=True)
+
+    large.add(m.AddField("Book", "twice", twice(IntegerField())))
+    large.add(m.AlterField("Book", "twice", twice(BigIntegerField())))
+    assert "twice is a generated column" in migrate()
+    large.assert_same_as_django()
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "operations",
+    [
+        [m.RemoveField("Book", "n"), m.AddField("Book", "n", IntegerField(null=True)), WIDEN],
+        [
+            m.DeleteModel("Book"),
+            m.CreateModel("Book", [("id", BigAutoField(primary_key=True)), ("n", IntegerField())]),
+            m.AddConstraint("Book", CheckConstraint(condition=Q(n=7), name="seven")),
+        ],
+    ],
+    ids=["column", "table"],
+)
+def test_nothing_is_built_from_rows_that_the_migration_drops(
+    large: Books, operations: list[Any]
+) -> None:
+    large.add(*operations)
+    migrate()
+    large.assert_same_as_django()
+
+
+@only_postgresql
+def test_constraint_is_checked_after_a_rewrite_has_rounded_the_values(books: Books) -> None:
+    books.deploy("'a', -0.2", n=FloatField())
+    books.execute_in_both(OBSTACLES["statistics"][0])
+    books.count_as_large()
+    positive = CheckConstraint(condition=Q(n__gte=0), name="positive")
+    books.add(m.AlterField("Book", "n", IntegerField()), m.AddConstraint("Book", positive))
+    migrate()
+    books.assert_same_as_django()

@@ -9,12 +9,25 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
 from django.db import migrations as m
-from django.db.models import DateTimeField, F, IntegerField, Q, UUIDField
+from django.db.models import (
+    BinaryField,
+    BooleanField,
+    Case,
+    DateTimeField,
+    F,
+    FloatField,
+    IntegerField,
+    Q,
+    TextField,
+    UUIDField,
+    Value,
+    When,
+)
 from django.db.models.functions import Cast, NullIf
 from django.utils import timezone
 
 from syzygy import Stage
-from syzygy.operations import Backfill, ConvertFields, RenameField
+from syzygy.operations import Backfill, ConvertFields, RenameField, RenameModel
 from tests.books import (
     FREEZING_RULE,
     FREEZING_TRIGGER,
@@ -219,19 +232,35 @@ def test_backfill_that_changes_no_row_fails(books: Books, freeze: str, options: 
     books.deploy("'a', NULL", n=IntegerField(null=True))
     execute(freeze)
     books.add(Backfill("Book", "n", **options), atomic=False)
-    with pytest.raises(CommandError, match="Row 1 of shop_book is still NULL"):
+    with pytest.raises(CommandError, match="Row 1 of shop_book is unchanged after"):
         migrate()
     assert applied() == ["0001"]
 
 
-@pytest.mark.skipif(VENDOR == "mysql", reason="Its triggers can't skip a row.")
-@pytest.mark.parametrize("options", [{"value": 7}, {"from_row": seven}])
+@pytest.mark.parametrize("options", [{"value": 7}, {"value": F("n") + 1}, {"from_row": seven}])
 def test_backfill_that_overwrites_no_row_fails(books: Books, options: Any) -> None:
     books.deploy("'a', 1", n=IntegerField())
-    execute(FREEZING_TRIGGER)
+    execute(FREEZING_TRIGGER.replace("RETURN NULL", "RETURN OLD"))
     books.add(Backfill("Book", "n", where=Q(), **options), atomic=False)
+    with pytest.raises(CommandError, match="Row 1 of shop_book is unchanged after"):
+        migrate()
+
+
+@pytest.mark.skipif(VENDOR == "mysql", reason="Its triggers can't skip a row.")
+def test_backfill_that_skips_a_row_fails(books: Books) -> None:
+    books.deploy("'a', 1.5", n=FloatField())
+    execute(FREEZING_TRIGGER)
+    books.add(Backfill("Book", "n", 2.5, where=Q()), atomic=False)
     with pytest.raises(CommandError, match="changed only 0 of 1 rows"):
         migrate()
+
+
+def test_backfill_may_depend_on_its_own_field(books: Books) -> None:
+    books.deploy("'a', 0", "'b', NULL", "'c', 1", n=IntegerField(null=True))
+    value = Case(When(n=0, then=None), default=1, output_field=IntegerField())
+    books.add(Backfill("Book", "n", value, where=Q()), atomic=False)
+    migrate()
+    assert column("n") == [None, 1, 1]
 
 
 def test_backfill_may_compute_null(books: Books) -> None:
@@ -306,3 +335,85 @@ def test_migrating_another_app_keeps_both_names_of_a_column(books: Books) -> Non
     migrate(PRE)
     migrate("press")
     assert column("code") == column("isbn") == ["12"]
+
+
+@both_pipelines
+def test_conversion_to_null_in_a_required_field_drops_nothing(
+    books: Books, first_step: list[str]
+) -> None:
+    books.deploy("'a', 'S'", code=char())
+    forwards = Case(When(code="S", then=1), output_field=IntegerField())
+    backwards = Case(When(n=1, then=Value("S")), default=Value(""))
+    books.add(ADD, ConvertFields("Book", {"n": forwards}, {"code": backwards}), REMOVE)
+    if first_step:
+        migrate(*first_step)
+    execute("INSERT INTO shop_book (title, code) VALUES ('old', 'XL')")
+    with pytest.raises(CommandError, match="In row 2 of shop_book, the conversion gives NULL"):
+        migrate()
+    assert column("code") == ["S", "XL"]
+
+
+def add_book(apps: Any, editor: Any) -> None:
+    books = apps.get_model("shop", "Book").objects.using(editor.connection.alias)
+    books.filter(code="XL").update(code="0")
+    books.create(title="by code", code="42")
+
+
+@both_pipelines
+def test_data_migration_prepares_the_rows_of_a_conversion(
+    books: Books, first_step: list[str]
+) -> None:
+    books.deploy("'a', 'XL'", code=char())
+    books.add(ADD)
+    books.add(m.RunPython(add_book), stage="pre_deploy")
+    books.add(CONVERT, REMOVE)
+    migrate(*first_step)
+    migrate()
+    assert column("n") == [0, 42]
+    books.assert_same_as_django()
+
+
+def test_field_of_a_large_table_becomes_required_after_its_conversion(books: Books) -> None:
+    books.deploy("'a', '12'", code=char())
+    books.count_as_large()
+    books.add(m.AddField("Book", "n", IntegerField(null=True)))
+    books.add(CONVERT, m.AlterField("Book", "n", IntegerField(default=0)), REMOVE)
+    migrate()
+    assert column("n") == [12]
+    books.assert_same_as_django()
+
+
+def test_condition_is_an_expression_of_a_conversion(books: Books) -> None:
+    books.deploy("'a', TRUE", "'b', FALSE", is_long=BooleanField())
+    forwards = Case(When(is_long=True, then=500))
+    books.add(
+        m.AddField("Book", "n", IntegerField(null=True)),
+        ConvertFields("Book", {"n": forwards}, {"is_long": Q(n__isnull=False)}),
+        m.RemoveField("Book", "is_long"),
+    )
+    migrate(PRE)
+    execute("UPDATE shop_book SET n = 300 WHERE title = 'b'")
+    assert column("is_long") == [True, True]
+    migrate()
+
+
+@pytest.mark.parametrize("field", [BinaryField(null=True), TextField(null=True)])
+def test_large_value_is_renamed_and_converted(books: Books, field: Any) -> None:
+    books.deploy("'a', 'x'", data=field)
+    books.add(RenameField("Book", "data", "blob_1", Stage.PRE_DEPLOY))
+    migrate(PRE)
+    migrate()
+    convert = ConvertFields("Book", {"blob_2": F("blob_1")}, {"blob_1": F("blob_2")})
+    books.add(m.AddField("Book", "blob_2", field), convert, m.RemoveField("Book", "blob_1"))
+    migrate(PRE)
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_sync_triggers_are_dropped_after_their_table_was_renamed(books: Books) -> None:
+    books.deploy("'a', '12'", code=char())
+    books.add(RenameField("Book", "code", "isbn", Stage.PRE_DEPLOY))
+    books.add(RenameModel("Book", "Novel", Stage.PRE_DEPLOY))
+    migrate(PRE)
+    migrate()
+    execute("INSERT INTO shop_novel (title, isbn) VALUES ('b', '13')")

@@ -96,9 +96,7 @@ class Adapter:
         if isinstance(operation, ops.SeparateDatabaseAndState):
             return [self._adapt_separate(operation, app_label)]
         if isinstance(operation, ConvertFields):
-            conversion = copy(operation)
-            conversion.is_pre_deploy = self.stage is Stage.PRE_DEPLOY
-            return [conversion]
+            return [self._convert_fields(operation, app_label)]
         model = model_key(operation, app_label)
         if model is None or model not in self.actual.models:
             return [operation]
@@ -128,6 +126,15 @@ class Adapter:
         adapted.database_operations = inner._adapt_all(operation.database_operations, app_label)
         return adapted
 
+    def _convert_fields(self, operation: ConvertFields, app_label: str) -> Operation:
+        conversion = copy(operation)
+        # Until the executor has verified it, it may fill rows that later statements depend on.
+        conversion.is_plain = False
+        model = app_label, operation.model_name_lower
+        fields = {name: find_field(self.declared, *model, name) for name in operation.forwards}
+        conversion.required = [name for name, field in fields.items() if field and not field.null]
+        return conversion
+
     def _add_field(
         self, operation: ops.AddField, model: ModelKey, following: Sequence[Operation]
     ) -> list[Operation]:
@@ -146,9 +153,19 @@ class Adapter:
             if any(find_code(each, model[0]) for each in flatten(following)):
                 steps.append(ops.RunPython(partial(_fill_own_values, model, operation)))
             return steps
-        if self.stage is Stage.PRE_DEPLOY:
+        if self.stage is Stage.PRE_DEPLOY and not self._is_added_as_null(field):
             return [_with_field(operation, with_default(field, self.connection))]
         return [operation]
+
+    def _is_added_as_null(self, field: Any) -> bool:
+        """Return whether Django ignores a field's default for the existing rows.
+
+        On MySQL it does so for nullable text and JSON fields, unless the default is empty.
+        """
+        if not field.null or field.is_relation:
+            return False
+        editor: Any = self.connection.SchemaEditorClass(self.connection)
+        return bool(editor.skip_default_on_alter(field) and not editor.skip_default(field))
 
     def _find_conversion(self, operation: ops.AddField, model: ModelKey) -> ConvertFields | None:
         for app_label, conversion in self.conversions:
@@ -221,6 +238,12 @@ class BackwardAdapter(Adapter):
 
     def _alter_field(self, operation: ops.AlterField, model: ModelKey) -> list[Operation]:
         return [operation]
+
+    def _convert_fields(self, operation: ConvertFields, app_label: str) -> Operation:
+        conversion = copy(operation)
+        # Before a rollback the executor fills the rows afterwards, in short transactions.
+        conversion.is_pre_deploy = conversion.is_plain = self.stage is Stage.PRE_DEPLOY
+        return conversion
 
 
 def find_early_defaults(migration: Migration, actual: ProjectState) -> Parts:

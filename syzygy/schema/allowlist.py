@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from syzygy.schema import fetch
+from syzygy.schema import fetch, triggers
 
 # The kinds of objects that neither a new column nor an UPDATE of every row affects.
 _UNAFFECTED = {
@@ -44,7 +44,7 @@ _FIND_DEPENDENTS = """
             WHEN def.adrelid = t.oid OR rel.oid = t.oid THEN 'generated column'
             WHEN con.contype = 'f' THEN 'foreign key'
             WHEN NOT con.convalidated THEN 'constraint that is not validated'
-            WHEN con.contype = 'c' THEN 'check'
+            WHEN con.contype = 'c' AND NOT con.connoinherit THEN 'check'
             WHEN con.contype = 'n' THEN 'not null'
             WHEN con.contype IN ('p', 'u') THEN 'key'
             WHEN con.contype = 'x' THEN 'exclusion constraint'
@@ -87,6 +87,7 @@ _FIND_TABLE_PROPERTIES = """
          'a publication replicates it'),
         (NOT EXISTS (SELECT FROM pg_index WHERE indrelid = t.oid AND indisprimary),
          'it has no primary key'),
+        (att.attgenerated <> '', att.attname || ' is a generated column'),
         (att.attacl IS NOT NULL, 'privileges are granted on ' || att.attname),
         (EXISTS (SELECT FROM pg_seclabel
                  WHERE (classoid, objoid, objsubid) = ('pg_class'::regclass, t.oid, att.attnum)),
@@ -132,16 +133,14 @@ _FIND_COLUMN_PROPERTIES = """
     WHERE is_set
 """
 
-# On these servers only a trigger can depend on the rows and the columns of a table.
-_FIND_TRIGGERS = {
-    "mysql": """
-        SELECT trigger_name FROM information_schema.triggers
-        WHERE trigger_schema = database() AND concat('`', event_object_table, '`') = %s
-    """,
-    "sqlite": """
-        SELECT name FROM sqlite_master WHERE type = 'trigger' AND '"' || tbl_name || '"' = %s
-    """,
-}
+# The catalog doesn't track what the body of a function uses, or whether it relies on the order of
+# the columns, as "INSERT INTO t SELECT NEW.*" does.
+_FIND_FUNCTIONS = r"""
+    SELECT p.oid::regprocedure::text FROM pg_proc p, pg_class t
+    WHERE t.oid = to_regclass(%s) AND proname !~ '^syzygy_'
+    AND pronamespace NOT IN ('pg_catalog'::regnamespace, 'information_schema'::regnamespace)
+    AND prosrc ~* ('\m' || regexp_replace(relname, '\W', '.', 'g') || '\M')
+"""
 
 
 class _Dependent(NamedTuple):
@@ -160,7 +159,8 @@ def find_obstacle_to_copy(connection: BaseDatabaseWrapper, table: str, column: s
     "it has row-level security".
     """
     if connection.vendor != "postgresql":
-        for (name,) in fetch(connection, _FIND_TRIGGERS[connection.vendor], table):
+        # On these servers only a trigger can depend on the rows and the columns of a table.
+        for name in triggers.find_names(connection, table):
             if not name.startswith("syzygy_"):
                 return f"it has the trigger {name}"
         return None
@@ -186,6 +186,8 @@ def find_obstacle_to_replacement(
         is_handled = dependent.kind in _CARRIED_OVER or dependent.constraint in dropped
         if dependent.uses_column and not is_handled:
             return f"{dependent.description} uses {column}"
+    for (function,) in fetch(connection, _FIND_FUNCTIONS, table):
+        return f"the function {function} may rely on the order of its columns"
     for (reason,) in fetch(connection, _FIND_COLUMN_PROPERTIES, column, table):
         return str(reason)
     return None

@@ -113,6 +113,7 @@ class Builder:
         self.editor: Any = type(connection).SchemaEditorClass
         self.made: list[str] = []
         self.harmless: set[str] = set()
+        self.blocked: set[str] = set()  # The tables that Django's own statements alter.
         self.twins: dict[tuple[str, str], str] = {}
 
     def plan(self, template: str, parts: dict[str, Any]) -> Work:

@@ -10,7 +10,16 @@ from typing import Any
 
 from django.db import IntegrityError
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.models import CheckConstraint, Count, Exists, F, OrderBy, Q, UniqueConstraint
+from django.db.models import (
+    CheckConstraint,
+    Count,
+    Exists,
+    F,
+    JSONField,
+    OrderBy,
+    Q,
+    UniqueConstraint,
+)
 from django.db.models.expressions import ExpressionList, RawSQL
 from django.db.models.functions import Coalesce
 
@@ -38,12 +47,25 @@ def check_backfill(connection: BaseDatabaseWrapper, model: Any, values: Mapping[
         for name in {field.name, field.attname}:
             rows.query.add_annotation(value, name, select=False)
     names = {name for field in values for name in (field.name, field.attname)}
+    # Nothing takes the place of a generated field, and MySQL's COALESCE turns JSON into text.
+    opaque = {field.name for field in model._meta.local_fields if _is_derived(field, names)}
+    if connection.vendor == "mysql":
+        opaque |= {field.name for field in values if isinstance(field, JSONField)}
+    for description, _ in _find_violations(table, opaque):
+        raise CannotCheck(description)
     for description, violations in _find_violations(rows, names):
         if violations.exists():
             raise _violation(model, values, description)
     for field, sql in values.items():
         if description := _check_value(connection, table, field, sql):
             raise _violation(model, values, description)
+
+
+def _is_derived(field: Any, names: set[str]) -> bool:
+    """Return whether a field is generated from one of the fields with these names."""
+    if not field.generated:
+        return False
+    return not names.isdisjoint(Q(ExpressionList(field.expression)).referenced_base_fields)
 
 
 def _find_violations(rows: Rows, names: set[str]) -> Iterator[tuple[str, Rows]]:

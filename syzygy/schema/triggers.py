@@ -11,21 +11,22 @@ from django.core.management import CommandError
 from django.db import DatabaseError
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from syzygy.schema import fetch, views
-from syzygy.stages.fields import leave_out
+from syzygy.schema import fetch
 
 # How the names of indexes begin that a table has as long as it has triggers.
 INDEX = "syzygy_copy_"
 
-_FIND = {
-    "postgresql": "SELECT 1 FROM pg_trigger WHERE (tgrelid, tgname) = (to_regclass(%s), '~' || %s)",
-    "mysql": "SELECT 1 FROM information_schema.triggers WHERE trigger_schema = database() "
-    "AND (concat('`', event_object_table, '`'), trigger_name) = (%s, %s)",
-    "sqlite": "SELECT 1 FROM sqlite_master WHERE type = 'trigger' "
-    """AND ('"' || tbl_name || '"', name) = (%s, %s)""",
+# The names of a table's triggers. On PostgreSQL, those of Syzygy begin with a tilde.
+_FIND_NAMES = {
+    "postgresql": "SELECT ltrim(tgname, '~') FROM pg_trigger WHERE tgrelid = to_regclass(%s)",
+    "mysql": """
+        SELECT trigger_name FROM information_schema.triggers
+        WHERE trigger_schema = database() AND concat('`', event_object_table, '`') = %s
+    """,
+    "sqlite": """
+        SELECT name FROM sqlite_master WHERE type = 'trigger' AND '"' || tbl_name || '"' = %s
+    """,
 }
-_FIND_KEPT = f"""SELECT sql FROM sqlite_master
-    WHERE tbl_name = %s AND (type = 'trigger' OR name LIKE '{INDEX}%%')"""
 # Open connections expect the old types of columns in a function until it is altered, too.
 RENEW = """DO $$ DECLARE name regproc; BEGIN FOR name IN
     SELECT oid FROM pg_proc WHERE proname ~ '^syzygy_' AND pg_function_is_visible(oid)
@@ -55,10 +56,14 @@ _SYNC = {
 }
 
 
+def find_names(connection: BaseDatabaseWrapper, table: str) -> list[str]:
+    """Return the names of all triggers on a table, given its quoted name."""
+    return [name for (name,) in fetch(connection, _FIND_NAMES[connection.vendor], table)]
+
+
 def exist(connection: BaseDatabaseWrapper, model: Any, name: str) -> bool:
     """Return whether the table of a model has triggers of this name."""
-    table = connection.ops.quote_name(model._meta.db_table)
-    return bool(fetch(connection, _FIND[connection.vendor], table, name))
+    return name in find_names(connection, connection.ops.quote_name(model._meta.db_table))
 
 
 def make(connection: BaseDatabaseWrapper, parts: Mapping[str, str]) -> None:
@@ -108,15 +113,3 @@ def get_drop_sql(connection: BaseDatabaseWrapper, name: str) -> list[str]:
     if connection.vendor == "postgresql":
         return [f"DROP FUNCTION IF EXISTS {name} CASCADE"]
     return [f"DROP TRIGGER IF EXISTS {name}_0", f"DROP TRIGGER IF EXISTS {name}"]
-
-
-class Editor(views.Editor):
-    """Django's schema editor. Triggers stay when it copies a table on SQLite, which drops them."""
-
-    def _remake_table(self, model: Any, *args: Any, **options: Any) -> None:
-        found = fetch(self.connection, _FIND_KEPT, model._meta.db_table)
-        if new := options.get("create_field"):  # Else SQLite would copy a missing column.
-            leave_out(model, new.name)
-        super()._remake_table(model, *args, **options)
-        for (sql,) in found:
-            self.execute(sql, None)

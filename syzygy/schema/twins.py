@@ -194,6 +194,7 @@ def _plan(builder: Builder, steps: list[Step], table: str) -> TwinPlan | None:
                 if obstacle:
                     line = f"\n    {table} is locked while it is rewritten: {obstacle}."
                     builder.patience.say(line)
+                    builder.blocked.add(table)  # The new type may change the values.
                     return None
                 found = fetch(builder.connection, _FIND_COLUMN, _EMPTY, column)
                 kind, is_required, default, *_ = found[0]
