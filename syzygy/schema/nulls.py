@@ -57,8 +57,8 @@ def check_backfill(connection: BaseDatabaseWrapper, model: Any, values: Mapping[
         if violations.exists():
             raise _violation(model, values, description)
     for field, sql in values.items():
-        if description := _check_value(connection, table, field, sql):
-            raise _violation(model, values, description)
+        if constraint := _check_value(connection, table, field, sql):
+            raise _violation(model, values, constraint)
 
 
 def _is_derived(field: Any, names: set[str]) -> bool:

@@ -24,9 +24,9 @@ class FirstPart(Migration):
 
     def __init__(self, whole: Migration, positions: Collection[int]) -> None:
         super().__init__(f"{_PREFIX}{whole.name}", whole.app_label)
-        self.atomic = whole.atomic  # type: ignore[misc]
+        self.atomic = whole.atomic
         self.positions = sorted(positions)
-        self.operations = [whole.operations[position] for position in self.positions]  # type: ignore[misc]
+        self.operations = [whole.operations[position] for position in self.positions]
 
     def __str__(self) -> str:
         """Return the name of the whole migration, and that this is a part of it."""
