@@ -1,15 +1,16 @@
-"""The journal: the record of each rollout, in the database that it has migrated.
+"""The journal: the record of each rollout, and of each temporary change that it has made.
 
-Its table is created on demand, as Django creates ``django_migrations``: in each database, and in
-each tenant's schema. A new database has no rollouts, and gets no table.
+Its two tables are created on demand, as Django creates ``django_migrations``: in each database,
+and in each tenant's schema. A new database has no rollouts, and gets no tables. The journal holds
+names and parameters, never SQL.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from enum import Enum
 from functools import cache
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from django.apps.registry import Apps
 from django.db import models
@@ -18,7 +19,8 @@ from django.utils import timezone
 
 from syzygy.constants import Stage
 
-TABLE = "syzygy_rollout"
+ROLLOUTS_TABLE = "syzygy_rollout"
+CHANGES_TABLE = "syzygy_temporary_change"
 
 MigrationKey: TypeAlias = tuple[str, str]  # The app label and the name.
 
@@ -66,18 +68,80 @@ class Rollout:
     migrations: dict[MigrationKey, Entry]
 
 
+class Kind(Enum):
+    """A way in which the database differs from the applied migrations during a rollout."""
+
+    TEMPORARY_DEFAULT = "temporary default"
+    DROPPED_NOT_NULL = "dropped NOT NULL"
+    DROPPED_UNIQUE = "dropped UNIQUE"
+    DROPPED_FOREIGN_KEY = "dropped foreign key"
+    DROPPED_CONSTRAINT = "dropped constraint"
+    DROPPED_UNIQUE_TOGETHER = "dropped unique_together"
+    WIDENED_COLUMN = "widened column"
+    SHADOW_COLUMN = "shadow column"  # The other name of a renamed column.
+    SYNC_TRIGGER = "sync trigger"
+
+
+class ChangeStatus(Enum):
+    """How far a temporary change has come."""
+
+    INTENDED = "intended"  # The statement that makes it may or may not have run.
+    DONE = "done"
+    BACKFILLED = "backfilled"  # A sync trigger exists, and the rows before it are converted.
+    ENDING = "ending"  # The statement that ends it may or may not have run.
+
+
+class ChangeKey(NamedTuple):
+    """What identifies a temporary change.
+
+    ``column`` is the name of a column, a many-to-many field, a constraint or a trigger. For
+    ``unique_together`` it has the names of the columns, separated by commas.
+    """
+
+    kind: Kind
+    table: str
+    column: str
+
+
+@dataclass(frozen=True)
+class TemporaryChange:
+    """A temporary change, and the migration that it is for. ``definition`` has its parameters."""
+
+    key: ChangeKey
+    owner: MigrationKey
+    definition: dict[str, Any]
+    status: ChangeStatus
+    since: datetime = field(default_factory=timezone.now)
+    id: int | None = None
+
+    def describe(self) -> str:
+        """Name the change, such as "shop_book.code: temporary default"."""
+        return f"{self.key.table}.{self.key.column}: {self.key.kind.value}"
+
+
 class Journal:
-    """Reads and writes the rollouts of one database. Reading never creates the table."""
+    """Reads and writes the journal of one database. Reading never creates its tables."""
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self.connection = connection
-        self._has_table = False
+        self._has_tables = False
 
     def exists(self) -> bool:
-        """Return whether the database has the journal's table."""
-        if not self._has_table:
-            self._has_table = TABLE in self.connection.introspection.table_names()
-        return self._has_table
+        """Return whether the database has the journal's tables."""
+        if not self._has_tables:
+            self._has_tables = ROLLOUTS_TABLE in self.connection.introspection.table_names()
+        return self._has_tables
+
+    def ensure_tables(self) -> None:
+        """Create the tables if they are missing."""
+        if self.exists():
+            return
+        existing = self.connection.introspection.table_names()
+        # On MySQL an interruption may leave one table. The last one tells that both exist.
+        for model in (_get_change_model(), _get_rollout_model()):
+            if model._meta.db_table not in existing:
+                with self.connection.schema_editor() as editor:
+                    editor.create_model(model)
 
     def get_open(self) -> list[Rollout]:
         """Return the rollouts that are neither complete nor undone, the oldest first."""
@@ -107,10 +171,8 @@ class Journal:
         }
 
     def add(self, status: Status, migrations: Mapping[MigrationKey, Entry]) -> Rollout:
-        """Record a rollout that begins now, and create the table if it is missing."""
-        if not self.exists():
-            with self.connection.schema_editor() as editor:
-                editor.create_model(_get_model())
+        """Record a rollout that begins now."""
+        self.ensure_tables()
         now = timezone.now()
         row = self._rows.create(
             status=status.value,
@@ -139,9 +201,50 @@ class Journal:
         if positions and not owners:  # "migrate APP NAME --pre-deploy" reverts the other part.
             self.add(Status.UNDOING, {key: Entry(first_part=positions)})
 
+    def get_changes(self) -> list[TemporaryChange]:
+        """Return the temporary changes, the oldest first."""
+        if not self.exists():
+            return []
+        return [_to_change(row) for row in self._changes.order_by("id")]
+
+    def add_change(self, change: TemporaryChange) -> TemporaryChange:
+        """Record a temporary change. Returns it with its id."""
+        self.ensure_tables()
+        kind, table, column = change.key
+        row = self._changes.create(
+            kind=kind.value,
+            table_name=table,
+            column_name=column,
+            since=change.since,
+            **self._get_details(change),
+        )
+        return replace(change, id=row.id)
+
+    def save_change(self, change: TemporaryChange) -> None:
+        """Write the owner, the definition and the status of a recorded change."""
+        self._changes.filter(id=change.id).update(**self._get_details(change))
+
+    def delete_change(self, change: TemporaryChange) -> None:
+        """Forget a temporary change that has ended."""
+        self._changes.filter(id=change.id).delete()
+
+    def _get_details(self, change: TemporaryChange) -> dict[str, Any]:
+        rollouts = [each.id for each in self.get_open() if change.owner in each.migrations]
+        return {
+            "rollout": rollouts[-1] if rollouts else None,
+            "app": change.owner[0],
+            "migration": change.owner[1],
+            "definition": change.definition,
+            "status": change.status.value,
+        }
+
     @property
     def _rows(self) -> Any:
-        return _get_model().objects.using(self.connection.alias)
+        return _get_rollout_model().objects.using(self.connection.alias)
+
+    @property
+    def _changes(self) -> Any:
+        return _get_change_model().objects.using(self.connection.alias)
 
     def _read(self, **conditions: Any) -> list[Rollout]:
         if not self.exists():
@@ -150,10 +253,10 @@ class Journal:
 
 
 @cache
-def _get_model() -> Any:
-    """Return the model of the table. No model can be defined before the apps are loaded."""
+def _get_rollout_model() -> Any:
+    """Return the model of the rollouts. No model can be defined before the apps are loaded."""
 
-    class Row(models.Model):  # noqa: DJ008 - it is never shown
+    class RolloutRow(models.Model):  # noqa: DJ008 - it is never shown
         id = models.BigAutoField(primary_key=True)
         status = models.CharField(max_length=20)
         began = models.DateTimeField()
@@ -163,9 +266,37 @@ def _get_model() -> Any:
         class Meta:
             apps = Apps()
             app_label = "syzygy"
-            db_table = TABLE
+            db_table = ROLLOUTS_TABLE
 
-    return Row
+    return RolloutRow
+
+
+@cache
+def _get_change_model() -> Any:
+    class ChangeRow(models.Model):  # noqa: DJ008 - it is never shown
+        id = models.BigAutoField(primary_key=True)
+        rollout = models.BigIntegerField(null=True)  # None for "migrate APP NAME" on the way back.
+        app = models.CharField(max_length=255)
+        migration = models.CharField(max_length=255)
+        kind = models.CharField(max_length=40)
+        table_name = models.TextField()
+        column_name = models.TextField()
+        definition = models.JSONField()
+        status = models.CharField(max_length=20)
+        since = models.DateTimeField()
+
+        class Meta:
+            apps = Apps()
+            app_label = "syzygy"
+            db_table = CHANGES_TABLE
+
+    return ChangeRow
+
+
+def _to_change(row: Any) -> TemporaryChange:
+    key = ChangeKey(Kind(row.kind), row.table_name, row.column_name)
+    owner = row.app, row.migration
+    return TemporaryChange(key, owner, row.definition, ChangeStatus(row.status), row.since, row.id)
 
 
 def _to_json(migrations: Mapping[MigrationKey, Entry]) -> list[dict[str, Any]]:

@@ -27,6 +27,17 @@ _POSTGRESQL = [
     "WHERE name IN ('idle_in_transaction_session_timeout', 'transaction_timeout')",
     "SELECT pg_try_advisory_xact_lock(hashtext('syzygy migrate'), {schema})",
 ]
+_MYSQL_NAME = "CONCAT('syzygy:', SHA2(DATABASE(), 224))"
+_FIND_HOLDER = {
+    "postgresql": """
+        SELECT concat('held by process ', pid, ' of the role ' || usename, ' from ' || client_addr)
+        FROM pg_locks JOIN pg_stat_activity USING (pid)
+        WHERE locktype = 'advisory' AND granted AND datname = current_database()
+        AND classid = hashtext('syzygy migrate')::oid
+        AND objid = hashtext(coalesce(current_schema(), ''))::oid
+    """,
+    "mysql": f"SELECT CONCAT('held by connection ', IS_USED_LOCK({_MYSQL_NAME}))",
+}
 _LOST = (
     "The server has ended the connection that held the migration lock, so another process may be "
     "migrating. Run the command again."
@@ -86,6 +97,25 @@ def check_lock(connection: BaseDatabaseWrapper) -> None:
         raise CommandError(f"{_LOST}\n{error}".strip()) from error
 
 
+def find_lock_holder(connection: BaseDatabaseWrapper) -> str | None:
+    """Describe the process that holds the migration lock. Returns ``None`` if the lock is free."""
+    if connection.vendor in _FIND_HOLDER:
+        for (description,) in fetch(connection, _FIND_HOLDER[connection.vendor]):
+            return str(description) if description else None
+    elif connection.vendor == "sqlite" and (path := _get_lock_path(connection)).exists():
+        with path.open() as file:
+            is_free = locks.lock(file, locks.LOCK_SH | locks.LOCK_NB)
+        return None if is_free else f"held by the process that has {path} open"
+    return None
+
+
+def _get_lock_path(connection: BaseDatabaseWrapper) -> Path:
+    _, _, database = fetch(connection, "PRAGMA database_list")[0]
+    # Only threads of this process see a database in memory.
+    database = database or f"{tempfile.gettempdir()}/{os.getpid()}-{connection.alias}"
+    return Path(f"{database}-migrate-lock")
+
+
 def _lock_transaction(connection: BaseDatabaseWrapper) -> Generator[bool, None, None]:
     """Try to take the lock until one attempt gives ``True``. Closing this releases it.
 
@@ -119,7 +149,7 @@ def _lock_transaction(connection: BaseDatabaseWrapper) -> Generator[bool, None, 
 
 def _lock_session(connection: BaseDatabaseWrapper) -> Generator[bool, None, None]:
     """Do the same on MySQL, where the connection that migrates has the lock itself."""
-    take = "SELECT GET_LOCK(CONCAT('syzygy:', SHA2(DATABASE(), 224)), 0)"
+    take = f"SELECT GET_LOCK({_MYSQL_NAME}, 0)"
     try:
         while True:
             yield fetch(connection, take)[0][0] == 1
@@ -131,10 +161,7 @@ def _lock_session(connection: BaseDatabaseWrapper) -> Generator[bool, None, None
 
 def _lock_file(connection: BaseDatabaseWrapper) -> Generator[bool, None, None]:
     """Do the same with a file beside a SQLite database."""
-    _, _, database = fetch(connection, "PRAGMA database_list")[0]
-    # Only threads of this process see a database in memory.
-    database = database or f"{tempfile.gettempdir()}/{os.getpid()}-{connection.alias}"
-    path = Path(f"{database}-migrate-lock")
+    path = _get_lock_path(connection)
     while True:
         with path.open("w") as file:
             is_taken = locks.lock(file, locks.LOCK_EX | locks.LOCK_NB)

@@ -13,10 +13,9 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
 from django.utils import timezone
 
-from syzygy.journal import Entry, Journal, Rollout, Status
+from syzygy.journal import Entry, Journal, Kind, Rollout, Status
 from syzygy.schema import name_database
 from syzygy.schema.builder import read_table
-from syzygy.schema.defaults import COPIED, find_mark
 from syzygy.stages.ordering import Key, may_overtake
 from syzygy.stages.schedule import Plan
 from syzygy.stages.split import get_whole_key
@@ -47,6 +46,11 @@ class Undo:
         entries = self.entries
         keys = [get_whole_key((migration.app_label, migration.name)), *migration.replaces]
         return any(entries[key].is_faked for key in keys if key in entries)
+
+    def is_withdrawn(self, key: Key) -> bool:
+        """Return whether a migration was only pre-deployed, so the old release can run."""
+        statuses = {rollout.status for rollout in self.rollouts if key in rollout.migrations}
+        return statuses <= {Status.EXPANDING, Status.EXPANDED, Status.UNDOING, Status.UNDONE}
 
     def describe(self) -> str:
         """Name the rollouts, such as "rollout 7" or "rollouts 7, 8"."""
@@ -99,7 +103,7 @@ def plan_undo(undo: Undo, loader: MigrationLoader, full_plan: Plan) -> Plan:
     """Return the plan that reverts these rollouts. ``full_plan`` is that of all migrations.
 
     Raises ``CommandError`` if that would also revert a migration of an earlier rollout, or if this
-    release lacks one of the files.
+    release lacks a file of a rollout that was completed.
     """
     nodes: dict[Any, Any] = loader.graph.nodes
     entries = undo.entries
@@ -109,7 +113,11 @@ def plan_undo(undo: Undo, loader: MigrationLoader, full_plan: Plan) -> Plan:
     reverted = {key for key in applied if get_whole_key(key) in entries}
     for key, entry in entries.items():
         if key not in nodes and (key in recorded or entry.first_part):
-            reverted.add(_find_replacement(key, entries, loader))
+            if replacement := _find_replacement(key, entries, loader):
+                reverted.add(replacement)
+            elif not undo.is_withdrawn(key):
+                name = ".".join(key)
+                raise CommandError(f"This release lacks {name}. Use the one that has applied it.")
     for key in reverted:
         for other in applied.intersection(loader.graph.backwards_plan(key)) - reverted:
             if not may_overtake(nodes[other], nodes[key]):
@@ -122,8 +130,8 @@ def plan_undo(undo: Undo, loader: MigrationLoader, full_plan: Plan) -> Plan:
     ]
 
 
-def _find_replacement(key: Key, entries: dict[Key, Entry], loader: MigrationLoader) -> Key:
-    """Return the squashed migration that has replaced one since its rollout."""
+def _find_replacement(key: Key, entries: dict[Key, Entry], loader: MigrationLoader) -> Key | None:
+    """Return the squashed migration that has replaced one since its rollout, if there is one."""
     for squashed_key, squashed in loader.replacements.items():
         if key not in squashed.replaces:
             continue
@@ -135,7 +143,7 @@ def _find_replacement(key: Key, entries: dict[Key, Entry], loader: MigrationLoad
             )
         if squashed_key in loader.graph.nodes:
             return squashed_key
-    raise CommandError(f"This release lacks {'.'.join(key)}. Use the one that has applied it.")
+    return None
 
 
 def check_columns(loader: MigrationLoader, models: ProjectState) -> None:
@@ -146,6 +154,8 @@ def check_columns(loader: MigrationLoader, models: ProjectState) -> None:
     # The last one of each app.
     newest = {key[0]: key for key in sorted(applied, key=lambda key: applied[key].pk)}
     newer = {key[0]: ".".join(key) for key in newest.values() if key not in known}
+    changes = Journal(connection).get_changes() if newer else []
+    with_copies = {each.key.table for each in changes if each.key.kind is Kind.SHADOW_COLUMN}
     for model in models.apps.get_models() if newer else ():
         options: Any = model._meta
         if options.app_label in newer and Operation().allow_migrate_model(connection.alias, model):
@@ -153,9 +163,8 @@ def check_columns(loader: MigrationLoader, models: ProjectState) -> None:
             own = {field.column for field in options.local_concrete_fields}
             gone = own - columns.keys() if columns else set()
             strict = {n for n, each in columns.items() if not each.null_ok and each.default is None}
-            marks = {find_mark(str(each.default)) for each in columns.values()}
             # Triggers fill a column that has its old name, too.
-            if wrong := gone or (COPIED not in marks and strict - own):
+            if wrong := gone or (options.db_table not in with_copies and strict - own):
                 raise CommandError(
                     f"This code can't write to {options.db_table}, as {min(wrong)} "
                     f"{'is gone' if gone else 'is required'}: the database has "

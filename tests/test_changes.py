@@ -21,10 +21,12 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
 from django.utils import timezone
 
-from syzygy.journal import TABLE
+from syzygy.journal import CHANGES_TABLE, ROLLOUTS_TABLE
 from tests.changes import BASE, CHANGES, PAIRS, Change, develop
 from tests.conftest import Project
 from tests.settings import VENDOR
+
+JOURNAL = CHANGES_TABLE, ROLLOUTS_TABLE
 
 
 class Release:
@@ -192,7 +194,9 @@ def schema(alias: str = "default") -> list[str]:
     """The columns, constraints and indexes of all tables but the journal."""
     with connections[alias].cursor() as cursor:
         if connection.vendor == "mysql":
-            return sorted(line for line in describe_on_mysql(cursor) if not line.startswith(TABLE))
+            return sorted(
+                line for line in describe_on_mysql(cursor) if not line.startswith(JOURNAL)
+            )
         cursor.execute(SCHEMA[connection.vendor])
         found = cursor.fetchall()
     if connection.vendor == "sqlite":  # Those of a table are one text there.
@@ -201,7 +205,7 @@ def schema(alias: str = "default") -> list[str]:
             for table, sql in found
             for part in re.split(r", | \(", re.sub(r'\)$|"', "", sql))
         ]
-    return sorted(f"{table} {part}" for table, part in found if table != TABLE)
+    return sorted(f"{table} {part}" for table, part in found if table not in JOURNAL)
 
 
 def describe_on_mysql(cursor: Any) -> Iterator[str]:

@@ -27,7 +27,6 @@ from django.utils import timezone
 
 from syzygy.operations import Backfill
 from tests.books import Books, applied, char, column, execute, migrate, query
-from tests.settings import VENDOR
 from tests.test_changes import schema
 
 PRE = "--pre-deploy"
@@ -353,11 +352,12 @@ def test_temporary_change_keeps_what_sql_has_added(books: Books, sql: str) -> No
     books.assert_same_as_django()
 
 
-@pytest.mark.skipif(VENDOR != "sqlite", reason="Only SQLite copies the table.")
-def test_temporary_change_is_refused_if_it_would_lose_an_unknown_column(books: Books) -> None:
+def test_temporary_change_keeps_a_column_that_the_model_lacks(books: Books) -> None:
     books.deploy("'a', 'x'", code=char())
-    execute("ALTER TABLE shop_book ADD COLUMN extra integer DEFAULT 5")
+    books.execute_in_both("ALTER TABLE shop_book ADD COLUMN extra decimal(4, 1) DEFAULT 5 NOT NULL")
+    books.execute_in_both("UPDATE shop_book SET extra = 7")
     books.add(m.RemoveField("Book", "code"))
-    with pytest.raises(CommandError, match="would lose its column extra"):
-        migrate(PRE)
-    assert column("extra") == [5]
+    migrate(PRE)
+    migrate()
+    assert column("extra") == [7]
+    books.assert_same_as_django()

@@ -23,26 +23,14 @@ from django.db.models import NOT_PROVIDED
 from syzygy.constants import Stage
 from syzygy.schema import batches
 from syzygy.schema.conversions import ConvertFields, EndBackwards
-from syzygy.schema.defaults import NEW, NULL, get_mark, has_own_values, with_default
+from syzygy.schema.defaults import NULL, Purpose, get_purpose, has_own_values, with_default
+from syzygy.schema.differences import Differences, find_differences
 from syzygy.schema.names import exchange_names
-from syzygy.schema.transitional import Parts, get_part, get_together
-from syzygy.stages.fields import ModelKey, change, find_common, find_field, has_constraint, has_room
+from syzygy.schema.transitional import Parts, get_part, get_together, keep_relaxations
+from syzygy.stages.fields import ModelKey, change, find_common, find_field
 from syzygy.stages.ordering import find_code, flatten
 from syzygy.stages.restrictions import get_unique_sets
 from syzygy.stages.rules import model_key
-
-# The options of a field that affect its column, apart from the column's type.
-_OPTIONS_BESIDE_TYPE = (
-    "blank",
-    "db_collation",
-    "db_column",
-    "db_comment",
-    "db_default",
-    "db_index",
-    "default",
-    "null",
-    "unique",
-)
 
 
 def copy_models(state: ProjectState) -> ProjectState:
@@ -72,6 +60,12 @@ class Adapter:
         self.declared = copy_models(declared)
         self.actual = copy_models(actual)
         self.conversions = conversions
+        self._database_only: Differences = {}
+
+    @property
+    def differences(self) -> Differences:
+        """How the database differs from the models after the operations adapted so far."""
+        return {**self._database_only, **find_differences(self.declared, self.actual)}
 
     def adapt(self, migration: Migration) -> Migration:
         """Return a copy of the migration, with operations that suit the database."""
@@ -122,8 +116,12 @@ class Adapter:
         inner = copy(self)
         inner.declared = copy_models(self.declared)
         inner.actual = copy_models(self.actual)
+        before = inner.differences
         adapted = copy(operation)
         adapted.database_operations = inner._adapt_all(operation.database_operations, app_label)
+        for key, difference in inner.differences.items():
+            if key not in before:
+                self._database_only[key] = difference
         return adapted
 
     def _convert_fields(self, operation: ConvertFields, app_label: str) -> Operation:
@@ -189,7 +187,7 @@ class Adapter:
         actual = find_field(self.actual, *model, operation.name)
         if declared is None or actual is None:
             return [operation]
-        field = _keep_relaxations(declared, actual, operation.field)
+        field = keep_relaxations(declared, actual, operation.field)
         fills_nulls = actual.null and not field.null
         has_temporary_default = actual.has_db_default() and not declared.has_db_default()
         keeps_default = (
@@ -201,7 +199,7 @@ class Adapter:
             return [_with_field(operation, change(field, db_default=actual.db_default))]
         if self.stage is Stage.PRE_DEPLOY and (fills_nulls or actual.has_db_default()):
             # The old release omits the column. This default is also the one for existing NULLs.
-            field = with_default(field, self.connection, get_mark(actual) or NEW)
+            field = with_default(field, self.connection, get_purpose(actual) or Purpose.NEW)
         steps = [_with_field(operation, field)]
         if keeps_default and not field.has_db_default():
             # In a step of its own, or Django would replace the NULLs with the temporary default.
@@ -290,22 +288,6 @@ def _with_models(operation: Operation, app_label: str, state: ProjectState) -> O
         operation = copy(operation)
         operation.code = lambda apps, schema_editor: code(historical.apps, schema_editor)
     return operation
-
-
-def _keep_relaxations(declared: Any, actual: Any, altered: Any) -> Any:
-    """Return the altered field, as relaxed as the actual one in all that it doesn't change."""
-    field = altered
-    is_widened = has_room(actual, altered) and not has_room(altered, actual)
-    if is_widened and has_room(altered, declared):
-        options = {name: getattr(altered, name, None) for name in _OPTIONS_BESIDE_TYPE}
-        field = change(actual, **options)
-    if actual.null and not declared.null and not altered.null:
-        field = change(field, null=True)
-    if declared.unique and altered.unique and not actual.unique:
-        field = change(field, unique=False)
-    if has_constraint(declared) and has_constraint(altered) and not has_constraint(actual):
-        field = change(field, db_constraint=False)
-    return field
 
 
 def _with_field(operation: ops.AddField | ops.AlterField, field: Any) -> Operation:

@@ -1,32 +1,56 @@
-"""The DEFAULTs that a column has only while two releases use it.
+"""The defaults that a column has only while two releases use it.
 
-Each begins with a mark that tells why it is there, so that nobody's own is ever dropped, and no
-table of Syzygy's has to remember it.
+In the database they are plain defaults. In a ``ProjectState`` their class tells them from a
+declared ``db_default``, and the journal does so from one command to the next.
 """
 
 import datetime as dt
-import re
 import uuid
+from enum import Enum
 from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.models import NOT_PROVIDED, Field, Func, Value
 from django.db.models.functions import Cast, Now
-from django.db.models.sql import Query
 from django.utils import timezone
 
-from syzygy.schema import fetch, insert_params
 from syzygy.stages.fields import change
 
-# How a DEFAULT begins that was kept for a new column: the next ``migrate`` drops it.
-NEW = "COALESCE(NULL"
-# That of a column that is about to go: only the release that removes it knows who needs it.
-LEAVING = "COALESCE(COALESCE(NULL"
-# That of a column that is a copy of a renamed one.
-COPIED = "COALESCE(COALESCE(COALESCE(NULL"
-# The DEFAULT of a column that a trigger fills: it has to see who has written nothing.
-NULL = Func(template="NULL")
+
+class Purpose(Enum):
+    """Why a column has a temporary default."""
+
+    NEW = "new"  # The old release doesn't know the column.
+    LEAVING = "leaving"  # The new release doesn't know the column.
+    EARLY = "early"  # A postponed migration declares this db_default.
+    COPY = "copy"  # The column is the other name of a renamed one.
+
+
+# The value of a temporary default that tells a trigger or a backfill which rows to fill.
+NULL = object()
+
+
+class TemporaryValue(Value):
+    """A constant as a temporary default."""
+
+    def __init__(self, value: Any, purpose: Purpose) -> None:
+        # MariaDB can't read the "_binary" again that Django writes before bytes.
+        output_field = Field() if isinstance(value, bytes) else None
+        super().__init__(None if value is NULL else value, output_field)
+        self.purpose = purpose
+
+
+class TemporaryExpression(Func):
+    """An expression as a temporary default."""
+
+    template = "%(expressions)s"
+
+    def __init__(self, expression: Any, purpose: Purpose) -> None:
+        # With a decimal field as its output, SQLite would cast it once more on each copy.
+        super().__init__(expression, output_field=Field())
+        self.purpose = purpose
+
 
 # What makes a value for each row.
 _UUID = {
@@ -52,56 +76,16 @@ EMPTY = {
     "TimeField": dt.time(0),
     "UUIDField": uuid.UUID(int=0),
 }
-_FIND_MARKED = {
-    "postgresql": """
-        SELECT relname, attname, pg_get_expr(adbin, adrelid), NOT attnotnull FROM pg_attrdef
-        JOIN pg_class c ON c.oid = adrelid JOIN pg_attribute ON (attrelid, attnum) = (c.oid, adnum)
-        WHERE pg_table_is_visible(c.oid) AND pg_get_expr(adbin, adrelid) LIKE 'COALESCE(%'
-    """,
-    "mysql": """
-        SELECT table_name, column_name, column_default, is_nullable = 'YES'
-        FROM information_schema.columns
-        WHERE table_schema = database() AND lower(column_default) LIKE 'coalesce(%'
-    """,
-    "sqlite": """
-        SELECT t.name, c.name, c.dflt_value, NOT c."notnull"
-        FROM sqlite_master t, pragma_table_info(t.name) c
-        WHERE c.dflt_value LIKE 'COALESCE(%'
-    """,
-}
 
 
-def find_marked(connection: BaseDatabaseWrapper) -> dict[tuple[str, str], dict[str, Any]]:
-    """Return the columns with marked DEFAULTs, by table and name, as options for their fields."""
-    found, find = {}, _FIND_MARKED.get(connection.vendor)
-    is_escaped = not getattr(connection, "mysql_is_mariadb", True)
-    for table, column, text, null in fetch(connection, find) if find else ():
-        default = re.sub(r"\\(.)", r"\1", text) if is_escaped else text
-        if find_mark(default):
-            # RawSQL would add parentheses, again each time that SQLite copies the table.
-            as_it_is = Func(template=default.replace("%", "%%%%"))
-            found[table, column] = {"null": bool(null), "db_default": as_it_is}
-    return found
+def get_purpose(field: Any) -> Purpose | None:
+    """Return why a field has a temporary default, or ``None`` if it has none."""
+    return getattr(field.db_default, "purpose", None)
 
 
-def find_mark(default: str) -> str:
-    """Return the mark with which the text of a DEFAULT begins, or ""."""
-    text = default.upper().replace("(CONVERT(", "(", 1)  # MariaDB adds it for texts.
-    return next((mark for mark in (NEW, LEAVING, COPIED) if text.startswith(mark)), "")
-
-
-def get_mark(field: Any) -> str:
-    """Return the mark of a field's DEFAULT, or ""."""
-    return find_mark(getattr(field.db_default, "extra", {}).get("template", ""))
-
-
-def is_null_default(connection: BaseDatabaseWrapper, default: Any) -> bool:
-    """Return whether a ``db_default`` is a marked DEFAULT whose value is NULL."""
-    if not find_mark(getattr(default, "extra", {}).get("template", "")):
-        return False
-    query = Query(None)
-    compiled = query.get_compiler(connection=connection).compile(default.resolve_expression(query))
-    return bool(fetch(connection, f"SELECT ({insert_params(connection, *compiled)}) IS NULL")[0][0])
+def is_null_default(field: Any) -> bool:
+    """Return whether a field has NULL as its temporary default."""
+    return isinstance(field.db_default, TemporaryValue) and field.db_default.value is None
 
 
 def has_own_values(field: Any) -> bool:
@@ -111,40 +95,41 @@ def has_own_values(field: Any) -> bool:
 
 
 def with_default(
-    field: Any, connection: BaseDatabaseWrapper, mark: str = NEW, empty: Any = None, kind: str = ""
+    field: Any, connection: BaseDatabaseWrapper, purpose: Purpose = Purpose.NEW, empty: Any = None
 ) -> Any:
-    """Return the field with its default, or else the empty value, as a marked DEFAULT."""
+    """Return the field with a temporary default: its own ``default``, or else the empty value.
+
+    With ``NULL`` as the empty value, the field becomes nullable and gets that default instead. A
+    field for which no default suits all rows is returned as it is.
+    """
     if field.many_to_many or field.generated or field.has_db_default():
         return field
-    options, is_now = {}, getattr(field, "auto_now", False) or getattr(field, "auto_now_add", False)
+    default: Any
     if empty is NULL or has_own_values(field):
-        options = {"null": True, "default": NOT_PROVIDED}
-        # By the database, where it can make them, or later by ``fill``.
-        make = "" if empty is NULL else _UUID.get((field.db_type(connection), connection.vendor))
-        expression: Any = Func(template=make or "NULL")
-    elif field.unique:
+        # Each row gets its value from the database, where it can make one, or from a backfill.
+        sql = None if empty is NULL else _UUID.get((field.db_type(connection), connection.vendor))
+        default = (
+            TemporaryExpression(Func(template=sql), purpose)
+            if sql
+            else TemporaryValue(NULL, purpose)
+        )
+        return change(field, db_default=default, null=True, default=NOT_PROVIDED)
+    if field.unique:
         return field
-    elif is_now or field.default is timezone.now:
-        expression = Cast(Now(), change(field, name=None))  # Else Django asks for its model.
-    else:
-        find = BaseDatabaseSchemaEditor._effective_default
-        value = (Field.get_default if field.remote_field else find)(field)
-        if value is None:  # The class of the field may not take this one.
-            value = empty
-        elif not field.remote_field:
-            value = field.get_db_prep_save(value, connection)
-        if value is None:
-            return field
-        # MariaDB can't read the "_binary" again that Django writes before bytes.
-        expression = Value(value, Field() if isinstance(value, bytes) else None)
-    null, value = "NULL", "%(expressions)s"
-    if connection.vendor == "postgresql" and (kind or not field.remote_field):
-        # Else it adds casts, and the mark isn't at the start.
-        kind = kind or field.db_type(connection)
-        null, value = f"NULL::{kind}", f"({value})::{kind}"
-    start = null
-    for _ in range(mark.count("(") - 1):
-        start = f"COALESCE({start}, {null})"
-    # Of a decimal field, SQLite would cast the whole expression.
-    default = Func(expression, template=f"COALESCE({start}, {value})", output_field=Field())
-    return change(field, db_default=default, **options)
+    is_automatic = getattr(field, "auto_now", False) or getattr(field, "auto_now_add", False)
+    if is_automatic or field.default is timezone.now:
+        now = Cast(Now(), change(field, name=None))  # With a name, Django asks for its model.
+        return change(field, db_default=TemporaryExpression(now, purpose))
+    value = _get_default_value(field, connection)
+    value = empty if value is None else value
+    if value is None:
+        return field
+    return change(field, db_default=TemporaryValue(value, purpose))
+
+
+def _get_default_value(field: Any, connection: BaseDatabaseWrapper) -> Any:
+    """Return the value that Django gives to existing rows, as the database takes it."""
+    if field.remote_field:
+        return Field.get_default(field)
+    value = BaseDatabaseSchemaEditor._effective_default(field)
+    return None if value is None else field.get_db_prep_save(value, connection)

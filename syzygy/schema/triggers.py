@@ -27,6 +27,17 @@ _FIND_NAMES = {
         SELECT name FROM sqlite_master WHERE type = 'trigger' AND '"' || tbl_name || '"' = %s
     """,
 }
+_FIND_ANYWHERE = {
+    "postgresql": """
+        SELECT 1 FROM pg_proc p JOIN pg_trigger ON tgfoid = p.oid
+        WHERE proname = %s AND pg_function_is_visible(p.oid)
+    """,
+    "mysql": """
+        SELECT 1 FROM information_schema.triggers
+        WHERE trigger_schema = database() AND trigger_name LIKE concat(%s, '%%')
+    """,
+    "sqlite": "SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND name LIKE %s || '%%'",
+}
 # Open connections expect the old types of columns in a function until it is altered, too.
 RENEW = """DO $$ DECLARE name regproc; BEGIN FOR name IN
     SELECT oid FROM pg_proc WHERE proname ~ '^syzygy_' AND pg_function_is_visible(oid)
@@ -64,6 +75,11 @@ def find_names(connection: BaseDatabaseWrapper, table: str) -> list[str]:
 def exist(connection: BaseDatabaseWrapper, model: Any, name: str) -> bool:
     """Return whether the table of a model has triggers of this name."""
     return name in find_names(connection, connection.ops.quote_name(model._meta.db_table))
+
+
+def exist_anywhere(connection: BaseDatabaseWrapper, name: str) -> bool:
+    """Return whether any table has one of the triggers of this name."""
+    return bool(fetch(connection, _FIND_ANYWHERE[connection.vendor], name))
 
 
 def make(connection: BaseDatabaseWrapper, parts: Mapping[str, str]) -> None:

@@ -1,0 +1,146 @@
+"""What ``migrate --status`` tells: where a rollout stands, and which command comes next.
+
+It reads the journal and ``django_migrations``, but no migration files. So the code of either
+release gives the same answer, and it takes no lock.
+"""
+
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations.recorder import MigrationRecorder
+from django.utils import timezone
+
+from syzygy.constants import Stage
+from syzygy.journal import Journal, MigrationKey, Rollout, Status, TemporaryChange
+from syzygy.lock import find_lock_holder
+from syzygy.schema import name_database
+
+_DESCRIPTIONS = {
+    Status.EXPANDING: '"migrate --pre-deploy" has begun, and has not succeeded yet',
+    Status.EXPANDED: 'pre-deployed, waiting for "migrate"',
+    Status.APPLYING: '"migrate" has begun, and has not succeeded yet',
+    Status.COMPLETE: "complete",
+    Status.UNDOING: "being undone",
+    Status.UNDONE: "undone",
+}
+
+
+@dataclass(frozen=True)
+class Report:
+    """The state of a database.
+
+    ``rollouts`` has the open ones and the last one, the oldest first. ``lock_holder`` describes
+    the process that is migrating, and is ``None`` if there is none.
+    """
+
+    alias: str
+    rollouts: list[Rollout]
+    postponed: list[MigrationKey]
+    temporary: list[TemporaryChange]
+    lock_holder: str | None
+
+    @property
+    def next_step(self) -> str:
+        """What to do next, as a sentence with the command."""
+        option = name_database(self.alias)
+        if self.lock_holder:
+            return "Wait for the process that is migrating."
+        unfinished = [rollout for rollout in self.rollouts if not rollout.status.is_closed]
+        undoing = [rollout for rollout in unfinished if rollout.status is Status.UNDOING]
+        if undoing:
+            return f"When only the old release is running: migrate --undo {undoing[0].id}{option}"
+        if unfinished and unfinished[-1].status is Status.EXPANDING:
+            return f"Before the rollout, with the new release: migrate --pre-deploy{option}"
+        if unfinished:
+            return f"When only the new release is running: migrate{option}"
+        if self.temporary:
+            return (
+                "Rows may violate the models. Correct them, and name the last migration of the "
+                f"app: migrate APP NAME{option}"
+            )
+        return "Nothing."
+
+
+def read_status(connection: BaseDatabaseWrapper) -> Report:
+    """Return the state of a database. Changes nothing."""
+    journal = Journal(connection)
+    rollouts = journal.get_open()
+    applied = MigrationRecorder(connection).applied_migrations()
+    postponed = [
+        key
+        for rollout in rollouts
+        for key, entry in rollout.migrations.items()
+        if entry.stage is Stage.POST_DEPLOY
+        and key not in applied
+        and rollout.status is not Status.UNDOING
+    ]
+    last = journal.get_last()
+    if last and last not in rollouts:
+        rollouts.append(last)
+    holder = find_lock_holder(connection)
+    return Report(connection.alias, rollouts, postponed, journal.get_changes(), holder)
+
+
+def as_text(report: Report) -> str:
+    """Return a report for people."""
+    lines = [
+        f"Rollout {rollout.id} began {_format_age(rollout.began)} ago: "
+        f"{_DESCRIPTIONS[rollout.status]}."
+        for rollout in report.rollouts
+    ]
+    if not lines:
+        lines.append("No rollout is on record.")
+    if report.postponed:
+        lines.append("Postponed migrations:")
+        lines += [f"  {'.'.join(key)}" for key in report.postponed]
+    if report.temporary:
+        lines.append("Temporary changes:")
+        lines += [
+            f"  {each.describe()}, for {'.'.join(each.owner)}, {_format_age(each.since)} old"
+            for each in report.temporary
+        ]
+    lines.append(f"Migration lock: {report.lock_holder or 'free'}")
+    lines.append(f"Next: {report.next_step}")
+    return "\n".join(lines)
+
+
+def as_json(report: Report) -> dict[str, Any]:
+    """Return a report for programs. Times are in ISO 8601."""
+    rollouts = [
+        {
+            "id": rollout.id,
+            "status": rollout.status.value,
+            "began": rollout.began.isoformat(),
+            "ended": rollout.ended.isoformat() if rollout.ended else None,
+            "migrations": [".".join(key) for key in rollout.migrations],
+        }
+        for rollout in report.rollouts
+    ]
+    temporary = [
+        {
+            "kind": each.key.kind.value,
+            "table": each.key.table,
+            "column": each.key.column,
+            "migration": ".".join(each.owner),
+            "since": each.since.isoformat(),
+        }
+        for each in report.temporary
+    ]
+    return {
+        "rollouts": rollouts,
+        "postponed": [".".join(key) for key in report.postponed],
+        "temporary": temporary,
+        "lock": report.lock_holder,
+        "next": report.next_step,
+    }
+
+
+def _format_age(time: datetime) -> str:
+    """Return the time that has passed in its largest unit, such as "3 hours"."""
+    seconds = max(0, int((timezone.now() - time).total_seconds()))
+    for unit, length in (("day", 86_400), ("hour", 3_600), ("minute", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds // length} {unit}s"
+    return "1 second" if seconds == 1 else f"{seconds} seconds"
