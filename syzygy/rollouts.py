@@ -69,7 +69,8 @@ class RolloutTracker:
                 key in applied and app_label in {None, key[0]} for key in rollout.migrations
             )
             # The files of an earlier rollout are missing, then: its release was withdrawn.
-            is_superseded = has_later_completed and app_label is None
+            has_parts = any(entry.first_part for entry in rollout.migrations.values())
+            is_superseded = has_later_completed and app_label is None and not has_parts
             if is_complete or is_superseded:
                 rollout.status = Status.COMPLETE
                 self.journal.save(rollout)
@@ -85,9 +86,16 @@ class RolloutTracker:
                 self.journal.save(rollout)
 
     def withdraw(self, keys: Container[MigrationKey]) -> None:
-        """Take migrations out of the open rollouts. If they come back, that is a new rollout."""
+        """Take migrations out of the open rollouts. If they come back, that is a new rollout.
+
+        One that is applied in part stays, as nothing else records that part.
+        """
         for rollout in self.journal.get_open():
-            kept = {key: entry for key, entry in rollout.migrations.items() if key not in keys}
+            kept = {
+                key: entry
+                for key, entry in rollout.migrations.items()
+                if entry.first_part or key not in keys
+            }
             if kept != rollout.migrations:
                 rollout.migrations = kept
                 rollout.status = rollout.status if kept else Status.UNDONE

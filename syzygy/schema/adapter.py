@@ -23,7 +23,14 @@ from django.db.models import NOT_PROVIDED
 from syzygy.constants import Stage
 from syzygy.schema import batches
 from syzygy.schema.conversions import ConvertFields, EndBackwards
-from syzygy.schema.defaults import NULL, Purpose, get_purpose, has_own_values, with_default
+from syzygy.schema.defaults import (
+    NULL,
+    Purpose,
+    get_purpose,
+    has_own_values,
+    is_null_default,
+    with_default,
+)
 from syzygy.schema.differences import Differences, find_differences
 from syzygy.schema.names import exchange_names
 from syzygy.schema.transitional import Parts, get_part, get_together, keep_relaxations
@@ -194,6 +201,7 @@ class Adapter:
             has_temporary_default
             and not field.has_db_default()
             and find_common(actual, field) is not None
+            and (field.null or not is_null_default(actual))
         )
         if keeps_default and not fills_nulls:
             return [_with_field(operation, change(field, db_default=actual.db_default))]
