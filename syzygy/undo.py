@@ -18,7 +18,7 @@ from syzygy.schema import name_database
 from syzygy.schema.builder import read_table
 from syzygy.stages.ordering import Key, may_overtake
 from syzygy.stages.schedule import Plan
-from syzygy.stages.split import get_whole_key
+from syzygy.stages.split import get_key, get_whole_key
 
 # The value of "--undo" without an argument.
 LAST = "last"
@@ -44,7 +44,7 @@ class Undo:
     def is_faked(self, migration: Migration) -> bool:
         """Return whether a migration, or one that it replaces, was recorded without running."""
         entries = self.entries
-        keys = [get_whole_key((migration.app_label, migration.name)), *migration.replaces]
+        keys = [get_key(migration), *migration.replaces]
         return any(entries[key].is_faked for key in keys if key in entries)
 
     def is_withdrawn(self, key: Key) -> bool:

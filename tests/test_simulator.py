@@ -25,8 +25,6 @@ ROOT = Path(__file__).parent.parent
 REGRESSIONS = ROOT / "tests" / "simulator" / "regressions.jsonl"
 # Together these have every type of change. The two batches can run in parallel.
 SEEDS = ["1,18,19,23,28,33", "36,39,61,66,70,78"]
-# Rollbacks and killed commands have known faults.
-SKIPPED_PIPELINES = [Pipeline.KILLED, Pipeline.ROLLBACK, Pipeline.UNDO, Pipeline.ABANDONED_UNDO]
 
 
 def simulate(*arguments: str) -> None:
@@ -50,7 +48,7 @@ def get_changes(history: History) -> list[Change]:
 
 @pytest.mark.parametrize("seeds", SEEDS)
 def test_fixed_seeds_have_no_fault(seeds: str) -> None:
-    simulate("--seeds", seeds, "--skip-pipelines", ",".join(SKIPPED_PIPELINES))
+    simulate("--seeds", seeds)
 
 
 def test_fixed_faults_stay_fixed(tmp_path: Path) -> None:

@@ -61,6 +61,11 @@ def get_whole_key(key: Key) -> Key:
     return key[0], key[1].removeprefix(_PREFIX)
 
 
+def get_key(migration: Migration) -> Key:
+    """Return the key under which the journal has a migration. Both parts have that of the whole."""
+    return get_whole_key((migration.app_label, migration.name))
+
+
 def is_applied(key: Key, applied: Container[Key]) -> bool:
     """Return whether a migration is applied, or all of the one that it is the first part of."""
     return key in applied or get_whole_key(key) in applied
