@@ -119,12 +119,13 @@ class PreDeployExecutor(StagedExecutor):
         self.synchronizer.begin()
 
     def _find_owner(self, key: Any, columns: Columns) -> Key:
-        """Return the first postponed migration that needs a column or a constraint relaxed."""
+        """Return the postponed migration from which on a part has to be as relaxed as it gets."""
         postponed = [each for each in self._get_postponed() if each.app_label == key[0]]
-        unchanged = Columns(self.journal, columns.models, columns.models)
+        final = Columns(self.journal, columns.models, columns.models)
+        final.assume({key: relax(self._get_postponed(), columns.models, self.connection)[key]})
         for count, migration in enumerate(postponed, start=1):
             relaxed = relax(postponed[:count], columns.models, self.connection)
-            if key in relaxed and any(unchanged.compare({key: relaxed[key]})):
+            if key in relaxed and not any(final.compare({key: relaxed[key]})):
                 return get_key(migration)
         return get_key(postponed[-1])
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Container, Iterable, Mapping
 
+from django.db.migrations.recorder import MigrationRecorder
 from django.utils import timezone
 
 from syzygy.constants import Stage
@@ -25,9 +26,11 @@ class RolloutTracker:
 
         ``stages`` has the pending migrations, and ``known`` all that this release has.
         """
+        self._forget_deleted(known, has_pending=bool(stages))
         last = self.journal.get_last()
         entries = {key: Entry(stages[key]) for key in self._find_unclaimed(stages)}
-        if last and last.status is Status.EXPANDING and stages:
+        is_same_release = last is not None and _knows_all(last, known) and bool(last.migrations)
+        if last and last.status is Status.EXPANDING and (stages or is_same_release):
             # No release has gone out since that attempt failed, so this is the same rollout.
             last.migrations.update(entries)
             last.began = timezone.now()
@@ -37,11 +40,31 @@ class RolloutTracker:
             self.current = self.journal.add(Status.EXPANDING, entries)
         elif stages:
             self.current = self._find_owner(stages)
-        elif last and last.status is Status.COMPLETE and last.migrations:
-            is_older_release = any(key not in known for key in last.migrations)
-            if not is_older_release:
-                # A release without migrations. Its rollback must not undo the release before it.
-                self.journal.add(Status.COMPLETE, {})
+        elif last and is_same_release and last.status is Status.UNDOING:
+            self.current = last  # The rollback is called off.
+        elif last and is_same_release and last.status is Status.COMPLETE:
+            # A release without migrations. Its rollback must not undo the release before it.
+            self.journal.add(Status.COMPLETE, {})
+
+    def _forget_deleted(self, known: Container[MigrationKey], *, has_pending: bool) -> None:
+        """Take the migrations that were deleted after a failed attempt out of its rollout.
+
+        Otherwise that rollout would wait for them, and take in the next release.
+        """
+        last = self.journal.get_last()
+        if last is None or last.status not in {Status.EXPANDING, Status.APPLYING}:
+            return
+        # An older release, whose pods may run "migrate" too, has none of these migrations.
+        if has_pending or any(key in known for key in last.migrations):
+            applied = MigrationRecorder(self.journal.connection).applied_migrations()
+            last.migrations = {
+                key: entry
+                for key, entry in last.migrations.items()
+                if key in known or key in applied or entry.first_part
+            }
+            if not last.migrations and last.status is Status.APPLYING:
+                last.status = Status.UNDONE
+            self.journal.save(last)
 
     def end_pre_deploy(self) -> None:
         """Record that ``migrate --pre-deploy`` has succeeded."""
@@ -50,8 +73,11 @@ class RolloutTracker:
                 rollout.status = Status.EXPANDED
                 self.journal.save(rollout)
 
-    def begin_post_deploy(self, pending: Collection[MigrationKey]) -> None:
+    def begin_post_deploy(
+        self, pending: Collection[MigrationKey], known: Container[MigrationKey]
+    ) -> None:
         """Record that a plain ``migrate`` is about to apply these migrations."""
+        self._forget_deleted(known, has_pending=False)
         if unclaimed := self._find_unclaimed(pending):
             self.current = self.journal.add(Status.APPLYING, {key: Entry() for key in unclaimed})
         else:
@@ -65,9 +91,9 @@ class RolloutTracker:
         """
         has_later_completed = False
         for rollout in reversed(self.journal.get_open()):
-            is_complete = all(
-                key in applied and app_label in {None, key[0]} for key in rollout.migrations
-            )
+            is_complete = all(key in applied for key in rollout.migrations)
+            if app_label is not None:
+                is_complete = is_complete and self._is_last_app(rollout, app_label)
             # The files of an earlier rollout are missing, then: its release was withdrawn.
             has_parts = any(entry.first_part for entry in rollout.migrations.values())
             is_superseded = has_later_completed and app_label is None and not has_parts
@@ -76,6 +102,12 @@ class RolloutTracker:
                 self.journal.save(rollout)
                 has_later_completed = True
                 self.current = self.current or rollout
+
+    def _is_last_app(self, rollout: Rollout, app_label: str) -> bool:
+        """Return whether an app is part of a rollout, and no other app has temporary changes."""
+        others = {key for key in rollout.migrations if key[0] != app_label}
+        owners = {change.owner for change in self.journal.get_changes()}
+        return others != rollout.migrations.keys() and others.isdisjoint(owners)
 
     def set_faked(self, key: MigrationKey, *, is_faked: bool) -> None:
         """Record whether a migration that is about to be recorded as applied has really run."""
@@ -121,3 +153,7 @@ class RolloutTracker:
             if not rollout.migrations.keys().isdisjoint(keys):
                 return rollout
         return None
+
+
+def _knows_all(rollout: Rollout, known: Container[MigrationKey]) -> bool:
+    return all(key in known for key in rollout.migrations)

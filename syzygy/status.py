@@ -6,6 +6,7 @@ release gives the same answer, and it takes no lock.
 
 from dataclasses import dataclass
 from datetime import datetime
+from itertools import takewhile
 from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -48,17 +49,18 @@ class Report:
         if self.lock_holder:
             return "Wait for the process that is migrating."
         unfinished = [rollout for rollout in self.rollouts if not rollout.status.is_closed]
-        undoing = [rollout for rollout in unfinished if rollout.status is Status.UNDOING]
+        # "--undo ID" reverts all later rollouts too, so it is no advice once another has begun.
+        undoing = list(takewhile(lambda each: each.status is Status.UNDOING, self.rollouts[::-1]))
         if undoing:
-            return f"When only the old release is running: migrate --undo {undoing[0].id}{option}"
+            return f"When only the old release is running: migrate --undo {undoing[-1].id}{option}"
         if unfinished and unfinished[-1].status is Status.EXPANDING:
             return f"Before the rollout, with the new release: migrate --pre-deploy{option}"
         if unfinished:
             return f"When only the new release is running: migrate{option}"
         if self.temporary:
             return (
-                "Rows may violate the models. Correct them, and name the last migration of the "
-                f"app: migrate APP NAME{option}"
+                "Temporary changes are left over. If rows violate the models, correct them. Then "
+                f"name the last migration of the app: migrate APP NAME{option}"
             )
         return "Nothing."
 

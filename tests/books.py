@@ -107,6 +107,18 @@ class Books:
         self.count += 1
         self.project.add("shop", f"{self.count:04}_step", operations, **attributes)
 
+    def add_pre_deploy(self, *operations: Any) -> None:
+        """Write the next migration, and let it declare that it runs before the rollout."""
+        self.add(*operations)
+        self.declare_pre_deploy("shop", f"{self.count:04}_step")
+
+    def declare_pre_deploy(self, app_label: str, name: str) -> None:
+        """Add the stage to the file of a migration."""
+        path = self.project.path(app_label, name)
+        declaration = "    stage = Stage.PRE_DEPLOY\n    operations = ["
+        text = path.read_text().replace("    operations = [", declaration, 1)
+        path.write_text(f"from syzygy import Stage\n{text}")
+
     def execute_in_both(self, sql: str) -> None:
         for alias in connections:
             execute(sql, alias)

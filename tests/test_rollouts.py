@@ -219,3 +219,57 @@ def test_refusal_names_a_forgotten_migrate(books: Books) -> None:
     books.add(m.AddField("Book", "code", IntegerField(null=True)))
     with pytest.raises(CommandError, match=r'Rollout 1 isn\'t complete.* run "migrate" with'):
         migrate(PRE)
+
+
+def fail_before_the_rollout(books: Books) -> None:
+    """Pre-deploy a migration that fails, and delete it."""
+    books.add_pre_deploy(m.RunSQL("SELECT nonsense", ""))
+    with pytest.raises(CommandError, match="nonsense"):
+        migrate(PRE)
+    books.project.path("shop", f"{books.count:04}_step").unlink()
+
+
+@pytest.mark.parametrize("commands", [[[PRE], []], [[]]])
+def test_failed_migration_is_deleted(books: Books, commands: list[list[str]]) -> None:
+    """Its rollout is complete without it, and so doesn't take in the next release."""
+    books.deploy("'a'")
+    add_nullable(books, "size")
+    fail_before_the_rollout(books)
+    for arguments in commands:
+        migrate(*arguments)
+    execute("UPDATE shop_book SET size = 7")
+    add_nullable(books, "pages")
+    migrate(PRE)
+    roll_back()
+    assert column("size") == [7]
+
+
+def test_failed_migration_is_replaced(books: Books) -> None:
+    books.deploy("'a'")
+    fail_before_the_rollout(books)
+    add_nullable(books, "size")
+    roll_out()
+    assert "Next: Nothing." in migrate("--status")
+
+
+def test_rollback_is_called_off(books: Books) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "size", IntegerField(default=3)))
+    roll_out()
+    migrate(PRE, "--undo")
+    migrate(PRE)
+    assert "--undo" not in migrate("--status")
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_each_app_by_itself_completes_the_rollout(books: Books) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "size", IntegerField(default=3)))
+    create = m.CreateModel("Press", [("id", BigAutoField(primary_key=True))])
+    books.project.add("press", "0001_step", [create])
+    migrate(PRE)
+    migrate("press")
+    assert 'waiting for "migrate"' in migrate("--status")
+    migrate("shop")
+    assert "Next: Nothing." in migrate("--status")

@@ -7,24 +7,38 @@ from typing import Any, NamedTuple
 
 import pytest
 from django.core.management import CommandError
-from django.db import connection
+from django.db import DatabaseError, connection
 from django.db import migrations as m
 from django.db.models import (
     CASCADE,
+    BigAutoField,
+    CharField,
     CheckConstraint,
+    DateTimeField,
     DecimalField,
     ForeignKey,
     IntegerField,
     ManyToManyField,
     PositiveIntegerField,
     Q,
+    TextField,
 )
 from django.db.models.functions import Cast
 
 from syzygy import Stage
 from syzygy.lock import migration_lock
 from syzygy.operations import ConvertFields, RenameField
-from tests.books import Books, applied, char, column, execute, migrate, only_mysql, query
+from tests.books import (
+    Books,
+    applied,
+    char,
+    column,
+    execute,
+    migrate,
+    only_mysql,
+    only_servers,
+    query,
+)
 from tests.test_changes import schema
 
 PRE = "--pre-deploy"
@@ -256,3 +270,98 @@ def test_status_names_the_next_command(books: Books) -> None:
 def test_format_needs_status(books: Books) -> None:
     with pytest.raises(CommandError, match="only with --status"):
         migrate("--format", "json")
+
+
+def test_late_migrate_keeps_what_the_next_release_needs_of_the_same_field(books: Books) -> None:
+    books.deploy("'a', 1", n=price(6, 2))
+    books.add(m.AlterField("Book", "n", price(6, 3)))
+    migrate(PRE)
+    books.add(m.RemoveField("Book", "n"))
+    migrate(PRE)
+    withdraw(books, 3)
+    migrate()
+    execute("INSERT INTO shop_book (title) VALUES ('by the next release')")
+
+
+def test_status_never_advises_to_undo_the_next_release(books: Books) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "size", IntegerField(null=True)))
+    migrate(PRE)
+    withdraw(books, 2)
+    migrate("--undo")
+    books.add(m.AddField("Book", "pages", IntegerField(null=True)))
+    migrate(PRE)
+    assert "--undo" not in read_status()["next"]
+
+
+def test_default_ends_after_its_model_has_moved_to_another_app(books: Books) -> None:
+    books.deploy("'a'")
+    size = IntegerField(default=3)
+    books.add(m.AddField("Book", "size", size))
+    books.add_pre_deploy(m.SeparateDatabaseAndState([], [m.DeleteModel("Book")]))
+    fields: Any = [("id", BigAutoField(primary_key=True)), ("title", char()), ("size", size)]
+    create = m.SeparateDatabaseAndState(
+        [], [m.CreateModel("Book", fields, {"db_table": "shop_book"})]
+    )
+    books.project.add("press", "0001_step", [create], dependencies=[("shop", "0003_step")])
+    books.declare_pre_deploy("press", "0001_step")
+    migrate(PRE)
+    migrate()
+    with pytest.raises(DatabaseError):
+        execute("INSERT INTO shop_book (title) VALUES ('without a size')")
+
+
+@only_servers
+@pytest.mark.parametrize("action", ["SET DEFAULT 3", "SET DEFAULT 5", "DROP DEFAULT"])
+def test_sql_replaces_a_temporary_default(books: Books, action: str) -> None:
+    books.deploy("'a'")
+    books.add_pre_deploy(
+        m.AddField("Book", "size", IntegerField(default=3)),
+        m.RunSQL(f"ALTER TABLE shop_book ALTER COLUMN size {action}", ""),
+    )
+    migrate(PRE)
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_squash_of_a_migration_that_is_applied_in_part_is_refused(books: Books) -> None:
+    books.deploy("'a', 1", n=IntegerField())
+    books.add(*CONVERSION)
+    migrate(PRE)
+    books.project.add(
+        "shop",
+        "0002_squashed",
+        CONVERSION,
+        dependencies=[("shop", "0001_step")],
+        replaces=[("shop", "0002_step")],
+    )
+    with pytest.raises(CommandError, match="0002_step is applied in part"):
+        migrate()
+
+
+def test_time_is_removed_without_time_zones(books: Books, settings: Any) -> None:
+    settings.USE_TZ = False
+    books.deploy("'a', '2020-01-01 00:00:00'", n=DateTimeField())
+    books.add(m.RemoveField("Book", "n"))
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title) VALUES ('new')")
+    migrate()
+    assert column("title") == ["a", "new"]
+
+
+@pytest.mark.parametrize("default", ["5% %s", 'it\'s "a" b\\c', "é日本"])
+@pytest.mark.parametrize(("kind", "options"), [(CharField, {"max_length": 20}), (TextField, {})])
+def test_default_outlasts_a_later_alteration(
+    books: Books, kind: Any, options: dict[str, Any], default: str
+) -> None:
+    """SQLite and MySQL have to repeat the default, which an earlier command has made."""
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "note", kind(default=default, **options)))
+    migrate(PRE)
+    books.add(
+        m.AlterField("Book", "note", kind(default=default, db_comment="Free text", **options)),
+        m.AlterField("Book", "title", char(30)),
+    )
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title) VALUES ('old release')")
+    assert column("note") == [default, default]

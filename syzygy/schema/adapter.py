@@ -8,6 +8,7 @@ changes what the original changes, and leaves the rest of the column as it is.
 Only copies are changed, never a loaded migration or operation.
 """
 
+import re
 from collections.abc import Iterable, Sequence
 from copy import copy
 from functools import partial
@@ -21,6 +22,7 @@ from django.db.migrations.state import ProjectState
 from django.db.models import NOT_PROVIDED
 
 from syzygy.constants import Stage
+from syzygy.journal import Kind
 from syzygy.schema import batches
 from syzygy.schema.conversions import ConvertFields, EndBackwards
 from syzygy.schema.defaults import (
@@ -34,10 +36,18 @@ from syzygy.schema.defaults import (
 from syzygy.schema.differences import Differences, find_differences
 from syzygy.schema.names import exchange_names
 from syzygy.schema.transitional import Parts, get_part, get_together, keep_relaxations
-from syzygy.stages.fields import ModelKey, change, find_common, find_field
+from syzygy.stages.fields import ModelKey, change, find_common, find_field, get_column
 from syzygy.stages.ordering import find_code, flatten
 from syzygy.stages.restrictions import get_unique_sets
 from syzygy.stages.rules import model_key
+
+_NAME = r"""["`]?(\w+)["`]?"""
+_ALTER_TABLE = re.compile(
+    rf"ALTER\s+TABLE\s+(?:IF\s+EXISTS\s+)?(?:ONLY\s+)?(?:\S+\.)?{_NAME}([^;]*)", re.IGNORECASE
+)
+_ALTER_DEFAULT = re.compile(
+    rf"ALTER\s+(?:COLUMN\s+)?{_NAME}\s+(?:SET|DROP)\s+DEFAULT", re.IGNORECASE
+)
 
 
 def copy_models(state: ProjectState) -> ProjectState:
@@ -90,7 +100,7 @@ class Adapter:
             adapted += steps
         return adapted
 
-    def _adapt(  # noqa: PLR0911 - one case for each kind of operation
+    def _adapt(  # noqa: C901, PLR0911 - one case for each kind of operation
         self, operation: Operation, app_label: str, following: Sequence[Operation]
     ) -> list[Operation]:
         """Return the operations that take the place of one."""
@@ -98,6 +108,8 @@ class Adapter:
             return [self._adapt_separate(operation, app_label)]
         if isinstance(operation, ConvertFields):
             return [self._convert_fields(operation, app_label)]
+        if isinstance(operation, ops.RunSQL):
+            return [*self._give_up_defaults(operation, app_label), operation]
         model = model_key(operation, app_label)
         if model is None or model not in self.actual.models:
             return [operation]
@@ -115,6 +127,28 @@ class Adapter:
             if get_part(self.declared, key) and not get_part(self.actual, key):
                 return [ops.SeparateDatabaseAndState(state_operations=[operation])]
         return [operation]
+
+    def _give_up_defaults(self, operation: ops.RunSQL, app_label: str) -> list[Operation]:
+        """Forget the temporary defaults that SQL replaces, so that its own ones aren't dropped.
+
+        The catalog can't tell: the SQL usually sets the very value that the column has already.
+        """
+        sql = operation.sql if isinstance(operation.sql, (list, tuple)) else [operation.sql]
+        text = ";".join(each if isinstance(each, str) else each[0] for each in sql)
+        columns = {
+            (table.lower(), column.lower())
+            for table, actions in _ALTER_TABLE.findall(text)
+            for column in _ALTER_DEFAULT.findall(actions)
+        }
+        forgotten: list[Operation] = []
+        for key, difference in find_differences(self.declared, self.actual).items():
+            is_named = (key.table.lower(), key.column.lower()) in columns
+            if is_named and key.kind is Kind.TEMPORARY_DEFAULT and difference.model[0] == app_label:
+                for name, field in self.actual.models[difference.model].fields.items():
+                    if get_column(name, field) == key.column:
+                        plain = change(field, db_default=NOT_PROVIDED)
+                        forgotten.append(ops.AlterField(difference.model[1], name, plain))
+        return [ops.SeparateDatabaseAndState(state_operations=forgotten)] if forgotten else []
 
     def _adapt_separate(self, operation: ops.SeparateDatabaseAndState, app_label: str) -> Operation:
         if not operation.database_operations:
@@ -233,6 +267,8 @@ class BackwardAdapter(Adapter):
             return [ops.SeparateDatabaseAndState(state_operations=[operation])]
         if isinstance(operation, ops.AlterUniqueTogether):
             return [_without_unique_sets(operation, dropped)]
+        if isinstance(operation, ops.RunSQL):
+            return [operation]
         return super()._adapt(operation, app_label, following)
 
     def _add_field(

@@ -32,6 +32,7 @@ _FIND_COLUMN = {
         SELECT NOT "notnull", dflt_value, TRUE FROM pragma_table_xinfo(%s) WHERE name = %s
     """,
 }
+_SQLITE_LITERAL = re.compile(r"-?\d+|'(?:[^']|'')*'")
 
 
 @dataclass(frozen=True)
@@ -57,12 +58,18 @@ def read_column(connection: BaseDatabaseWrapper, table: str, name: str) -> Colum
     return None
 
 
-def read_default(connection: BaseDatabaseWrapper, temporary: TemporaryChange) -> Any:
-    """Return a temporary default as an expression. SQLite and MySQL have to repeat it."""
+def read_default(connection: BaseDatabaseWrapper, temporary: TemporaryChange, field: Any) -> Any:
+    """Return the temporary default of a field. SQLite and MySQL have to repeat it."""
     purpose = Purpose(temporary.definition["purpose"])
     column = read_column(connection, temporary.key.table, temporary.key.column)
     if column is None or column.default is None or temporary.definition["is_null"]:
         return TemporaryValue(NULL, purpose)
+    is_text = isinstance(field, (models.CharField, models.TextField)) and field.has_default()
+    if connection.vendor == "mysql" and is_text and not str(field.get_default()).isascii():
+        return TemporaryValue(field.get_default(), purpose)  # information_schema garbles it.
+    if connection.vendor == "sqlite" and _SQLITE_LITERAL.fullmatch(column.default):
+        [(value,)] = fetch(connection, f"SELECT {column.default}")
+        return TemporaryValue(value, purpose)  # An expression would come back in parentheses.
     if column.is_sql:
         return TemporaryExpression(
             models.Func(template=column.default.replace("%", "%%%%")), purpose

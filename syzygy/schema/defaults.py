@@ -9,6 +9,7 @@ import uuid
 from enum import Enum
 from typing import Any
 
+from django.conf import settings
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.models import NOT_PROVIDED, Field, Func, Value
@@ -121,6 +122,8 @@ def with_default(
         now = Cast(Now(), change(field, name=None))  # With a name, Django asks for its model.
         return change(field, db_default=TemporaryExpression(now, purpose))
     value = _get_default_value(field, connection)
+    if isinstance(empty, dt.datetime) and not settings.USE_TZ:
+        empty = empty.replace(tzinfo=None)
     value = empty if value is None else value
     if value is None:
         return field

@@ -168,7 +168,7 @@ def _locate_in_model(model: ModelState, key: ChangeKey) -> Any:
 def build_parts(
     declared: ProjectState,
     changes: Iterable[tuple[Key, TemporaryChange]],
-    get_default: Callable[[TemporaryChange], Any],
+    get_default: Callable[[TemporaryChange, Any], Any],
 ) -> Parts:
     """Return the fields and constraints as these changes leave them. Each comes with its part.
 
@@ -182,7 +182,7 @@ def build_parts(
             continue
         field = parts.get(key, declared.models[key[:2]].fields[key[2]])
         if kind is Kind.TEMPORARY_DEFAULT and not field.has_db_default():
-            field = change(field, db_default=get_default(temporary))
+            field = change(field, db_default=get_default(temporary, field))
         elif kind is Kind.DROPPED_NOT_NULL:
             field = change(field, null=True)
         elif kind is Kind.DROPPED_UNIQUE:

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import DeleteModel, Migration, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
@@ -28,6 +29,22 @@ def select_local(
             connection.alias, state.apps.get_model(*difference.model)
         )
     }
+
+
+def select_staying(differences: Differences, migration: Migration) -> Differences:
+    """Return the differences of those models that a migration doesn't delete from the state alone.
+
+    That is how a model moves to another app. Its table keeps its temporary changes meanwhile, and
+    so the journal must keep their rows.
+    """
+    moved = {
+        (migration.app_label, operation.name_lower)
+        for separate in migration.operations
+        if isinstance(separate, SeparateDatabaseAndState)
+        for operation in separate.state_operations
+        if isinstance(operation, DeleteModel)
+    }
+    return {key: each for key, each in differences.items() if each.model not in moved}
 
 
 @contextmanager

@@ -91,7 +91,7 @@ class Editor(views.Editor):
         # The columns come first in CREATE TABLE, and the table's constraints after them.
         for (name, is_generated), definition in zip(columns, _split_columns(create), strict=False):
             if name.lower() not in known:
-                field = _UnknownColumn(db_column=name)
+                field: Any = _UnknownColumn(db_column=name)
                 field.definition, field.generated = definition, bool(is_generated)
                 fields.append(field)
         return fields
