@@ -78,7 +78,7 @@ class Kind(Enum):
     DROPPED_CONSTRAINT = "dropped constraint"
     DROPPED_UNIQUE_TOGETHER = "dropped unique_together"
     WIDENED_COLUMN = "widened column"
-    SHADOW_COLUMN = "shadow column"  # The other name of a renamed column.
+    SHADOW_COLUMN = "shadow column"  # Of a renamed column. That of a type change has no row.
     SYNC_TRIGGER = "sync trigger"
 
 
@@ -275,7 +275,7 @@ def _get_rollout_model() -> Any:
 def _get_change_model() -> Any:
     class ChangeRow(models.Model):  # noqa: DJ008 - it is never shown
         id = models.BigAutoField(primary_key=True)
-        rollout = models.BigIntegerField(null=True)  # None for "migrate APP NAME" on the way back.
+        rollout = models.BigIntegerField(null=True)  # For people: the open one that has the owner.
         app = models.CharField(max_length=255)
         migration = models.CharField(max_length=255)
         kind = models.CharField(max_length=40)

@@ -2,7 +2,7 @@
 
 Each change in the journal names the migration that it is for. A command owns the changes of its
 targets and their ancestors, and leaves all others alone: they belong to another app, to an earlier
-rollout, or to a newer release.
+rollout, or to a newer release. Only ``--undo`` and a named target give up later migrations too.
 """
 
 from collections.abc import Collection, Iterable

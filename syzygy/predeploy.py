@@ -130,7 +130,7 @@ class PreDeployExecutor(StagedExecutor):
         return get_key(postponed[-1])
 
     def describe_columns(self) -> list[str]:
-        """Say how columns differ from their fields until the next ``migrate``."""
+        """Name the defaults, NULLs and dropped foreign keys that last until ``migrate``."""
         columns = self.look(self.get_state(self.schedule.now))
         relaxed = relax(self.schedule.planned, columns.models, self.connection)
         return list(columns.describe(relaxed))
@@ -149,7 +149,7 @@ def _add_relaxations(declared: Any, actual: Any, relaxed: Any) -> Any:
 def find_refusal(connection: BaseDatabaseWrapper) -> str | None:
     """Return why ``migrate --pre-deploy`` would refuse to migrate a database, or ``None``.
 
-    It only reads the catalog and ``django_migrations``, so it doesn't try to convert any row.
+    It reads only the catalog and the records of migrations, so it doesn't try to convert any row.
     """
     executor = PreDeployExecutor(connection, lambda *event: None, {"check_unapplied": False})
     loader = executor.loader

@@ -94,8 +94,8 @@ class RolloutTracker:
             is_complete = all(key in applied for key in rollout.migrations)
             if app_label is not None:
                 is_complete = is_complete and self._is_last_app(rollout, app_label)
-            # The files of an earlier rollout are missing, then: its release was withdrawn.
             has_parts = any(entry.first_part for entry in rollout.migrations.values())
+            # If a later rollout is complete and this one isn't, its release was withdrawn.
             is_superseded = has_later_completed and app_label is None and not has_parts
             if is_complete or is_superseded:
                 rollout.status = Status.COMPLETE

@@ -48,7 +48,7 @@ class Undo:
         return any(entries[key].is_faked for key in keys if key in entries)
 
     def is_withdrawn(self, key: Key) -> bool:
-        """Return whether a migration was only pre-deployed, so the old release can run."""
+        """Return whether the rollouts of a migration are only pre-deployed, or being undone."""
         statuses = {rollout.status for rollout in self.rollouts if key in rollout.migrations}
         return statuses <= {Status.EXPANDING, Status.EXPANDED, Status.UNDOING, Status.UNDONE}
 
@@ -75,7 +75,7 @@ def select_rollouts(journal: Journal, argument: str) -> Undo:
     if not rollouts or rollouts[0].id != int(argument):
         last = journal.get_last()
         known = f"The last one is {last.id}." if last else "None is on record."
-        raise CommandError(f"This database has no rollout {argument}. {known}")
+        raise CommandError(f"This database has no rollout {argument}. {known}", returncode=2)
     return Undo(argument, rollouts)
 
 
@@ -89,13 +89,14 @@ def _read_time(text: str) -> datetime:
         time = datetime.fromisoformat(text).astimezone()  # Django sets the zone of the process.
     except ValueError as error:
         raise CommandError(
-            f'--undo "{text}" isn\'t a time such as "2026-12-23 18:00", or the id of a rollout.'
+            f'--undo "{text}" isn\'t a time such as "2026-12-23 18:00", or the id of a rollout.',
+            returncode=2,
         ) from error
     if not settings.USE_TZ:
         time = time.replace(tzinfo=None)
     if time > timezone.now():
         now = format_time(timezone.now())
-        raise CommandError(f'--undo "{text}" is in the future: it is {now}.')
+        raise CommandError(f'--undo "{text}" is in the future: it is {now}.', returncode=2)
     return time
 
 
@@ -103,7 +104,7 @@ def plan_undo(undo: Undo, loader: MigrationLoader, full_plan: Plan) -> Plan:
     """Return the plan that reverts these rollouts. ``full_plan`` is that of all migrations.
 
     Raises ``CommandError`` if that would also revert a migration of an earlier rollout, or if this
-    release lacks a file of a rollout that was completed.
+    release lacks a file of a rollout that is complete, and whose undo hasn't begun.
     """
     nodes: dict[Any, Any] = loader.graph.nodes
     entries = undo.entries

@@ -1,6 +1,6 @@
 """Writes the temporary changes of one step to the journal, together with the step itself.
 
-Where DDL is transactional, the rows commit with the change. Elsewhere they are first written as
+If the step is one transaction, the rows commit with the change. Otherwise they are first written as
 *intended* or *ending*, and after an interruption the catalog tells how far the step has come.
 """
 
@@ -24,7 +24,7 @@ def select_local(
     return {
         key: difference
         for key, difference in differences.items()
-        if difference.model not in state.models  # Only the database operations of a migration do.
+        if difference.model not in state.models  # Only database operations know that model.
         or Operation().allow_migrate_model(
             connection.alias, state.apps.get_model(*difference.model)
         )
