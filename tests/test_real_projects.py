@@ -18,7 +18,7 @@ from django.db import connections
 from tests.conftest import ROOT
 from tests.plugin import require_module
 from tests.settings import DATABASES, VENDOR
-from tests.test_changes import snapshot
+from tests.test_changes import JOURNAL, snapshot
 
 pytestmark = [
     pytest.mark.skipif(VENDOR != "postgresql", reason="The rows are compared as jsonb."),
@@ -115,7 +115,7 @@ class Installation:
     def rows(self) -> dict[str, list[str]]:
         """Return the rows of each table as JSON, without the values that differ in each run."""
         connection = connections[self.alias]
-        tables = connection.introspection.table_names()
+        tables = [name for name in connection.introspection.table_names() if name not in JOURNAL]
         # The migrations may be applied in another order. schema() has their names.
         tables.remove("django_migrations")
         rows_by_table = {}

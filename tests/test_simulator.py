@@ -46,7 +46,7 @@ def get_changes(history: History) -> list[Change]:
     ]
 
 
-@pytest.mark.parametrize("seeds", SEEDS)
+@pytest.mark.parametrize("seeds", SEEDS, ids=["batch_1", "batch_2"])
 def test_fixed_seeds_have_no_fault(seeds: str) -> None:
     simulate("--seeds", seeds)
 
