@@ -22,6 +22,23 @@ from syzygy.constants import Stage
 ROLLOUTS_TABLE = "syzygy_rollout"
 CHANGES_TABLE = "syzygy_temporary_change"
 
+# The GRANT statements for a table and its sequence. Grantee 0 is PUBLIC.
+_LIST_GRANTS = """
+    SELECT concat_ws(
+        ' ', 'GRANT', privilege_type, 'ON', kind, target, 'TO',
+        CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
+    )
+    FROM (VALUES
+        ('TABLE', 'django_migrations', %(table)s::text),
+        (
+            'SEQUENCE',
+            pg_get_serial_sequence('django_migrations', 'id'),
+            pg_get_serial_sequence(%(table)s::text, 'id')
+        )
+    ) AS pairs (kind, source, target)
+    JOIN pg_class ON oid = to_regclass(source), aclexplode(relacl)
+"""
+
 MigrationKey: TypeAlias = tuple[str, str]  # The app label and the name.
 
 
@@ -142,6 +159,15 @@ class Journal:
             if model._meta.db_table not in existing:
                 with self.connection.schema_editor() as editor:
                     editor.create_model(model)
+                    if self.connection.vendor == "postgresql":
+                        self._copy_privileges(model._meta.db_table)
+
+    def _copy_privileges(self, table: str) -> None:
+        """Grant on a table what is granted on ``django_migrations``, so that backups still work."""
+        with self.connection.cursor() as cursor:
+            cursor.execute(_LIST_GRANTS, {"table": table})
+            for (statement,) in cursor.fetchall():
+                cursor.execute(statement)
 
     def get_open(self) -> list[Rollout]:
         """Return the rollouts that are neither complete nor undone, the oldest first."""

@@ -13,7 +13,7 @@ from django.utils import timezone
 
 from syzygy import Stage
 from syzygy.operations import ConvertFields, RenameField
-from tests.books import Books, applied, char, column, execute, migrate, query
+from tests.books import Books, applied, char, column, execute, migrate, only_postgresql, query
 
 PRE = "--pre-deploy"
 CONVERSION = (
@@ -273,3 +273,18 @@ def test_each_app_by_itself_completes_the_rollout(books: Books) -> None:
     assert 'waiting for "migrate"' in migrate("--status")
     migrate("shop")
     assert "Next: Nothing." in migrate("--status")
+
+
+@only_postgresql
+def test_journal_gets_the_grants_of_django_migrations(books: Books) -> None:
+    """Otherwise pg_dump would fail for the role that makes the backups."""
+    books.deploy("'a'")
+    execute("GRANT SELECT ON django_migrations, django_migrations_id_seq TO pg_monitor")
+    add_nullable(books, "size")
+    migrate(PRE)
+    for table in ("syzygy_rollout", "syzygy_temporary_change"):
+        assert query(
+            f"SELECT has_table_privilege('pg_monitor', '{table}', 'SELECT'), "
+            f"has_sequence_privilege('pg_monitor', '{table}_id_seq', 'SELECT'), "
+            f"has_table_privilege('pg_monitor', '{table}', 'UPDATE')"
+        ) == [(True, True, False)]
