@@ -129,7 +129,8 @@ class Builder:
             if not template.startswith("CREATE UNIQUE "):
                 self.harmless.add(new)
             schema, _ = split_identifier(table)
-            finish = [f"""ALTER INDEX {f'"{schema}".' * bool(schema)}{new} RENAME TO {name}"""]
+            qualified = f'"{schema}".{new}' if schema else new
+            finish = [f"ALTER INDEX {qualified} RENAME TO {name}"]
         elif template == editor.sql_create_unique:
             create = editor.sql_create_unique_index % renamed
             build = [create.replace(" INDEX ", " INDEX CONCURRENTLY ", 1)]

@@ -198,7 +198,7 @@ def _plan(builder: Builder, steps: list[Step], table: str) -> TwinPlan | None:
                     return None
                 found = fetch(builder.connection, _FIND_COLUMN, _EMPTY, column)
                 kind, is_required, default, *_ = found[0]
-                cast = f"::{kind}" * (f" USING {column}::" in step.sql)
+                cast = f"::{kind}" if f" USING {column}::" in step.sql else ""
                 name = builder.name(step.key)
                 twins[step.key] = Twin(table, column, name, kind, cast, is_required, default)
         for twin in twins.values():

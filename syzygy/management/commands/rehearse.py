@@ -24,8 +24,10 @@ def as_text(report: Rehearsal) -> str:
     lines = ["Rehearsal:", *(f"  {step}" for step in report.steps), ""]
     lines += [f"{reporters.describe(each)}\n" for each in report.findings]
     lines += report.notes
-    end = " in the rest" * is_partial
-    return "\n".join([*lines, f"{count or 'No'} problem{'s' * (count != 1)} found{end}."])
+    noun = "problem" if count == 1 else "problems"
+    scope = " in the rest" if is_partial else ""
+    lines.append(f"{count or 'No'} {noun} found{scope}.")
+    return "\n".join(lines)
 
 
 def as_github(report: Rehearsal) -> str:
