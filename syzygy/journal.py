@@ -2,7 +2,7 @@
 
 Its two tables are created on demand, as Django creates ``django_migrations``: in each database,
 and in each tenant's schema. A new database has no rollouts, and gets no tables. The journal holds
-names and parameters, never SQL.
+names and parameters. The only SQL in it is what an interrupted operation on MySQL has left to run.
 """
 
 from collections.abc import Mapping
@@ -17,27 +17,11 @@ from django.db import models
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils import timezone
 
+from syzygy.backends import get_backend
 from syzygy.constants import Stage
 
 ROLLOUTS_TABLE = "syzygy_rollout"
 CHANGES_TABLE = "syzygy_temporary_change"
-
-# The GRANT statements for a table and its sequence. Grantee 0 is PUBLIC.
-_LIST_GRANTS = """
-    SELECT concat_ws(
-        ' ', 'GRANT', privilege_type, 'ON', kind, target, 'TO',
-        CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
-    )
-    FROM (VALUES
-        ('TABLE', 'django_migrations', %(table)s::text),
-        (
-            'SEQUENCE',
-            pg_get_serial_sequence('django_migrations', 'id'),
-            pg_get_serial_sequence(%(table)s::text, 'id')
-        )
-    ) AS pairs (kind, source, target)
-    JOIN pg_class ON oid = to_regclass(source), aclexplode(relacl)
-"""
 
 MigrationKey: TypeAlias = tuple[str, str]  # The app label and the name.
 
@@ -95,8 +79,24 @@ class Kind(Enum):
     DROPPED_CONSTRAINT = "dropped constraint"
     DROPPED_UNIQUE_TOGETHER = "dropped unique_together"
     WIDENED_COLUMN = "widened column"
-    SHADOW_COLUMN = "shadow column"  # Of a renamed column. That of a type change has no row.
+    SHADOW_COLUMN = "shadow column"  # The other name of a renamed column.
     SYNC_TRIGGER = "sync trigger"
+    # These exist only while a migration runs, and after it was interrupted.
+    PREBUILT_INDEX = "prebuilt index"
+    PREBUILT_CONSTRAINT = "prebuilt constraint"
+    PREBUILT_COLUMN = "prebuilt column"
+    RETYPED_COLUMN = "shadow column of a type change"
+    UNFINISHED_STATEMENT = "unfinished statement"
+
+    @property
+    def is_prebuilt(self) -> bool:
+        """Whether it is an object that is built ahead of its migration."""
+        return self.name.startswith("PREBUILT_") or self is Kind.RETYPED_COLUMN
+
+    @property
+    def is_transitional(self) -> bool:
+        """Whether it is a part of the schema that the two releases share."""
+        return not self.is_prebuilt and self is not Kind.UNFINISHED_STATEMENT
 
 
 class ChangeStatus(Enum):
@@ -133,11 +133,14 @@ class TemporaryChange:
 
     def describe(self) -> str:
         """Name the change, such as "shop_book.code: temporary default"."""
-        return f"{self.key.table}.{self.key.column}: {self.key.kind.value}"
+        place = ".".join(filter(None, [self.key.table, self.key.column]))
+        return f"{place}: {self.key.kind.value}"
 
 
 class Journal:
     """Reads and writes the journal of one database. Reading never creates its tables."""
+
+    tables = ROLLOUTS_TABLE, CHANGES_TABLE
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self.connection = connection
@@ -149,25 +152,35 @@ class Journal:
             self._has_tables = ROLLOUTS_TABLE in self.connection.introspection.table_names()
         return self._has_tables
 
-    def ensure_tables(self) -> None:
-        """Create the tables if they are missing."""
-        if self.exists():
-            return
+    def get_create_sql(self) -> list[str]:
+        """Return the statements that create the missing tables.
+
+        These get the privileges of ``django_migrations``, so that backups go on working.
+        """
+        backend = get_backend(self.connection)
         existing = self.connection.introspection.table_names()
+        statements = []
         # On MySQL an interruption may leave one table. The last one tells that both exist.
         for model in (_get_change_model(), _get_rollout_model()):
             if model._meta.db_table not in existing:
-                with self.connection.schema_editor() as editor:
-                    editor.create_model(model)
-                    if self.connection.vendor == "postgresql":
-                        self._copy_privileges(model._meta.db_table)
+                statements += backend.get_create_table_sql(model)
+                statements += backend.get_grant_sql(model._meta.db_table)
+        return statements
 
-    def _copy_privileges(self, table: str) -> None:
-        """Grant on a table what is granted on ``django_migrations``, so that backups still work."""
-        with self.connection.cursor() as cursor:
-            cursor.execute(_LIST_GRANTS, {"table": table})
-            for (statement,) in cursor.fetchall():
-                cursor.execute(statement)
+    def ensure_tables(self) -> None:
+        """Create the tables if they are missing."""
+        if not self.exists():
+            get_backend(self.connection).execute_all(self.get_create_sql())
+
+    def get_drop_sql(self) -> list[str]:
+        """Return the statements that drop the tables."""
+        return [f"DROP TABLE {table}" for table in self.tables]
+
+    def drop_tables_if_empty(self) -> None:
+        """Drop the tables, unless they hold a record."""
+        if self.exists() and not (self._rows.exists() or self._changes.exists()):
+            get_backend(self.connection).execute_all(self.get_drop_sql())
+            self._has_tables = False
 
     def get_open(self) -> list[Rollout]:
         """Return the rollouts that are neither complete nor undone, the oldest first."""
@@ -233,6 +246,10 @@ class Journal:
             return []
         return [_to_change(row) for row in self._changes.order_by("id")]
 
+    def find_change(self, key: ChangeKey) -> TemporaryChange | None:
+        """Return the temporary change with this key, if there is one."""
+        return next((change for change in self.get_changes() if change.key == key), None)
+
     def add_change(self, change: TemporaryChange) -> TemporaryChange:
         """Record a temporary change. Returns it with its id."""
         self.ensure_tables()
@@ -249,6 +266,13 @@ class Journal:
     def save_change(self, change: TemporaryChange) -> None:
         """Write the owner, the definition and the status of a recorded change."""
         self._changes.filter(id=change.id).update(**self._get_details(change))
+
+    def put_change(self, change: TemporaryChange) -> None:
+        """Record a temporary change, in place of one with the same key if there is one."""
+        if existing := self.find_change(change.key):
+            self.save_change(replace(change, id=existing.id, since=existing.since))
+        else:
+            self.add_change(change)
 
     def delete_change(self, change: TemporaryChange) -> None:
         """Forget a temporary change that has ended."""
@@ -276,6 +300,32 @@ class Journal:
         if not self.exists():
             return []
         return [_to_rollout(row) for row in self._rows.filter(**conditions).order_by("id")]
+
+
+class DraftJournal(Journal):
+    """The journal as it is going to be. Its temporary changes are read once, and kept in memory."""
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        super().__init__(connection)
+        self._drafts = {change.id: change for change in super().get_changes()}
+
+    def get_changes(self) -> list[TemporaryChange]:
+        """Return the temporary changes, the oldest first."""
+        return list(self._drafts.values())
+
+    def add_change(self, change: TemporaryChange) -> TemporaryChange:
+        """Add a temporary change. Returns it with an id that the database hasn't used."""
+        change = replace(change, id=max(filter(None, self._drafts), default=0) + 1)
+        self.save_change(change)
+        return change
+
+    def save_change(self, change: TemporaryChange) -> None:
+        """Replace a temporary change."""
+        self._drafts[change.id] = change
+
+    def delete_change(self, change: TemporaryChange) -> None:
+        """Forget a temporary change."""
+        self._drafts.pop(change.id, None)
 
 
 @cache

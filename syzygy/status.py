@@ -13,10 +13,10 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.recorder import MigrationRecorder
 from django.utils import timezone
 
+from syzygy.backends import get_backend
 from syzygy.constants import Stage
 from syzygy.journal import Journal, MigrationKey, Rollout, Status, TemporaryChange
-from syzygy.lock import find_lock_holder
-from syzygy.schema import name_database
+from syzygy.output import name_database
 
 _DESCRIPTIONS = {
     Status.EXPANDING: '"migrate --pre-deploy" has begun, and has not succeeded yet',
@@ -81,7 +81,7 @@ def read_status(connection: BaseDatabaseWrapper) -> Report:
     last = journal.get_last()
     if last and last not in rollouts:
         rollouts.append(last)
-    holder = find_lock_holder(connection)
+    holder = get_backend(connection).describe_migration_lock_holder()
     return Report(connection.alias, rollouts, postponed, journal.get_changes(), holder)
 
 

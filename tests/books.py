@@ -18,7 +18,7 @@ from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import BigAutoField, CharField, Field
 
-from syzygy.schema import online
+from syzygy.backends import base
 from tests.conftest import Project
 from tests.settings import VENDOR
 from tests.test_changes import schema
@@ -125,7 +125,7 @@ class Books:
 
     def count_as_large(self) -> None:
         """Have every table with rows changed online, as a large table is."""
-        self.monkeypatch.setattr(online, "SMALL", 0)
+        self.monkeypatch.setattr(base, "LARGE_TABLE_BYTES", 0)
 
     @contextmanager
     def as_owner(self) -> Iterator[None]:

@@ -278,7 +278,8 @@ class Deployment:
 
 
 # All of them on SQLite, and half of them on each server, which takes longer.
-SOME = CHANGES[{"postgresql": 0, "mysql": 1}[VENDOR] :: 2] if VENDOR != "sqlite" else CHANGES
+STRIDE = int(os.environ.get("SYZYGY_TEST_STRIDE", "2"))
+SOME = CHANGES[{"postgresql": 0, "mysql": 1}[VENDOR] :: STRIDE] if VENDOR != "sqlite" else CHANGES
 # There are many pairs, and most are alike.
 SOME = SOME + PAIRS[:: int(os.environ.get("SYZYGY_TEST_PAIRS", "8"))]
 if VENDOR == "sqlite" and django.VERSION < (6, 1):

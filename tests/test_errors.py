@@ -13,7 +13,7 @@ from django.db.models import BigAutoField, Func, IntegerField, UniqueConstraint
 
 from syzygy import Stage
 from syzygy.operations import Backfill, RenameField
-from syzygy.schema import batches
+from syzygy.rows import batches
 from tests.books import (
     FREEZING_TRIGGER,
     Books,

@@ -94,7 +94,7 @@ def test_constraint_may_need_the_backfill(books: Books) -> None:
     books.deploy(*ROWS, n=IntegerField(null=True))
     books.count_as_large()
     books.add(*add_constraint(CheckConstraint(condition=Q(n__isnull=False), name="known")))
-    assert "may block writes" not in migrate()
+    assert "Replace the NULLs in shop_book.n... OK" in migrate()
     books.assert_same_as_django()
 
 
@@ -116,7 +116,7 @@ def test_default_that_needs_the_altered_column_is_written_afterwards(
     books.deploy(*ROWS, n=old)
     books.count_as_large()
     books.add(m.AlterField("Book", "n", new))
-    assert "may block writes" in migrate()
+    assert "is locked while" in migrate()
     books.assert_same_as_django()
 
 

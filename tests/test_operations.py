@@ -22,7 +22,7 @@ from syzygy import Stage, operations
 from syzygy.legacy import operations as old
 from syzygy.legacy.plan import get_operation_stage
 from syzygy.operations import Backfill
-from syzygy.schema import batches
+from syzygy.rows import batches
 from tests.conftest import Project
 from tests.processes import wait_until
 from tests.settings import VENDOR
@@ -317,7 +317,7 @@ def test_tables_without_a_model(database: None, monkeypatch: pytest.MonkeyPatch,
     rows = [(n, n % 3) if key == "a" else (n % 3, n) for n in range(40)]
     run(f"INSERT INTO pair (a, b) VALUES {str(rows)[1:-1]}")
     table = connection.ops.quote_name("pair")
-    batches.fill_table(connection, table, "c = a + b % 2", "c IS NULL AND a % 2 = 0")
+    batches.fill_table(connection, table[1:-1], "c = a + b % 2", "c IS NULL AND a % 2 = 0")
     expected = [(a, b, a + b % 2 if a % 2 == 0 else None) for a, b in sorted(rows)]
     assert run("SELECT * FROM pair ORDER BY a, b") == expected
 

@@ -43,7 +43,7 @@ from tests.test_changes import schema
 
 PRE = "--pre-deploy"
 WIDEN = m.AlterField("Book", "n", BigIntegerField(null=True))
-USES_SHADOW_COLUMN = 'Changing the type of "n" while "shop_book" is in use.'
+USES_SHADOW_COLUMN = "Add a shadow column for the new type of shop_book.n"
 
 # SQL that gives the table something that Django doesn't know of, and how the output names it.
 OBSTACLES = {
@@ -111,7 +111,7 @@ def test_table_with_an_obstacle_is_altered_as_django_does_it(
     with large.as_owner():
         large.execute_in_both(sql)
         output = migrate(PRE)
-    assert '"shop_book" is locked while it is rewritten' in output
+    assert "shop_book is locked while it is rewritten" in output
     assert reason in output
     assert column("n") == [1, 2]
     large.assert_same_as_django()
@@ -141,7 +141,7 @@ def test_sequence_keeps_its_privileges(books: Books) -> None:
     find_privileges = "SELECT relacl::text FROM pg_class WHERE relname = 'shop_book_id_seq'"
     before = query(find_privileges)
     books.add(m.AlterField("Book", "id", BigAutoField(primary_key=True)))
-    assert "Changing the type" in migrate(PRE)
+    assert "Add a shadow column for the new type" in migrate(PRE)
     assert query(find_privileges) == before
 
 

@@ -268,7 +268,7 @@ def test_status_names_the_next_command(books: Books) -> None:
 
 
 def test_format_needs_status(books: Books) -> None:
-    with pytest.raises(CommandError, match="only with --status"):
+    with pytest.raises(CommandError, match="only with --plan and --status"):
         migrate("--format", "json")
 
 
@@ -365,3 +365,12 @@ def test_default_outlasts_a_later_alteration(
     migrate(PRE)
     execute("INSERT INTO shop_book (title) VALUES ('old release')")
     assert column("note") == [default, default]
+
+
+def test_column_with_a_temporary_default_can_become_text(books: Books) -> None:
+    books.deploy("'a', 'x'", code=char(default="5 %"))
+    books.add(m.AlterField("Book", "code", TextField(default="5 %")))
+    books.add(m.RemoveField("Book", "code"))
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('b')")
+    assert column("code") == ["x", "5 %"]

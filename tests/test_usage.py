@@ -15,8 +15,8 @@ from django.db.models import F, Index, IntegerField, ManyToManyField
 from django.db.models.functions import Round
 from django.utils import timezone
 
-from syzygy.schema.conversions import ConvertFields
-from syzygy.schema.usage import find_need
+from syzygy.operations import ConvertFields
+from syzygy.planning.usage import find_need
 from tests.changes import brand, char, develop, money
 from tests.conftest import Project
 from tests.plugin import IN_CI
@@ -99,7 +99,7 @@ def test_waits_in_vain(rollout: Rollout, monkeypatch: pytest.MonkeyPatch) -> Non
 def test_a_server_that_does_not_count(rollout: Rollout, monkeypatch: pytest.MonkeyPatch) -> None:
     if connection.vendor == "mysql" and is_counted():
         pytest.skip("This one does.")
-    monkeypatch.setattr("syzygy.schema.usage.PAUSE", "Nobody waits.")
+    monkeypatch.setattr("syzygy.planning.usage.PAUSE", "Nobody waits.")
     serve(rollout.old)
     output = StringIO()
     call_command("migrate", wait=60, verbosity=0, stdout=output)
@@ -194,12 +194,13 @@ def test_what_goes(
 ) -> None:
     found: list[str] = []
 
-    def note(connection: object, gone: Any, defaults: Any, limit: float) -> None:
+    def note(connection: object, gone: Any, defaults: Any, limit: float) -> list[Any]:
         names = [".".join(key).strip(".").removeprefix("shop_") for key in sorted(gone)]
         names += [f"({table.removeprefix('shop_')}.{column})" for table, column in defaults]
         found.append(" ".join(names))
+        return []
 
-    monkeypatch.setattr("syzygy.executor.wait_until_unused", note)
+    monkeypatch.setattr("syzygy.planning.usage.wait_until_unused", note)
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
     fields = {"note": char(), "price": IntegerField(), "sku": char(unique=True), "brand": brand()}
     models = {f"Product.{name}": field for name, field in fields.items()}

@@ -17,11 +17,10 @@ from syzygy import conf
 from syzygy.constants import Stage
 from syzygy.lint.reporters import Finding
 from syzygy.lint.source import read
-from syzygy.schema.online import is_plain
 from syzygy.sql import SchemaChange, schema_changes
 from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.fields import get_table
-from syzygy.stages.ordering import find_code
+from syzygy.stages.ordering import find_code, is_plain
 from syzygy.stages.rules import DECLARED, NO_EFFECT, OPAQUE, UNKNOWN, Verdict, model_key
 
 

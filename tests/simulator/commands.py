@@ -30,6 +30,7 @@ from django.db.migrations.questioner import MigrationQuestioner
 from django.test import override_settings
 
 from syzygy.exceptions import AmbiguousPlan, AmbiguousStage
+from tests.planned import migrate_as_planned
 from tests.simulator import plain_operations
 from tests.simulator.databases import Database
 from tests.simulator.design import APPS
@@ -141,7 +142,11 @@ def _execute(command: Command) -> Report:
     try:
         with redirect_stdout(output), redirect_stderr(output):
             _set_up_project(command)
-            call_command(*command.arguments)
+            name, *arguments = command.arguments
+            if name == "migrate" and not (command.is_plain or command.kill_at):
+                migrate_as_planned(*arguments)
+            else:
+                call_command(name, *arguments)
             if command.arguments[0] == "squashmigrations":
                 # Django may write a migration with circular dependencies or invalid operations.
                 importlib.invalidate_caches()

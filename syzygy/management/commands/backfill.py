@@ -5,12 +5,12 @@ from typing import Any
 from django.core.management import CommandParser
 from django.db import connections
 
-from syzygy.executor import StagedExecutor
-from syzygy.management import Interruptible, swapped
-from syzygy.management.errors import explained
+from syzygy.backends.timeouts import lock_timeouts
+from syzygy.diagnosis import explained
+from syzygy.management import Interruptible
 from syzygy.operations import Backfill
-from syzygy.schema import batches
-from syzygy.schema.waits import brief_waits
+from syzygy.output import below_open_line, printing_to
+from syzygy.planning.planner import Planner, Request
 
 
 class Command(Interruptible):
@@ -31,16 +31,16 @@ class Command(Interruptible):
     def handle(self, *args: Any, **options: Any) -> None:
         """Fill what is safe to fill twice."""
         connection = connections[options["database"]]
-        executor = StagedExecutor(connection, lambda *event: None, options)
+        planner = Planner(connection, Request())
         fills = [
             (migration, operation)
-            for migration, _ in executor.migration_plan(executor.loader.graph.leaf_nodes())
+            for migration, _ in planner.select(planner.loader.graph.leaf_nodes())
             for operation in migration.operations
             if isinstance(operation, Backfill)
         ]
         if not fills:
             self.stdout.write("No back-fill is pending.")
-        with swapped(batches, "out", self.stdout), brief_waits(connection, self.stdout.write):
+        with printing_to(self.stdout), lock_timeouts(planner.database.backend):
             for migration, operation in fills:
                 self.stdout.write(f"{migration}: {operation.describe()}...", ending="")
                 self.stdout.flush()
@@ -48,6 +48,7 @@ class Command(Interruptible):
                     self.stdout.write(" left to migrate, as it may not be safe to repeat")
                     continue
                 key = migration.app_label, migration.name
-                state = executor.loader.project_state(key, at_end=False)
-                operation.database_forwards(key[0], connection.schema_editor(), state, state)
+                state = planner.loader.project_state(key, at_end=False)
+                with below_open_line():
+                    operation.database_forwards(key[0], connection.schema_editor(), state, state)
                 self.stdout.write(" OK")

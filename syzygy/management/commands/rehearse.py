@@ -7,10 +7,10 @@ from typing import Any
 from django.core.management.base import CommandParser
 from django.db import connections
 
+from syzygy.diagnosis import explained
+from syzygy.executor import find_refusal
 from syzygy.lint import reporters
 from syzygy.management import Interruptible
-from syzygy.management.errors import explained
-from syzygy.predeploy import find_refusal
 from syzygy.rehearsal.releases import find_deployed
 from syzygy.rehearsal.run import Rehearsal, rehearse
 

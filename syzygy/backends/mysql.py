@@ -1,0 +1,420 @@
+"""MySQL and MariaDB."""
+
+import re
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from copy import copy
+from dataclasses import replace
+from typing import Any
+
+from django.core.management import CommandError
+from django.db import DatabaseError, ProgrammingError
+from django.db.models import CharField, TextField
+
+from syzygy.backends import errors
+from syzygy.backends.base import PROBE_TABLE, ROW_LOCKS, Backend, Column, SyncedSide
+from syzygy.backends.editor import Editor
+from syzygy.backends.forecast import Forecast
+from syzygy.backends.statements import Access, Blocks, Lock, Statement, TableSize, Work
+from syzygy.internals import Fragment
+from syzygy.output import say
+from syzygy.stages.fields import get_kind
+
+# Every ALTER TABLE takes the metadata lock for a moment. The other two are what the server holds
+# meanwhile, by the names of its LOCK clause. See "Online DDL Operations" in the manual of MySQL.
+METADATA_LOCK = Lock(Blocks.READS_AND_WRITES, "metadata lock")
+ONLINE = Lock(Blocks.NOTHING, "LOCK=NONE")
+SHARED = Lock(Blocks.WRITES, "LOCK=SHARED")
+
+_FIND_COLUMN = """
+    SELECT is_nullable = 'YES', column_default,
+        extra LIKE '%%DEFAULT_GENERATED%%' OR version() LIKE '%%MariaDB%%'
+    FROM information_schema.columns
+    WHERE table_schema = database() AND table_name = %s AND column_name = %s
+"""
+# What SQL may have added to a column, and a MODIFY from the model would remove.
+_FIND_ATTRIBUTES = """
+    SELECT nullif(collation_name, table_collation), column_comment, extra
+    FROM information_schema.columns JOIN information_schema.tables USING (table_schema, table_name)
+    WHERE table_schema = database() AND table_name = %s AND column_name = %s
+"""
+_FIND_TYPE = """
+    SELECT column_type FROM information_schema.columns
+    WHERE table_schema = database() AND table_name = %s AND column_name = %s
+"""
+_FIND_SIZE = """
+    SELECT table_rows, data_length, data_length + index_length FROM information_schema.tables
+    WHERE table_schema = database() AND table_name = %s AND table_type <> 'VIEW'
+"""
+_FIND_LARGEST_SIZE = """
+    SELECT max(data_length) FROM information_schema.tables WHERE table_schema = database()
+"""
+_FIND_VIEWS = """
+    SELECT table_name, view_definition, database() FROM information_schema.views
+    WHERE locate(%s, view_definition) > 0
+"""
+_FIND_TIMESTAMPS = """
+    SELECT column_name FROM information_schema.columns
+    WHERE table_schema = database() AND table_name = %s AND lower(extra) LIKE '%%on update%%'
+"""
+_FIND_TRIGGERS = """
+    SELECT trigger_name FROM information_schema.triggers
+    WHERE trigger_schema = database() AND event_object_table = %s
+"""
+_FIND_SYNC_TRIGGERS = """
+    SELECT 1 FROM information_schema.triggers
+    WHERE trigger_schema = database() AND trigger_name LIKE concat(%s, '%%')
+"""
+# The oldest transaction of another session. It takes the PROCESS privilege.
+_FIND_BLOCKER = """
+    SELECT concat(
+        'Process ', trx_mysql_thread_id, ' has been using a table for ',
+        timestampdiff(SECOND, trx_started, now()), ' seconds: ', left(coalesce(trx_query, ''), 60)
+    )
+    FROM information_schema.innodb_trx
+    WHERE trx_mysql_thread_id <> connection_id() ORDER BY trx_started LIMIT 1
+"""
+# The queries for which the Performance Schema has no room share a row without text.
+_FIND_QUERIES = """
+    SELECT coalesce(digest_text, 'SELECT ...'), count_star
+    FROM performance_schema.events_statements_summary_by_digest
+    WHERE last_seen > now() - INTERVAL %s SECOND
+    AND (digest IS NULL OR (schema_name = database() AND digest_text REGEXP %s))
+"""
+_MIGRATION_LOCK = "CONCAT('syzygy:', SHA2(DATABASE(), 224))"
+
+# A new nullable foreign key. The column is empty, but to check that, the server would copy the
+# table and block writes meanwhile. With foreign_key_checks = 0 it doesn't.
+_NEW_RELATION = re.compile(
+    r"ALTER TABLE \S+ ADD COLUMN \S+ [\w()]+( UNSIGNED)? NULL( UNIQUE)? ?, ADD CONSTRAINT .+"
+)
+_LITERAL_DEFAULT_OF_TEXT = re.compile(r"^(\w*text) DEFAULT ('.*')((?: NOT)? NULL)$", re.DOTALL)
+_MODIFY_NULL = re.compile(r"MODIFY `(?P<column>[^`]+)` (?P<type>[\w(), ]+?)( NOT)? NULL")
+# The names that the catalog has for Django's types.
+_TYPE_NAMES = {
+    "bool": "tinyint",
+    "double precision": "double",
+    "integer": "int",
+    "numeric": "decimal",
+}
+_CHANGED_TABLE = re.compile(
+    r"\b(?:TABLE|VIEW|ON)\s+(?:IF\s+(?:NOT\s+)?EXISTS\s+)?(`[^`]+`|[^\s(]+)", re.IGNORECASE
+)
+# The table doesn't exist yet, or the word after "ON" in a RunSQL is no name of a table at all.
+_NO_TABLE = {*errors.UNDEFINED_TABLE, 1064, 1103}
+_NEEDS_SUPER_PRIVILEGE = 1419
+
+
+def _normalize_type(name: str) -> str:
+    name = name.lower().replace(", ", ",")
+    for alias, canonical in _TYPE_NAMES.items():
+        name = name.replace(alias, canonical)
+    return re.sub(r"int\(\d+\)", "int", name)  # The display width means nothing.
+
+
+def _has_temporary_default(field: Any) -> bool:
+    return hasattr(field.db_default, "purpose")
+
+
+class MySQLEditor(Editor):
+    """Sets and drops temporary defaults, for which Django's statements don't always work."""
+
+    def quote_value(self, value: Any) -> str:
+        """Return the SQL of a value. For some types Django returns bytes."""
+        if isinstance(value, bytes):
+            return f"x'{value.hex()}'"
+        quoted: str | bytes = super().quote_value(value)
+        return quoted.decode() if isinstance(quoted, bytes) else quoted
+
+    def get_default_change(
+        self, build: Callable[[], Fragment], model: Any, fields: tuple[Any, Any], *, drop: bool
+    ) -> Fragment:
+        """Return the clause that changes the default of a column."""
+        old_field, new_field = fields
+        # After DROP DEFAULT, a column that allows NULL has no default at all, not even NULL.
+        sets_null = drop and new_field.null
+        if self.is_large_object(new_field) and (sets_null or _has_temporary_default(new_field)):
+            # MySQL has no SET DEFAULT for these types. NULL or NOT NULL changes in another clause.
+            field = copy(new_field)
+            field.null = old_field.null
+            definition, params = self.column_sql(model, field)
+            definition = str(definition).replace(" UNIQUE", "")
+            sql = f"MODIFY {self.quote_name(field.column)} {definition}"
+            return self._keep_attributes(model, old_field, sql), list(params or ())
+        if sets_null:
+            return f"ALTER COLUMN {self.quote_name(new_field.column)} SET DEFAULT NULL", []
+        return build()
+
+    def amend_column_type(self, field: Any, definition: str) -> str:
+        """Correct a temporary default, which Django writes as it suits the column's old type."""
+        if not _has_temporary_default(field):
+            return definition
+        # MySQL accepts the default of a text column only as an expression.
+        definition = _LITERAL_DEFAULT_OF_TEXT.sub(r"\1 DEFAULT (\2)\3", definition)
+        return definition.replace("%", "%%")  # Django formats the statement later.
+
+    def amend_column_change(self, model: Any, field: Any, sql: str) -> str:
+        """Let a temporary change keep what SQL has added to a column."""
+        return self._keep_attributes(model, field, sql) if self.syzygy_options.is_temporary else sql
+
+    def _keep_attributes(self, model: Any, field: Any, sql: str) -> str:
+        """Add to a MODIFY clause what the column has, and the clause would remove."""
+        backend = MySQLBackend(self.connection)
+        rows = backend.query_rows(_FIND_ATTRIBUTES, model._meta.db_table, field.column)
+        for collation, comment, extra in rows:
+            if collation and " COLLATE " not in sql and get_kind(field) == "text":
+                sql += f" COLLATE {self.quote_name(collation)}"
+            if on_update := re.search(r"on update \w+(\(\d?\))?", extra, re.IGNORECASE):
+                sql += f" {on_update[0]}"
+            if comment and " COMMENT " not in sql:
+                sql += f" COMMENT {self.quote_value(comment).replace('%', '%%')}"
+        return sql
+
+
+class MySQLBackend(Backend):
+    """See :class:`~syzygy.backends.base.Backend` for what each method does."""
+
+    editor_class = MySQLEditor
+    has_lock_timeout = True
+    backfills_online = True
+    resumes_operations = True
+    coalesces_json_to_text = True
+    has_recent_query_statistics = True
+    sql_is_same = "CAST({} AS BINARY) <=> CAST({} AS BINARY)"  # A collation may ignore case.
+    sql_random_uuid = {"uuid": "uuid()", "char(32)": "replace(uuid(), '-', '')"}
+    conversion_warning = (
+        "Writes to {table} may wait for a second while its columns and triggers change."
+    )
+
+    @property
+    def is_mariadb(self) -> bool:
+        """Whether the server is MariaDB."""
+        return bool(getattr(self.connection, "mysql_is_mariadb", False))
+
+    @property
+    def can_rename_checked_column(self) -> bool:
+        return self.is_mariadb
+
+    def interpolate(self, sql: str, params: Sequence[Any]) -> str:
+        with self.connection.cursor() as cursor:
+            return str(cursor.mogrify(sql, params))
+
+    def count_rows(self, query: str, timeout: float) -> int:
+        count = f"COUNT(*) FROM ({query}) AS found"
+        if self.is_mariadb:
+            sql = f"SET STATEMENT max_statement_time = {timeout} FOR SELECT {count}"
+        else:
+            sql = f"SELECT /*+ MAX_EXECUTION_TIME({round(timeout * 1000)}) */ {count}"
+        return int(self.query_value(sql))
+
+    def get_exchange_sql(self, editor: Any, table: str, column: str, other: str) -> list[str]:
+        # One statement is atomic.
+        renames = f"RENAME COLUMN {column} TO {other}, RENAME COLUMN {other} TO {column}"
+        return [f"ALTER TABLE {table} {renames}"]
+
+    def read_definition(self, statement: str) -> str:
+        match = _CHANGED_TABLE.search(statement)
+        if not match:
+            return ""
+        try:
+            [(_, definition, *_)] = self.query_rows(f"SHOW CREATE TABLE {match[1]}")
+        except ProgrammingError as error:
+            if errors.get_code(error) not in _NO_TABLE:
+                raise
+            return ""
+        return re.sub(r" AUTO_INCREMENT=\d+", "", definition)
+
+    def read_column(self, table: str, name: str) -> Column | None:
+        for is_nullable, text, is_sql in self.query_rows(_FIND_COLUMN, table, name):
+            default = None if is_sql and text == "NULL" else text
+            if default and is_sql and not self.is_mariadb:
+                default = re.sub(r"\\(.)", r"\1", default)  # MySQL escapes the quotes once more.
+            return Column(bool(is_nullable), default, bool(is_sql))
+        return None
+
+    def read_default(self, table: str, name: str, field: Any) -> Column | None:
+        column = self.read_column(table, name)
+        has_text_default = isinstance(field, (CharField, TextField)) and field.has_default()
+        if column and column.default is not None and has_text_default:
+            default = field.get_default()
+            if not str(default).isascii():  # information_schema garbles it.
+                return replace(column, default=default, is_sql=False)
+        return column
+
+    def read_size(self, table: str) -> TableSize | None:
+        for row in self._query_statistics(_FIND_SIZE, table):
+            return TableSize(*(int(number or 0) for number in row))
+        return None
+
+    def read_largest_size(self) -> int:
+        [(size,)] = self._query_statistics(_FIND_LARGEST_SIZE)
+        return int(size or 0)
+
+    def _query_statistics(self, sql: str, *params: Any) -> list[Any]:
+        if self.is_mariadb:
+            return self.query_rows(sql, *params)
+        # By default, MySQL answers with what it has cached up to a day ago.
+        self.execute("SET SESSION information_schema_stats_expiry = 0")
+        rows = self.query_rows(sql, *params)
+        self.execute("SET SESSION information_schema_stats_expiry = DEFAULT")
+        return rows
+
+    def find_views(self, table: str, column: str | None) -> list[str]:
+        # The server stores a definition with each table as `database`.`table`, followed by its
+        # alias, and with each column qualified by one of the two.
+        views = []
+        for name, definition, database in self.query_rows(_FIND_VIEWS, f"`{table}`"):
+            qualified = f"`{database}`.`{table}`"
+            if qualified not in definition:
+                continue
+            aliases = re.findall(rf"{re.escape(qualified)} (`[^`]+`)", definition)
+            prefixes = [f"`{table}`", *aliases]
+            if column is None or any(f"{prefix}.`{column}`" in definition for prefix in prefixes):
+                views.append(name)
+        return sorted(views)
+
+    def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
+        table = statement.table
+        if statement.matches(r"^(UPDATE|DELETE|INSERT|REPLACE)\b"):
+            is_scan = statement.matches(r"^(UPDATE|DELETE)\b") and not statement.is_prepared
+            return [Access(table, ROW_LOCKS, Work.SCAN if is_scan else Work.NONE)]
+        if statement.matches(r"^CREATE (FULLTEXT|SPATIAL) INDEX\b"):
+            return [Access(table, SHARED, Work.SCAN)]
+        if statement.matches(r"^CREATE (UNIQUE )?INDEX\b"):
+            return [Access(table, ONLINE, Work.SCAN)]
+        if statement.matches(r"^ALTER TABLE\b"):
+            return [self._analyze_alteration(statement, forecast)]
+        if statement.matches(r"^(CREATE|DROP|RENAME|TRUNCATE)\b"):
+            return [Access(table, METADATA_LOCK)]
+        return []
+
+    def _analyze_alteration(self, statement: Statement, forecast: Forecast) -> Access:
+        table = statement.table
+        if _NEW_RELATION.match(statement.sql) or self._changes_only_nullability(
+            statement, forecast
+        ):
+            return Access(table, ONLINE, Work.REWRITE)
+        if statement.matches(r"(?<!DROP )\b(FOREIGN KEY|CHECK) \(|\bSTORED\b"):
+            return Access(table, SHARED, Work.REWRITE)
+        if statement.matches(r"\b(MODIFY|CHANGE|CONVERT|ENGINE|PRIMARY KEY)\b|ADD .* DEFAULT \("):
+            return Access(table, SHARED, Work.REWRITE, "the statement wasn't tried")
+        if statement.matches(r"\bADD COLUMN\b.*\bUNIQUE\b"):
+            return Access(table, ONLINE, Work.REWRITE)
+        if statement.matches(r"\bUNIQUE\b|\bADD (INDEX|KEY)\b"):
+            return Access(table, ONLINE, Work.SCAN)
+        return Access(table, METADATA_LOCK)
+
+    def _changes_only_nullability(self, statement: Statement, forecast: Forecast) -> bool:
+        match = _MODIFY_NULL.fullmatch(statement.get("changes"))
+        if not match or forecast.mentions(statement.table, f"MODIFY `{match['column']}`"):
+            return False
+        current = self.query_value(_FIND_TYPE, statement.table, match["column"])
+        return current is not None and _normalize_type(current) == _normalize_type(match["type"])
+
+    def prepare_backfill(self) -> None:
+        # The server reads the whole table for (a, b) > (1, 2), not for a > 1 OR a = 1 AND b > 2.
+        self.connection.features.supports_tuple_lookups = False
+
+    def find_automatic_timestamps(self, table: str) -> list[str]:
+        return [column for (column,) in self.query_rows(_FIND_TIMESTAMPS, table)]
+
+    def get_is_stored_sql(self, column: str, value: str, cast: str, *, is_text: bool) -> str:
+        if is_text:  # Regardless of the column's collation and character set.
+            as_bytes = "CAST(CONVERT({} USING utf8mb4) AS BINARY)".format
+            return f"{as_bytes(column)} <=> {as_bytes(value)}"
+        # A cast doesn't always give what an assignment stores.
+        return f"({column} <=> ({value}) OR {column} <=> ({cast}))"
+
+    def store_temporarily(self, columns: Mapping[str, str], query: str) -> None:
+        definitions = [f"{name} {definition}" for name, definition in columns.items()]
+        # Managed servers often set sql_require_primary_key.
+        definitions.append("syzygy_row bigint AUTO_INCREMENT PRIMARY KEY")
+        # Without the word TEMPORARY, DROP TABLE would end the transaction.
+        self.execute(f"DROP TEMPORARY TABLE IF EXISTS {PROBE_TABLE}")
+        self.execute(f"CREATE TEMPORARY TABLE {PROBE_TABLE} ({', '.join(definitions)})")
+        self.execute(f"INSERT INTO {PROBE_TABLE} ({', '.join(columns)}) {query}")
+        self.execute(f"DROP TEMPORARY TABLE IF EXISTS {PROBE_TABLE}")
+
+    def find_triggers(self, table: str) -> list[str]:
+        return [name for (name,) in self.query_rows(_FIND_TRIGGERS, table)]
+
+    def can_see_triggers(self) -> bool:
+        grants = [grant for (grant,) in self.query_rows("SHOW GRANTS")]
+        return any("TRIGGER" in grant or "ALL PRIVILEGES" in grant for grant in grants)
+
+    def has_sync_triggers(self, name: str) -> bool:
+        return bool(self.query_rows(_FIND_SYNC_TRIGGERS, name))
+
+    def get_create_triggers_sql(
+        self, table: str, name: str, old: SyncedSide, new: SyncedSide
+    ) -> list[str]:
+        table = self.quote(table)
+        return [
+            f"CREATE TRIGGER {name}_0 BEFORE INSERT ON {table} FOR EACH ROW "
+            f"IF {new.is_missing} THEN SET {new.assignments}; "
+            f"ELSEIF {old.is_missing} THEN SET {old.assignments}; END IF",
+            f"CREATE TRIGGER {name} BEFORE UPDATE ON {table} FOR EACH ROW "
+            f"IF {old.was_written} THEN SET {new.assignments}; "
+            f"ELSEIF {new.was_written} THEN SET {old.assignments}; END IF",
+        ]
+
+    def create_triggers(self, table: str, statements: Sequence[str]) -> None:
+        try:
+            super().create_triggers(table, statements)
+        except DatabaseError as error:
+            if errors.get_code(error) != _NEEDS_SUPER_PRIVILEGE:
+                raise
+            raise CommandError(
+                "This user may not create triggers while the server writes a binary log. Let an "
+                "administrator run this, and run the command again:\n"
+                "SET GLOBAL log_bin_trust_function_creators = 1;"
+            ) from error
+        say(
+            f"The sync triggers of {table} run as the account "
+            f"{self.query_value('SELECT current_user()')}. Don't drop that account before the "
+            "rollout is complete, or each write to the table fails."
+        )
+
+    @contextmanager
+    def limiting_lock_waits(self, seconds: float, statement: str) -> Iterator[None]:
+        timeout = max(1, round(seconds))
+        variables = {"lock_wait_timeout": timeout, "innodb_lock_wait_timeout": timeout}
+        if _NEW_RELATION.match(statement):
+            variables["foreign_key_checks"] = 0
+        limits = ", ".join(f"{name} = {value}" for name, value in variables.items())
+        defaults = ", ".join(f"{name} = DEFAULT" for name in variables)
+        self.execute(f"SET SESSION {limits}")
+        try:
+            yield
+        except BaseException:
+            # Django's cursors refuse to work until the failed transaction is rolled back.
+            if self.connection.connection and self.connection.is_usable():
+                self.connection.connection.cursor().execute(f"SET SESSION {defaults}")
+            raise
+        self.execute(f"SET SESSION {defaults}")
+
+    def describe_blocker(self, statement: str) -> str | None:
+        description: str | None = self.query_value(_FIND_BLOCKER)
+        return description
+
+    def read_query_statistics(self, pattern: str, seconds: int) -> dict[str, int] | None:
+        try:
+            return dict(self.query_rows(_FIND_QUERIES, seconds, pattern))
+        except ProgrammingError as error:
+            if errors.get_code(error) not in errors.UNDEFINED_TABLE:
+                raise
+            return None
+
+    def attempt_migration_lock(self, check: Callable[[], None]) -> Generator[bool, None, None]:
+        # The connection that migrates holds the lock itself.
+        try:
+            while True:
+                yield self.query_value(f"SELECT GET_LOCK({_MIGRATION_LOCK}, 0)") == 1
+        finally:
+            # A session that has ended has lost its locks. A live one has a lock for each attempt.
+            if self.connection.connection is not None and self.connection.is_usable():
+                self.connection.connection.cursor().execute("DO RELEASE_ALL_LOCKS()")
+
+    def describe_migration_lock_holder(self) -> str | None:
+        holder = self.query_value(f"SELECT IS_USED_LOCK({_MIGRATION_LOCK})")
+        return f"held by connection {holder}" if holder else None

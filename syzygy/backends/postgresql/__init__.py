@@ -1,0 +1,275 @@
+"""PostgreSQL."""
+
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager
+from typing import Any
+
+from django.db import DatabaseError, transaction
+from django.db.backends.utils import split_identifier
+
+from syzygy.backends import errors
+from syzygy.backends.base import Backend, Column, SyncedSide
+from syzygy.backends.editor import Editor
+from syzygy.backends.forecast import Forecast
+from syzygy.backends.postgresql import allowlist, locks, triggers
+from syzygy.backends.statements import Access, Statement, TableSize
+
+_FIND_COLUMN = """
+    SELECT NOT attnotnull, pg_get_expr(adbin, adrelid) FROM pg_attribute
+    LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
+    WHERE attrelid = to_regclass(%s) AND attname = (parse_ident(%s))[1]::name
+"""
+_FIND_KEY_COLUMNS = """
+    SELECT attname FROM pg_constraint
+    JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY(conkey)
+    WHERE conrelid = to_regclass(%s) AND contype = 'p' ORDER BY array_position(conkey, attnum)
+"""
+# reltuples is as old as the last ANALYZE, and the count of live rows as the last statistics reset.
+_FIND_SIZE = """
+    SELECT sum(greatest(reltuples, pg_stat_get_live_tuples(oid)))::bigint,
+        sum(pg_relation_size(oid))::bigint, sum(pg_total_relation_size(oid))::bigint
+    FROM pg_class, to_regclass(%s) AS target
+    WHERE relkind = 'r' AND (oid = target OR oid IN (SELECT relid FROM pg_partition_tree(target)))
+"""
+_FIND_LARGEST_SIZE = """
+    SELECT sum(pg_relation_size(oid)) FROM pg_class
+    WHERE relkind = 'r' AND relnamespace <> 'pg_catalog'::regnamespace
+    GROUP BY coalesce(pg_partition_root(oid), oid) ORDER BY 1 DESC NULLS LAST LIMIT 1
+"""
+_FIND_VIEWS = """
+    SELECT DISTINCT rule.ev_class::regclass::text
+    FROM pg_depend dep
+    JOIN pg_rewrite rule ON (dep.classid, dep.objid) = ('pg_rewrite'::regclass, rule.oid)
+    LEFT JOIN pg_attribute att ON (att.attrelid, att.attnum) = (dep.refobjid, dep.refobjsubid)
+    WHERE (dep.refclassid, dep.refobjid) = ('pg_class'::regclass, to_regclass(%s))
+    AND rule.ev_type = '1' AND (%s::text IS NULL OR att.attname = %s::name)
+"""
+# The privileges on django_migrations and its sequence. Grantee 0 is PUBLIC.
+_FIND_HISTORY_GRANTS = """
+    SELECT kind, privilege_type, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
+    FROM (VALUES
+        ('TABLE', 'django_migrations'),
+        ('SEQUENCE', pg_get_serial_sequence(to_regclass('django_migrations')::text, 'id'))
+    ) AS sources (kind, name)
+    JOIN pg_class ON oid = to_regclass(name), aclexplode(relacl)
+"""
+# A table without any pages has no rows to hide. That is the case in a new database.
+_FIND_RESTRICTED_ROLE = """
+    SELECT current_user FROM pg_class
+    WHERE oid = to_regclass(%s) AND row_security_active(oid)
+    AND (relhassubclass OR pg_relation_size(oid) > 0)
+"""
+# The oldest transaction that has a lock on a table of a statement, and that table. The server
+# shows the age and the query only to some roles.
+_FIND_BLOCKER = """
+    SELECT concat(
+        'Process ', pid, ' has been using ', relation::regclass,
+        ' for ' || round(extract(epoch FROM now() - xact_start)) || ' seconds',
+        ': ', left(query, 60)
+    ), relation::regclass
+    FROM pg_locks JOIN pg_stat_activity USING (pid) JOIN pg_class c ON c.oid = relation
+    WHERE datname = current_database() AND pid <> pg_backend_pid() AND granted
+    AND relkind IN ('r', 'p') AND strpos(%s, format('"%%s"', relname)) > 0
+    ORDER BY xact_start LIMIT 1
+"""
+_FIND_QUERIES = """
+    SELECT query, sum(calls) FROM pg_stat_statements JOIN pg_database d ON d.oid = dbid
+    WHERE datname = current_database() AND query ~* %s GROUP BY query
+"""
+# pg_stat_statements isn't installed, or isn't loaded.
+_NO_STATISTICS = {*errors.UNDEFINED_TABLE, "55000"}
+
+# Keeps the server from ending a connection that does nothing but hold a lock.
+_DISABLE_IDLE_TIMEOUTS = """
+    SELECT set_config(name, '0', true) FROM pg_settings
+    WHERE name IN ('idle_in_transaction_session_timeout', 'transaction_timeout')
+"""
+_TRY_MIGRATION_LOCK = "SELECT pg_try_advisory_xact_lock(hashtext('syzygy migrate'), {schema})"
+_FIND_MIGRATION_LOCK_HOLDER = """
+    SELECT concat('held by process ', pid, ' of the role ' || usename, ' from ' || client_addr)
+    FROM pg_locks JOIN pg_stat_activity USING (pid)
+    WHERE locktype = 'advisory' AND granted AND datname = current_database()
+    AND classid = hashtext('syzygy migrate')::oid
+    AND objid = hashtext(coalesce(current_schema(), ''))::oid
+"""
+
+
+class PostgreSQLEditor(Editor):
+    """Can add the unique constraint of a new column by a statement of its own."""
+
+    def omits_inline_unique(self) -> bool:
+        """Return whether ADD COLUMN leaves out the keyword UNIQUE."""
+        return self.syzygy_options.separates_constraints
+
+    def add_field(self, model: Any, field: Any) -> None:
+        """Add a column, and then its unique constraint."""
+        super().add_field(model, field)
+        if not (self.omits_inline_unique() and field.unique and field.column):
+            return
+        # PostgreSQL gives this name to the constraint of a new column, if it is free.
+        _, table = split_identifier(model._meta.db_table)
+        name = f"{table}_{field.column}_key"
+        backend = PostgreSQLBackend(self.connection)
+        is_taken = backend.query_value("SELECT to_regclass(%s)", self.quote_name(name))
+        if is_taken and self.syzygy_options.forecast.changes(model._meta.db_table):
+            self.syzygy_options.forecast.add_caveat(f"the name {name} may be free by then")
+        options = {} if is_taken or len(name) > 63 else {"name": name}
+        self.execute(self.get_unique_statement(field, **options), None)
+
+
+class PostgreSQLBackend(Backend):
+    """See :class:`~syzygy.backends.base.Backend` for what each method does."""
+
+    editor_class = PostgreSQLEditor
+    has_lock_timeout = True
+    backfills_online = True
+    builds_online = True
+    has_unique_constraints_as_indexes = False
+    sql_assign = "NEW.{} := {}"
+    sql_assignment_separator = "; "
+    sql_random_uuid = {"uuid": "gen_random_uuid()"}
+
+    def interpolate(self, sql: str, params: Sequence[Any]) -> str:
+        operations: Any = self.connection.ops
+        return str(operations.compose_sql(sql, params))
+
+    def count_rows(self, query: str, timeout: float) -> int:
+        with transaction.atomic(self.connection.alias):
+            self.execute(f"SET LOCAL statement_timeout = {round(timeout * 1000)}")
+            return super().count_rows(query, timeout)
+
+    def migration_transaction(self) -> AbstractContextManager[object]:
+        return transaction.atomic(self.connection.alias)
+
+    def get_grant_sql(self, table: str) -> list[str]:
+        names = {"TABLE": table, "SEQUENCE": f"{table}_id_seq"}
+        return [
+            f"GRANT {privilege} ON {kind} {names[kind]} TO {role}"
+            for kind, privilege, role in self.query_rows(_FIND_HISTORY_GRANTS)
+        ]
+
+    def read_column(self, table: str, name: str) -> Column | None:
+        for is_nullable, default in self.query_rows(_FIND_COLUMN, *map(self.quote, (table, name))):
+            return Column(is_nullable, None if default == "NULL" else default, is_sql=True)
+        return None
+
+    def read_size(self, table: str) -> TableSize | None:
+        [(rows, data_bytes, total_bytes)] = self.query_rows(_FIND_SIZE, self.quote(table))
+        return None if data_bytes is None else TableSize(rows, data_bytes, total_bytes)
+
+    def read_largest_size(self) -> int:
+        return int(self.query_value(_FIND_LARGEST_SIZE) or 0)
+
+    def find_key_columns(self, table: str) -> list[str]:
+        # Django finds no table outside of the search path.
+        return [name for (name,) in self.query_rows(_FIND_KEY_COLUMNS, self.quote(table))]
+
+    def find_views(self, table: str, column: str | None) -> list[str]:
+        rows = self.query_rows(_FIND_VIEWS, self.quote(table), column, column)
+        return sorted(name for (name,) in rows)
+
+    def find_obstacle_to_shadow_column(self, table: str, column: str) -> str | None:
+        return allowlist.find_obstacle_to_copy(self, self.quote(table), self.quote(column))
+
+    def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
+        return locks.analyze(self, statement, forecast)
+
+    def find_restricted_role(self, table: str) -> str | None:
+        role: str | None = self.query_value(_FIND_RESTRICTED_ROLE, self.quote(table))
+        return role
+
+    def find_triggers(self, table: str) -> list[str]:
+        return [name for (name,) in self.query_rows(triggers.FIND_NAMES, self.quote(table))]
+
+    def has_sync_triggers(self, name: str) -> bool:
+        return bool(self.query_rows(triggers.FIND_ANYWHERE, name))
+
+    def get_create_triggers_sql(
+        self, table: str, name: str, old: SyncedSide, new: SyncedSide
+    ) -> list[str]:
+        code = (
+            f"IF (CASE TG_OP WHEN 'INSERT' THEN {new.is_missing} ELSE {old.was_written} END) "
+            f"THEN {new.assignments}; "
+            f"ELSIF (CASE TG_OP WHEN 'INSERT' THEN {old.is_missing} ELSE {new.was_written} END) "
+            f"THEN {old.assignments}; END IF"
+        )
+        return triggers.get_create_sql(self.quote(table), name, code)
+
+    def get_drop_triggers_sql(self, name: str) -> list[str]:
+        return [f"DROP FUNCTION IF EXISTS {name} CASCADE"]
+
+    def get_refresh_triggers_sql(self) -> list[str]:
+        return [triggers.REFRESH]
+
+    @contextmanager
+    def limiting_lock_waits(self, seconds: float, statement: str) -> Iterator[None]:
+        # Not for the session, as a pooler may give that to another client.
+        self.execute(f"SET LOCAL lock_timeout = {max(1, round(seconds * 1000))}")
+        yield
+        self.execute("SET LOCAL lock_timeout = DEFAULT")  # After an error, the rollback does so.
+
+    def describe_blocker(self, statement: str) -> str | None:
+        with transaction.atomic(self.connection.alias):
+            blockers = self.query_rows(_FIND_BLOCKER, statement)
+        for description, table in blockers:
+            self._cancel_autovacuum(table)
+            return str(description)
+        return None
+
+    def _cancel_autovacuum(self, table: str) -> None:
+        """Ask for a lock that blocks no query. After a second, autovacuum releases its own."""
+        try:
+            with transaction.atomic(self.connection.alias):
+                self.execute("SET LOCAL lock_timeout = '5s'")
+                self.execute(f"LOCK TABLE {table} IN SHARE UPDATE EXCLUSIVE MODE")
+        except DatabaseError as error:
+            # The caller waits for the same lock, and reports who has it. A table that a foreign
+            # key refers to may belong to another role.
+            if errors.get_code(error) not in errors.LOCK_NOT_GRANTED | errors.ACCESS_DENIED:
+                raise
+
+    def read_query_statistics(self, pattern: str, seconds: int) -> dict[str, int] | None:
+        try:
+            return dict(self.query_rows(_FIND_QUERIES, pattern))
+        except DatabaseError as error:
+            if errors.get_code(error) not in _NO_STATISTICS:
+                raise
+            return None
+
+    def attempt_migration_lock(self, check: Callable[[], None]) -> Generator[bool, None, None]:
+        # An open transaction of a separate connection holds the lock, so that it works through
+        # PgBouncer. No process waits inside a transaction or keeps a snapshot, because CREATE INDEX
+        # CONCURRENTLY would wait for that.
+
+        def check_and_execute(execute: Callable[..., Any], *args: Any) -> Any:
+            # Without the lock, nothing else would stop work that is in no transaction.
+            if not self.connection.in_atomic_block:
+                check()
+            return execute(*args)
+
+        # The copy of the connection may have another schema.
+        schema = self.query_value("SELECT hashtext(coalesce(current_schema(), ''))")
+        holder = self.connection.copy()
+        for name in ("pool", "prepare_threshold"):  # A prepared SELECT keeps its snapshot.
+            holder.settings_dict["OPTIONS"].pop(name, None)
+        with closing(holder), holder.cursor() as cursor:
+            while True:
+                cursor.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
+                cursor.execute(_DISABLE_IDLE_TIMEOUTS)
+                cursor.execute(_TRY_MIGRATION_LOCK.format(schema=schema))
+                if cursor.fetchone()[0]:
+                    break
+                cursor.execute("ROLLBACK")
+                yield False
+            with self.connection.execute_wrapper(check_and_execute):
+                while True:
+                    yield True
+                    cursor.execute("SELECT 1")
+
+    def describe_migration_lock_holder(self) -> str | None:
+        description: str | None = self.query_value(_FIND_MIGRATION_LOCK_HOLDER)
+        return description
+
+    def lock_migration_history(self) -> None:
+        if self.connection.in_atomic_block:
+            self.execute('LOCK TABLE "django_migrations" IN SHARE ROW EXCLUSIVE MODE')

@@ -1,0 +1,78 @@
+"""Which lock a statement takes on PostgreSQL, and whether it scans or rewrites its table.
+
+The facts are from "Explicit Locking" and from the page on ALTER TABLE in PostgreSQL's manual.
+"""
+
+import re
+
+from syzygy.backends.base import ROW_LOCKS, Backend
+from syzygy.backends.forecast import Forecast
+from syzygy.backends.postgresql import probe
+from syzygy.backends.statements import TABLE_NAME, Access, Blocks, Lock, Statement, Work, unquote
+
+ACCESS_EXCLUSIVE = Lock(Blocks.READS_AND_WRITES, "ACCESS EXCLUSIVE")
+SHARE_ROW_EXCLUSIVE = Lock(Blocks.WRITES, "SHARE ROW EXCLUSIVE")
+SHARE = Lock(Blocks.WRITES, "SHARE")
+SHARE_UPDATE_EXCLUSIVE = Lock(Blocks.NOTHING, "SHARE UPDATE EXCLUSIVE")
+
+# The first pattern that a statement matches decides. One that matches none locks no table.
+_STATEMENTS = [
+    (r"^CREATE (UNIQUE )?INDEX CONCURRENTLY\b", SHARE_UPDATE_EXCLUSIVE, Work.SCAN),
+    (r"^REINDEX\b.*\bCONCURRENTLY\b", SHARE_UPDATE_EXCLUSIVE, Work.SCAN),
+    (r"^(CREATE (UNIQUE )?INDEX|REINDEX)\b", SHARE, Work.SCAN),
+    (
+        r"^(DROP INDEX CONCURRENTLY|ALTER INDEX|ANALYZE|COMMENT)\b",
+        SHARE_UPDATE_EXCLUSIVE,
+        Work.NONE,
+    ),
+    (r"^(CREATE (\w+ )?TRIGGER|ALTER TABLE .* TRIGGER)\b", SHARE_ROW_EXCLUSIVE, Work.NONE),
+    (r"^(CLUSTER|VACUUM FULL)\b", ACCESS_EXCLUSIVE, Work.REWRITE),
+    (r"^(UPDATE|DELETE)\b", ROW_LOCKS, Work.SCAN),
+    (r"^INSERT\b", ROW_LOCKS, Work.NONE),
+    (r"^ALTER TABLE [^,]* VALIDATE CONSTRAINT [^,]*$", SHARE_UPDATE_EXCLUSIVE, Work.SCAN),
+    (r"^ALTER TABLE [^,]* FOREIGN KEY\b.*\bNOT VALID$", SHARE_ROW_EXCLUSIVE, Work.NONE),
+    (r"^ALTER TABLE [^,]* FOREIGN KEY\b", SHARE_ROW_EXCLUSIVE, Work.SCAN),
+    (r"^ALTER TABLE .*\b(NOT VALID$|USING INDEX (?!TABLESPACE))", ACCESS_EXCLUSIVE, Work.NONE),
+    (r"^ALTER TABLE .*\bSET (TABLESPACE|LOGGED|UNLOGGED)\b", ACCESS_EXCLUSIVE, Work.REWRITE),
+    (r"^ALTER TABLE .*\b(SET NOT NULL|UNIQUE|CHECK|EXCLUDE|KEY)\b", ACCESS_EXCLUSIVE, Work.SCAN),
+    (r"^ALTER TABLE .*\bDEFAULT\b.*\bREFERENCES\b", ACCESS_EXCLUSIVE, Work.SCAN),
+    (r"^(ALTER TABLE|CREATE TABLE|DROP|LOCK|TRUNCATE)\b", ACCESS_EXCLUSIVE, Work.NONE),
+]
+# Only the server can tell whether these rewrite the table: a new type, and a new column whose
+# value may differ from row to row.
+_MAY_REWRITE = (
+    r"^ALTER TABLE .*\bALTER (COLUMN )?\S+ (SET DATA )?TYPE\b"
+    r"|^ALTER TABLE .*\bADD\b(?! CONSTRAINT).*\b(DEFAULT [^,]*\w\(|STORED\b|\w*SERIAL\b)"
+    r"|^ALTER TABLE .*\bADD COLUMN\b.*\bIDENTITY\b"
+)
+_REFERENCED_TABLE = re.compile(rf"\bREFERENCES\s+({TABLE_NAME})", re.IGNORECASE)
+
+
+def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[Access]:
+    """Return what a statement does to its table, and to those that its foreign keys refer to."""
+    accesses = []
+    for pattern, lock, work in _STATEMENTS:
+        if statement.matches(pattern):
+            accesses.append(Access(statement.table, lock, work))
+            break
+    if statement.is_prepared:
+        accesses = [Access(access.table, access.lock) for access in accesses]
+    elif statement.matches(_MAY_REWRITE) and (rewrite := _probe(backend, statement, forecast)):
+        accesses = [rewrite]
+    for table in _REFERENCED_TABLE.findall(statement.sql):
+        accesses.append(Access(unquote(table), SHARE_ROW_EXCLUSIVE))
+    return accesses
+
+
+def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access | None:
+    """Return the access of a statement if it rewrites its table, or if it may."""
+    table = statement.table
+    if forecast.creates(table):  # It has no rows, and no client knows it.
+        return None
+    try:
+        with probe.empty_copy(backend, table, forecast):
+            is_rewritten = probe.is_rewritten_by(backend, statement)
+    except probe.CannotProbe as error:
+        assumption = f"the statement can't be tried on a temporary table: {error}"
+        return Access(table, ACCESS_EXCLUSIVE, Work.REWRITE, assumption)
+    return Access(table, ACCESS_EXCLUSIVE, Work.REWRITE) if is_rewritten else None

@@ -1,0 +1,77 @@
+"""Constraints. The transitional schema has only those that both releases declare."""
+
+from collections.abc import Set
+from typing import Any
+
+from django.db.migrations import operations as ops
+from django.db.migrations.operations.base import Operation
+
+from syzygy.changes.base import Change, Context, Relaxation
+from syzygy.stages.restrictions import get_unique_sets
+from syzygy.transitional.parts import Parts, get_part, get_together
+
+
+class AddConstraintChange(Change):
+    """Adds a constraint after the rollout, as Django does."""
+
+    operation: ops.AddConstraint
+
+    def abort(self, context: Context) -> list[Operation]:
+        """Drop the constraint, unless the transitional schema lacks it already."""
+        if (*self.model, (self.operation.constraint.name,)) in context.dropped:
+            return [_in_state_only(self.operation)]
+        return [self.operation]
+
+
+class RemoveConstraintChange(Change):
+    """Drops a constraint before the rollout, even if its migration is postponed."""
+
+    operation: ops.RemoveConstraint
+
+    def relax(self, relaxation: Relaxation) -> Parts:
+        """Drop the constraint."""
+        return {(*self.model, (self.operation.name,)): None}
+
+    def contract(self, context: Context) -> list[Operation]:
+        """Drop the constraint, unless the transitional schema lacks it already."""
+        key = (*self.model, (self.operation.name,))
+        if get_part(context.declared, key) and not get_part(context.actual, key):
+            return [_in_state_only(self.operation)]
+        return [self.operation]
+
+    def abort(self, context: Context) -> list[Operation]:
+        """Leave the constraint out for now. It is restored last, if the rows allow that."""
+        return self.contract(context)
+
+
+class AlterUniqueTogetherChange(Change):
+    """Drops the removed sets of fields before the rollout, and adds the new ones after it."""
+
+    operation: ops.AlterUniqueTogether
+
+    def relax(self, relaxation: Relaxation) -> Parts:
+        """Drop the sets that it removes. It keeps one that an earlier operation has removed."""
+        kept = self.operation.option_value or ()
+        return {
+            (*self.model, names): names if names in kept else None
+            for names in get_together(relaxation.models, self.model)
+        }
+
+    def contract(self, context: Context) -> list[Operation]:
+        """Alter the sets, but for those that the transitional schema lacks."""
+        declared = get_together(context.declared, self.model)
+        return [self._without(declared - get_together(context.actual, self.model))]
+
+    def abort(self, context: Context) -> list[Operation]:
+        """Revert it, but for the sets that the transitional schema lacks."""
+        return [self._without({key[2] for key in context.dropped if key[:2] == self.model})]
+
+    def _without(self, dropped: Set[Any]) -> Operation:
+        declared = get_unique_sets(self.operation.option_value)
+        if declared.isdisjoint(dropped):
+            return self.operation
+        return ops.AlterUniqueTogether(self.operation.name, declared - dropped)
+
+
+def _in_state_only(operation: Operation) -> Operation:
+    return ops.SeparateDatabaseAndState(state_operations=[operation])

@@ -1,0 +1,308 @@
+"""Every use of Django's private API, and every temporary patch of Django's objects.
+
+All of it was checked against Django 5.2, 6.0 and 6.1. Read this module again for each new version
+of Django. In the other modules, ruff's rule SLF001 rejects the use of private names.
+"""
+
+import logging
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
+from threading import RLock
+from typing import Any, TypeAlias
+from unittest.mock import patch
+
+from asgiref.local import Local
+from django.db import connections, router
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.backends.dummy.base import DatabaseWrapper as DummyDatabaseWrapper
+from django.db.migrations import Migration, state
+from django.db.migrations.autodetector import MigrationAutodetector
+from django.db.migrations.executor import MigrationExecutor
+from django.db.migrations.recorder import MigrationRecorder
+from django.db.migrations.state import ProjectState
+from django.db.migrations.utils import field_is_referenced
+from django.db.models import Field, Model
+from django.db.models.signals import ModelSignal
+from django.db.models.sql import Query
+
+# A part of a statement, and its parameters.
+Fragment: TypeAlias = tuple[str, list[Any]]
+# What introspection.get_constraints() returns: the properties of each constraint, by its name.
+Constraints: TypeAlias = dict[str, Any]
+
+schema_logger = logging.getLogger("django.db.backends.schema")
+
+# Private functions and attributes.
+
+
+def get_effective_default(field: Field) -> Any:
+    """Return the value that Django gives to the existing rows when it adds a field."""
+    editor: Any = BaseDatabaseSchemaEditor
+    return editor._effective_default(field)
+
+
+def get_referenced_fields(resolved_expression: Any) -> set[Field]:
+    """Return the fields whose columns an expression reads."""
+    query: Any = Query
+    return {column.target for column in query._gen_cols([resolved_expression])}
+
+
+def get_fetched_relations(row: Model) -> list[str]:
+    """Return the names of the relations that have been followed from a model instance."""
+    return list(row._state.fields_cache)
+
+
+def remove_model_field(model: Any, name: str) -> None:
+    """Remove a field from a model class, if it has one of that name."""
+    model._meta.local_fields = [field for field in model._meta.local_fields if field.name != name]
+    model._meta._expire_cache()
+
+
+def set_field_options(field: Field, options: Mapping[str, Any]) -> None:
+    """Set options of a field without calling its constructor, which may not accept them."""
+    attributes = vars(field)
+    for cached_property in ("unique", "_db_default_expression", "_get_default"):
+        attributes.pop(cached_property, None)
+    for name, value in options.items():
+        attributes["_unique" if name == "unique" else name] = value
+
+
+def ask_for_choice(questioner: Any, question: str, choices: list[str]) -> int:
+    """Ask a question at the terminal, and return the number of the answer, counted from 1."""
+    return int(questioner._choice_input(question, choices))
+
+
+def create_empty_test_database(connection: BaseDatabaseWrapper) -> None:
+    """Create the test database of a connection, without applying any migration."""
+    creation: Any = connection.creation
+    creation._create_test_db(verbosity=0, autoclobber=True)
+
+
+# Private methods that Syzygy overrides. Each class offers public hooks in their place.
+
+
+class AutodetectorHooks(MigrationAutodetector):
+    """Django's autodetector, with a hook between detecting migrations and numbering them."""
+
+    def revise_migrations(
+        self, found: dict[str, list[Migration]], state: ProjectState
+    ) -> dict[str, list[Migration]]:
+        """Return the migrations to write, by app label, in place of those that Django has found.
+
+        ``state`` is the state before them.
+        """
+        raise NotImplementedError
+
+    def _detect_changes(self, *args: Any, **options: Any) -> dict[str, list[Migration]]:
+        from_state = self.from_state.clone()  # Django's detection changes the original.
+        django: Any = super()
+        return self.revise_migrations(django._detect_changes(*args, **options), from_state)
+
+
+class ExecutorHooks(MigrationExecutor):
+    """Django's executor, with a hook for the state that ``migrate`` passes to ``pre_migrate``."""
+
+    def get_applied_state(self) -> ProjectState:
+        """Return the state after the applied migrations."""
+        raise NotImplementedError
+
+    def _create_project_state(self, with_applied_migrations: bool = False) -> ProjectState:
+        if with_applied_migrations:
+            return self.get_applied_state()
+        return ProjectState(real_apps=self.loader.unmigrated_apps)
+
+
+class EditorHooks(BaseDatabaseSchemaEditor):
+    """A mixin for Django's schema editors. As they are, its hooks change nothing."""
+
+    def copy_table(self, run: Callable[[], None], model: Any, new_field: Field | None) -> None:
+        """Let SQLite alter a table by copying it. ``run`` does so as Django does."""
+        run()
+
+    def get_default_change(
+        self, build: Callable[[], Fragment], model: Any, fields: tuple[Any, Any], *, drop: bool
+    ) -> Fragment:
+        """Return the clause that changes the default of a column. ``build`` returns Django's."""
+        return build()
+
+    def amend_column_change(self, model: Any, field: Any, sql: str) -> str:
+        """Return the clause that changes the type or the nullability of a column."""
+        return sql
+
+    def amend_column_type(self, field: Any, definition: str) -> str:
+        """Return the definition of a column in MySQL's MODIFY."""
+        return definition
+
+    def omits_inline_unique(self) -> bool:
+        """Return whether ADD COLUMN leaves out the keyword UNIQUE."""
+        return False
+
+    def get_unique_statement(self, field: Any, **options: Any) -> Any:
+        """Return the statement that adds a unique constraint to a column."""
+        editor: Any = self
+        return editor._create_unique_sql(field.model, [field], **options)
+
+    def is_large_object(self, field: Any) -> bool:
+        """Return whether MySQL stores a field as text, as a BLOB or as JSON."""
+        editor: Any = self
+        return bool(editor._is_limited_data_type(field))
+
+    @property
+    def _django(self) -> Any:
+        return super()
+
+    def _remake_table(self, model: Any, *args: Any, **options: Any) -> None:
+        run = partial(self._django._remake_table, model, *args, **options)
+        self.copy_table(run, model, options.get("create_field"))
+
+    def _alter_column_database_default_sql(
+        self, model: Any, old_field: Any, new_field: Any, drop: bool = False
+    ) -> Fragment:
+        method = self._django._alter_column_database_default_sql
+        build = partial(method, model, old_field, new_field, drop)
+        return self.get_default_change(build, model, (old_field, new_field), drop=drop)
+
+    def _alter_column_null_sql(self, model: Any, old_field: Any, new_field: Any) -> Fragment | None:
+        fragment = self._django._alter_column_null_sql(model, old_field, new_field)
+        if not fragment:
+            return None
+        sql, params = fragment
+        return self.amend_column_change(model, old_field, sql), params
+
+    def _alter_column_type_sql(self, model: Any, old_field: Any, *args: Any, **options: Any) -> Any:
+        method = self._django._alter_column_type_sql
+        (sql, params), other_actions = method(model, old_field, *args, **options)
+        return (self.amend_column_change(model, old_field, sql), params), other_actions
+
+    def _set_field_new_type(self, field: Any, new_type: str) -> str:
+        return self.amend_column_type(field, self._django._set_field_new_type(field, new_type))
+
+    def _iter_column_sql(self, *args: Any) -> Iterator[str]:
+        is_added = args[-1]  # include_default
+        for part in self._django._iter_column_sql(*args):
+            if not (part == "UNIQUE" and is_added and self.omits_inline_unique()):
+                yield part
+
+
+# Temporary patches.
+
+_patching = RLock()
+
+
+@contextmanager
+def _patched(target: Any, name: str, value: object) -> Iterator[None]:
+    """Replace an attribute until the end of the block, in one thread at a time."""
+    with _patching:
+        original = getattr(target, name)
+        setattr(target, name, value)
+        try:
+            yield
+        finally:
+            setattr(target, name, original)
+
+
+def using_executor(make_executor: Callable[..., MigrationExecutor]) -> AbstractContextManager[None]:
+    """Let Django's ``migrate`` command use another executor. It has no hook for that."""
+    from django.core.management.commands import migrate
+
+    return _patched(migrate, "MigrationExecutor", make_executor)
+
+
+def using_loader(loader_class: type) -> AbstractContextManager[None]:
+    """Let Django's ``makemigrations`` command use another loader. It has no hook for that."""
+    from django.core.management.commands import makemigrations
+
+    return _patched(makemigrations, "MigrationLoader", loader_class)
+
+
+def rewriting_labels(style: Any, rewrite: Callable[[str], str]) -> AbstractContextManager[None]:
+    """Rewrite the headings that Django's ``migrate`` command prints."""
+    label = style.MIGRATE_LABEL
+    return _patched(style, "MIGRATE_LABEL", lambda text: label(rewrite(text)))
+
+
+def using_editor(
+    connection: BaseDatabaseWrapper, editor_class: type
+) -> AbstractContextManager[None]:
+    """Let ``connection.schema_editor()`` return instances of another class."""
+    return _patched(connection, "SchemaEditorClass", editor_class)
+
+
+def filtering_constraints(
+    connection: BaseDatabaseWrapper,
+    look_up: Callable[[Callable[[], Constraints], str], Constraints],
+) -> AbstractContextManager[None]:
+    """Pass each lookup of a table's constraints to ``look_up(read, table)``."""
+    get_constraints = connection.introspection.get_constraints
+
+    def filtered(cursor: Any, table_name: str) -> Constraints:
+        return look_up(partial(get_constraints, cursor, table_name), table_name)
+
+    return _patched(connection.introspection, "get_constraints", filtered)
+
+
+def muting_schema_log() -> AbstractContextManager[None]:
+    """Keep Django from logging statements. It also logs those that it merely collects."""
+    return _patched(schema_logger, "disabled", value=True)
+
+
+def muting_model_signals() -> AbstractContextManager[object]:
+    """Keep all models from sending signals, such as ``pre_save``."""
+    return patch.object(ModelSignal, "send", lambda *args, **arguments: [])
+
+
+def reading_from(alias: str) -> AbstractContextManager[None]:
+    """Route all reads to a database, if it has the table. A replica may lag behind."""
+    db_for_read = router.db_for_read
+
+    def choose_database(model: Any, **hints: Any) -> str:
+        if router.allow_migrate_model(alias, model):
+            return alias
+        return db_for_read(model, **hints)
+
+    return _patched(router, "db_for_read", choose_database)
+
+
+def assuming_applied(keys: Collection[tuple[str, str]]) -> AbstractContextManager[None]:
+    """Let every loader take these migrations for the applied ones."""
+    return _patched(MigrationRecorder, "applied_migrations", lambda _: dict.fromkeys(keys))
+
+
+def quick_states() -> AbstractContextManager[None]:
+    """Let Django look for references to a field only if it has models to render again.
+
+    It looks through all models for each AlterField, which takes a tenth of the time of a command.
+    """
+
+    def is_referenced(project: ProjectState, *args: Any) -> bool:
+        return "apps" in vars(project) and field_is_referenced(project, *args)
+
+    return _patched(state, "field_is_referenced", is_referenced)
+
+
+@contextmanager
+def only_database(
+    alias: str, settings: dict[str, Any], refuse: Callable[..., None]
+) -> Iterator[None]:
+    """Give an alias other settings. Any use of another alias calls ``refuse(connection)``."""
+    others = {other: {"ENGINE": "django.db.backends.dummy"} for other in connections}
+    with (
+        patch.dict(connections.settings, {**others, alias: settings}),
+        patch.object(connections, "_connections", Local(connections.thread_critical)),
+        patch.multiple(DummyDatabaseWrapper, ensure_connection=refuse, _cursor=refuse),
+    ):
+        yield
+
+
+@contextmanager
+def closing_abandoned_transaction(connection: BaseDatabaseWrapper) -> Iterator[None]:
+    """End the transaction that a schema editor leaves open if its deferred SQL fails."""
+    is_nested = connection.in_atomic_block
+    try:
+        yield
+    finally:
+        if connection.in_atomic_block and not is_nested:
+            connection.in_atomic_block = False
+            connection.close()

@@ -1,0 +1,226 @@
+"""The plan of a command: its steps, each with what it does to its tables. Nothing is run."""
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, replace
+from typing import Any
+
+from django.core.management import CommandError
+from django.db import DatabaseError, connections
+from django.db.migrations.exceptions import IrreversibleError
+
+from syzygy import sql
+from syzygy.backends.base import NO_LOCK, PROBE_TABLE
+from syzygy.backends.errors import get_reason
+from syzygy.backends.statements import Access, Blocks, Lock, Statement, TableSize, Work
+from syzygy.changes import get_change
+from syzygy.changes.base import Context
+from syzygy.planning.planner import Planner
+from syzygy.planning.steps import Database, MigrationRun, Record, Step, StepKind
+from syzygy.stages.ordering import flatten
+from syzygy.stages.split import get_key
+
+_WRITES = re.compile(
+    r"\s*(/\*.*?\*/\s*)?(ALTER|CALL|CREATE|DELETE|DROP|INSERT|MERGE|REPLACE|TRUNCATE|UPDATE)\b"
+    r"|\s*WITH\b.*\b(DELETE|INSERT|UPDATE)\b"
+    r"|.*\b(nextval|setval)\s*\(",
+    re.IGNORECASE | re.DOTALL,
+)
+
+
+class WriteWhilePlanning(DatabaseError):
+    """Code of the project, such as the default of a field, has tried to write during a preview."""
+
+
+@dataclass(frozen=True)
+class TableEffect:
+    """What a step does to one table: its strongest lock, and how much of the table it reads.
+
+    ``size`` is ``None`` if the table doesn't exist yet. ``long_lock`` is the lock that blocks other
+    clients for as long as the step scans or rewrites a table, if there is one.
+    """
+
+    table: str
+    size: TableSize | None
+    is_large: bool
+    lock: Lock = NO_LOCK
+    work: Work = Work.NONE
+    long_lock: Lock | None = None
+    assumption: str = ""
+
+
+@dataclass(frozen=True)
+class PlannedStep:
+    """A step with its ``effects``, of which the first is the one that matters most."""
+
+    step: Step
+    effects: Sequence[TableEffect]
+    caveats: Sequence[str]
+
+    def describe_long_locks(self) -> Iterator[tuple[str, str]]:
+        """Yield each large table that stays locked while all its rows are read, and a sentence."""
+        for effect in self.effects:
+            if effect.long_lock and effect.is_large and effect.work:
+                verb = "rewritten" if effect.work is Work.REWRITE else "scanned"
+                reason = self.step.obstacle or effect.assumption or "it has no online form"
+                yield effect.table, f"{effect.table} is locked while it is {verb}: {reason}."
+
+
+def make_plan(planner: Planner, *, validates: bool = True) -> list[PlannedStep]:
+    """Return the steps that a command would run. Changes nothing, and needs no write privilege.
+
+    Raises the errors with which the command would be refused, unless ``validates`` is false.
+    """
+    preview = planner.for_preview()
+    return [assess(preview.database, step) for step in _preview(preview, validates=validates)]
+
+
+def has_pending_changes(planner: Planner) -> bool:
+    """Return whether a command would apply a migration, or change a table or a row."""
+    if planner.schedule.now:
+        return True
+    with closing(_preview(planner.for_preview(), validates=False)) as steps:
+        return any(step.is_pending_change for step in steps)
+
+
+def _preview(planner: Planner, *, validates: bool) -> Any:
+    """Yield the steps of a planner, and let it go on as if each had run."""
+    database = planner.database
+    forecast = database.forecast
+    is_behind = False  # Whether the database lacks what a step so far would have changed.
+    with ExitStack() as stack:
+        for connection in connections.all():
+            stack.enter_context(connection.execute_wrapper(_refuse_writes))
+        try:
+            for item in planner.steps(planner.get_state(), validates=validates):
+                if isinstance(item, Record):
+                    item.write()
+                elif isinstance(item, Step):
+                    yield item
+                    is_behind = is_behind or item.is_pending_change
+                    for statement in item.statements:
+                        forecast.add(statement)
+                    if item.kind is not StepKind.CHECK:
+                        forecast.caveats.clear()
+        except (CommandError, IrreversibleError):
+            raise
+        except Exception as error:
+            # The default of a field may be any function, and may need what an earlier step does.
+            if not (is_behind or isinstance(error, WriteWhilePlanning)):
+                raise
+            reason = f"{type(error).__name__}: {get_reason(error)}"
+            yield from _list_remaining_migrations(planner, reason)
+
+
+def _refuse_writes(execute: Callable[..., Any], statement: str, *args: Any) -> Any:
+    is_probe = PROBE_TABLE in statement or "pg_temp." in statement
+    if _WRITES.match(statement) and not is_probe:
+        raise WriteWhilePlanning(f"planning it would run {statement[:60]}")
+    return execute(statement, *args)
+
+
+def _list_remaining_migrations(planner: Planner, reason: str) -> Iterator[Step]:
+    """Yield a step without SQL for each migration that the preview hasn't reached."""
+    caveats = [f"it can't be planned before the earlier steps have run: {reason}"]
+    state = planner.get_state()
+    context = Context(planner.connection, planner.stage, state, state, conversions=())
+    for migration, is_backward in planner.schedule.now:
+        is_applied = (migration.app_label, migration.name) in planner.loader.applied_migrations
+        if is_applied != is_backward:
+            continue
+        changes = [get_change(each, migration.app_label) for each in flatten(migration.operations)]
+        yield Step(
+            StepKind.MIGRATION,
+            "; ".join(operation.describe() for operation in migration.operations),
+            _do_nothing,
+            get_key(migration),
+            is_destructive=any(
+                each.destroys_data(context, is_backward=is_backward) for each in changes
+            ),
+            caveats=caveats,
+            migration_run=MigrationRun(migration, is_backward),
+        )
+    yield Step(StepKind.SCHEMA, "Make or end the temporary changes", _do_nothing, caveats=caveats)
+
+
+def _do_nothing() -> None:
+    pass
+
+
+def assess(database: Database, step: Step) -> PlannedStep:
+    """Find out what a step does to its tables. The forecast has the steps before it."""
+    effects: dict[str, TableEffect] = {}
+    held: dict[str, Lock] = {}
+    for accesses in [*_analyze(database, step), step.accesses]:
+        if not step.is_atomic:
+            held.clear()
+        for access in accesses:
+            if table := access.table or step.table:
+                effect = effects.get(table) or _measure(database, table)
+                effects[table] = _add_access(effect, access)
+                held[table] = max(held.get(table, NO_LOCK), access.lock)
+        if any(access.work and effects[access.table].size for access in accesses if access.table):
+            for table, lock in _select_blocking(held):
+                effects[table] = replace(effects[table], long_lock=lock)
+    if step.runs_python:
+        for table, lock in _select_blocking(held):
+            worst = Access(table, lock, Work.SCAN, "Python code runs while the lock is held")
+            effects[table] = replace(_add_access(effects[table], worst), long_lock=lock)
+    ordered = sorted(effects.values(), key=lambda effect: _rank(effect, step), reverse=True)
+    return PlannedStep(step, ordered, _find_caveats(database, step, ordered))
+
+
+def _analyze(database: Database, step: Step) -> Iterator[list[Access]]:
+    """Yield what each statement of a step does to tables."""
+    forecast = database.forecast.copy()
+    for statement in _split(step.statements):
+        yield database.backend.analyze(statement, forecast)
+        forecast.add(statement)
+
+
+def _select_blocking(locks: dict[str, Lock]) -> list[tuple[str, Lock]]:
+    return [(table, lock) for table, lock in locks.items() if lock.blocks >= Blocks.WRITES]
+
+
+def _split(statements: Sequence[Statement]) -> Iterator[Statement]:
+    """Yield single statements. On PostgreSQL, Django sends a whole ``RunSQL`` in one piece."""
+    for statement in statements:
+        is_ours = statement.template or statement.parts or statement.is_prepared
+        if is_ours or statement.matches(r"^CREATE TRIGGER\b") or not statement.matches(r";|--|/\*"):
+            yield statement
+        else:
+            yield from map(Statement, sql.statements(statement.sql))
+
+
+def _measure(database: Database, table: str) -> TableEffect:
+    size = database.backend.read_size(database.forecast.get_current_name(table))
+    return TableEffect(table, size, size is not None and database.is_large(table))
+
+
+def _add_access(effect: TableEffect, access: Access) -> TableEffect:
+    return replace(
+        effect,
+        lock=max(effect.lock, access.lock),
+        work=max(effect.work, access.work),
+        assumption=effect.assumption or access.assumption,
+    )
+
+
+def _rank(effect: TableEffect, step: Step) -> tuple[object, ...]:
+    return effect.is_large and bool(effect.long_lock), effect.table == step.table, effect.work
+
+
+def _find_caveats(database: Database, step: Step, effects: Sequence[TableEffect]) -> list[str]:
+    if step.kind is StepKind.CHECK:
+        return []
+    forecast = database.forecast
+    caveats = [*step.caveats, *forecast.caveats]
+    if forecast.is_resumed:
+        caveats.append("it depends on how far the interrupted run has come")
+    caveats += [
+        f"the catalog doesn't have {effect.table} under that name yet"
+        for effect in effects
+        if effect.table in forecast.renamed_tables
+    ]
+    return list(dict.fromkeys(caveats))

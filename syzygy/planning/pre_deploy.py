@@ -1,0 +1,171 @@
+"""The steps of ``migrate --pre-deploy``, which make the transitional schema."""
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from django.core.management import CommandError
+from django.db.migrations import Migration
+from django.db.migrations.state import ProjectState
+
+from syzygy import changes
+from syzygy.changes.alter_field import find_early_defaults
+from syzygy.changes.base import Rollout
+from syzygy.constants import Stage
+from syzygy.exceptions import StageError
+from syzygy.journal import Status
+from syzygy.output import name_database
+from syzygy.planning import renames, temporary
+from syzygy.planning.planner import Planner, StepsToState
+from syzygy.planning.steps import Steps
+from syzygy.planning.undo import check_columns
+from syzygy.stages.fields import change
+from syzygy.stages.ordering import Key
+from syzygy.stages.rules import New
+from syzygy.stages.schedule import Plan, refuse_destructive_sql
+from syzygy.stages.split import get_key, is_applied
+from syzygy.transitional.defaults import get_purpose
+from syzygy.transitional.parts import PartKey, Parts, get_part, keep_relaxations
+from syzygy.transitional.schema import TransitionalSchema
+
+
+class PreDeployPlanner(Planner):
+    """Plans what is compatible with both releases, and lets both write to all columns."""
+
+    stage = Stage.PRE_DEPLOY
+
+    def select(self, targets: Iterable[Any]) -> Plan:
+        """Make the schedule, and return the part of the plan that is compatible with both releases.
+
+        Raises ``AmbiguousStage`` and ``AmbiguousPlan``.
+        """
+        plan = super().select(targets)
+        if not plan or not self.database.is_in_use:
+            return plan
+        try:
+            self.schedule = self.make_schedule()
+            if not (self.request.is_fake or self.schedule.is_backward):
+                refuse_destructive_sql(self.schedule)
+        except StageError as refusal:
+            self.note_forgotten_migrate(refusal)
+            raise
+        applied: dict[Key, Any] = self.loader.applied_migrations
+        for key in self.schedule.verdicts:
+            if is_applied(key, applied):  # On the way back, it was split just now.
+                applied[key] = self.loader.graph.nodes[key]
+        return self.schedule.now
+
+    def validate(self, schema: TransitionalSchema) -> None:
+        """Raise ``CommandError`` also if a release couldn't use the tables during the rollout."""
+        super().validate(schema)
+        if not self.schedule.is_backward:  # Pods of an older release may run "migrate".
+            check_columns(self.loader, schema.models)
+        try:
+            if self.schedule.planned:
+                changes.validate(self._get_rollout(schema, self.schedule.planned))
+        except CommandError as refusal:
+            self.note_forgotten_migrate(refusal)
+            raise
+
+    def note_forgotten_migrate(self, refusal: Exception) -> None:
+        """Add to a refusal that an earlier rollout still waits for its ``migrate``, if one does."""
+        if self.schedule.is_backward:
+            return
+        pending = set(map(get_key, self.order))
+        for rollout in self.database.journal.get_open():
+            if rollout.status is Status.EXPANDED and not pending <= rollout.migrations.keys():
+                refusal.add_note(
+                    f"Rollout {rollout.id} isn't complete, which may be the cause. If its release "
+                    f'is live, run "migrate{name_database(self.connection.alias)}" with the code '
+                    "of that release, and then this command again."
+                )
+
+    def _get_rollout(self, schema: TransitionalSchema, migrations: Sequence[Migration]) -> Rollout:
+        new = self.schedule.judged[-1].new if self.schedule.judged else New()
+        state = self.get_state(self.schedule.now)
+        return Rollout(schema, migrations, state, new, self.schedule.is_backward)
+
+    def _check(self, schema: TransitionalSchema) -> Steps:
+        if self.schedule.planned or self.loader.get_unapplied():
+            self.synchronizer.select(self._get_rollout(schema, self.schedule.planned))
+        yield from self.synchronizer.try_rows()
+
+    def _prepare(self, schema: TransitionalSchema) -> Steps:
+        if self.schedule.judged:
+            earlier = self._get_state_without_planned() if self.schedule.is_backward else None
+            rollout = self._get_rollout(schema, self.schedule.planned)
+            yield from renames.add_shadow_columns(self.database, rollout, earlier)
+        if self.schedule.now and not self.schedule.is_backward:
+            # The data migrations that run now can omit the columns that are about to be dropped.
+            yield from self._relax(schema)
+
+    def _finish(self, schema: TransitionalSchema) -> Steps:
+        if self.schedule.is_backward and self.schedule.judged:  # A renamed field may be back.
+            rollout = self._get_rollout(schema, self.schedule.waiting)
+            yield from renames.add_shadow_columns(self.database, rollout)
+        yield from self._relax(schema)
+
+    def _relax(self, schema: TransitionalSchema) -> Steps:
+        """Yield the steps after which both releases can write to all columns."""
+        relaxed_parts = changes.relax(self._get_postponed(), schema.models, self.connection)
+        for key, part in _add_current_relaxations(schema, relaxed_parts).items():
+            for alteration in schema.compare({key: part}):
+                owner = self._find_owner(key, relaxed_parts[key], schema.models)
+                yield from temporary.alter(self.database, schema, alteration, owner)
+        # The old release goes on inserting such rows, so "--check" can't wait for the last one.
+        keys = schema.changed_keys
+        yield from temporary.fill_unique_fields(self.database, schema, keys, is_optional=True)
+        yield from self.synchronizer.begin()
+
+    def _get_postponed(self) -> list[Migration]:
+        """Return the migrations that one of the two releases has, and the other one lacks."""
+        if self.schedule.is_backward:  # They are in the order in which they are reverted.
+            return [*reversed(self.schedule.waiting), *self.loader.get_unapplied()]
+        return self.schedule.waiting
+
+    def _find_owner(self, key: PartKey, part: Any, models: ProjectState) -> Key:
+        """Return the postponed migration from which on a part has to be this relaxed."""
+        postponed = [each for each in self._get_postponed() if each.app_label == key[0]]
+        final = TransitionalSchema(self.database.journal, models, {})
+        final.assume({key: part})
+        for count, migration in enumerate(postponed, start=1):
+            relaxed = changes.relax(postponed[:count], models, self.connection)
+            if key in relaxed and not any(final.compare({key: relaxed[key]})):
+                return get_key(migration)
+        return get_key(postponed[-1])
+
+    def _precede_migration(self, migration: Migration, state: ProjectState) -> StepsToState:
+        """Give a default to each column of a large table that is about to become required."""
+        backend = self.database.backend
+        parts = find_early_defaults(migration, state) if backend.builds_online else {}
+        if not parts or not backend.has_large_table():
+            return state
+        schema = TransitionalSchema(self.database.journal, self._declared, {})
+        schema.state = state
+        for alteration in list(schema.compare(parts)):
+            yield from temporary.alter(self.database, schema, alteration, get_key(migration))
+        return schema.state
+
+    def _follow_migration(self, migration: Migration, state: ProjectState) -> Steps:
+        yield from super()._follow_migration(migration, state)
+        yield from self.synchronizer.begin()
+
+
+def _add_current_relaxations(schema: TransitionalSchema, relaxed_parts: Parts) -> Parts:
+    """Return parts that are as relaxed as the postponed migrations need, and as they are now."""
+    parts: Parts = {}
+    for key, relaxed in relaxed_parts.items():
+        if isinstance(key[2], str):
+            declared, actual = get_part(schema.models, key), get_part(schema.state, key)
+            parts[key] = _keep_current_field(declared, actual, relaxed)
+        elif relaxed is None:
+            parts[key] = None
+    return parts
+
+
+def _keep_current_field(declared: Any, actual: Any, relaxed: Any) -> Any:
+    field = keep_relaxations(declared, actual, relaxed)
+    has_temporary_default = actual.has_db_default() and not declared.has_db_default()
+    needs_own_default = field.has_db_default() and get_purpose(field)
+    if has_temporary_default and not needs_own_default:
+        return change(field, db_default=actual.db_default)
+    return field

@@ -1,0 +1,214 @@
+"""Completes what was interrupted on MySQL, which can't roll back a change of a table.
+
+Before an operation runs there, the journal records its statements, and then which of them are left.
+The next ``migrate`` runs these before it looks at anything else. So an operation is either done or
+not done. It has to be the SQL itself: Django can't write it again once a part of it has run.
+"""
+
+from collections.abc import Container, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from copy import copy
+from dataclasses import replace
+from functools import partial
+from hashlib import sha256
+from typing import Any
+
+import django
+from django.db import DatabaseError, ProgrammingError, transaction
+from django.db.migrations.operations.base import Operation
+
+from syzygy import internals
+from syzygy.backends import errors, get_backend
+from syzygy.backends.statements import Statement
+from syzygy.journal import ChangeKey, ChangeStatus, Journal, Kind, MigrationKey, TemporaryChange
+from syzygy.operations import ConvertFields
+from syzygy.output import say
+from syzygy.planning.steps import Database, MigrationRun, Record, Step, StepKind, Steps
+from syzygy.sql import locks_table
+from syzygy.stages.ordering import flatten
+
+# In place of the digest of a table: whatever that is next time, the statement hasn't run.
+_REFUSED = "refused"
+# The name of the entry for an operation that belongs to no migration.
+_TEMPORARY = "alter a temporary change"
+
+
+class _Progress:
+    """Which operations of a migration are ``done``, and which statements are ``left`` of the last.
+
+    ``name`` is such as "apply shop.0002_order".
+    """
+
+    def __init__(self, journal: Journal, name: str, owner: MigrationKey | None) -> None:
+        self.journal = journal
+        self.connection = journal.connection
+        self.backend = get_backend(self.connection)
+        self.name = name
+        key = ChangeKey(Kind.UNFINISHED_STATEMENT, "", name)
+        empty = TemporaryChange(key, owner or ("", ""), {}, ChangeStatus.DONE)
+        self.row = journal.find_change(key) or empty
+        self.done: list[str] = list(self.row.definition.get("done", []))
+        self.left: list[str] = list(self.row.definition.get("left", []))
+        if self.left and self.row.definition["digest"] not in {_REFUSED, self._get_digest()}:
+            del self.left[0]  # It has run, but that wasn't recorded any more.
+
+    def save(self, digest: str | None = None) -> None:
+        definition = {"done": self.done, "left": self.left, "digest": digest or self._get_digest()}
+        self.row = replace(self.row, definition=definition)
+        if self.row.id is None:
+            self.row = self.journal.add_change(self.row)
+        else:
+            self.journal.save_change(self.row)
+
+    def forget(self) -> None:
+        if self.row.id is not None:
+            self.journal.delete_change(self.row)
+            self.row = replace(self.row, id=None)
+
+    def _get_digest(self) -> str:
+        """Return a digest of the table that the next statement changes."""
+        definition = self.backend.read_definition(self.left[0]) if self.left else ""
+        return sha256(definition.encode()).hexdigest()
+
+    def run(self, key: str, method: Any, app_label: str, _: object, *states: Any) -> None:
+        """Run an operation by its ``database_forwards`` or the reverse, unless it is done."""
+        if key in self.done:
+            return
+        statements = self._collect_or_run(method, app_label, states)
+        self.left = list(statements)
+        self.done.append(key)
+        try:
+            self.finish()
+        except DatabaseError:
+            if self.left == statements and self.connection.is_usable():
+                # The server has refused the first one. Next time, the table may be different.
+                self.done.pop()
+                self.left = []
+                if self.done:
+                    self.save()
+                else:
+                    self.forget()
+            raise
+
+    def _collect_or_run(self, method: Any, app_label: str, states: Sequence[Any]) -> list[str]:
+        """Return the statements of an operation. One that is more than SQL is run instead."""
+        if all(map(_is_only_sql, flatten([method.__self__]))):
+            try:
+                with (
+                    internals.muting_schema_log(),
+                    self.connection.schema_editor(collect_sql=True) as editor,
+                ):
+                    method(app_label, editor, *states)
+                return [sql.removesuffix(";") for sql in editor.collected_sql]
+            except ProgrammingError:
+                # Before 6.1, Django looks for the join table of a renamed model by its new name.
+                if django.VERSION >= (6, 1):
+                    raise
+        with self.connection.schema_editor() as editor:
+            method(app_label, editor, *states)
+        return []
+
+    def finish(self) -> None:
+        """Run the statements that are left."""
+        self.save()
+        while self.left:
+            # A change of rows is rolled back unless it is recorded.
+            is_ddl = locks_table(self.left[0])
+            try:
+                with nullcontext() if is_ddl else transaction.atomic(self.connection.alias):
+                    self.backend.execute_ddl(self.left[0])
+                    del self.left[0]
+                    self.save()
+            except DatabaseError as error:
+                if self.name != _TEMPORARY:
+                    if self.connection.is_usable():
+                        self.save(_REFUSED)
+                    raise
+                # Rows violate the statement. The later ones restore what had to be dropped for it.
+                del self.left[0]
+                self.finish()
+                # Otherwise an earlier run could restore only one of the keys of a join table.
+                if errors.get_code(error) != errors.DUPLICATE_FOREIGN_KEY:
+                    raise
+
+
+def _is_only_sql(operation: Operation) -> bool:
+    """Return whether the statements that a schema editor collects are all that it does."""
+    if isinstance(operation, ConvertFields):
+        return operation.is_verified
+    return operation.reduces_to_sql
+
+
+@contextmanager
+def resumed(
+    journal: Journal,
+    migration_run: MigrationRun | None,
+    owner: MigrationKey | None,
+    operations: Sequence[Operation],
+) -> Iterator[Sequence[Operation]]:
+    """Provide copies of operations that skip what an interrupted run has done."""
+    connection = journal.connection
+    has_ddl = any(operation.reduces_to_sql for operation in operations)
+    is_atomic = connection.in_atomic_block and not has_ddl
+    if is_atomic or not get_backend(connection).resumes_operations:
+        yield operations
+        return
+    name = _TEMPORARY
+    if migration_run:
+        verb = "unapply" if migration_run.is_backward else "apply"
+        name = f"{verb} {migration_run.migration.app_label}.{migration_run.migration.name}"
+    progress = _Progress(journal, name, owner)
+    progress.finish()
+    if not migration_run:  # The entry is of an operation that has failed, perhaps on this field.
+        progress.done.clear()
+    copies = [copy(operation) for operation in operations]
+    for number, operation in enumerate(copies):
+        key = f"{number} {operation.describe()}"
+        for method in ("database_forwards", "database_backwards"):
+            setattr(operation, method, partial(progress.run, key, getattr(operation, method)))
+    try:
+        yield copies
+    except Exception:
+        if not progress.done and connection.is_usable() and not connection.needs_rollback:
+            progress.forget()
+        raise
+    progress.forget()
+
+
+def find_unfinished(journal: Journal) -> list[TemporaryChange]:
+    """Return the entries of the migrations that were interrupted."""
+    if not get_backend(journal.connection).resumes_operations:
+        return []
+    return [row for row in journal.get_changes() if row.key.kind is Kind.UNFINISHED_STATEMENT]
+
+
+def complete_interrupted(database: Database, applied: Container[MigrationKey]) -> Steps:
+    """Yield the steps that run the statements which interrupted operations have left."""
+    if database.connection.in_atomic_block:  # DDL would commit the transaction of a test.
+        return
+    for row in find_unfinished(database.journal):
+        progress = _Progress(database.journal, row.key.column, row.owner)
+        verb, _, migration = progress.name.partition(" ")
+        is_applied = tuple(migration.split(".", 1)) in applied
+        is_recorded = {"apply": is_applied, "unapply": not is_applied}.get(verb, False)
+        if not is_recorded:
+            database.forecast.is_resumed = True
+            yield from _complete(database, progress)
+        if is_recorded or progress.name == _TEMPORARY:
+            yield Record(progress.forget)
+
+
+def _complete(database: Database, progress: _Progress) -> Steps:
+    if not progress.left:
+        yield Record(progress.save)
+        return
+    statements = [Statement(sql) for sql in progress.left]
+    description = "Complete an interrupted operation"
+    owner, table = progress.row.owner, statements[0].table
+    try:
+        yield Step(StepKind.SCHEMA, description, progress.finish, owner, table, statements)
+    except DatabaseError as error:
+        if not database.connection.is_usable():
+            raise
+        # This command may be the way out. The statement fails again if its migration runs.
+        say(f"An interrupted statement can't be completed: {errors.get_reason(error)}")

@@ -1,0 +1,1 @@
+"""Reads and writes the rows of tables: backfills, conversions, and the checks around them."""

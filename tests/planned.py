@@ -1,0 +1,81 @@
+"""Runs ``migrate``, and checks that it sends only the DDL that ``migrate --plan`` has listed."""
+
+import json
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from io import StringIO
+from itertools import zip_longest
+from typing import Any
+
+from django.core.management import CommandError, call_command
+from django.db import connection
+
+_DDL = re.compile(r"\s*(ALTER|COMMENT|CREATE|DROP|GRANT|RENAME|REVOKE)\b", re.IGNORECASE)
+# The statements on temporary tables, by which Syzygy asks the server what a statement does.
+_PROBE = re.compile(r"syzygy_probe|pg_temp\.")
+
+Step = dict[str, Any]
+
+
+def read_plan(*arguments: str) -> list[Step]:
+    """Return the steps that ``migrate`` plans with these arguments. It must not send any DDL."""
+    output = StringIO()
+    with recording_ddl() as sent:
+        call_command("migrate", *arguments, "--plan", "--format", "json", stdout=output)
+    assert not sent, f"--plan has sent {sent[0]}"
+    steps: list[Step] = json.loads(output.getvalue())["steps"]
+    return steps
+
+
+@contextmanager
+def recording_ddl() -> Iterator[list[str]]:
+    """Provide a list of the DDL statements that the server accepts."""
+    sent = []
+
+    def record(execute: Callable[..., Any], sql: str, params: Any, *rest: Any) -> Any:
+        result = execute(sql, params, *rest)
+        if _DDL.match(sql) and not _PROBE.search(sql):
+            quote = connection.schema_editor().quote_value
+            sent.append(sql if params is None else sql % tuple(map(quote, params)))
+        return result
+
+    with connection.execute_wrapper(record):
+        yield sent
+
+
+def migrate_as_planned(*arguments: str, **options: Any) -> list[Step]:
+    """Run ``migrate``, and return its plan. Raises ``AssertionError`` if the two differ."""
+    try:
+        steps = read_plan(*arguments)
+    except CommandError as refusal:
+        call_command("migrate", *arguments, **options)
+        raise AssertionError(f"Only --plan has refused it: {refusal}") from None
+    with recording_ddl() as sent:
+        call_command("migrate", *arguments, **options)
+    _compare(steps, [_normalize(sql) for sql in sent])
+    return steps
+
+
+def _compare(steps: list[Step], sent: list[str]) -> None:
+    planned = [_normalize(sql) for step in steps for sql in step["sql"]]
+    uncertain = [step for step in steps if step["unknown"]]
+    for sql in sent:
+        is_excused = any(_may_send(step, sql) for step in uncertain)
+        assert sql in planned or is_excused, f"The plan lacks: {sql}"
+    if not uncertain:
+        for expected, actual in zip_longest(filter(_DDL.match, planned), sent):
+            assert actual == expected, f"The plan has {expected} where migrate has sent {actual}"
+
+
+def _may_send(step: Step, sql: str) -> bool:
+    """Return whether a statement may be one of a step whose SQL the plan can't know."""
+    reasons = " ".join(step["unknown"])
+    tables = [effect["table"] for effect in step["tables"]]
+    tables += re.findall(r"constraints of (\S+)", reasons)
+    names_no_table = sql.startswith(("DROP INDEX", "ALTER INDEX", "DROP TRIGGER", "DROP FUNCTION"))
+    return not tables or "Python" in reasons or names_no_table or any(t in sql for t in tables)
+
+
+def _normalize(sql: str) -> str:
+    return " ".join(sql.split()).removesuffix(";")
