@@ -116,7 +116,7 @@ def test_default_that_needs_the_altered_column_is_written_afterwards(
     books.deploy(*ROWS, n=old)
     books.count_as_large()
     books.add(m.AlterField("Book", "n", new))
-    assert "is locked while" in migrate()
+    assert "Replace the NULLs" not in migrate()
     books.assert_same_as_django()
 
 

@@ -68,6 +68,8 @@ class Alteration:
     def steps(self) -> Steps:
         """Yield the steps that do the slow work ahead, and then the one that runs the migration."""
         database = self.database
+        # Alike in a preview and a run: the order of rendering decides that of SQLite's columns.
+        self.state.apps  # noqa: B018
         yield from forget_adopted_columns(database, lambda row: locate(self.state, row.key))
         obstacle = self._find_obstacle()
         is_possible = database.backend.backfills_online and obstacle is None

@@ -55,8 +55,6 @@ class Collector:
         self, migration: Migration, state: ProjectState, *, is_backward: bool
     ) -> CollectedSQL:
         """Return the SQL that applies or reverts a migration. ``state`` is the one before it."""
-        # As when it runs. The order in which models are rendered is that of SQLite's columns.
-        state.apps  # noqa: B018
         guarded: Any = copy(migration)
         guarded.atomic = False
         guarded.operations = [self._guard(operation) for operation in migration.operations]
