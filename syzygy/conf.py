@@ -46,6 +46,10 @@ def _is_timeout(value: object) -> bool:
     return value is None or (isinstance(value, int | float) and value is not True and value > 0)
 
 
+def _is_size(value: object) -> bool:
+    return value is None or (type(value) is int and value >= 0)
+
+
 def _is_function(path: object) -> bool:
     with suppress(ImportError):
         return path is None or (isinstance(path, str) and callable(import_string(path)))
@@ -95,12 +99,20 @@ SETTINGS = {
         "The default is 0.2 seconds on PostgreSQL, and 1 on MySQL and MariaDB. With ``None`` it "
         "waits as long as the database allows, and all later queries of the table wait behind it.",
     ),
-    "MIGRATION_GENTLE": _Setting(
+    "MIGRATION_ONLINE_DDL": _Setting(
         True,
         lambda value: isinstance(value, bool),
         "False",
-        "Whether ``migrate`` builds indexes and checks rows without a long lock on PostgreSQL. "
-        "``False`` leaves Django's statements as they are.",
+        "Whether ``migrate`` builds indexes, validates constraints and changes types :doc:`online "
+        "<traffic>`. ``False`` leaves Django's statements as they are.",
+    ),
+    "MIGRATION_LONG_LOCK_LIMIT": _Setting(
+        50_000_000,
+        _is_size,
+        "200_000_000  # bytes",
+        "The size of a table's rows above which ``migrate`` refuses a :ref:`long lock "
+        "<long-locks>`. The default is 50 MB, which takes about a second to rewrite. With "
+        "``None``, it only warns.",
     ),
     "MIGRATION_BACKFILL_PAUSE": _Setting(
         None,

@@ -122,7 +122,7 @@ def test_quorum_backend_that_cannot_be_built(value: Any, complaint: str, setting
         ("MIGRATION_LOCK_TIMEOUT", 0, "0"),
         ("MIGRATION_LOCK_TIMEOUT", "1s", "'1s'"),
         ("MIGRATION_LOCK_TIMEOUT", True, "True"),
-        ("MIGRATION_GENTLE", 1, "1"),
+        ("MIGRATION_ONLINE_DDL", 1, "1"),
     ],
 )
 def test_malformed_settings(setting: str, value: Any, wrong: str, settings: Any) -> None:

@@ -93,6 +93,8 @@ class Backend:
     sql_random_uuid: Mapping[str, str] = {}
     # What to tell before the columns and triggers of a conversion change on a large table.
     conversion_warning: str | None = None
+    # How to change a table without a long lock, where Syzygy can't.
+    long_lock_advice = ""
     # The NAME of a database for a rehearsal.
     scratch_database = "syzygy_rehearsal_{}"
 

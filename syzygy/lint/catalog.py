@@ -288,7 +288,7 @@ def check_lock(it: Subject) -> Iterator[Finding]:
     if it.vendor == "postgresql":
         # The operations of django.contrib.postgres avoid the lock, too.
         is_gentle = type(it.operation).__module__.startswith("django.contrib.postgres.")
-        is_gentle |= conf.get("MIGRATION_GENTLE") and is_plain(it.migration)
+        is_gentle |= conf.get("MIGRATION_ONLINE_DDL") and is_plain(it.migration)
         slow = ALWAYS_SLOW if is_gentle else SLOW_ON_POSTGRESQL
     found = {table: code for table, code in find_changes(it) if table and code in slow}
     for table, code in found.items():
@@ -296,7 +296,7 @@ def check_lock(it: Subject) -> Iterator[Finding]:
         if it.vendor == "postgresql" and code not in ALWAYS_SLOW:
             fix = (
                 "Write a migration with Django's operations alone, and another one with the code.\n"
-                "Leave atomic and MIGRATION_GENTLE on. Then migrate avoids the lock."
+                "Leave atomic and MIGRATION_ONLINE_DDL on. Then migrate avoids the lock."
             )
         yield Finding(f"It locks {table} for long if the table is big.", fix, blocked=table)
 

@@ -73,7 +73,8 @@ class Alteration:
         yield from forget_adopted_columns(database, lambda row: locate(self.state, row.key))
         obstacle = self._find_obstacle()
         is_possible = database.backend.backfills_online and obstacle is None
-        is_online = is_possible and database.is_in_use and database.backend.has_large_table()
+        has_large_table = database.is_in_use and database.backend.has_large_table()
+        is_online = is_possible and has_large_table
         options = EditorOptions(
             # The history of a new database may drop what its own views use.
             find_views=database.backend.find_views if database.is_in_use else None,
@@ -83,7 +84,7 @@ class Alteration:
         preparation = Preparation(database, self.owner)
         collected = CollectedSQL()
         # Writing the SQL takes as long as running it on small tables.
-        if database.is_preview or is_online or preparation.has_leftovers():
+        if database.is_preview or has_large_table or preparation.has_leftovers():
             collector = Collector(database, options)
             collected = collector.collect(self.migration, self.state, is_backward=self.is_backward)
         try:
@@ -106,8 +107,8 @@ class Alteration:
 
     def _find_obstacle(self) -> str | None:
         """Return why nothing of the migration can be done ahead, if that is so."""
-        if not conf.get("MIGRATION_GENTLE"):
-            return "MIGRATION_GENTLE is off"
+        if not conf.get("MIGRATION_ONLINE_DDL"):
+            return "MIGRATION_ONLINE_DDL is off"
         if self.database.connection.in_atomic_block:
             return "the command runs inside a transaction"
         if not self.migration.atomic:

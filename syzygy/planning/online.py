@@ -395,8 +395,7 @@ class Preparation:
             try:
                 yield from self._prebuild(statement)
             except ProgrammingError as error:  # It needs what another statement creates.
-                reason = errors.get_reason(error)
-                say(f"A statement on {table} may block writes, as it can't run online: {reason}.")
+                self.obstacle = f"it can't be built ahead: {errors.get_reason(error)}"
 
     def _prebuild(self, statement: Statement) -> Steps:
         parts = statement.parts

@@ -51,20 +51,30 @@ class TableEffect:
 
 
 @dataclass(frozen=True)
+class LongLock:
+    """A lock that blocks the clients of a table while a step goes through a large table.
+
+    ``sentence`` names the table and the reason. With ``is_refused``, ``migrate`` doesn't take it.
+    """
+
+    table: str
+    sentence: str
+    is_refused: bool
+
+
+@dataclass(frozen=True)
 class PlannedStep:
     """A step with its ``effects``, of which the first is the one that matters most."""
 
     step: Step
     effects: Sequence[TableEffect]
     caveats: Sequence[str]
+    long_locks: Sequence[LongLock] = ()
 
     def describe_long_locks(self) -> Iterator[tuple[str, str]]:
-        """Yield each large table that stays locked while all its rows are read, and a sentence."""
-        for effect in self.effects:
-            if effect.long_lock and effect.is_large and effect.work:
-                verb = "rewritten" if effect.work is Work.REWRITE else "scanned"
-                reason = self.step.obstacle or effect.assumption or "it has no online form"
-                yield effect.table, f"{effect.table} is locked while it is {verb}: {reason}."
+        """Yield the table and the sentence of each long lock."""
+        for lock in self.long_locks:
+            yield lock.table, lock.sentence
 
 
 def make_plan(planner: Planner, *, validates: bool = True) -> list[PlannedStep]:
@@ -168,7 +178,27 @@ def assess(database: Database, step: Step) -> PlannedStep:
             worst = Access(table, lock, Work.SCAN, "Python code runs while the lock is held")
             effects[table] = replace(_add_access(effects[table], worst), long_lock=lock)
     ordered = sorted(effects.values(), key=lambda effect: _rank(effect, step), reverse=True)
-    return PlannedStep(step, ordered, _find_caveats(database, step, ordered))
+    caveats = _find_caveats(database, step, ordered)
+    return PlannedStep(step, ordered, caveats, list(_find_long_locks(database, step, ordered)))
+
+
+def _find_long_locks(
+    database: Database, step: Step, effects: Sequence[TableEffect]
+) -> Iterator[LongLock]:
+    scanned = [effect for effect in effects if effect.is_large and effect.work]
+    locked = [effect for effect in effects if effect.long_lock and effect.size]
+    pairs = [(effect, effect) for effect in scanned if effect in locked]
+    if scanned and not pairs:  # A transaction keeps the locks of its earlier statements.
+        pairs = [(effect, scanned[0]) for effect in locked]
+    migration = step.migration_run.migration if step.migration_run else None
+    is_accepted = database.accepts_long_locks or getattr(migration, "allow_long_locks", False)
+    for effect, slow in pairs:
+        subject = "it" if slow is effect else slow.table
+        verb = "rewritten" if slow.work is Work.REWRITE else "scanned"
+        reason = step.obstacle or slow.assumption or "it has no online form"
+        sentence = f"{effect.table} is locked while {subject} is {verb}: {reason}."
+        is_refused = not is_accepted and database.exceeds_lock_limit(slow.table)
+        yield LongLock(effect.table, sentence, is_refused)
 
 
 def _analyze(database: Database, step: Step) -> Iterator[list[Access]]:

@@ -14,6 +14,7 @@ from django.db.migrations.exceptions import InvalidMigrationPlan, IrreversibleEr
 from django.db.migrations.state import ProjectState
 
 from syzygy import changes
+from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Statement
 from syzygy.changes.adapter import Adapter
 from syzygy.changes.base import Context
@@ -59,6 +60,7 @@ class Request:
     fakes_initial: bool = False
     wait: float = 0
     is_test: bool = False
+    allows_long_locks: bool = False
 
 
 class Planner:
@@ -78,7 +80,12 @@ class Planner:
         self.loader = self.history.loader
         is_in_use = bool(self.loader.applied_migrations)
         journal = self.history.recorder.journal
-        self.database = Database(journal, is_in_use=is_in_use, is_test=request.is_test)
+        self.database = Database(
+            journal,
+            is_in_use=is_in_use,
+            is_test=request.is_test,
+            accepts_long_locks=request.allows_long_locks,
+        )
         self.undo: Undo | None = None
         if request.undo is not None:
             self.undo = select_rollouts(journal, request.undo)
@@ -96,7 +103,9 @@ class Planner:
         preview.loader = copy(self.loader)
         preview.loader.applied_migrations = dict(self.loader.applied_migrations)
         journal = DraftJournal(self.connection)
-        preview.database = Database(journal, True, self.database.is_in_use, self.database.is_test)
+        preview.database = replace(
+            self.database, journal=journal, is_preview=True, forecast=Forecast()
+        )
         return preview
 
     # Which migrations run.

@@ -32,8 +32,10 @@ def _describe_step(planned: PlannedStep, *, shows_sql: bool) -> Iterator[str]:
     step = planned.step
     if step.kind is not StepKind.JOURNAL:
         yield from map(describe_effect, planned.effects)
-    for _, sentence in planned.describe_long_locks():
-        yield f"WARNING: {sentence}"
+    for lock in planned.long_locks:
+        yield f"WARNING: {lock.sentence}"
+    if any(lock.is_refused for lock in planned.long_locks):
+        yield "WARNING: migrate refuses this step without --allow-long-locks."
     if step.is_destructive:
         yield "DESTROYS DATA"
     for effect in planned.effects:
@@ -84,7 +86,8 @@ def as_json(plan: Sequence[PlannedStep]) -> list[dict[str, Any]]:
                 "destructive": step.is_destructive,
                 "sql": [statement.sql for statement in step.statements],
                 "unknown": list(planned.caveats),
-                "warnings": [sentence for _, sentence in planned.describe_long_locks()],
+                "warnings": [lock.sentence for lock in planned.long_locks],
+                "refused": any(lock.is_refused for lock in planned.long_locks),
                 "tables": [_effect_as_json(effect) for effect in planned.effects],
             }
         )

@@ -9,6 +9,7 @@ from typing import TypeAlias
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
+from syzygy import conf
 from syzygy.backends import get_backend, timeouts
 from syzygy.backends.base import NO_LOCK, ROW_LOCKS
 from syzygy.backends.forecast import Forecast
@@ -94,13 +95,14 @@ class Database:
 
     In a preview no step runs, and ``forecast`` has what the earlier steps would have changed.
     ``is_in_use`` is false for a new database, which no release uses yet, and ``is_test`` true for
-    that of a test run.
+    that of a test run. ``accepts_long_locks`` is the option ``--allow-long-locks``.
     """
 
     journal: Journal
     is_preview: bool = False
     is_in_use: bool = True
     is_test: bool = False
+    accepts_long_locks: bool = False
     forecast: Forecast = field(default_factory=Forecast)
 
     def __post_init__(self) -> None:
@@ -115,6 +117,14 @@ class Database:
     def is_large(self, table: str) -> bool:
         """Return whether a table is too large to lock while the server reads all of it."""
         return self.backend.is_large(self.forecast.get_current_name(table))
+
+    def exceeds_lock_limit(self, table: str) -> bool:
+        """Return whether a table is larger than ``MIGRATION_LONG_LOCK_LIMIT``."""
+        limit = conf.get("MIGRATION_LONG_LOCK_LIMIT")
+        if limit is None or not self.is_large(table):
+            return False
+        size = self.backend.read_size(self.forecast.get_current_name(table))
+        return size is not None and size.data_bytes > limit
 
     def make_sql_step(
         self, description: str, statements: Sequence[str], owner: MigrationKey | None, table: str
