@@ -6,7 +6,7 @@ names and parameters. The only SQL in it is what an interrupted operation on MyS
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime
 from enum import Enum
 from functools import cache
@@ -67,6 +67,16 @@ class Rollout:
     began: datetime
     ended: datetime | None
     migrations: dict[MigrationKey, Entry]
+
+
+@dataclass(frozen=True)
+class Timing:
+    """How long a slow step took on a table. ``activity`` is its kind, such as "index build"."""
+
+    activity: str
+    table: str
+    rows: int
+    seconds: float
 
 
 class Kind(Enum):
@@ -240,6 +250,19 @@ class Journal:
         if positions and not owners:  # "migrate APP NAME --pre-deploy" reverts the other part.
             self.add(Status.UNDOING, {key: Entry(first_part=positions)})
 
+    def get_timings(self) -> list[Timing]:
+        """Return the timings of the last 100 rollouts, the newest first."""
+        if not self.exists():
+            return []
+        by_rollout = self._rows.order_by("-id").values_list("timings", flat=True)[:100]
+        return [Timing(**timing) for timings in by_rollout for timing in reversed(timings)]
+
+    def add_timing(self, timing: Timing) -> None:
+        """Add a timing to the newest rollout. Without any rollout, it isn't recorded."""
+        row = self._rows.order_by("id").last() if self.exists() else None
+        if row:
+            self._rows.filter(id=row.id).update(timings=[*row.timings, asdict(timing)])
+
     def get_changes(self) -> list[TemporaryChange]:
         """Return the temporary changes, the oldest first."""
         if not self.exists():
@@ -338,6 +361,7 @@ def _get_rollout_model() -> Any:
         began = models.DateTimeField()
         ended = models.DateTimeField(null=True)
         migrations = models.JSONField()
+        timings = models.JSONField(default=list)
 
         class Meta:
             apps = Apps()

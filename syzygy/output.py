@@ -1,21 +1,46 @@
 """Prints messages from deep inside a step to the output of the running command."""
 
+import shutil
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from datetime import timedelta
 
 from django.core.management.base import OutputWrapper
 from django.db import DEFAULT_DB_ALIAS
 
+# Seconds between two reports of a step's progress: at a terminal, and in a log.
+SHOW_PROGRESS_EVERY = 0.5
+LOG_PROGRESS_EVERY = 10
+_ERASE_LINE = "\r\x1b[K"
+
 
 @dataclass
 class _Output:
-    """``is_in_step`` is true while a step runs, and ``is_line_open`` while its line has no end."""
+    """``is_in_step`` is true while a step runs, and ``is_line_open`` while its line has no end.
+
+    ``has_progress_line`` tells that the last line of a terminal is one to be overwritten.
+    """
 
     stream: OutputWrapper
     is_in_step: bool = False
     is_line_open: bool = False
+    has_progress_line: bool = False
+    last_progress: float = field(default_factory=time.monotonic)
+
+    def begin_line(self) -> None:
+        """Move to the beginning of an empty line."""
+        self.erase_progress()
+        if self.is_line_open:
+            self.stream.write("")
+            self.is_line_open = False
+
+    def erase_progress(self) -> None:
+        if self.has_progress_line:
+            self.stream.write(_ERASE_LINE, ending="")
+            self.has_progress_line = False
 
 
 _current: ContextVar[_Output | None] = ContextVar("output", default=None)
@@ -42,13 +67,14 @@ def below_open_line() -> Iterator[None]:
         yield
         return
     output.is_in_step = output.is_line_open = True
+    output.last_progress = time.monotonic()
     try:
         yield
     except BaseException:
-        if output.is_line_open:
-            output.stream.write("")
+        output.begin_line()
         raise
     finally:
+        output.erase_progress()
         output.is_in_step = output.is_line_open = False
 
 
@@ -57,16 +83,39 @@ def say(message: str) -> None:
     output = _current.get()
     if output is None:
         return
-    if output.is_line_open:
-        output.stream.write("")
-        output.is_line_open = False
+    output.begin_line()
     output.stream.write(f"    {message}" if output.is_in_step else message)
     output.stream.flush()
+
+
+def show_progress(message: str) -> None:
+    """Show how far a step has come: on one line of a terminal, and now and then in a log."""
+    output = _current.get()
+    if output is None:
+        return
+    is_terminal = output.stream.isatty()
+    interval = SHOW_PROGRESS_EVERY if is_terminal else LOG_PROGRESS_EVERY
+    if time.monotonic() - output.last_progress < interval:
+        return
+    output.last_progress = time.monotonic()
+    if not is_terminal:
+        say(message)
+        return
+    output.begin_line()
+    width = shutil.get_terminal_size().columns - 1  # A line that wraps couldn't be erased.
+    output.stream.write(f"    {message}"[:width], ending="")
+    output.stream.flush()
+    output.has_progress_line = True
 
 
 def name_database(alias: str) -> str:
     """Return the option with which a command uses this database, if it needs one."""
     return "" if alias == DEFAULT_DB_ALIAS else f" --database {alias}"
+
+
+def format_duration(seconds: float) -> str:
+    """Return a duration such as "0:03:27"."""
+    return str(timedelta(seconds=round(seconds)))
 
 
 def format_bytes(size: int) -> str:

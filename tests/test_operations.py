@@ -215,7 +215,7 @@ def test_it_tells_how_far_it_is(
     capsys: pytest.CaptureFixture[str],
     settings: Any,
 ) -> None:
-    monkeypatch.setattr(batches, "SAY_EVERY", 0)
+    monkeypatch.setattr("syzygy.output.LOG_PROGRESS_EVERY", 0)
     settings.MIGRATION_BACKFILL_PAUSE = "tests.test_operations.pause_once"
     monkeypatch.setattr(batches, "SMALLEST_BATCH", 3)
     products.add("shop", "0002_fill", [Backfill("Product", "slug", "x")], atomic=False)
@@ -223,8 +223,8 @@ def test_it_tells_how_far_it_is(
     said = re.sub(r"0:00:\d\d left", "...", capsys.readouterr().out)
     assert said.splitlines() == [
         "",
-        "    shop_product: 0 of 4 rows, ...; MIGRATION_BACKFILL_PAUSE waits 0.01 seconds",
-        "    shop_product: 0 of 4 rows, ...",
+        "    shop_product: 0 of 4 rows; pausing for 0.01 seconds",
+        "    shop_product: 0 of 4 rows",
         "    shop_product: 3 of 4 rows, ...",
     ]
 

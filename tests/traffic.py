@@ -1,7 +1,8 @@
 """How long writers of a busy table wait while a release goes through its migrations.
 
 It takes about ten minutes, in which the machine should have nothing else to do. Arguments choose a
-part of it: "syzygy" or "plain", and "idle" or "long", with a long transaction.
+part of it: "syzygy" or "plain", and "idle" or "long", with a long transaction. With "partitioned",
+the large table has ten partitions, on PostgreSQL.
 """
 
 from __future__ import annotations
@@ -46,9 +47,13 @@ from django.db.models import (  # noqa: E402
 from tests.conftest import Project, create_database, drop_database  # noqa: E402
 from tests.processes import fork_server  # noqa: E402
 from tests.servers import database_server  # noqa: E402
+from tests.simulator.partitions import get_partition_sql  # noqa: E402
 
 ROWS, WRITERS, LONG = 500_000, 4, 20
 ARGUMENTS = [("idle", "long"), ("syzygy", "plain")]
+IS_PARTITIONED = "partitioned" in sys.argv
+# A unique constraint of a partitioned table has to include the key by which it is partitioned.
+UNIQUE_FIELDS = ["number", "id"] if IS_PARTITIONED else ["number"]
 KEY = ("id", BigAutoField(primary_key=True))
 OLD = [
     m.CreateModel("Customer", [KEY, ("visits", IntegerField())]),
@@ -74,7 +79,7 @@ REST = [
     m.RemoveField("Order", "old"),
     m.DeleteModel("Draft"),
     m.AlterField("Order", "note", CharField(max_length=20, default="-")),
-    m.AddConstraint("Order", UniqueConstraint(fields=["number"], name="unique_number")),
+    m.AddConstraint("Order", UniqueConstraint(fields=UNIQUE_FIELDS, name="unique_number")),
 ]
 
 
@@ -149,6 +154,12 @@ def migrate(project: Project, options: list[str], *, is_long: bool) -> tuple[flo
     return time.monotonic() - start, log.read_text()
 
 
+def partition_orders() -> None:
+    with connection.cursor() as cursor:
+        for statement in get_partition_sql(cursor, "shop_order", count=10):
+            cursor.execute(statement)
+
+
 def fill() -> None:
     numbers = f"generate_series(1, {ROWS}) AS n"
     if connection.vendor == "mysql":
@@ -167,6 +178,8 @@ def measure(project: Project, *, is_plain: bool, is_long: bool) -> None:
     lines = f"from tests.settings import *\nINSTALLED_APPS = {apps}"
     (project.folder / "own_settings.py").write_text(lines)
     project.run("migrate", "shop", "0001_old").check_returncode()
+    if IS_PARTITIONED:
+        partition_orders()
     fill()
     steps = [("0001_old", ["--pre-deploy"]), ("0003_rest", [])]
     for release, options in [("0001_old", [])] if is_plain else steps:

@@ -36,6 +36,19 @@ class Column:
     is_sql: bool
 
 
+@dataclass(frozen=True)
+class Progress:
+    """How far a statement has come, as far as the server tells. ``fraction`` is of its ``phase``.
+
+    ``blocker`` describes the session that it waits for, and ``blocker_id`` is the number of that.
+    """
+
+    phase: str = ""
+    fraction: float | None = None
+    blocker_id: int | None = None
+    blocker: str = ""
+
+
 class Table(NamedTuple):
     """The columns and the constraints of a table by their names, as Django's introspection has."""
 
@@ -272,6 +285,31 @@ class Backend:
         unknown = Lock(Blocks.READS_AND_WRITES, "unknown")
         assumption = f"Syzygy doesn't know the locks of {self.connection.display_name}"
         return [Access(statement.table, unknown, Work.REWRITE, assumption)]
+
+    # Slow statements.
+
+    def without_time_limits(self, *, is_atomic: bool) -> AbstractContextManager[object]:
+        """Keep the role's limits on the duration of a statement from cancelling an online build.
+
+        With ``is_atomic``, the block may run in a transaction.
+        """
+        return nullcontext()
+
+    def copy_connection(self) -> BaseDatabaseWrapper:
+        """Return a second connection to the same database. The caller closes it."""
+        return self.connection.copy()
+
+    def find_work_id(self, table: str) -> int | None:
+        """Return the number by which another session finds this one's work on a table."""
+        return None
+
+    def read_progress(self, work_id: int | None) -> Progress:
+        """Return the progress of another session's statement. See :meth:`find_work_id`."""
+        return Progress()
+
+    def get_analyze_sql(self, table: str) -> list[str]:
+        """Return what collects the statistics that a new index on an expression lacks."""
+        return []
 
     # Backfills.
 

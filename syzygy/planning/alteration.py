@@ -100,6 +100,23 @@ class Alteration:
             preparation.forget_all()
         self._remember_defaults()
         yield from preparation.drop_unused()
+        if database.is_in_use and not self.is_backward:
+            yield from self._analyze_expressions()
+
+    def _analyze_expressions(self) -> Steps:
+        """Collect statistics for new indexes on expressions. Autovacuum waits for changed rows."""
+        database, tables = self.database, set()
+        for operation in flatten(self.migration.operations):
+            added = getattr(operation, "index", None) or getattr(operation, "constraint", None)
+            key = model_key(operation, self.migration.app_label)
+            if key and getattr(added, "contains_expressions", False):
+                state = self.get_resulting_state()
+                model = state.apps.get_model(*key) if key in state.models else None
+                if model and operation.allow_migrate_model(database.connection.alias, model):
+                    tables.add(model._meta.db_table)
+        for table in sorted(tables):
+            if statements := database.backend.get_analyze_sql(table):
+                yield database.make_sql_step(f"Analyze {table}", statements, self.owner, table)
 
     @property
     def _owner_of_changes(self) -> MigrationKey | None:

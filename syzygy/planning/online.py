@@ -26,8 +26,8 @@ from django.db import (
 from django.db.migrations.state import ProjectState
 
 from syzygy.backends import errors, timeouts
-from syzygy.backends.postgresql import online, shadow_columns
-from syzygy.backends.postgresql.online import Build
+from syzygy.backends.postgresql import online, partitions, shadow_columns
+from syzygy.backends.postgresql.online import Build, Recipe
 from syzygy.backends.postgresql.probe import CannotProbe
 from syzygy.backends.postgresql.shadow_columns import ShadowColumn, TypeChange
 from syzygy.backends.statements import Statement, unquote
@@ -69,6 +69,7 @@ class Preparation:
         self._blocked: set[str] = set()  # The tables that Django's own statements alter.
         self._prebuilt: dict[ChangeKey, TemporaryChange] = {}
         self._harmless: set[ChangeKey] = set()  # The prebuilt objects that can't reject a write.
+        self._locked_first: set[str] = set()  # Partitioned tables, and those that they refer to.
         # The following are by table and column.
         self._shadow_columns: dict[tuple[str, str], str] = {}
         self._new_columns: dict[tuple[str, str], Statement] = {}
@@ -113,15 +114,16 @@ class Preparation:
                 yield Statement(sql, parts={"table": statement.get("table")}, is_prepared=True)
 
     def get_lock_sql(self, statements: Sequence[Statement]) -> list[str]:
-        """Return what locks the altered tables before shadow columns replace their columns.
+        """Return what locks the altered tables before their columns or partitions are altered.
 
         Tables that others refer to come first. Releases write to them in that order, too, and in
         another order each would wait for the other.
         """
-        if not self._shadow_columns:
+        if not (self._shadow_columns or self._locked_first):
             return []
         targets = {statement.get("to_table") for statement in statements}
         altered = {statement.get("table") for statement in statements} - {""}
+        altered |= self._locked_first
         existing = [table for table in altered if not self._is_created(table)]
         existing.sort(key=lambda table: (table not in targets, table))
         return [online.get_lock_sql(existing)]
@@ -139,12 +141,13 @@ class Preparation:
         self.obstacle = self.obstacle or obstacle
 
     def _is_online(self, table: str) -> bool:
-        if not table or table in self._blocked or not self.database.is_large(unquote(table)):
-            return False
-        if self.backend.builds_online and online.is_partitioned(self.backend, table):
-            self._block(table, "it has partitions")
-            return False
-        return True
+        return bool(table) and table not in self._blocked and self.database.is_large(unquote(table))
+
+    def _is_partitioned(self, table: str) -> bool:
+        return partitions.is_partitioned(self.backend, self._get_current_name(table))
+
+    def _get_current_name(self, table: str) -> str:
+        return self.backend.quote(self.database.forecast.get_current_name(unquote(table)))
 
     def _block_replaced_tables(self) -> None:
         """Rule out the tables whose rows say nothing about the migration's later statements."""
@@ -272,7 +275,9 @@ class Preparation:
                 by_table.setdefault(statement.get("table"), []).append(statement)
         for table, backfills in by_table.items():
             values = self._find_backfill_values(table, backfills, state)
-            if values is None:
+            if not self.backend.find_key_columns(unquote(self._get_current_name(table))):
+                self._block(table, "it has no primary key, by which a backfill finds its batches")
+            elif values is None:
                 self._block(table, "its backfill depends on another statement of the migration")
             else:
                 yield from self._check_backfill(table, values)
@@ -406,25 +411,61 @@ class Preparation:
             is_needed = table == statement.get("table") and column in statement.sql
             if is_needed and addition.key not in self._replacements:
                 yield from self._add_column(addition)
+        if self._is_partitioned(statement.get("table")):
+            current = self._get_current_name(statement.get("table"))
+            leaves = partitions.find_partitions(self.backend, current)
+            if not partitions.is_inherited(self.editor, statement):
+                yield from self._prebuild_on_partitions(statement, leaves)
+                return
+            recipe = partitions.validate_one_by_one(recipe, leaves)
         backfill = None
         for build in recipe.builds:
             backfill = self._backfills.get((build.table, build.name.removesuffix(" IS NOT NULL")))
             backfill = backfill if build.not_null_column else None
             yield from self._build(build, backfill)
 
-        def confirm(statements: list[str]) -> list[str] | None:
-            # An earlier statement of the migration may have dropped the objects with a column.
-            objects = [
-                online.find_objects(self.backend, build.table, build.temporary_name)
-                for build in recipe.builds
-            ]
-            return statements if all(objects) else None
-
-        self._replacements[statement.key] = _Replacement(
-            recipe.finish, partial(confirm, recipe.finish)
-        )
+        finish = partial(self._finish, recipe)
+        if statement.get("to_table") and self._is_partitioned(statement.get("to_table")):
+            self.caveats.append("the constraints for the referenced partitions are looked up later")
+            finish = partial(self._finish_reference_to_partitions, recipe)
+        self._replacements[statement.key] = _Replacement(recipe.finish, finish)
         if backfill:
-            self._replacements[backfill.key] = _Replacement([], partial(confirm, []))
+            skip = partial(self._finish, Recipe(recipe.builds, []))
+            self._replacements[backfill.key] = _Replacement([], skip)
+
+    def _finish(self, recipe: Recipe) -> list[str] | None:
+        """Return what is left of a recipe, or ``None`` if its objects no longer exist."""
+        # An earlier statement of the migration may have dropped them with a column.
+        for build in recipe.builds:
+            if not online.find_objects(self.backend, build.table, build.temporary_name):
+                return None
+        return recipe.finish
+
+    def _finish_reference_to_partitions(self, recipe: Recipe) -> list[str] | None:
+        finish = self._finish(recipe)
+        if finish is None:
+            return None
+        return [*finish, *partitions.get_rename_derived_sql(self.backend, recipe.builds[0])]
+
+    def _prebuild_on_partitions(self, statement: Statement, leaves: list[str]) -> Steps:
+        """Build an index or a foreign key on each partition, for Django's statement to attach."""
+        table = statement.get("table")
+        recipes = [partitions.get_recipe(self.editor, statement, leaf) for leaf in leaves]
+        for recipe in recipes:
+            yield from self._build(recipe.builds[0])
+        attachments = [sql for recipe in recipes for sql in recipe.finish]
+        if attachments:  # A writer locks the table before the partition, and so must this.
+            self._locked_first.update(filter(None, [table, statement.get("to_table")]))
+        if not statement.get("to_table"):
+            self.caveats.append(f"the names of the indexes of {unquote(table)} are chosen later")
+
+        def finish() -> Iterator[str]:
+            for recipe in recipes:
+                yield from self._finish(recipe) or ()
+            yield statement.sql
+            yield from partitions.get_rename_indexes_sql(self.backend, table)
+
+        self._replacements[statement.key] = _Replacement([*attachments, statement.sql], finish)
 
     def _add_column(self, addition: Statement) -> Steps:
         """Add a new column ahead, so that its index or its constraint can be built."""
@@ -474,22 +515,33 @@ class Preparation:
                 yield replace(make_step(description, [build.preparation]), caveats=self.caveats)
             if backfill:
                 yield from self._backfill_latest(backfill)
+            for partition in build.partitions:
+                sql = online.get_validation_sql(partition, build.temporary_name)
+                description = f"Validate the constraint {name} on {unquote(partition)}"
+                step = make_step(description, [sql], table=unquote(partition))
+                yield replace(step, run=partial(self._validate, replace(build, validation=sql)))
             description = f"Validate the constraint {name} on {table}"
             statements = [build.validation]
             if build.is_index:
                 description = f"Build the index {name} on {table} concurrently"
                 statements = [*(found.drop_sql for found in existing), build.validation]
-            run = partial(timeouts.retry, self.database.connection, partial(self._validate, build))
             step = make_step(description, statements)
+            if build.partitions:  # All rows have been read by now.
+                step = replace(step, statements=[replace(step.statements[0], is_prepared=True)])
+            run = partial(self._validate, build)
             yield replace(step, run=run, is_atomic=False, caveats=self.caveats)
         yield self._record_done(row)
 
     def _validate(self, build: Build) -> None:
-        if build.is_index:  # A build that has failed leaves an invalid index.
-            for found in online.find_objects(self.backend, build.table, build.temporary_name):
-                self.backend.execute_ddl(found.drop_sql)
+        def attempt() -> None:
+            if build.is_index:  # A build that has failed leaves an invalid index.
+                for found in online.find_objects(self.backend, build.table, build.temporary_name):
+                    self.backend.execute_ddl(found.drop_sql)
+            with self.backend.without_time_limits(is_atomic=not build.is_index):
+                self.backend.execute_ddl(build.validation)
+
         try:
-            self.backend.execute_ddl(build.validation)
+            timeouts.retry(self.database.connection, attempt)
         except IntegrityError as error:  # It has the temporary name.
             name = build.name.replace('"', "")
             raise IntegrityError(str(error).replace(build.temporary_name, name)) from error

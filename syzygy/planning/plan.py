@@ -1,9 +1,11 @@
 """The plan of a command: its steps, each with what it does to its tables. Nothing is run."""
 
+import math
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
+from enum import Enum
 from typing import Any
 
 from django.core.management import CommandError
@@ -11,7 +13,7 @@ from django.db import DatabaseError, connections
 from django.db.migrations.exceptions import IrreversibleError
 
 from syzygy import sql
-from syzygy.backends.base import NO_LOCK, PROBE_TABLE
+from syzygy.backends.base import NO_LOCK, PROBE_TABLE, ROW_LOCKS
 from syzygy.backends.errors import get_reason
 from syzygy.backends.statements import Access, Blocks, Lock, Statement, TableSize, Work
 from syzygy.changes import get_change
@@ -62,14 +64,40 @@ class LongLock:
     is_refused: bool
 
 
+class Activity(Enum):
+    """A kind of slow work. Within a kind, the time for a row is roughly the same."""
+
+    BACKFILL = "backfill"
+    INDEX_BUILD = "index build"
+    REWRITE = "rewrite"
+    VALIDATION = "validation"
+    VERIFICATION = "verification"
+    UNKNOWN = "unknown"  # Python code, or a statement for which the plan assumes the worst.
+
+
+@dataclass(frozen=True)
+class SlowWork:
+    """What takes the time of a step. ``seconds`` is estimated from the journal, if that can."""
+
+    activity: Activity
+    table: str
+    rows: int
+    is_large: bool
+    seconds: float | None
+
+
 @dataclass(frozen=True)
 class PlannedStep:
-    """A step with its ``effects``, of which the first is the one that matters most."""
+    """A step with its ``effects``, of which the first is the one that matters most.
+
+    ``slow_work`` is set if it goes through all rows of an existing table.
+    """
 
     step: Step
     effects: Sequence[TableEffect]
     caveats: Sequence[str]
     long_locks: Sequence[LongLock] = ()
+    slow_work: SlowWork | None = None
 
     def describe_long_locks(self) -> Iterator[tuple[str, str]]:
         """Yield the table and the sentence of each long lock."""
@@ -179,7 +207,44 @@ def assess(database: Database, step: Step) -> PlannedStep:
             effects[table] = replace(_add_access(effects[table], worst), long_lock=lock)
     ordered = sorted(effects.values(), key=lambda effect: _rank(effect, step), reverse=True)
     caveats = _find_caveats(database, step, ordered)
-    return PlannedStep(step, ordered, caveats, list(_find_long_locks(database, step, ordered)))
+    long_locks = list(_find_long_locks(database, step, ordered))
+    return PlannedStep(step, ordered, caveats, long_locks, _find_slow_work(database, step, ordered))
+
+
+def _find_slow_work(
+    database: Database, step: Step, effects: Sequence[TableEffect]
+) -> SlowWork | None:
+    sizes = {effect: effect.size.rows for effect in effects if effect.work and effect.size}
+    if not sizes:
+        return None
+    effect = max(sizes, key=sizes.__getitem__)
+    activity, rows = _get_activity(step, effect), sizes[effect]
+    seconds = _estimate(database, activity, rows) if effect.is_large else None
+    return SlowWork(activity, effect.table, rows, effect.is_large, seconds)
+
+
+def _get_activity(step: Step, effect: TableEffect) -> Activity:
+    if step.runs_python or effect.assumption:
+        return Activity.UNKNOWN
+    if step.kind is StepKind.CHECK:
+        return Activity.VERIFICATION
+    if effect.lock == ROW_LOCKS:
+        return Activity.BACKFILL
+    if effect.work is Work.REWRITE:
+        return Activity.REWRITE
+    if any(statement.matches(r"\b(INDEX|UNIQUE)\b") for statement in step.statements):
+        return Activity.INDEX_BUILD
+    return Activity.VALIDATION
+
+
+def _estimate(database: Database, activity: Activity, rows: int) -> float | None:
+    """Return the seconds for these rows at the rate of the most similar earlier step."""
+    timings = database.journal.get_timings()
+    timings = [timing for timing in timings if timing.activity == activity.value]
+    if not timings or not rows:
+        return None
+    similar = min(timings, key=lambda timing: abs(math.log(timing.rows / rows)))
+    return similar.seconds * rows / similar.rows
 
 
 def _find_long_locks(

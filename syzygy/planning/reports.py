@@ -5,7 +5,7 @@ from typing import Any
 
 from syzygy.backends.base import NO_LOCK
 from syzygy.backends.statements import Blocks, Work
-from syzygy.output import format_bytes
+from syzygy.output import format_bytes, format_duration
 from syzygy.planning.plan import PlannedStep, TableEffect
 from syzygy.planning.steps import StepKind
 
@@ -32,6 +32,10 @@ def _describe_step(planned: PlannedStep, *, shows_sql: bool) -> Iterator[str]:
     step = planned.step
     if step.kind is not StepKind.JOURNAL:
         yield from map(describe_effect, planned.effects)
+    work = planned.slow_work
+    if work and work.seconds is not None:
+        duration = format_duration(max(work.seconds, 1))
+        yield f"Takes about {duration}, at the rate of an earlier {work.activity.value}."
     for lock in planned.long_locks:
         yield f"WARNING: {lock.sentence}"
     if any(lock.is_refused for lock in planned.long_locks):
@@ -83,6 +87,7 @@ def as_json(plan: Sequence[PlannedStep]) -> list[dict[str, Any]]:
                 "description": step.description,
                 "kind": step.kind.value,
                 **_effect_as_json(main_effect),
+                "seconds": planned.slow_work.seconds if planned.slow_work else None,
                 "destructive": step.is_destructive,
                 "sql": [statement.sql for statement in step.statements],
                 "unknown": list(planned.caveats),

@@ -6,7 +6,6 @@ goes on with the rows that are left.
 
 import time
 from collections.abc import Callable, Collection, Mapping
-from datetime import timedelta
 from functools import partial
 from typing import Any, TypeAlias
 from uuid import UUID
@@ -27,7 +26,7 @@ from syzygy import conf, internals
 from syzygy.backends import get_backend
 from syzygy.backends.errors import is_caused_by_rows
 from syzygy.backends.timeouts import get_lock_timeouts
-from syzygy.output import say
+from syzygy.output import format_duration, show_progress
 from syzygy.rows.verification import format_key, require_visible_rows
 
 Rows: TypeAlias = "QuerySet[Any]"
@@ -39,8 +38,6 @@ SMALLEST_BATCH = 100
 GROWTH = 1.2
 # Rows that are searched at a time for those to fill, so that no query takes long.
 STRETCH = 50_000
-# Seconds between two lines about the progress.
-SAY_EVERY = 10
 
 
 def fill(
@@ -65,15 +62,11 @@ def fill(
     number = smallest = smallest or SMALLEST_BATCH
     last = _get_keys(table).last()  # Else it might never catch up with a release.
     after = end = None
-    start = told = time.monotonic()
+    start = time.monotonic()
     done = 0
     while after != last:
         pause = get_pause(connection)
-        if time.monotonic() - told > SAY_EVERY:
-            told = time.monotonic()
-            left = timedelta(seconds=round((told - start) * max(0, total / (done or 1) - 1)))
-            note = f"; MIGRATION_BACKFILL_PAUSE waits {pause:g} seconds" if pause else ""
-            say(f"{name}: {done:,} of {total:,} rows, {left} left{note}")
+        show_progress(_describe_progress(name, done, total, time.monotonic() - start, pause))
         if pause:
             time.sleep(pause)
             continue
@@ -100,6 +93,15 @@ def fill(
         after, done = until, done + len(keys)
         growth = min(GROWTH, BATCH_SECONDS / (time.perf_counter() - begin))
         number = min(max(smallest, round(number * growth)), STRETCH)
+
+
+def _describe_progress(table: str, done: int, total: int, elapsed: float, pause: float) -> str:
+    text = f"{table}: {done:,} of {total:,} rows"
+    if done:
+        text += f", {format_duration(elapsed * max(0, total / done - 1))} left"
+    if pause:
+        text += f"; pausing for {pause:g} seconds"
+    return text
 
 
 def backfill(rows: Rows, name: str, value: Any) -> None:

@@ -66,6 +66,9 @@ def make_parser() -> argparse.ArgumentParser:
         "--skip-pipelines", type=parse_pipelines, default=[], help="don't generate these pipelines"
     )
     parser.add_argument(
+        "--partitions", action="store_true", help="partition the tables (only on PostgreSQL)"
+    )
+    parser.add_argument(
         "--shrink", action="store_true", help="reduce each fault, and print it as JSON"
     )
     parser.add_argument(
@@ -82,7 +85,7 @@ def get_histories(options: argparse.Namespace) -> Iterator[tuple[str, History]]:
         return
     pipelines = set(options.pipelines) - set(options.skip_pipelines)
     for seed in options.seeds or get_new_seeds(options.minutes):
-        yield f"seed {seed}", generate_history(seed, pipelines)
+        yield f"seed {seed}", generate_history(seed, pipelines, has_partitions=options.partitions)
 
 
 def get_new_seeds(minutes: float) -> Iterator[int]:

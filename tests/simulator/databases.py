@@ -43,7 +43,7 @@ SCHEMA_QUERIES = {
             col_description(attrelid, attnum)
         FROM pg_class JOIN pg_attribute ON attrelid = pg_class.oid
         LEFT JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum
-        WHERE relnamespace = 'public'::regnamespace AND relkind = 'r'
+        WHERE relnamespace = 'public'::regnamespace AND relkind IN ('r', 'p')
             AND attnum > 0 AND NOT attisdropped
         """,
         """
@@ -55,7 +55,21 @@ SCHEMA_QUERIES = {
         """
         SELECT conrelid::regclass::text, 'constraint', pg_get_constraintdef(oid),
             substring(conname FROM '^syzygy.*')
-        FROM pg_constraint WHERE connamespace = 'public'::regnamespace
+        FROM pg_constraint WHERE connamespace = 'public'::regnamespace AND conparentid = 0
+        """,
+        # Plain Django's tables have no partitions, and a partition has nothing of its own.
+        """
+        SELECT relname, 'is left over' FROM pg_class
+        WHERE relnamespace = to_regnamespace('partitions') AND relkind = 'i' AND NOT relispartition
+        UNION ALL
+        SELECT 'partitions', conname FROM pg_constraint
+        WHERE connamespace = to_regnamespace('partitions') AND contype <> 'n'
+            AND (conislocal AND conparentid = 0 OR NOT convalidated)
+        UNION ALL
+        SELECT 'partitions', conname FROM pg_constraint
+        WHERE conparentid <> 0 AND conname LIKE 'syzygy%'
+        UNION ALL
+        SELECT 'partitions', relname FROM pg_class WHERE relispartition AND relname LIKE 'syzygy%'
         """,
         "SELECT tgrelid::regclass::text, 'trigger', tgname FROM pg_trigger WHERE NOT tgisinternal",
         "SELECT '', 'function', proname FROM pg_proc WHERE pronamespace = 'public'::regnamespace",
@@ -93,12 +107,16 @@ SCHEMA_QUERIES = {
     ],
 }
 
+TABLE_SIZE = """
+    SELECT pg_relation_size('{table}') + coalesce(sum(pg_relation_size(relid)), 0)
+    FROM pg_partition_tree('{table}')
+"""
 # Syzygy uses online DDL and shadow columns for tables of more than a megabyte. Row versions that
 # are rolled back take up that space, and no query has to read them.
 ENLARGE_TABLE = """
     ALTER TABLE {table} ADD padding text, ALTER padding SET STORAGE PLAIN;
     DO $$ BEGIN
-        WHILE pg_relation_size('{table}') < 1100000 LOOP
+        WHILE ({size}) < 1100000 LOOP
             UPDATE {table} SET padding = repeat('x', 7000);
             EXIT WHEN NOT FOUND;
         END LOOP;
@@ -157,7 +175,7 @@ class Database:
     def reset(self) -> None:
         """Drop all tables."""
         if self.vendor == "postgresql":  # Faster than a new database.
-            self.execute("DROP SCHEMA public CASCADE")
+            self.execute("DROP SCHEMA IF EXISTS public, partitions CASCADE")
             self.execute("CREATE SCHEMA public AUTHORIZATION pg_database_owner")
         else:
             self.drop()
@@ -205,10 +223,13 @@ class Database:
     def enlarge_tables(self) -> None:
         """Make all tables that have rows count as large. Only for PostgreSQL."""
         for table in self.get_tables():
-            [(size,)] = self.query_rows(f"SELECT pg_relation_size('{table}')")
+            size_query = TABLE_SIZE.format(table=table)
+            [(size,)] = self.query_rows(size_query)
             if size > 1_100_000:
                 continue
-            self.execute(f"ALTER TABLE {table} SET (autovacuum_enabled = false)")
+            find_leaves = f"SELECT relid::text FROM pg_partition_tree('{table}') WHERE isleaf"
+            for (leaf,) in self.query_rows(find_leaves) or [(table,)]:
+                self.execute(f"ALTER TABLE {leaf} SET (autovacuum_enabled = false)")
             with transaction.atomic(self.connection.alias):
-                self.execute(ENLARGE_TABLE.format(table=table))
+                self.execute(ENLARGE_TABLE.format(table=table, size=size_query))
                 transaction.set_rollback(True, self.connection.alias)

@@ -13,6 +13,7 @@ from tests.simulator.design import (
     MODEL_NAMES,
     SCALARS,
     TEXTS,
+    UNIQUE_RULES,
     Design,
     Kind,
     RuleKind,
@@ -150,20 +151,24 @@ COPIES = Theme(
 )
 
 
-def generate_history(seed: int, pipelines: Collection[Pipeline]) -> History:
+def generate_history(
+    seed: int, pipelines: Collection[Pipeline], *, has_partitions: bool = False
+) -> History:
     """Return the history for a seed. Its changes don't depend on the choice of pipelines."""
     random = Random(seed)
     theme = random.choice([SCHEMA, SCHEMA, SCHEMA, DATA, DATA, COPIES])
     extra = random.choice(list(Extra)) if theme is COPIES else Extra.NONE
     has_large_tables = random.random() < 0.75
-    team = Team(random, theme)
+    if has_partitions:
+        has_large_tables, extra = True, Extra.NONE
+    team = Team(random, theme, has_partitions=has_partitions)
     first_release = team.invent_first_release()
     releases = [team.invent_release() for _ in range(ROLLOUTS)]
     weights = {
         pipeline: PIPELINE_WEIGHTS[pipeline] for pipeline in Pipeline if pipeline in pipelines
     }
     rollouts = [_plan_rollout(random, weights, pull_requests) for pull_requests in releases]
-    return History(first_release, rollouts, has_large_tables, extra)
+    return History(first_release, rollouts, has_large_tables, extra, has_partitions)
 
 
 def _plan_rollout(
@@ -179,10 +184,18 @@ def _choose_weighted(random: Random, weights: Mapping[T, float]) -> T:
     return random.choices(list(weights), list(weights.values()))[0]
 
 
+def _fits_partitions(change: Change) -> bool:
+    """Return whether PostgreSQL accepts a change of a table that is partitioned by its key."""
+    if isinstance(change, changes.ToggleRule):
+        return change.kind not in UNIQUE_RULES
+    return not isinstance(change, changes.AddToken | changes.ToggleUnique | changes.WidenKey)
+
+
 class Team:
     """Invents pull requests, and keeps the design to which they lead."""
 
-    def __init__(self, random: Random, theme: Theme) -> None:
+    def __init__(self, random: Random, theme: Theme, *, has_partitions: bool) -> None:
+        self.has_partitions = has_partitions
         self.random = random
         self.theme = theme
         self.design = Design()
@@ -249,6 +262,8 @@ class Team:
             for _ in range(ATTEMPTS):
                 subject = self.recent if is_focused else self._choose_field()
                 change = self._draw_change(change_class, subject)
+                if self.has_partitions and not _fits_partitions(change):
+                    continue
                 try:
                     change.apply(self.design)
                 except Impossible:

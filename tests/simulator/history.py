@@ -61,9 +61,10 @@ class History:
 
     first_release: PullRequest
     rollouts: list[Rollout]
-    # These two only have an effect on PostgreSQL.
+    # These three only have an effect on PostgreSQL.
     has_large_tables: bool = False
     extra: Extra = Extra.NONE
+    has_partitions: bool = False
 
 
 def dump_history(history: History) -> dict[str, Any]:
@@ -71,6 +72,7 @@ def dump_history(history: History) -> dict[str, Any]:
     return {
         "has_large_tables": history.has_large_tables,
         "extra": history.extra,
+        "has_partitions": history.has_partitions,
         "first_release": _dump_changes(history.first_release),
         "rollouts": [_dump_rollout(rollout) for rollout in history.rollouts],
     }
@@ -98,6 +100,7 @@ def load_history(data: dict[str, Any]) -> History:
         rollouts=[_load_rollout(rollout) for rollout in data["rollouts"]],
         has_large_tables=data["has_large_tables"],
         extra=Extra(data["extra"]),
+        has_partitions=data.get("has_partitions", False),
     )
 
 

@@ -112,6 +112,8 @@ def _without_unused_fields(history: History) -> Iterator[History]:
 def _with_simpler_circumstances(history: History) -> Iterator[History]:
     if history.extra is not Extra.NONE:
         yield replace(history, extra=Extra.NONE)
+    if history.has_partitions:
+        yield replace(history, has_partitions=False)
     if history.has_large_tables:
         yield replace(history, has_large_tables=False)
     for index, rollout in enumerate(history.rollouts):

@@ -9,6 +9,7 @@ from tests.simulator import extras
 from tests.simulator.commands import Command, Report, Status, run_command
 from tests.simulator.databases import Database, Schema
 from tests.simulator.history import Extra, History, Pipeline, PullRequest, Rollout
+from tests.simulator.partitions import partition_tables
 from tests.simulator.project import Project
 from tests.simulator.reference import Reference, compare_schemas
 from tests.simulator.release import Release
@@ -44,7 +45,9 @@ class Simulation:
         self, history: History, folder: Path, database: Database, plain_database: Database
     ) -> None:
         if database.vendor != "postgresql":
-            history = replace(history, has_large_tables=False, extra=Extra.NONE)
+            history = replace(
+                history, has_large_tables=False, extra=Extra.NONE, has_partitions=False
+            )
         self.history = history
         self.folder = folder
         self.database = database
@@ -80,6 +83,8 @@ class Simulation:
         project = Project.start(self.folder / "release_0", self.database)
         self.latest = self.deployed = self._build(project, [self.history.first_release])
         self._migrate()
+        if self.history.has_partitions:
+            partition_tables(self.database)
         compare_schemas(self.database.read_schema(), self.latest.schema, "the first migrate")
         self._start("old", self.deployed)
         self.traffic.keys += [next(self.traffic.numbers), next(self.traffic.numbers)]

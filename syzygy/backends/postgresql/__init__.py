@@ -5,10 +5,11 @@ from contextlib import AbstractContextManager, closing, contextmanager
 from typing import Any
 
 from django.db import DatabaseError, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import split_identifier
 
 from syzygy.backends import errors
-from syzygy.backends.base import Backend, Column, SyncedSide
+from syzygy.backends.base import Backend, Column, Progress, SyncedSide
 from syzygy.backends.editor import Editor
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import allowlist, locks, triggers
@@ -71,6 +72,24 @@ _FIND_BLOCKER = """
     WHERE datname = current_database() AND pid <> pg_backend_pid() AND granted
     AND relkind IN ('r', 'p') AND strpos(%s, format('"%%s"', relname)) > 0
     ORDER BY xact_start LIMIT 1
+"""
+# By the table and not by the process, which differs from statement to statement behind a pooler.
+_FIND_PROGRESS = """
+    SELECT phase,
+        coalesce(tuples_done::float / nullif(tuples_total, 0),
+            blocks_done::float / nullif(blocks_total, 0)),
+        nullif(current_locker_pid, 0),
+        concat(
+            'Process ', current_locker_pid, ' has had it open',
+            ' for ' || round(extract(epoch FROM now() - xact_start)) || ' seconds',
+            ': ' || left(query, 60)
+        )
+    FROM pg_stat_progress_create_index progress
+    LEFT JOIN pg_stat_activity locker ON locker.pid = current_locker_pid
+    WHERE progress.datname = current_database() AND relid = %s::oid
+"""
+_FIND_TIME_LIMITS = """
+    SELECT name, setting FROM pg_settings WHERE name = ANY(%s) AND setting <> '0'
 """
 _FIND_QUERIES = """
     SELECT query, sum(calls) FROM pg_stat_statements JOIN pg_database d ON d.oid = dbid
@@ -174,6 +193,55 @@ class PostgreSQLBackend(Backend):
     def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
         return locks.analyze(self, statement, forecast)
 
+    @contextmanager
+    def without_time_limits(self, *, is_atomic: bool) -> Iterator[None]:
+        names = ["statement_timeout", "transaction_timeout"]
+        if not is_atomic:  # CREATE INDEX CONCURRENTLY waits for old transactions as for a lock.
+            names.append("lock_timeout")
+        limits = self.query_rows(_FIND_TIME_LIMITS, names)
+        if limits and is_atomic:
+            with transaction.atomic(self.connection.alias):
+                for name, _ in limits:
+                    self.execute(f"SET LOCAL {name} = 0")
+                yield
+            return
+        if limits and self._is_pooled():  # The setting could reach another client instead.
+            limits = []
+        for name, _ in limits:
+            self.execute(f"SET SESSION {name} = 0")
+        try:
+            yield
+        finally:
+            if limits and self.connection.is_usable():
+                for name, milliseconds in limits:
+                    self.execute(f"SET SESSION {name} = {milliseconds}")
+
+    def _is_pooled(self) -> bool:
+        """Return whether a pooler such as PgBouncer is in between. It makes up the process id."""
+        process_id = self.query_value("SELECT pg_backend_pid()")
+        return bool(process_id != self.connection.connection.info.backend_pid)
+
+    def copy_connection(self) -> BaseDatabaseWrapper:
+        connection = self.connection.copy()
+        for name in ("pool", "prepare_threshold"):  # A prepared SELECT keeps its snapshot.
+            connection.settings_dict["OPTIONS"].pop(name, None)
+        return connection
+
+    def find_work_id(self, table: str) -> int | None:
+        oid: int | None = self.query_value("SELECT to_regclass(%s)::oid", self.quote(table))
+        return oid
+
+    def read_progress(self, work_id: int | None) -> Progress:
+        # PostgreSQL reports nothing about VALIDATE CONSTRAINT, or about the rewrite of a table.
+        for phase, fraction, blocker_id, blocker in self.query_rows(_FIND_PROGRESS, work_id):
+            if not phase.startswith("waiting"):  # The other columns keep their last values.
+                return Progress(phase, fraction)
+            return Progress(phase, None, blocker_id, " ".join(blocker.split()))
+        return Progress()
+
+    def get_analyze_sql(self, table: str) -> list[str]:
+        return [f"ANALYZE {self.quote(table)}"]
+
     def find_restricted_role(self, table: str) -> str | None:
         role: str | None = self.query_value(_FIND_RESTRICTED_ROLE, self.quote(table))
         return role
@@ -249,9 +317,7 @@ class PostgreSQLBackend(Backend):
 
         # The copy of the connection may have another schema.
         schema = self.query_value("SELECT hashtext(coalesce(current_schema(), ''))")
-        holder = self.connection.copy()
-        for name in ("pool", "prepare_threshold"):  # A prepared SELECT keeps its snapshot.
-            holder.settings_dict["OPTIONS"].pop(name, None)
+        holder = self.copy_connection()
         with closing(holder), holder.cursor() as cursor:
             while True:
                 cursor.execute("BEGIN ISOLATION LEVEL READ COMMITTED")

@@ -46,6 +46,14 @@ _MAY_REWRITE = (
     r"|^ALTER TABLE .*\bADD COLUMN\b.*\bIDENTITY\b"
 )
 _REFERENCED_TABLE = re.compile(rf"\bREFERENCES\s+({TABLE_NAME})", re.IGNORECASE)
+_RETYPED_COLUMN = re.compile(
+    r"""ALTER\s+(?:COLUMN\s+)?("[^"]+"|\w+)\s+(?:SET DATA )?TYPE\b""", re.IGNORECASE
+)
+_FIND_PARTITIONED_INDEX = """
+    SELECT 1 FROM pg_class c JOIN pg_index ON indrelid = c.oid
+    JOIN pg_attribute ON attrelid = c.oid AND attnum = ANY(indkey)
+    WHERE c.oid = to_regclass(%s) AND relkind = 'p' AND attname = %s
+"""
 
 
 def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[Access]:
@@ -65,14 +73,23 @@ def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[
 
 
 def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access | None:
-    """Return the access of a statement if it rewrites its table, or if it may."""
+    """Return the access of a statement if it scans or rewrites its table, or if it may."""
     table = statement.table
     if forecast.creates(table):  # It has no rows, and no client knows it.
         return None
     try:
         with probe.empty_copy(backend, table, forecast):
-            is_rewritten = probe.is_rewritten_by(backend, statement)
+            work = probe.measure_work(backend, statement)
     except probe.CannotProbe as error:
         assumption = f"the statement can't be tried on a temporary table: {error}"
         return Access(table, ACCESS_EXCLUSIVE, Work.REWRITE, assumption)
-    return Access(table, ACCESS_EXCLUSIVE, Work.REWRITE) if is_rewritten else None
+    if not work and _rebuilds_partitioned_index(backend, statement, forecast):
+        work = Work.SCAN
+    return Access(table, ACCESS_EXCLUSIVE, work) if work else None
+
+
+def _rebuilds_partitioned_index(backend: Backend, statement: Statement, forecast: Forecast) -> bool:
+    """Return whether a column with a partitioned index gets a new type, even a longer varchar."""
+    table = backend.quote(forecast.get_current_name(statement.table))
+    columns = _RETYPED_COLUMN.findall(statement.sql)
+    return any(backend.query_rows(_FIND_PARTITIONED_INDEX, table, unquote(c)) for c in columns)

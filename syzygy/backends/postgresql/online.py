@@ -7,7 +7,7 @@ The names of tables and columns in this module are quoted.
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any, NamedTuple, TypeAlias
@@ -61,6 +61,7 @@ class Build:
 
     ``validation`` is the statement that reads the rows. A constraint is first added without that,
     by its ``preparation``. ``not_null_column`` is the column for whose NOT NULL a check stands.
+    The ``partitions`` inherit the constraint, and are validated first.
     """
 
     table: str
@@ -69,6 +70,7 @@ class Build:
     validation: str
     preparation: str | None = None
     not_null_column: str | None = None
+    partitions: Sequence[str] = ()
 
     @property
     def is_index(self) -> bool:
@@ -96,12 +98,6 @@ def get_temporary_name(sql: str) -> str:
 def find_objects(backend: Backend, table: str, temporary_name: str) -> list[CatalogObject]:
     """Return the objects that have a temporary name, in the order in which they can be dropped."""
     return [CatalogObject(*row) for row in backend.query_rows(_FIND_OBJECTS, temporary_name, table)]
-
-
-def is_partitioned(backend: Backend, table: str) -> bool:
-    """Return whether a table has partitions."""
-    sql = "SELECT relkind = 'p' FROM pg_class WHERE oid = to_regclass(%s)"
-    return bool(backend.query_value(sql, table))
 
 
 def exists(backend: Backend, forecast: Forecast, table: str) -> bool:
@@ -135,6 +131,11 @@ def get_analyze_sql(table: str, columns: list[str]) -> str:
     return f"ANALYZE {table} ({', '.join(columns)})"
 
 
+def get_validation_sql(table: str, constraint: str) -> str:
+    """Return the statement that validates a constraint, unless that has been done."""
+    return f"ALTER TABLE {table} VALIDATE CONSTRAINT {constraint}"
+
+
 def get_recipe(
     editor: Any, template: str, parts: Mapping[str, str], shadow_columns: ShadowColumns
 ) -> Recipe | None:
@@ -147,7 +148,7 @@ def get_recipe(
     table, name, temporary_name = parts["table"], parts.get("name", ""), get_temporary_name(sql)
     renamed = {**parts, "name": temporary_name}
     alter = f"ALTER TABLE {table}"
-    validation = f"{alter} VALIDATE CONSTRAINT {temporary_name}"
+    validation = get_validation_sql(table, temporary_name)
     preparation = column = None
     if template.startswith("CREATE ") and " INDEX " in template and "CONCURRENTLY" not in template:
         validation = _concurrently(template % renamed)

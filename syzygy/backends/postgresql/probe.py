@@ -9,7 +9,7 @@ from django.db import DatabaseError, transaction
 from syzygy.backends import errors
 from syzygy.backends.base import PROBE_TABLE, Backend
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.statements import TABLE_NAME, Statement
+from syzygy.backends.statements import TABLE_NAME, Statement, Work
 
 COPY = f"pg_temp.{PROBE_TABLE}"
 
@@ -75,6 +75,18 @@ def is_rewritten_by(backend: Backend, statement: Statement) -> bool:
     before = backend.query_value(find_file)
     backend.execute(_redirect(statement))
     return bool(backend.query_value(find_file) != before)
+
+
+def measure_work(backend: Backend, statement: Statement) -> Work:
+    """Run an ALTER TABLE on the copy, and return how much of the table PostgreSQL goes through.
+
+    Without a rewrite, a new type may still have it validate checks, and build indexes again.
+    """
+    count_scans = f"SELECT pg_stat_get_xact_numscans('{COPY}'::regclass)"
+    before = backend.query_value(count_scans)
+    if is_rewritten_by(backend, statement):
+        return Work.REWRITE
+    return Work.SCAN if backend.query_value(count_scans) > before else Work.NONE
 
 
 def _redirect(statement: Statement) -> str:
