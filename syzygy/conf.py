@@ -20,8 +20,6 @@ from django.utils.module_loading import import_string
 from syzygy.constants import Stage
 
 _STAGES = {value: stage for stage in Stage for value in (stage, stage.value)}
-# Seconds. PostgreSQL looks for deadlocks after one: until then the migration gives way.
-_LOCK_TIMEOUTS = {"postgresql": 0.2, "mysql": 1}
 # The folder of installed packages, and the top-level package or module in it.
 _INSTALLED = re.compile(r"(.*[/\\](?:site|dist)-packages)[/\\]([^/\\]+).*")
 
@@ -119,7 +117,8 @@ SETTINGS = {
         _is_function,
         '"shop.database.get_pause"',
         "A function that slows down :doc:`back-fills <backfill>`. It gets the connection before "
-        "each batch, and returns how many seconds to wait; 0 to go on.",
+        "each batch, and returns how many seconds to wait; 0 to go on. By default, backfills slow "
+        "down while a :doc:`replica <replicas>` lags. With ``None`` they never pause.",
     ),
     # Building it shows whether it is right. The second name is that of older documentation.
     "MIGRATION_QUORUM_BACKEND": _Setting(
@@ -147,6 +146,11 @@ def get(name: str) -> Any:
     elif not isinstance(default, dict) and accepts(value):
         return value
     raise ImproperlyConfigured(f"{name} can't be {value!r}. Write, for example: {name} = {example}")
+
+
+def is_set(name: str) -> bool:
+    """Return whether the project has a setting. For some, ``None`` differs from the default."""
+    return hasattr(settings, name)
 
 
 def find_malformed() -> Iterator[str]:
@@ -207,16 +211,6 @@ def _find_owners(folder: str) -> dict[str, int]:
         for number, each in enumerate(distributions(path=[folder]))
         for line in (each.read_text("RECORD") or "").splitlines()
     }
-
-
-def get_lock_timeout(vendor: str) -> float | None:
-    """Return for how many seconds a migration waits for the lock of a table; None: no limit.
-
-    ``vendor`` is that of the connection. SQLite has no such locks.
-    """
-    is_set = vendor in _LOCK_TIMEOUTS and hasattr(settings, "MIGRATION_LOCK_TIMEOUT")
-    timeout: float | None = get("MIGRATION_LOCK_TIMEOUT") if is_set else _LOCK_TIMEOUTS.get(vendor)
-    return timeout
 
 
 def get_quorum_backend() -> Any:

@@ -16,7 +16,7 @@ from django.db.models.functions import Round
 from django.utils import timezone
 
 from syzygy.operations import ConvertFields
-from syzygy.planning.usage import find_need
+from syzygy.planning.usage import find_used_defaults, find_used_names
 from tests.changes import brand, char, develop, money
 from tests.conftest import Project
 from tests.plugin import IN_CI
@@ -96,10 +96,40 @@ def test_waits_in_vain(rollout: Rollout, monkeypatch: pytest.MonkeyPatch) -> Non
     assert snapshot() != before
 
 
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite counts no queries.")
+def test_says_that_it_is_the_default_which_is_in_use(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rollout = Rollout(project, {"note": char()}, [{"note": "a"}])
+    rollout.develop(m.AddField("product", "size", IntegerField(default=1)))
+    rollout.begin()
+    monkeypatch.setattr("time.sleep", lambda seconds: serve(rollout.old))
+    need_counts()
+    serve(rollout.old)
+    message = "The default of shop_product.size is still in use, .* omits the column: INSERT"
+    with pytest.raises(CommandError, match=message):
+        migrate("--wait", "0.1")
+
+
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite counts no queries.")
+def test_quotes_the_part_of_a_long_query_that_has_the_column(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fields = {f"field_{number}": char(null=True) for number in range(12)}
+    rollout = Rollout(project, {**fields, "note": char()}, [{"note": "a"}])
+    rollout.develop(m.RemoveField("product", "note"))
+    rollout.begin()
+    monkeypatch.setattr("time.sleep", lambda seconds: rollout.old.first())
+    need_counts()
+    rollout.old.first()
+    with pytest.raises(CommandError, match=r"note is still in use: SELECT .* \.\.\. .*note"):
+        migrate("--wait", "0.1")
+
+
 def test_a_server_that_does_not_count(rollout: Rollout, monkeypatch: pytest.MonkeyPatch) -> None:
     if connection.vendor == "mysql" and is_counted():
         pytest.skip("This one does.")
-    monkeypatch.setattr("syzygy.planning.usage.PAUSE", "Nobody waits.")
+    monkeypatch.setattr("syzygy.planning.usage.POLL_SECONDS", "Nobody waits.")
     serve(rollout.old)
     output = StringIO()
     call_command("migrate", wait=60, verbosity=0, stdout=output)
@@ -157,7 +187,8 @@ def test_a_server_that_does_not_count(rollout: Rollout, monkeypatch: pytest.Monk
 )
 def test_what_a_query_needs(query: str, need: str) -> None:
     gone = {("shop_book", "code"), ("shop_book", "date"), ("shop_old", "")}
-    assert find_need(query, gone, {("shop_book", "size")}) == need
+    needed = find_used_names(query, gone) | find_used_defaults(query, {("shop_book", "size")})
+    assert ".".join(min(needed, default=())).strip(".") == need
 
 
 CENTS = [

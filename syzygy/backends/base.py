@@ -3,12 +3,12 @@
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 from django.db import NotSupportedError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from syzygy import internals
+from syzygy import conf, internals
 from syzygy.backends.editor import PLAIN_TEMPLATES, Editor, EditorOptions, Template
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Access, Blocks, Lock, Statement, TableSize, Work
@@ -56,6 +56,17 @@ class SyncedSide:
     is_missing: str
 
 
+class FilePosition(NamedTuple):
+    """A position in MySQL's binary log, on a server without GTIDs."""
+
+    file: str
+    offset: int
+
+
+# How far a primary has written its log. The text is PostgreSQL's LSN, or a set of GTIDs.
+LogPosition: TypeAlias = str | FilePosition
+
+
 class Backend:
     """Queries and statements for one connection.
 
@@ -66,6 +77,8 @@ class Backend:
     editor_class: type[Editor] = Editor
     # Whether a statement that locks a table can be given a lock timeout.
     has_lock_timeout = False
+    # The default of MIGRATION_LOCK_TIMEOUT, in seconds.
+    default_lock_timeout: float | None = None
     # Whether the NULLs of a large table are replaced in batches before it gets NOT NULL.
     backfills_online = False
     # Whether indexes, constraints and type changes are built ahead of their migration.
@@ -84,6 +97,8 @@ class Backend:
     coalesces_json_to_text = False
     # Whether the query statistics list only the queries of the last few seconds.
     has_recent_query_statistics = False
+    # Whether the server can have replicas.
+    has_replication = False
 
     # How a trigger compares two values, how it sets a column, and what separates two assignments.
     sql_is_same = "{} IS NOT DISTINCT FROM {}"
@@ -339,6 +354,13 @@ class Backend:
 
     # Locks and other clients.
 
+    def get_lock_timeout(self) -> float | None:
+        """Return for how many seconds a statement waits for a table's lock; ``None``: no limit."""
+        if not (self.has_lock_timeout and conf.is_set("MIGRATION_LOCK_TIMEOUT")):
+            return self.default_lock_timeout
+        timeout: float | None = conf.get("MIGRATION_LOCK_TIMEOUT")
+        return timeout
+
     def limiting_lock_waits(self, seconds: float, statement: str) -> AbstractContextManager[object]:
         """Let each statement in the block fail if it waits longer than this for a lock.
 
@@ -359,6 +381,10 @@ class Backend:
         """
         return None
 
+    def advise_on_truncated_query(self, query: str) -> str | None:
+        """Return how to see more of a query if the statistics have cut it off, or else ``None``."""
+        return None
+
     def attempt_migration_lock(self, check: Callable[[], None]) -> Generator[bool, None, None]:
         """Try to take the migration lock, and yield whether each attempt has succeeded.
 
@@ -374,6 +400,33 @@ class Backend:
 
     def lock_migration_history(self) -> None:
         """Keep other processes from recording a migration until the transaction ends."""
+
+    # The server and its replicas.
+
+    def find_unsupported_product(self, *, may_connect: bool) -> str | None:
+        """Return the name of the database product if Syzygy doesn't support it.
+
+        Some products pose as PostgreSQL or MySQL. With ``may_connect``, the server is asked.
+        """
+        return self.connection.display_name
+
+    def read_server_id(self) -> str:
+        """Return a text that is the same for two connections only if they lead to one server."""
+        raise self._unsupported("replicas")
+
+    def read_log_position(self) -> LogPosition:
+        """Return a position in this primary's log that follows all committed transactions.
+
+        Raises ``DatabaseError`` if the server has no such log, or this user may not see it.
+        """
+        raise self._unsupported("replicas")
+
+    def has_replayed(self, position: LogPosition) -> bool:
+        """Return whether this replica has replayed its primary's log up to a position.
+
+        Raises ``DatabaseError`` if the server replays no log, or this user may not see how far.
+        """
+        raise self._unsupported("replicas")
 
     def _unsupported(self, feature: str) -> NotSupportedError:
         vendor = self.connection.display_name

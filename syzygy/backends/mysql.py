@@ -11,8 +11,8 @@ from django.core.management import CommandError
 from django.db import DatabaseError, ProgrammingError
 from django.db.models import CharField, TextField
 
-from syzygy.backends import errors
-from syzygy.backends.base import PROBE_TABLE, ROW_LOCKS, Backend, Column, SyncedSide
+from syzygy.backends import binlog, errors
+from syzygy.backends.base import PROBE_TABLE, ROW_LOCKS, Backend, Column, LogPosition, SyncedSide
 from syzygy.backends.editor import Editor
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Access, Blocks, Lock, Statement, TableSize, Work
@@ -176,6 +176,8 @@ class MySQLBackend(Backend):
 
     editor_class = MySQLEditor
     has_lock_timeout = True
+    default_lock_timeout = 1  # The server accepts only whole seconds.
+    has_replication = True
     backfills_online = True
     resumes_operations = True
     coalesces_json_to_text = True
@@ -405,6 +407,14 @@ class MySQLBackend(Backend):
                 raise
             return None
 
+    def advise_on_truncated_query(self, query: str) -> str | None:
+        if not query.startswith("SELECT ") or " FROM " in query:
+            return None
+        return (
+            "To see more next time, start the server with a larger max_digest_length and "
+            "performance_schema_digests_size."
+        )
+
     def attempt_migration_lock(self, check: Callable[[], None]) -> Generator[bool, None, None]:
         # The connection that migrates holds the lock itself.
         try:
@@ -418,3 +428,18 @@ class MySQLBackend(Backend):
     def describe_migration_lock_holder(self) -> str | None:
         holder = self.query_value(f"SELECT IS_USED_LOCK({_MIGRATION_LOCK})")
         return f"held by connection {holder}" if holder else None
+
+    def find_unsupported_product(self, *, may_connect: bool) -> str | None:
+        # The versions are like "8.0.11-TiDB-v8.5.0" and "8.0.40-Vitess".
+        version = self.query_value("SELECT version()") if may_connect else ""
+        match = re.search("TiDB|Vitess|PlanetScale", version)
+        return match[0] if match else None
+
+    def read_server_id(self) -> str:
+        return str(self.query_value("SELECT concat_ws(' ', @@server_id, @@hostname, @@port)"))
+
+    def read_log_position(self) -> LogPosition:
+        return binlog.read_position(self, is_mariadb=self.is_mariadb)
+
+    def has_replayed(self, position: LogPosition) -> bool:
+        return binlog.has_replayed(self, position, is_mariadb=self.is_mariadb)

@@ -17,7 +17,6 @@ from django.core.management import CommandError
 from django.db import DatabaseError, OperationalError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from syzygy import conf
 from syzygy.backends import errors
 from syzygy.backends.base import Backend
 from syzygy.output import say
@@ -42,7 +41,7 @@ class LockTimeouts:
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
         self.connection = backend.connection
-        self.timeout = conf.get_lock_timeout(self.connection.vendor) or 0.0
+        self.timeout = backend.get_lock_timeout() or 0.0
         self.give_up_after: float = GIVE_UP_AFTER
         self.statement = ""
         self._is_retrying = False

@@ -1,13 +1,14 @@
 """The steps of ``migrate --pre-deploy``, which make the transitional schema."""
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Any
 
 from django.core.management import CommandError
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
-from syzygy import changes
+from syzygy import changes, replicas
 from syzygy.changes.alter_field import find_early_defaults
 from syzygy.changes.base import Rollout
 from syzygy.constants import Stage
@@ -16,7 +17,7 @@ from syzygy.journal import Status
 from syzygy.output import name_database
 from syzygy.planning import renames, temporary
 from syzygy.planning.planner import Planner, StepsToState
-from syzygy.planning.steps import Steps
+from syzygy.planning.steps import Step, StepKind, Steps
 from syzygy.planning.undo import check_columns
 from syzygy.stages.fields import change
 from syzygy.stages.ordering import Key
@@ -53,6 +54,19 @@ class PreDeployPlanner(Planner):
             if is_applied(key, applied):  # On the way back, it was split just now.
                 applied[key] = self.loader.graph.nodes[key]
         return self.schedule.now
+
+    def steps(self, state: ProjectState, *, validates: bool = True) -> Steps:
+        """Yield the steps of the command, of which the last one waits for the replicas."""
+        yield from super().steps(state, validates=validates)
+        aliases = replicas.find_replicas(self.connection)
+        if not aliases or not self.request.wait or self.database.is_test:
+            return
+        # Without any pending migration, lag alone mustn't hold up a deployment. But an earlier run
+        # may have applied migrations that a replica still lacks.
+        has_rollout = self.schedule.planned or self.loader.get_unapplied()
+        wait = replicas.wait_until_replayed if has_rollout else replicas.wait_until_migrated
+        run = partial(wait, self.connection, self.request.wait)
+        yield Step(StepKind.CHECK, f"Wait for {replicas.format_aliases(aliases)} to catch up", run)
 
     def validate(self, schema: TransitionalSchema) -> None:
         """Raise ``CommandError`` also if a release couldn't use the tables during the rollout."""

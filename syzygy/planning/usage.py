@@ -1,136 +1,248 @@
-"""Sees who still needs what ``migrate`` is about to take away.
+"""The step that waits until no client relies on the columns and defaults that ``migrate`` drops.
 
-The server knows, as it counts the queries of all its clients: PostgreSQL with the extension
-pg_stat_statements, MySQL and MariaDB in their performance_schema.
+The servers count the queries of all their clients: PostgreSQL in pg_stat_statements, MySQL and
+MariaDB in the Performance Schema. A query is in use if its count grows between two readings. Each
+replica has statistics of its own.
 """
 
 import re
 import time
+from collections.abc import Iterable
+from dataclasses import dataclass
 from functools import partial
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from django.core.management import CommandError
 from django.db import DatabaseError
 from django.db.migrations.state import ProjectState
+from django.db.models import Field
 
+from syzygy import replicas
 from syzygy.backends.base import Backend
 from syzygy.backends.errors import ACCESS_DENIED, get_code, get_reason
+from syzygy.backends.queries import parse_query
 from syzygy.output import say
 from syzygy.planning.steps import Database, Step, StepKind, Steps
 from syzygy.transitional.parts import Parts
 from syzygy.transitional.schema import TransitionalSchema
 
-# Seconds without a query that needs a column, after which it counts as unused.
-QUIET = 5
+# Seconds without a query that needs a column, after which the column counts as unused.
+QUIET_SECONDS = 5
 # Seconds between two readings of the statistics.
-PAUSE = 0.5
-# Not changes of the schema, nor back-ups: COPY, and on MySQL what says SQL_NO_CACHE.
-_USES_ROWS = re.compile(r"(?i)\(*(WITH|SELECT(?! SQL_NO_CACHE)|INSERT|UPDATE|DELETE|DECLARE)\b")
-# A table, and the other name that a query may give it.
-_TABLE = re.compile(r"(?i)\b(?:FROM|JOIN|INTO|UPDATE) (?:\w+\.)?(\w+)(?=(?: AS)?(?: (\w+))?)")
-# A column, after the name of its table, if that is there: no function, and no type.
-_COLUMN = re.compile(r"(?<!:)\b(?:(\w+)\.)?(\w+)\b(?! ?\()")
+POLL_SECONDS = 0.5
+# How many characters of a query a message quotes.
+EXCERPT_LENGTH = 200
 
-Names: TypeAlias = set[tuple[str, str]]  # Tables and columns; for a whole table, "" is the column.
+Name: TypeAlias = tuple[str, str]  # A table and a column. For the whole table, the column is "".
+Names: TypeAlias = set[Name]
 
 
-def find_losses(
-    schema: TransitionalSchema, parts: Parts, after: ProjectState
-) -> tuple[Names, Names]:
-    """Return what is dropped until the models are as in ``after``, and what loses a DEFAULT.
+class Losses(NamedTuple):
+    """The tables and columns that are ``dropped``, and the columns that lose their ``defaults``."""
 
-    ``parts`` has the columns that become as strict as declared. It changes ``schema``.
+    dropped: Names
+    defaults: Names
+
+
+def find_losses(schema: TransitionalSchema, parts: Parts, after: ProjectState) -> Losses:
+    """Return what clients lose when the models become as in ``after``.
+
+    ``parts`` has the columns that become as strict as they are declared. A column that no longer
+    allows NULL loses its default, too. This changes ``schema``, so pass a copy.
     """
-    now = _read_columns(schema.state)
+    columns_before = _find_columns(schema.state)
+    required_before = _find_required_columns(schema.state)
     schema.assume(parts)
-    strict, left = _read_columns(schema.state), _read_columns(after)
-    tables = {table for table, _ in left}
-    gone = {(table, name if table in tables else "") for table, name in now.keys() - left.keys()}
-    return gone, {key for key in now.keys() & left.keys() if strict[key] > now[key]}
+    newly_required = _find_required_columns(schema.state) - required_before
+    columns_after = _find_columns(after)
+    tables_after = {table for table, _ in columns_after}
+    dropped = {
+        (table, column if table in tables_after else "")
+        for table, column in columns_before.keys() - columns_after.keys()
+    }
+    return Losses(dropped, newly_required & columns_before.keys() & columns_after.keys())
 
 
-def _read_columns(state: ProjectState) -> dict[tuple[str, str], bool]:
-    """Return the columns, and whether an INSERT has to have them."""
+def _find_columns(state: ProjectState) -> dict[Name, Field]:
     return {
-        (model._meta.db_table, str(field.column)): not (field.null or field.has_db_default())
+        (model._meta.db_table, str(field.column)): field
         for model in state.apps.get_models(include_auto_created=True)
         for field in model._meta.local_concrete_fields
         if model._meta.managed
     }
 
 
-def find_need(query: str, gone: Names, defaults: Names) -> str:
-    """Return the name of what a query needs of this, or ""."""
-    text = " ".join(query.split()).replace(" . ", ".")
-    text = re.sub(r"/\*.*?\*/ ?| with time zone|[`\"]", "", text)
-    if not _USES_ROWS.match(text):
-        return ""
-    found, computed = _TABLE.findall(text), re.findall(r"(?i) AS (\w+)", text)
-    main = found[0][0] if found else ""
-    tables = {name: table for table, alias in found for name in (table, alias)} | {"": main}
-    names = {(tables.get(t, t), c) for t, c in _COLUMN.findall(text) if t or c not in computed}
-    names |= {(table, "") for table in (*tables.values(), *(table for table, _ in names))}
-    needed = gone & names
-    # PostgreSQL tells only one of the queries that read the same columns. This one is Django's.
-    if text == f"SELECT * FROM {main} LIMIT $1":
-        needed = {key for key in gone if key[0] == main}
-    elif re.match(r"(?i)INSERT [^(]*\([^()]*\)", text):
-        needed |= {key for key in defaults - names if key[0] == main}
-    return ".".join(min(needed, default=())).strip(".")
+def _find_required_columns(state: ProjectState) -> Names:
+    """Return the columns that an INSERT can't omit."""
+    columns = _find_columns(state)
+    return {name for name, field in columns.items() if not (field.null or field.has_db_default())}
 
 
-def wait_until_unused(database: Database, gone: Names, defaults: Names, limit: float) -> Steps:
-    """Yield the step that waits for up to ``limit`` seconds until no client needs these."""
-    if (gone or defaults) and _has_statistics(database.backend):
-        names = ", ".join(sorted(".".join(filter(None, key)) for key in gone | defaults))
-        run = partial(_wait, database.backend, gone, defaults, limit)
+def find_used_names(query: str, names: Iterable[Name]) -> Names:
+    """Return those of the tables and columns that the text of a query reads or writes."""
+    parsed = parse_query(query)
+    return {name for name in names if parsed.uses(*name)}
+
+
+def find_used_defaults(query: str, columns: Iterable[Name]) -> Names:
+    """Return those of the columns that the text of an INSERT omits."""
+    parsed = parse_query(query)
+    return {name for name in columns if parsed.omits(*name)}
+
+
+def wait_until_unused(database: Database, dropped: Names, defaults: Names, limit: float) -> Steps:
+    """Yield the step that waits until no client relies on these, if a server keeps statistics.
+
+    The step raises ``CommandError`` if a client still does after ``limit`` seconds.
+    """
+    if not (dropped or defaults):
+        return
+    watcher = _Watcher(database.backend, Losses(dropped, defaults))
+    if watcher.find_statistics():
+        names = ", ".join(sorted(map(_format_name, dropped | defaults)))
+        run = partial(watcher.wait, limit)
         yield Step(StepKind.CHECK, f"Wait until no client relies on {names}", run)
 
 
-def _has_statistics(backend: Backend) -> bool:
-    """Return whether the server keeps statistics of its queries, and this user may read them."""
-    try:
-        return backend.read_query_statistics("^$", QUIET) is not None
-    except DatabaseError as error:
-        if get_code(error) not in ACCESS_DENIED:
-            raise
-        say(f"Not waiting for running queries, as they can't be read: {get_reason(error)}")
-        return False
+@dataclass(frozen=True)
+class _Reading:
+    """How often each query has run on a server. ``replica`` is its alias, or "" for the primary."""
+
+    replica: str
+    server_id: str
+    calls: dict[str, int]
 
 
-def _wait(backend: Backend, gone: Names, defaults: Names, limit: float) -> None:
-    """Raise ``CommandError`` if a client still needs a column after ``limit`` seconds."""
-    pattern = "|".join({re.escape(table) for table, _ in gone | defaults})
+class _Watcher:
+    """Reads the query statistics of a database and of its replicas."""
 
-    def look() -> dict[str, tuple[int, str]]:
-        """Return the queries, each with how often it ran, and what it needs."""
-        queries = backend.read_query_statistics(pattern, QUIET) or {}
-        return {
-            query: (calls, find_need(query, gone, defaults)) for query, calls in queries.items()
-        }
+    def __init__(self, backend: Backend, losses: Losses) -> None:
+        self.backend = backend
+        self.losses = losses
+        tables = {table for table, _ in losses.dropped | losses.defaults}
+        self.pattern = "|".join(map(re.escape, sorted(tables)))
+        self.reads_primary = False
+        self.replicas = replicas.find_replicas(backend.connection)
+        # By server, because a load balancer may lead one alias to several servers.
+        self.last_readings: dict[str, _Reading] = {}
 
-    found = look()
-    start = seen = time.monotonic()
-    while time.monotonic() < seen + min(QUIET, limit):
-        if backend.has_recent_query_statistics and not any(need for _, need in found.values()):
-            break
-        time.sleep(PAUSE)
-        before, found = found, look()
-        if used := [q for q in found if found[q][1] and found[q] != before.get(q)]:
-            what = f"{found[used[0]][1]} is still in use: {' '.join(used[0].split())[:200]}"
+    def find_statistics(self) -> bool:
+        """Return whether the primary or a replica keeps statistics that this user may read."""
+        try:
+            self.reads_primary = self._read(self.backend) is not None
+        except DatabaseError as error:
+            if get_code(error) not in ACCESS_DENIED:
+                raise
+            say(f"Not waiting for running queries, as they can't be read: {get_reason(error)}")
+        return self.reads_primary or bool(self._read_replicas())
+
+    def wait(self, limit: float) -> None:
+        """Return when no query has relied on the losses for ``QUIET_SECONDS``."""
+        self._poll()
+        start = last_used = time.monotonic()
+        is_announced = False
+        while time.monotonic() < last_used + min(QUIET_SECONDS, limit):
+            if self._is_known_to_be_quiet():
+                break
+            time.sleep(POLL_SECONDS)
+            uses = self._poll()
+            if not uses:
+                continue
             if time.monotonic() > start + limit:
                 raise CommandError(
-                    f"{what}\nNothing was applied. Stop the program that runs this query, and run "
-                    'the command again. To apply it all the same, add "--wait 0".'
+                    f"{uses[0]}\nNothing was applied. Stop the program that runs this query, and "
+                    'run the command again. To apply it all the same, add "--wait 0".'
                 )
-            if seen == start:
-                say(f"{what}\nWaiting until nobody runs this query any more.")
-            seen = time.monotonic()
-    hidden = [q for q in found if not found[q][1] and re.match("SELECT (?!.* FROM )", q)]
-    if gone and hidden:  # The new release may have sent it, so that waiting doesn't help.
-        say(
-            f"The server tells only a part of this query, which may need what goes: "
-            f"{hidden[0][:200]}\n"
-            "To see more next time, start the server with a larger max_digest_length and "
-            "performance_schema_digests_size."
-        )
+            if not is_announced:
+                say(f"{uses[0]}\nWaiting until no client runs this query any more.")
+                is_announced = True
+            last_used = time.monotonic()
+        self._warn_of_truncated_query()
+
+    def _poll(self) -> list[str]:
+        """Take new readings, and describe each use of the losses since the previous readings."""
+        primary = self._read(self.backend) if self.reads_primary else None
+        readings = [primary] if primary else []
+        readings += self._read_replicas()
+        uses = []
+        for reading in readings:
+            previous = self.last_readings.get(reading.server_id, reading)
+            self.last_readings[reading.server_id] = reading
+            for query, calls in reading.calls.items():
+                has_run = calls != previous.calls.get(query)
+                if has_run and (use := self._describe_use(query, reading.replica)):
+                    uses.append(use)
+        return uses
+
+    def _read(self, backend: Backend, replica: str = "") -> _Reading | None:
+        calls = backend.read_query_statistics(self.pattern, QUIET_SECONDS)
+        return None if calls is None else _Reading(replica, backend.read_server_id(), calls)
+
+    def _read_replicas(self) -> list[_Reading]:
+        readings = []
+        for alias in list(self.replicas):
+            try:
+                reading = replicas.query(alias, partial(self._read, replica=alias))
+            except replicas.Unavailable:
+                continue
+            if reading:
+                readings.append(reading)
+                continue
+            self.replicas.remove(alias)
+            if self.reads_primary:  # Otherwise the project doesn't use statistics at all.
+                say(f'WARNING: The replica "{alias}" keeps no query statistics, so it is ignored.')
+        return readings
+
+    def _get_listed_queries(self) -> list[str]:
+        return [query for reading in self.last_readings.values() for query in reading.calls]
+
+    def _is_known_to_be_quiet(self) -> bool:
+        """Return whether the statistics themselves tell that no recent query needs the losses."""
+        if not self.backend.has_recent_query_statistics:
+            return False
+        return not any(map(self._describe_use, self._get_listed_queries()))
+
+    def _describe_use(self, query: str, replica: str = "") -> str | None:
+        """Return how a query relies on the losses, or ``None`` if it doesn't."""
+        place = f' on the replica "{replica}"' if replica else ""
+        if names := find_used_names(query, self.losses.dropped):
+            table, column = min(names)
+            excerpt = _get_excerpt(query, column or table)
+            return f"{_format_name((table, column))} is still in use{place}: {excerpt}"
+        if names := find_used_defaults(query, self.losses.defaults):
+            return (
+                f"The default of {_format_name(min(names))} is still in use{place}, because this "
+                f"INSERT omits the column: {_get_excerpt(query)}"
+            )
+        return None
+
+    def _warn_of_truncated_query(self) -> None:
+        """Only warn: the new release may have sent that query, so that waiting wouldn't help."""
+        if not self.losses.dropped:
+            return
+        for query in self._get_listed_queries():
+            advice = self.backend.advise_on_truncated_query(query)
+            if advice and not self._describe_use(query):
+                say(
+                    "The server lists only a part of this query, which may use what is dropped: "
+                    f"{_get_excerpt(query)}\n{advice}"
+                )
+                return
+
+
+def _format_name(name: Name) -> str:
+    table, column = name
+    return f"{table}.{column}" if column else table
+
+
+def _get_excerpt(query: str, word: str = "") -> str:
+    """Return the beginning of a query, and the place where it has a word if that comes later."""
+    text = " ".join(query.split())
+    if len(text) <= EXCERPT_LENGTH:
+        return text
+    match = re.search(rf"\b{re.escape(word)}\b", text)
+    if not match or match.end() <= EXCERPT_LENGTH:
+        return f"{text[:EXCERPT_LENGTH]} ..."
+    half = EXCERPT_LENGTH // 2
+    end = match.end() + 1  # With the closing quote.
+    return f"{text[:half]} ... {text[end - half : end]} ..."

@@ -21,13 +21,13 @@ from django.db.models.expressions import RawSQL
 from django.db.models.functions import Random
 from django.db.models.sql import UpdateQuery
 from django.db.models.sql.constants import ROW_COUNT
-from django.utils.module_loading import import_string
 
-from syzygy import conf, internals
+from syzygy import internals
 from syzygy.backends import get_backend
 from syzygy.backends.errors import is_caused_by_rows
 from syzygy.backends.timeouts import get_lock_timeouts
 from syzygy.output import say
+from syzygy.replicas import get_pause
 from syzygy.rows.verification import format_key, require_visible_rows
 
 Rows: TypeAlias = "QuerySet[Any]"
@@ -57,8 +57,7 @@ def fill(
     """
     if not (total := rows.count()):
         return
-    connection, path = connections[rows.db], conf.get("MIGRATION_BACKFILL_PAUSE")
-    get_pause = import_string(path) if path else lambda connection: 0
+    connection = connections[rows.db]
     get_backend(connection).prepare_backfill()
     table = rows.model._base_manager.using(rows.db)
     name = table.model._meta.db_table.strip('"`')

@@ -4,11 +4,11 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from typing import Any
 
-from django.db import DatabaseError, transaction
+from django.db import DatabaseError, NotSupportedError, transaction
 from django.db.backends.utils import split_identifier
 
 from syzygy.backends import errors
-from syzygy.backends.base import Backend, Column, SyncedSide
+from syzygy.backends.base import Backend, Column, LogPosition, SyncedSide
 from syzygy.backends.editor import Editor
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import allowlist, locks, triggers
@@ -93,6 +93,14 @@ _FIND_MIGRATION_LOCK_HOLDER = """
     AND objid = hashtext(coalesce(current_schema(), ''))::oid
 """
 
+# Standbys receive only what is flushed. An asynchronous commit is flushed a moment later.
+_FIND_LOG_POSITION = """
+    SELECT CASE current_setting('synchronous_commit')
+        WHEN 'off' THEN pg_current_wal_insert_lsn() ELSE pg_current_wal_flush_lsn()
+    END::text
+"""
+_HAS_REPLAYED = "SELECT pg_last_wal_replay_lsn() >= %s::pg_lsn WHERE pg_is_in_recovery()"
+
 
 class PostgreSQLEditor(Editor):
     """Can add the unique constraint of a new column by a statement of its own."""
@@ -122,6 +130,9 @@ class PostgreSQLBackend(Backend):
 
     editor_class = PostgreSQLEditor
     has_lock_timeout = True
+    # The server looks for deadlocks after a second. By then the migration has released its locks.
+    default_lock_timeout = 0.2
+    has_replication = True
     backfills_online = True
     builds_online = True
     has_unique_constraints_as_indexes = False
@@ -273,3 +284,21 @@ class PostgreSQLBackend(Backend):
     def lock_migration_history(self) -> None:
         if self.connection.in_atomic_block:
             self.execute('LOCK TABLE "django_migrations" IN SHARE ROW EXCLUSIVE MODE')
+
+    def find_unsupported_product(self, *, may_connect: bool) -> str | None:
+        if may_connect and "CockroachDB" in self.query_value("SELECT version()"):
+            return "CockroachDB"
+        return None
+
+    def read_server_id(self) -> str:
+        # A standby has the system identifier of its primary, but not its microsecond of starting.
+        return str(self.query_value("SELECT extract(epoch FROM pg_postmaster_start_time())"))
+
+    def read_log_position(self) -> LogPosition:
+        return str(self.query_value(_FIND_LOG_POSITION))
+
+    def has_replayed(self, position: LogPosition) -> bool:
+        has_replayed = self.query_value(_HAS_REPLAYED, position)
+        if has_replayed is None:
+            raise NotSupportedError("it isn't a physical standby, so its lag is unknown")
+        return bool(has_replayed)

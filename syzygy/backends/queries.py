@@ -1,0 +1,84 @@
+"""Recognizes tables and columns in the queries that a server lists in its statistics.
+
+The texts are those of PostgreSQL's pg_stat_statements and of the Performance Schema of MySQL and
+MariaDB, so they have no literals. This is no SQL parser: it is exact for what Django's ORM writes,
+and makes a good guess for other queries.
+"""
+
+import re
+from dataclasses import dataclass
+
+# Only these statements count. DDL doesn't, and neither do backups: pg_dump uses COPY, and mysqldump
+# uses SELECT SQL_NO_CACHE.
+_USES_ROWS = re.compile(
+    r"\(*(WITH|SELECT(?! SQL_NO_CACHE)|INSERT|UPDATE|DELETE|DECLARE)\b", re.IGNORECASE
+)
+# Comments, quotes, and the words of a type that would look like columns.
+_NOISE = re.compile(r"/\*.*?\*/ ?|[`\"]| with time zone")
+_TABLE = re.compile(
+    r"\b(?:FROM|JOIN|INTO|UPDATE) (?:\w+\.)?(?P<table>\w+)(?=(?: AS)?(?: (?P<alias>\w+))?)",
+    re.IGNORECASE,
+)
+# A name after "::" is a type, and a name before "(" is a function.
+_COLUMN = re.compile(r"(?<!:)\b(?:(?P<qualifier>\w+)\.)?(?P<column>\w+)\b(?! ?\()")
+_LABEL = re.compile(r" AS (\w+)", re.IGNORECASE)
+_INSERT_WITH_COLUMNS = re.compile(r"INSERT [^(]*\([^()]*\)", re.IGNORECASE)
+# Django's introspection sends this to PostgreSQL. pg_stat_statements keeps one text for all queries
+# that read the same columns, so this text may stand for a query of the ORM that names each column.
+_INTROSPECTION = re.compile(r"SELECT \* FROM \w+ LIMIT \$1")
+
+
+@dataclass(frozen=True)
+class Query:
+    """What a query refers to. ``columns`` has pairs of a table and a column.
+
+    Both sets may also have keywords, so look names up in them instead of listing them.
+    ``main_table`` is the first table in the text, which is the one that an INSERT writes to.
+    """
+
+    main_table: str = ""
+    tables: frozenset[str] = frozenset()
+    columns: frozenset[tuple[str, str]] = frozenset()
+    reads_all_columns: bool = False
+    is_insert_with_columns: bool = False
+
+    def uses(self, table: str, column: str) -> bool:
+        """Return whether the query uses a column, or the table if ``column`` is ""."""
+        if not column:
+            return table in self.tables
+        if self.reads_all_columns and table == self.main_table:
+            return True
+        return (table, column) in self.columns
+
+    def omits(self, table: str, column: str) -> bool:
+        """Return whether the query inserts rows in which a column gets its default."""
+        is_inserted = self.is_insert_with_columns and table == self.main_table
+        return is_inserted and (table, column) not in self.columns
+
+
+def parse_query(text: str) -> Query:
+    """Return what a query refers to. One that neither reads nor writes rows refers to nothing."""
+    text = " ".join(text.split())
+    text = text.replace(" . ", ".")  # The Performance Schema puts spaces around each token.
+    text = _NOISE.sub("", text)
+    if not _USES_ROWS.match(text):
+        return Query()
+    sources = _TABLE.findall(text)
+    main_table = sources[0][0] if sources else ""
+    tables_by_alias = {alias: table for table, alias in sources if alias}
+    labels = set(_LABEL.findall(text))
+    columns = set()
+    for qualifier, column in _COLUMN.findall(text):
+        if qualifier:
+            columns.add((tables_by_alias.get(qualifier, qualifier), column))
+        elif column not in labels:
+            columns.add((main_table, column))
+    # The server may have cut off the text before FROM. Then only the columns name their tables.
+    tables = {table for table, _ in [*sources, *columns]}
+    return Query(
+        main_table,
+        frozenset(tables),
+        frozenset(columns),
+        reads_all_columns=bool(_INTROSPECTION.fullmatch(text)),
+        is_insert_with_columns=bool(_INSERT_WITH_COLUMNS.match(text)),
+    )
