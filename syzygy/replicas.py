@@ -58,7 +58,7 @@ def find_replicas(connection: BaseDatabaseWrapper) -> list[str]:
     return [
         alias
         for alias, database in connections.settings.items()
-        if database["TEST"]["MIRROR"] == connection.alias
+        if database.get("TEST", {}).get("MIRROR") == connection.alias
         and any(database[key] != connection.settings_dict[key] for key in _ADDRESS)
     ]
 

@@ -19,10 +19,13 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
+from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
+
+from django.db.utils import ConnectionHandler, OperationalError, ProgrammingError
 
 from tests import settings
 
@@ -48,7 +51,9 @@ MYSQL_OPTIONS = [
     "--skip-log-bin",
     "--skip-name-resolve",
 ]
+# A replica has the account already, so it stays out of the binary log.
 MYSQL_ACCOUNT = f"""\
+SET sql_log_bin = 0;
 CREATE USER {USER} IDENTIFIED BY '{PASSWORD}';
 GRANT ALL ON *.* TO {USER} WITH GRANT OPTION;
 """
@@ -100,18 +105,24 @@ def check_reachable(url: str) -> None:
         raise ServerUnavailable(f"SYZYGY_TEST_DB names {host}:{port}, but no server listens there.")
 
 
-def throwaway_server(kind: str) -> AbstractContextManager[int]:
-    """Return a context manager that runs a database server of this kind and yields its port."""
+def throwaway_server(kind: str, options: Sequence[str] = ()) -> AbstractContextManager[int]:
+    """Return a context manager that runs a database server of this kind and yields its port.
+
+    ``options`` are more arguments for MySQL and MariaDB.
+    """
     if kind == "mysql":
-        return mysql_server()
+        return mysql_server(options)
     if kind == "mariadb":
-        return mariadb_server()
+        return mariadb_server(options)
     return postgresql_server(major_version=kind.removeprefix("postgresql"))
 
 
 @contextmanager
-def postgresql_server(major_version: str) -> Iterator[int]:
-    """Run PostgreSQL and yield its port. If ``major_version`` is empty, any version will do."""
+def postgresql_server(major_version: str, primary_port: int | None = None) -> Iterator[int]:
+    """Run PostgreSQL and yield its port. If ``major_version`` is empty, any version will do.
+
+    With ``primary_port`` it is a standby of the server there.
+    """
     postgres = find_server(
         f"PostgreSQL {major_version}".strip(),
         program="postgres",
@@ -127,10 +138,14 @@ def postgresql_server(major_version: str) -> Iterator[int]:
 
     with server_directory() as directory:
         data = directory / "data"
-        # C.UTF-8 doesn't exist on every system.
-        locale = ["--locale=C", "--encoding=UTF8"]
-        account = [f"--username={USER}", "--auth=trust"]
-        initialize([programs / "initdb", "--no-sync", *locale, *account, data], directory)
+        if primary_port:
+            primary = [f"--host={HOST}", f"--port={primary_port}", f"--username={USER}"]
+            options = ["--no-sync", "--checkpoint=fast", "--write-recovery-conf"]
+            initialize([programs / "pg_basebackup", *primary, *options, "-D", data], directory)
+        else:
+            locale = ["--locale=C", "--encoding=UTF8"]  # C.UTF-8 doesn't exist on every system.
+            account = [f"--username={USER}", "--auth=trust"]
+            initialize([programs / "initdb", "--no-sync", *locale, *account, data], directory)
         address = [f"--listen_addresses={HOST}", f"--port={port}"]
         with running(
             [postgres, "-D", data, *address, *POSTGRESQL_OPTIONS],
@@ -143,31 +158,31 @@ def postgresql_server(major_version: str) -> Iterator[int]:
 
 
 @contextmanager
-def mysql_server() -> Iterator[int]:
+def mysql_server(options: Sequence[str] = ()) -> Iterator[int]:
     """Run MySQL and yield its port."""
     # MariaDB installs a program of the same name.
     mysqld = find_server("MySQL", program="mysqld", version_pattern=r"Ver (?!.*MariaDB)")
     with server_directory() as directory:
         command: Command = [mysqld, "--no-defaults", f"--datadir={directory}/data"]
         initialize([*command, "--initialize-insecure"], directory)
-        with running_mysqld([*command, "--mysqlx=OFF"], directory) as port:
+        with running_mysqld([*command, "--mysqlx=OFF"], directory, options) as port:
             yield port
 
 
 @contextmanager
-def mariadb_server() -> Iterator[int]:
+def mariadb_server(options: Sequence[str] = ()) -> Iterator[int]:
     """Run MariaDB and yield its port."""
     mariadbd = find_server("MariaDB", program="mariadbd")
     install_db = find_server("MariaDB", program="mariadb-install-db")
     with server_directory() as directory:
-        options = ["--no-defaults", f"--datadir={directory}/data"]
-        initialize([install_db, *options, "--skip-test-db"], directory)
-        with running_mysqld([mariadbd, *options], directory) as port:
+        common = ["--no-defaults", f"--datadir={directory}/data"]
+        initialize([install_db, *common, "--skip-test-db"], directory)
+        with running_mysqld([mariadbd, *common], directory, options) as port:
             yield port
 
 
 @contextmanager
-def running_mysqld(command: Command, directory: Path) -> Iterator[int]:
+def running_mysqld(command: Command, directory: Path, options: Sequence[str]) -> Iterator[int]:
     """Run MySQL or MariaDB with an account for the tests, and yield the port."""
     port = free_port()
     init_file = directory / "account.sql"
@@ -175,11 +190,90 @@ def running_mysqld(command: Command, directory: Path) -> Iterator[int]:
     init_file.chmod(0o644)
     address = [f"--bind-address={HOST}", f"--port={port}", f"--socket={directory}/socket"]
     with running(
-        [*command, *address, f"--init-file={init_file}", *MYSQL_OPTIONS],
+        [*command, *address, f"--init-file={init_file}", *MYSQL_OPTIONS, *options],
         lambda: is_listening(port),
         **unprivileged(directory),
     ):
         yield port
+
+
+# Replication
+
+
+@dataclass(frozen=True)
+class Replication:
+    """The ports of a primary and of its replica, and the kind of both servers."""
+
+    kind: str
+    primary_port: int
+    replica_port: int
+
+    def pause(self) -> None:
+        """Keep the replica from replaying anything more. It goes on answering queries."""
+        if settings.VENDOR == "mysql":
+            self.execute(self.replica_port, "STOP REPLICA SQL_THREAD")
+            return
+        self.execute(self.replica_port, "SELECT pg_wal_replay_pause()")
+        while self.execute(self.replica_port, "SELECT pg_get_wal_replay_pause_state()") != "paused":
+            time.sleep(0.01)
+
+    def resume(self) -> None:
+        is_mysql = settings.VENDOR == "mysql"
+        sql = "START REPLICA SQL_THREAD" if is_mysql else "SELECT pg_wal_replay_resume()"
+        self.execute(self.replica_port, sql)
+
+    def enable_gtids(self) -> None:
+        """Turn MySQL's GTIDs on. Each server may be only one mode ahead of the other."""
+        modes = [f"gtid_mode = {mode}" for mode in ("OFF_PERMISSIVE", "ON_PERMISSIVE", "ON")]
+        for assignment in ["enforce_gtid_consistency = ON", *modes]:
+            for port in (self.primary_port, self.replica_port):
+                self.execute(port, f"SET GLOBAL {assignment}")
+
+    def has_on_replica(self, name: str, sql: str) -> bool:
+        """Return whether a query finds a row on the replica, which may still lack the database."""
+        try:
+            return self.execute(self.replica_port, sql, name) is not None
+        except (OperationalError, ProgrammingError):
+            return False
+
+    def get_settings(self, port: int, name: str = "") -> dict[str, Any]:
+        """Return an entry of ``DATABASES``. Without a name it is for the server's own database."""
+        own_database = "mysql" if settings.VENDOR == "mysql" else "postgres"
+        url = f"{settings.VENDOR}://{USER}:{PASSWORD}@{HOST}:{port}"
+        return settings.get_database(url, name or own_database)
+
+    def execute(self, port: int, sql: str, name: str = "") -> Any:
+        """Run a statement on one of the servers, and return the first value of its result."""
+        connection = ConnectionHandler({"default": self.get_settings(port, name)})["default"]
+        with closing(connection), connection.cursor() as cursor:
+            cursor.execute(sql)
+            row = cursor.fetchone() if cursor.description else None
+            return row[0] if row else None
+
+
+@contextmanager
+def replicated_servers(kind: str) -> Iterator[Replication]:
+    """Run a primary and a replica of this kind. MySQL has no GTIDs, which is its default."""
+    if kind.startswith("postgresql"):
+        version = kind.removeprefix("postgresql")
+        with postgresql_server(version) as primary, postgresql_server(version, primary) as replica:
+            yield Replication(kind, primary, replica)
+        return
+    with (
+        throwaway_server(kind, ["--server-id=1", "--log-bin=binlog", "--sync-binlog=0"]) as primary,
+        throwaway_server(kind, ["--server-id=2"]) as replica,
+    ):
+        replication = Replication(kind, primary, replica)
+        word = "MASTER" if kind == "mariadb" else "SOURCE"
+        source = {"HOST": HOST, "PORT": primary, "USER": USER, "PASSWORD": PASSWORD}
+        clauses = ", ".join(f"{word}_{name} = {value!r}" for name, value in source.items())
+        if kind == "mariadb":
+            replication.execute(replica, f"CHANGE MASTER TO {clauses}")
+        else:
+            clauses += ", GET_SOURCE_PUBLIC_KEY = 1"
+            replication.execute(replica, f"CHANGE REPLICATION SOURCE TO {clauses}")
+        replication.execute(replica, "START REPLICA")
+        yield replication
 
 
 # Programs

@@ -9,9 +9,13 @@ from typing import Any
 import pytest
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
+from django.db import connection
 
 import tests.settings
 from syzygy import Stage, conf
+from syzygy.backends.mysql import MySQLBackend
+from syzygy.backends.postgresql import PostgreSQLBackend
+from syzygy.backends.sqlite import SQLiteBackend
 
 PRE, POST = Stage.PRE_DEPLOY, Stage.POST_DEPLOY
 
@@ -72,13 +76,13 @@ def test_project_that_is_installed_as_a_package(
 
 
 def test_lock_timeout(settings: Any) -> None:
-    defaults = {"postgresql": 0.2, "mysql": 1, "sqlite": None}
-    assert {vendor: conf.get_lock_timeout(vendor) for vendor in defaults} == defaults
+    postgresql, mysql = PostgreSQLBackend(connection), MySQLBackend(connection)
+    backends = [postgresql, mysql, SQLiteBackend(connection)]
+    assert [backend.get_lock_timeout() for backend in backends] == [0.2, 1, None]
     settings.MIGRATION_LOCK_TIMEOUT = 5
-    assert {conf.get_lock_timeout(vendor) for vendor in ("postgresql", "mysql")} == {5}
-    assert conf.get_lock_timeout("sqlite") is None
+    assert [backend.get_lock_timeout() for backend in backends] == [5, 5, None]
     settings.MIGRATION_LOCK_TIMEOUT = None
-    assert conf.get_lock_timeout("postgresql") is None
+    assert postgresql.get_lock_timeout() is None
 
 
 @pytest.mark.parametrize("setting", ["MIGRATION_QUORUM_BACKEND", "MIGRATE_QUORUM_BACKEND"])

@@ -21,3 +21,8 @@ _BACKENDS: dict[str, type[Backend]] = {
 def get_backend(connection: BaseDatabaseWrapper) -> Backend:
     """Return the backend for a connection. Creating one costs nothing, and sends no query."""
     return _BACKENDS.get(connection.vendor, Backend)(connection)
+
+
+def is_supported(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether Syzygy has a backend for the vendor of a connection. Sends no query."""
+    return connection.vendor in _BACKENDS

@@ -403,12 +403,9 @@ class Backend:
 
     # The server and its replicas.
 
-    def find_unsupported_product(self, *, may_connect: bool) -> str | None:
-        """Return the name of the database product if Syzygy doesn't support it.
-
-        Some products pose as PostgreSQL or MySQL. With ``may_connect``, the server is asked.
-        """
-        return self.connection.display_name
+    def find_imitation(self) -> str | None:
+        """Return the name of the server's product if that only poses as the connection's vendor."""
+        return None
 
     def read_server_id(self) -> str:
         """Return a text that is the same for two connections only if they lead to one server."""

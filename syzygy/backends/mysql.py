@@ -429,10 +429,9 @@ class MySQLBackend(Backend):
         holder = self.query_value(f"SELECT IS_USED_LOCK({_MIGRATION_LOCK})")
         return f"held by connection {holder}" if holder else None
 
-    def find_unsupported_product(self, *, may_connect: bool) -> str | None:
-        # The versions are like "8.0.11-TiDB-v8.5.0" and "8.0.40-Vitess".
-        version = self.query_value("SELECT version()") if may_connect else ""
-        match = re.search("TiDB|Vitess|PlanetScale", version)
+    def find_imitation(self) -> str | None:
+        # Their versions are like "8.0.11-TiDB-v8.5.0" and "8.0.40-Vitess".
+        match = re.search("TiDB|Vitess", self.query_value("SELECT version()"))
         return match[0] if match else None
 
     def read_server_id(self) -> str:

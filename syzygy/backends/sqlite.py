@@ -268,9 +268,6 @@ class SQLiteBackend(Backend):
             f"{set_old} AND NOT {old.was_written} AND {new.was_written}; END",
         ]
 
-    def find_unsupported_product(self, *, may_connect: bool) -> str | None:
-        return None
-
     def attempt_migration_lock(self, check: Callable[[], None]) -> Generator[bool, None, None]:
         # The lock is that of a file beside the database.
         path = self._get_lock_path()

@@ -285,10 +285,8 @@ class PostgreSQLBackend(Backend):
         if self.connection.in_atomic_block:
             self.execute('LOCK TABLE "django_migrations" IN SHARE ROW EXCLUSIVE MODE')
 
-    def find_unsupported_product(self, *, may_connect: bool) -> str | None:
-        if may_connect and "CockroachDB" in self.query_value("SELECT version()"):
-            return "CockroachDB"
-        return None
+    def find_imitation(self) -> str | None:
+        return "CockroachDB" if "CockroachDB" in self.query_value("SELECT version()") else None
 
     def read_server_id(self) -> str:
         # A standby has the system identifier of its primary, but not its microsecond of starting.
