@@ -24,6 +24,7 @@ def get_partition_sql(cursor: CursorWrapper, table: str, count: int) -> list[str
     """Return what replaces an empty table with one that is partitioned by the hash of its key."""
     cursor.execute(FIND_DEFINITIONS, {"table": table})
     definitions = [definition for definition, _ in cursor.fetchall()]
+    key = cursor.db.introspection.get_primary_key_column(cursor, table)
     partitions = [
         f"CREATE TABLE partitions.{table}_{number} PARTITION OF {table} "
         f"FOR VALUES WITH (MODULUS {count}, REMAINDER {number})"
@@ -33,7 +34,7 @@ def get_partition_sql(cursor: CursorWrapper, table: str, count: int) -> list[str
         "CREATE SCHEMA IF NOT EXISTS partitions",
         f"ALTER TABLE {table} SET SCHEMA partitions",  # That frees the names of its objects.
         f"CREATE TABLE {table} (LIKE partitions.{table} INCLUDING ALL "
-        "EXCLUDING INDEXES EXCLUDING CONSTRAINTS) PARTITION BY HASH (id)",
+        f"EXCLUDING INDEXES EXCLUDING CONSTRAINTS) PARTITION BY HASH ({key})",
         f"DROP TABLE partitions.{table} CASCADE",
         *partitions,
         *definitions,
