@@ -8,6 +8,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from datetime import timedelta
 from functools import cache
 from importlib.metadata import distributions
 from typing import Any, NamedTuple
@@ -42,6 +43,10 @@ def _is_stage(value: object) -> bool:
 
 def _is_timeout(value: object) -> bool:
     return value is None or (isinstance(value, int | float) and value is not True and value > 0)
+
+
+def _is_delay(value: object) -> bool:
+    return value is None or (isinstance(value, timedelta) and value >= timedelta(0))
 
 
 def _is_size(value: object) -> bool:
@@ -111,6 +116,13 @@ SETTINGS = {
         "The size of a table's rows above which ``migrate`` refuses a :ref:`long lock "
         "<long-locks>`. The default is 50 MB, which takes about a second to rewrite. With "
         "``None``, it only warns.",
+    ),
+    "MIGRATION_DROP_DELAY": _Setting(
+        None,
+        _is_delay,
+        "datetime.timedelta(days=7)",
+        "For how long after a rollout ``migrate`` :doc:`keeps the columns and tables <drop-delay>` "
+        "that it has removed. By default, they are dropped at once.",
     ),
     "MIGRATION_BACKFILL_PAUSE": _Setting(
         None,

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, TypeAlias
 from django.apps.registry import Apps
 from django.db import models
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations.recorder import MigrationRecorder
 from django.utils import timezone
 
 from syzygy.backends import get_backend
@@ -32,6 +33,7 @@ class Status(Enum):
     EXPANDING = "expanding"  # "migrate --pre-deploy" has begun, and hasn't succeeded yet.
     EXPANDED = "expanded"  # Both releases can run. The rollout waits for "migrate".
     APPLYING = "applying"  # "migrate" has begun without a preceding "migrate --pre-deploy".
+    HOLDING = "holding"  # It has ended, but MIGRATION_DROP_DELAY holds back some migrations.
     COMPLETE = "complete"
     UNDOING = "undoing"
     UNDONE = "undone"
@@ -91,6 +93,7 @@ class Kind(Enum):
     WIDENED_COLUMN = "widened column"
     SHADOW_COLUMN = "shadow column"  # The other name of a renamed column.
     SYNC_TRIGGER = "sync trigger"
+    HELD_DROP = "held drop"  # Of a column, or of a table if the name of the column is "".
     # These exist only while a migration runs, and after it was interrupted.
     PREBUILT_INDEX = "prebuilt index"
     PREBUILT_CONSTRAINT = "prebuilt constraint"
@@ -106,7 +109,7 @@ class Kind(Enum):
     @property
     def is_transitional(self) -> bool:
         """Whether it is a part of the schema that the two releases share."""
-        return not self.is_prebuilt and self is not Kind.UNFINISHED_STATEMENT
+        return not self.is_prebuilt and self not in {Kind.UNFINISHED_STATEMENT, Kind.HELD_DROP}
 
 
 class ChangeStatus(Enum):
@@ -218,6 +221,37 @@ class Journal:
             for key, entry in rollout.migrations.items()
             if entry.first_part
         }
+
+    def get_postponed(self) -> set[MigrationKey]:
+        """Return the migrations that open rollouts have postponed. Some may be applied by now."""
+        return {
+            key
+            for rollout in self.get_open()
+            for key, entry in rollout.migrations.items()
+            if entry.stage is Stage.POST_DEPLOY and rollout.status is not Status.UNDOING
+        }
+
+    def get_held_migrations(self) -> set[MigrationKey]:
+        """Return the pending migrations of the rollouts that only wait for a drop to be due."""
+        holding = [rollout for rollout in self.get_open() if rollout.status is Status.HOLDING]
+        if not holding:
+            return set()
+        applied = MigrationRecorder(self.connection).applied_migrations()
+        return {key for rollout in holding for key in rollout.migrations if key not in applied}
+
+    def get_held_drops(self) -> list[TemporaryChange]:
+        """Return an entry for each column and table that a held migration is going to drop."""
+        held = self.get_held_migrations()
+        changes = self.get_changes() if held else []
+        return [row for row in changes if row.key.kind is Kind.HELD_DROP and row.owner in held]
+
+    def forget_ended_holds(self) -> None:
+        """Delete the entries of the drops that have run, or whose rollout was undone."""
+        rows = [row for row in self.get_changes() if row.key.kind is Kind.HELD_DROP]
+        current = self.get_held_drops() if rows else []
+        for row in rows:
+            if row not in current:
+                self.delete_change(row)
 
     def add(self, status: Status, migrations: Mapping[MigrationKey, Entry]) -> Rollout:
         """Record a rollout that begins now."""

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 from django.core.management.base import OutputWrapper
 from django.db import DEFAULT_DB_ALIAS
@@ -111,6 +111,11 @@ def show_progress(message: str) -> None:
 def name_database(alias: str) -> str:
     """Return the option with which a command uses this database, if it needs one."""
     return "" if alias == DEFAULT_DB_ALIAS else f" --database {alias}"
+
+
+def format_time(moment: datetime) -> str:
+    """Return a time as ``--undo`` takes it."""
+    return moment.astimezone().isoformat(" ", "seconds")
 
 
 def format_duration(seconds: float) -> str:

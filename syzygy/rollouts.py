@@ -26,6 +26,8 @@ class RolloutTracker:
 
         ``stages`` has the pending migrations, and ``known`` all that this release has.
         """
+        held = self.journal.get_held_migrations()  # Their rollouts have ended.
+        stages = {key: stage for key, stage in stages.items() if key not in held}
         self._forget_deleted(known, has_pending=bool(stages))
         last = self.journal.get_last()
         entries = {key: Entry(stages[key]) for key in self._find_unclaimed(stages)}
@@ -42,7 +44,7 @@ class RolloutTracker:
             self.current = self._find_owner(stages)
         elif last and is_same_release and last.status is Status.UNDOING:
             self.current = last  # The rollback is called off.
-        elif last and is_same_release and last.status is Status.COMPLETE:
+        elif last and is_same_release and last.status in {Status.COMPLETE, Status.HOLDING}:
             # A release without migrations. Its rollback must not undo the release before it.
             self.journal.add(Status.COMPLETE, {})
 
@@ -74,34 +76,54 @@ class RolloutTracker:
                 self.journal.save(rollout)
 
     def begin_post_deploy(
-        self, pending: Collection[MigrationKey], known: Container[MigrationKey]
+        self,
+        running: Collection[MigrationKey],
+        held: Collection[MigrationKey],
+        known: Container[MigrationKey],
     ) -> None:
-        """Record that a plain ``migrate`` is about to apply these migrations."""
+        """Record that a plain ``migrate`` is about to apply some migrations, and to hold others."""
         self._forget_deleted(known, has_pending=False)
-        if unclaimed := self._find_unclaimed(pending):
-            self.current = self.journal.add(Status.APPLYING, {key: Entry() for key in unclaimed})
+        entries = {key: Entry() for key in self._find_unclaimed(running)}
+        entries |= {key: Entry(Stage.POST_DEPLOY) for key in self._find_unclaimed(held)}
+        if entries:
+            self.current = self.journal.add(Status.APPLYING, entries)
         else:
-            self.current = self._find_owner(pending)
+            self.current = self._find_owner(running)
 
-    def end_post_deploy(self, applied: Container[MigrationKey], app_label: str | None) -> None:
-        """Close the rollouts that a plain ``migrate``, of one app or of all, has completed.
+    def end_post_deploy(
+        self, applied: Container[MigrationKey], held: Container[MigrationKey], app_label: str | None
+    ) -> None:
+        """End the rollouts that a plain ``migrate``, of one app or of all, has completed.
 
         ``applied`` has the applied migrations that this release knows, so an older release can't
-        complete the rollout of a newer one.
+        complete the rollout of a newer one. A rollout with ``held`` migrations stays open.
         """
         has_later_completed = False
         for rollout in reversed(self.journal.get_open()):
-            is_complete = all(key in applied for key in rollout.migrations)
-            if app_label is not None:
-                is_complete = is_complete and self._is_last_app(rollout, app_label)
+            pending = [key for key in rollout.migrations if key not in applied]
+            has_ended = all(key in held for key in pending)
+            if app_label is not None and not pending:
+                has_ended = self._is_last_app(rollout, app_label)
             has_parts = any(entry.first_part for entry in rollout.migrations.values())
             # If a later rollout is complete and this one isn't, its release was withdrawn.
             is_superseded = has_later_completed and app_label is None and not has_parts
-            if is_complete or is_superseded:
-                rollout.status = Status.COMPLETE
-                self.journal.save(rollout)
+            if has_ended or is_superseded:
+                is_holding = any(key in held for key in pending)
+                self._end(rollout, Status.HOLDING if is_holding else Status.COMPLETE)
                 has_later_completed = True
-                self.current = self.current or rollout
+
+    def end_drop(self, applied: Container[MigrationKey]) -> None:
+        """Close the rollouts that ``migrate --drop-now`` has completed. It is no deployment."""
+        for rollout in self.journal.get_open():
+            is_due = rollout.status in {Status.HOLDING, Status.APPLYING}
+            if is_due and all(key in applied for key in rollout.migrations):
+                self._end(rollout, Status.COMPLETE)
+
+    def _end(self, rollout: Rollout, status: Status) -> None:
+        if rollout.status is not status:
+            rollout.status = status
+            self.journal.save(rollout)
+            self.current = self.current or rollout
 
     def _is_last_app(self, rollout: Rollout, app_label: str) -> bool:
         """Return whether an app is part of a rollout, and no other app has temporary changes."""

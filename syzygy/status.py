@@ -15,13 +15,16 @@ from django.utils import timezone
 
 from syzygy.backends import get_backend
 from syzygy.constants import Stage
-from syzygy.journal import Journal, MigrationKey, Rollout, Status, TemporaryChange
-from syzygy.output import name_database
+from syzygy.journal import Journal, Kind, MigrationKey, Rollout, Status, TemporaryChange
+from syzygy.output import format_time, name_database
+from syzygy.planning import holds
+from syzygy.planning.usage import format_name
 
 _DESCRIPTIONS = {
     Status.EXPANDING: '"migrate --pre-deploy" has begun, and has not succeeded yet',
     Status.EXPANDED: 'pre-deployed, waiting for "migrate"',
     Status.APPLYING: '"migrate" has begun, and has not succeeded yet',
+    Status.HOLDING: "ended, and its drops are held back",
     Status.COMPLETE: "complete",
     Status.UNDOING: "being undone",
     Status.UNDONE: "undone",
@@ -33,7 +36,8 @@ class Report:
     """The state of a database.
 
     ``rollouts`` has the open ones and the last one, the oldest first. ``lock_holder`` describes
-    the process that is migrating, and is ``None`` if there is none.
+    the process that is migrating, and is ``None`` if there is none. ``held`` has the columns and
+    tables that wait for their drop, and ``warnings`` the queries that have used them meanwhile.
     """
 
     alias: str
@@ -41,6 +45,8 @@ class Report:
     postponed: list[MigrationKey]
     temporary: list[TemporaryChange]
     lock_holder: str | None
+    held: list[TemporaryChange]
+    warnings: list[str]
 
     @property
     def next_step(self) -> str:
@@ -49,6 +55,7 @@ class Report:
         if self.lock_holder:
             return "Wait for the process that is migrating."
         unfinished = [rollout for rollout in self.rollouts if not rollout.status.is_closed]
+        unfinished = [rollout for rollout in unfinished if rollout.status is not Status.HOLDING]
         # "--undo ID" reverts all later rollouts too, so it is no advice once another has begun.
         undoing = list(takewhile(lambda each: each.status is Status.UNDOING, self.rollouts[::-1]))
         if undoing:
@@ -57,6 +64,12 @@ class Report:
             return f"Before the rollout, with the new release: migrate --pre-deploy{option}"
         if unfinished:
             return f"When only the new release is running: migrate{option}"
+        return self._get_cleanup_step(option)
+
+    def _get_cleanup_step(self, option: str) -> str:
+        if self.held:
+            due = min(holds.get_due_time(row.since) for row in self.held)
+            return f"After {format_time(due)}, to drop what is held: migrate{option}"
         if self.temporary:
             return (
                 "Temporary changes are left over. If rows violate the models, correct them. Then "
@@ -82,7 +95,9 @@ def read_status(connection: BaseDatabaseWrapper) -> Report:
     if last and last not in rollouts:
         rollouts.append(last)
     holder = get_backend(connection).describe_migration_lock_holder()
-    return Report(connection.alias, rollouts, postponed, journal.get_changes(), holder)
+    temporary = [row for row in journal.get_changes() if row.key.kind is not Kind.HELD_DROP]
+    held, warnings = journal.get_held_drops(), list(holds.find_recent_uses(journal))
+    return Report(connection.alias, rollouts, postponed, temporary, holder, held, warnings)
 
 
 def as_text(report: Report) -> str:
@@ -103,6 +118,13 @@ def as_text(report: Report) -> str:
             f"  {each.describe()}, for {'.'.join(each.owner)}, {_format_age(each.since)} old"
             for each in report.temporary
         ]
+    if report.held:
+        lines.append("Held back by MIGRATION_DROP_DELAY:")
+    for row in report.held:
+        name = format_name((row.key.table, row.key.column))
+        until = format_time(holds.get_due_time(row.since))
+        lines.append(f"  {name}, for {'.'.join(row.owner)}, until {until}")
+    lines += [f"WARNING: {warning}" for warning in report.warnings]
     lines.append(f"Migration lock: {report.lock_holder or 'free'}")
     lines.append(f"Next: {report.next_step}")
     return "\n".join(lines)
@@ -130,10 +152,22 @@ def as_json(report: Report) -> dict[str, Any]:
         }
         for each in report.temporary
     ]
+    held = [
+        {
+            "table": row.key.table,
+            "column": row.key.column or None,
+            "migration": ".".join(row.owner),
+            "since": row.since.isoformat(),
+            "until": holds.get_due_time(row.since).isoformat(),
+        }
+        for row in report.held
+    ]
     return {
         "rollouts": rollouts,
         "postponed": [".".join(key) for key in report.postponed],
         "temporary": temporary,
+        "held": held,
+        "warnings": report.warnings,
         "lock": report.lock_holder,
         "next": report.next_step,
     }

@@ -48,12 +48,12 @@ class Query:
             return table in self.tables
         if self.reads_all_columns and table == self.main_table:
             return True
-        return (table, column) in self.columns
+        return (table, column.lower()) in self.columns
 
     def omits(self, table: str, column: str) -> bool:
         """Return whether the query inserts rows in which a column gets its default."""
         is_inserted = self.is_insert_with_columns and table == self.main_table
-        return is_inserted and (table, column) not in self.columns
+        return is_inserted and (table, column.lower()) not in self.columns
 
 
 def parse_query(text: str) -> Query:
@@ -78,7 +78,8 @@ def parse_query(text: str) -> Query:
     return Query(
         main_table,
         frozenset(tables),
-        frozenset(columns),
+        # The Performance Schema writes an unquoted name in capitals if it is a keyword, too.
+        frozenset((table, column.lower()) for table, column in columns),
         reads_all_columns=bool(_INTROSPECTION.fullmatch(text)),
         is_insert_with_columns=bool(_INSERT_WITH_COLUMNS.match(text)),
     )

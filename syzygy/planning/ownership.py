@@ -30,9 +30,13 @@ class Ownership:
 
     def owns(self, change: TemporaryChange) -> bool:
         """Return whether the command ends a temporary change."""
-        if change.owner in self.kept:
+        return self.owns_migration(change.owner)
+
+    def owns_migration(self, key: Key) -> bool:
+        """Return whether the command ends the temporary changes of a migration."""
+        if key in self.kept:
             return False
-        return change.owner in self.migrations or change.owner[0] in self.abandoned_apps
+        return key in self.migrations or key[0] in self.abandoned_apps
 
 
 def for_all_apps(loader: Loader) -> Ownership:

@@ -13,7 +13,7 @@ from django.db.migrations import AddField, Migration, RemoveField, RunPython
 from django.db.migrations.exceptions import InvalidMigrationPlan, IrreversibleError
 from django.db.migrations.state import ProjectState
 
-from syzygy import changes
+from syzygy import changes, conf
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Statement
 from syzygy.changes.adapter import Adapter
@@ -25,7 +25,7 @@ from syzygy.journal import DraftJournal, Kind, TemporaryChange
 from syzygy.loader import History
 from syzygy.lock import claim
 from syzygy.operations import find_conversions
-from syzygy.planning import online, ownership, renames, resume, temporary, usage
+from syzygy.planning import holds, online, ownership, relaxing, renames, resume, temporary, usage
 from syzygy.planning.alteration import Alteration
 from syzygy.planning.conversions import Synchronizer
 from syzygy.planning.steps import Begin, Database, MigrationRun, Record, Step, StepKind, Steps
@@ -50,7 +50,8 @@ StepsToState = Generator[Step | Record | Begin, None, ProjectState]
 class Request:
     """The options of a ``migrate`` command. ``undo`` is the argument of ``--undo``.
 
-    ``wait`` is in seconds. ``is_test`` tells that a test or a test runner migrates.
+    ``wait`` is in seconds. ``is_test`` tells that a test or a test runner migrates. ``drop_now``
+    is the migration that ``--drop-now`` names. ``ignores_drop_delay`` is for a rehearsal.
     """
 
     app_label: str | None = None
@@ -61,6 +62,8 @@ class Request:
     wait: float = 0
     is_test: bool = False
     allows_long_locks: bool = False
+    drop_now: Key | None = None
+    ignores_drop_delay: bool = False
 
 
 class Planner:
@@ -69,6 +72,7 @@ class Planner:
     :meth:`select` makes the ``schedule``, and :meth:`steps` follows it. After the last step,
     ``state`` has the models as their tables are, and ``violated`` what existing rows don't allow.
     With ``--undo``, ``undo`` has the rollouts that are reverted, whatever the targets are.
+    ``holds`` has the migrations that ``MIGRATION_DROP_DELAY`` leaves pending.
     """
 
     stage = Stage.POST_DEPLOY
@@ -94,6 +98,7 @@ class Planner:
         self.targets: list[Any] = []
         self.order: list[Migration] = []  # The planned migrations, in the order of applying them.
         self.schedule = Schedule([], [], {}, is_backward=False)
+        self.holds: list[holds.Hold] = []
         self.state = ProjectState()
         self.violated: Sequence[temporary.Alter] = ()
 
@@ -115,6 +120,8 @@ class Planner:
         self.targets = list(targets)
         if self.undo:
             plan = plan_undo(self.undo, self.loader, self.history.get_full_plan())
+        elif self.request.drop_now:
+            plan = self._plan_drop(self.request.drop_now)
         else:
             plan = self.history.migration_plan([*self._find_overtaken(), *self.targets])
         is_backward = any(is_reverted for _, is_reverted in plan)
@@ -123,8 +130,27 @@ class Planner:
         self.order = [migration for migration, _ in plan]
         if is_backward:
             self.order.reverse()
-        self.schedule = Schedule(plan, [], {}, is_backward)
+        self.holds = [] if is_backward else self._select_holds()
+        held = [hold.migration for hold in self.holds]
+        plan = [(migration, is_backward) for migration, _ in plan if migration not in held]
+        self.schedule = Schedule(plan, held, {}, is_backward)
         return plan
+
+    def _plan_drop(self, key: Key) -> Plan:
+        """Return the plan of ``--drop-now``, which is empty once its migration is applied."""
+        if key not in self.loader.graph.nodes:
+            raise CommandError(f"This release has no migration {'.'.join(key)}.", returncode=2)
+        self.targets = [key]
+        return [] if key in self.loader.applied_migrations else self.history.migration_plan([key])
+
+    def _select_holds(self) -> list[holds.Hold]:
+        request, database = self.request, self.database
+        is_exempt = request.is_fake or request.drop_now or request.ignores_drop_delay
+        if is_exempt or database.is_test or not database.is_in_use:
+            return []
+        if not (conf.get("MIGRATION_DROP_DELAY") and holds.may_drop(self.order)):
+            return []
+        return holds.HoldPolicy(database, self.loader, self.get_state()).select(self.order)
 
     def _find_overtaken(self) -> list[Key]:
         """Return the pending ancestors of applied targets, which Django wouldn't plan."""
@@ -269,10 +295,13 @@ class Planner:
         if self.schedule.now:
             keys = schema.changed_keys
             yield from temporary.fill_unique_fields(self.database, schema, keys, is_optional=False)
+            # Data migrations may overtake a held migration, and then omit its columns.
+            yield from relaxing.relax(self.database, schema, self.schedule.waiting)
 
     def _finish(self, schema: TransitionalSchema) -> Steps:
         """Yield the steps that end the command's temporary changes, as far as the rows allow."""
         database, is_own = self.database, self._get_ownership().owns
+        yield from relaxing.relax(database, schema, self.schedule.waiting)
         yield from self._drop_withdrawn_triggers(is_own)
         parts = self._find_strict_parts(schema)
         yield from temporary.fill_unique_fields(database, schema, parts, is_optional=False)
@@ -286,6 +315,7 @@ class Planner:
             return self.is_final and (is_own(row) or not all(row.owner))
 
         yield from online.clean_up(database, schema.models, is_abandoned)
+        yield from holds.begin(database, self.holds)
 
     def _drop_withdrawn_triggers(self, is_own: Callable[[TemporaryChange], bool]) -> Steps:
         """Drop the sync triggers of abandoned conversions. Their old fields have the data."""
@@ -305,18 +335,39 @@ class Planner:
                 )
 
     def _get_ownership(self) -> ownership.Ownership:
-        """Return which temporary changes this command ends."""
+        """Return which temporary changes this command ends. Those of a held migration stay."""
+        owned = self._get_ownership_of_targets()
+        return replace(owned, kept={*owned.kept, *map(get_key, self.schedule.waiting)})
+
+    def _get_ownership_of_targets(self) -> ownership.Ownership:
         if self.undo:
             return ownership.for_undo(self.undo, self.database.journal)
         if self.request.migration_name:
             return ownership.for_target(self.loader, self.schedule, self.targets)
-        if self.request.app_label:
+        if self.request.app_label or self.request.drop_now:
             return ownership.for_app(self.loader, self.schedule, self.targets)
         return ownership.for_all_apps(self.loader)
 
     def _find_strict_parts(self, schema: TransitionalSchema) -> Parts:
         """Return the columns and constraints that this command restores, as they should be."""
-        return schema.without(self._get_ownership().owns) if schema.changes else {}
+        if not schema.changes:
+            return {}
+        parts = schema.without(self._get_ownership().owns)
+        # The release relies on these as they are, whichever migration has relaxed them.
+        held = changes.relax(self._find_held(), schema.models, self.connection)
+        return {key: part for key, part in parts.items() if key not in held}
+
+    def _find_held(self) -> list[Migration]:
+        """Return the migrations that stay held, including those that the targets leave out."""
+        held = self.database.journal.get_held_migrations()
+        held.update(map(get_key, self.schedule.waiting))
+        if not held:
+            return []
+        owned = self._get_ownership()
+        staying = {key for key in held if not owned.owns_migration(key)}
+        pending = set(self.loader.get_unapplied())
+        in_order = [migration for migration, _ in self.history.get_full_plan()]
+        return [each for each in in_order if each in pending and get_key(each) in staying]
 
     def _find_own_shadows(self, schema: TransitionalSchema) -> list[Renamed]:
         """Return the renamed fields whose shadow columns this command may drop."""

@@ -15,17 +15,14 @@ from syzygy.constants import Stage
 from syzygy.exceptions import StageError
 from syzygy.journal import Status
 from syzygy.output import name_database
-from syzygy.planning import renames, temporary
+from syzygy.planning import holds, relaxing, renames, temporary
 from syzygy.planning.planner import Planner, StepsToState
 from syzygy.planning.steps import Step, StepKind, Steps
 from syzygy.planning.undo import check_columns
-from syzygy.stages.fields import change
-from syzygy.stages.ordering import Key
+from syzygy.stages.ordering import Key, find_blockers
 from syzygy.stages.rules import New
 from syzygy.stages.schedule import Plan, refuse_destructive_sql
 from syzygy.stages.split import get_key, is_applied
-from syzygy.transitional.defaults import get_purpose
-from syzygy.transitional.parts import PartKey, Parts, get_part, keep_relaxations
 from syzygy.transitional.schema import TransitionalSchema
 
 
@@ -42,18 +39,45 @@ class PreDeployPlanner(Planner):
         plan = super().select(targets)
         if not plan or not self.database.is_in_use:
             return plan
+        held = self._check_held_names()
         try:
             self.schedule = self.make_schedule()
             if not (self.request.is_fake or self.schedule.is_backward):
                 refuse_destructive_sql(self.schedule)
         except StageError as refusal:
             self.note_forgotten_migrate(refusal)
+            self._note_held_blockers(refusal, held)
             raise
+        for migration in self.schedule.running:
+            if get_key(migration) in held:  # A fallback in the settings has hurried it.
+                reason = f"This release needs {migration} before the rollout."
+                raise holds.make_refusal(self.database, get_key(migration), reason)
         applied: dict[Key, Any] = self.loader.applied_migrations
         for key in self.schedule.verdicts:
             if is_applied(key, applied):  # On the way back, it was split just now.
                 applied[key] = self.loader.graph.nodes[key]
         return self.schedule.now
+
+    def _select_holds(self) -> list[holds.Hold]:
+        return []  # This stage postpones these migrations anyway.
+
+    def _check_held_names(self) -> set[Key]:
+        """Return the migrations whose drops are held, unless this release needs their names."""
+        if self.schedule.is_backward or self.request.is_fake:
+            return set()
+        held = {row.owner for row in self.database.journal.get_held_drops()}
+        held.intersection_update(map(get_key, self.order))
+        if held:
+            policy = holds.HoldPolicy(self.database, self.loader, self.get_state())
+            policy.check_pre_deploy(self.order, held)
+        return held
+
+    def _note_held_blockers(self, refusal: Exception, held: set[Key]) -> None:
+        """Add to a refusal the held migrations that a migration of this release can't overtake."""
+        new = set(map(get_key, self.order)) - self.database.journal.get_held_migrations()
+        blockers = {other for key in new for other in find_blockers(self.loader.graph, key, held)}
+        for blocker in sorted(blockers):
+            refusal.add_note(holds.advise_drop_now(self.database, blocker))
 
     def steps(self, state: ProjectState, *, validates: bool = True) -> Steps:
         """Yield the steps of the command, of which the last one waits for the replicas."""
@@ -120,11 +144,7 @@ class PreDeployPlanner(Planner):
 
     def _relax(self, schema: TransitionalSchema) -> Steps:
         """Yield the steps after which both releases can write to all columns."""
-        relaxed_parts = changes.relax(self._get_postponed(), schema.models, self.connection)
-        for key, part in _add_current_relaxations(schema, relaxed_parts).items():
-            for alteration in schema.compare({key: part}):
-                owner = self._find_owner(key, relaxed_parts[key], schema.models)
-                yield from temporary.alter(self.database, schema, alteration, owner)
+        yield from relaxing.relax(self.database, schema, self._get_postponed())
         # The old release goes on inserting such rows, so "--check" can't wait for the last one.
         keys = schema.changed_keys
         yield from temporary.fill_unique_fields(self.database, schema, keys, is_optional=True)
@@ -135,17 +155,6 @@ class PreDeployPlanner(Planner):
         if self.schedule.is_backward:  # They are in the order in which they are reverted.
             return [*reversed(self.schedule.waiting), *self.loader.get_unapplied()]
         return self.schedule.waiting
-
-    def _find_owner(self, key: PartKey, part: Any, models: ProjectState) -> Key:
-        """Return the postponed migration from which on a part has to be this relaxed."""
-        postponed = [each for each in self._get_postponed() if each.app_label == key[0]]
-        final = TransitionalSchema(self.database.journal, models, {})
-        final.assume({key: part})
-        for count, migration in enumerate(postponed, start=1):
-            relaxed = changes.relax(postponed[:count], models, self.connection)
-            if key in relaxed and not any(final.compare({key: relaxed[key]})):
-                return get_key(migration)
-        return get_key(postponed[-1])
 
     def _precede_migration(self, migration: Migration, state: ProjectState) -> StepsToState:
         """Give a default to each column of a large table that is about to become required."""
@@ -162,24 +171,3 @@ class PreDeployPlanner(Planner):
     def _follow_migration(self, migration: Migration, state: ProjectState) -> Steps:
         yield from super()._follow_migration(migration, state)
         yield from self.synchronizer.begin()
-
-
-def _add_current_relaxations(schema: TransitionalSchema, relaxed_parts: Parts) -> Parts:
-    """Return parts that are as relaxed as the postponed migrations need, and as they are now."""
-    parts: Parts = {}
-    for key, relaxed in relaxed_parts.items():
-        if isinstance(key[2], str):
-            declared, actual = get_part(schema.models, key), get_part(schema.state, key)
-            parts[key] = _keep_current_field(declared, actual, relaxed)
-        elif relaxed is None:
-            parts[key] = None
-    return parts
-
-
-def _keep_current_field(declared: Any, actual: Any, relaxed: Any) -> Any:
-    field = keep_relaxations(declared, actual, relaxed)
-    has_temporary_default = actual.has_db_default() and not declared.has_db_default()
-    needs_own_default = field.has_db_default() and get_purpose(field)
-    if has_temporary_default and not needs_own_default:
-        return change(field, db_default=actual.db_default)
-    return field

@@ -24,6 +24,7 @@ class StepKind(Enum):
     MIGRATION = "migration"  # It applies or reverts a migration.
     SCHEMA = "schema"  # It makes or ends a temporary change, or builds an object ahead.
     BACKFILL = "backfill"  # It updates rows, in batches that each have a transaction.
+    HOLD = "hold"  # It records that the delay of a drop begins.
     CHECK = "check"  # It only reads.
     JOURNAL = "journal"  # It creates or drops the tables in which migrations are recorded.
 

@@ -15,7 +15,7 @@ from django.utils import timezone
 
 from syzygy.backends import get_backend
 from syzygy.journal import Entry, Journal, Kind, Rollout, Status
-from syzygy.output import name_database
+from syzygy.output import format_time, name_database
 from syzygy.stages.ordering import Key, may_overtake
 from syzygy.stages.schedule import Plan
 from syzygy.stages.split import get_key, get_whole_key
@@ -77,11 +77,6 @@ def select_rollouts(journal: Journal, argument: str) -> Undo:
         known = f"The last one is {last.id}." if last else "None is on record."
         raise CommandError(f"This database has no rollout {argument}. {known}", returncode=2)
     return Undo(argument, rollouts)
-
-
-def format_time(time: datetime) -> str:
-    """Return a time as ``--undo`` takes it."""
-    return time.astimezone().isoformat(" ", "seconds")
 
 
 def _read_time(text: str) -> datetime:

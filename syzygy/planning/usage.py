@@ -8,8 +8,10 @@ replica has statistics of its own.
 import re
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from hashlib import sha256
 from typing import NamedTuple, TypeAlias
 
 from django.core.management import CommandError
@@ -32,6 +34,7 @@ QUIET_SECONDS = 5
 POLL_SECONDS = 0.5
 # How many characters of a query a message quotes.
 EXCERPT_LENGTH = 200
+_TEN_YEARS = 10 * 365 * 86_400  # In seconds: since the server began to count.
 
 Name: TypeAlias = tuple[str, str]  # A table and a column. For the whole table, the column is "".
 Names: TypeAlias = set[Name]
@@ -72,6 +75,12 @@ def _find_columns(state: ProjectState) -> dict[Name, Field]:
     }
 
 
+def find_names(state: ProjectState) -> Names:
+    """Return the tables and the columns of the models."""
+    columns = set(_find_columns(state))
+    return columns | {(table, "") for table, _ in columns}
+
+
 def _find_required_columns(state: ProjectState) -> Names:
     """Return the columns that an INSERT can't omit."""
     columns = _find_columns(state)
@@ -90,6 +99,43 @@ def find_used_defaults(query: str, columns: Iterable[Name]) -> Names:
     return {name for name in columns if parsed.omits(*name)}
 
 
+class Use(NamedTuple):
+    """A query that uses a column or a table. ``id`` stands for its text and its database alias."""
+
+    id: str
+    calls: int
+    excerpt: str
+
+
+def read_uses(backend: Backend, name: Name) -> list[Use]:
+    """Return each query that has used a name, on the primary and on its replicas.
+
+    The list is empty if the servers keep no statistics, or if this user may not read them.
+    """
+    table, column = name
+
+    def read(server: Backend) -> dict[str, int]:
+        try:
+            return server.read_query_statistics(re.escape(table), _TEN_YEARS) or {}
+        except DatabaseError as error:
+            if get_code(error) not in ACCESS_DENIED:
+                raise
+            return {}
+
+    readings = {"": read(backend)}
+    for alias in replicas.find_replicas(backend.connection):
+        with suppress(replicas.Unavailable):  # It has printed a warning.
+            readings[alias] = replicas.query(alias, read)
+    uses = []
+    for alias, calls_by_query in readings.items():
+        for query, calls in calls_by_query.items():
+            parsed = parse_query(query)
+            if parsed.uses(*name) and not parsed.reads_all_columns:  # That is "migrate" itself.
+                digest = sha256(f"{alias} {query}".encode()).hexdigest()[:12]
+                uses.append(Use(digest, int(calls), _get_excerpt(query, column or table)))
+    return uses
+
+
 def wait_until_unused(database: Database, dropped: Names, defaults: Names, limit: float) -> Steps:
     """Yield the step that waits until no client relies on these, if a server keeps statistics.
 
@@ -99,7 +145,7 @@ def wait_until_unused(database: Database, dropped: Names, defaults: Names, limit
         return
     watcher = _Watcher(database.backend, Losses(dropped, defaults))
     if watcher.find_statistics():
-        names = ", ".join(sorted(map(_format_name, dropped | defaults)))
+        names = ", ".join(sorted(map(format_name, dropped | defaults)))
         run = partial(watcher.wait, limit)
         yield Step(StepKind.CHECK, f"Wait until no client relies on {names}", run)
 
@@ -208,10 +254,10 @@ class _Watcher:
         if names := find_used_names(query, self.losses.dropped):
             table, column = min(names)
             excerpt = _get_excerpt(query, column or table)
-            return f"{_format_name((table, column))} is still in use{place}: {excerpt}"
+            return f"{format_name((table, column))} is still in use{place}: {excerpt}"
         if names := find_used_defaults(query, self.losses.defaults):
             return (
-                f"The default of {_format_name(min(names))} is still in use{place}, because this "
+                f"The default of {format_name(min(names))} is still in use{place}, because this "
                 f"INSERT omits the column: {_get_excerpt(query)}"
             )
         return None
@@ -230,7 +276,8 @@ class _Watcher:
                 return
 
 
-def _format_name(name: Name) -> str:
+def format_name(name: Name) -> str:
+    """Return "table.column", or the name of a table."""
     table, column = name
     return f"{table}.{column}" if column else table
 

@@ -17,6 +17,7 @@ import traceback
 from collections.abc import Callable
 from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import dataclass
+from datetime import timedelta
 from enum import Enum, auto
 from pathlib import Path
 from typing import Any, NoReturn
@@ -83,6 +84,8 @@ class Command:
     confirms_renames: bool = False
     # The number of the writing statement before which the process is killed.
     kill_at: int | None = None
+    # The setting MIGRATION_DROP_DELAY.
+    drop_delay: timedelta | None = None
 
 
 @dataclass(frozen=True)
@@ -143,7 +146,8 @@ def _execute(command: Command) -> Report:
         with redirect_stdout(output), redirect_stderr(output):
             _set_up_project(command)
             name, *arguments = command.arguments
-            if name == "migrate" and not (command.is_plain or command.kill_at):
+            is_check = "--check" in arguments
+            if name == "migrate" and not (command.is_plain or command.kill_at or is_check):
                 migrate_as_planned(*arguments)
             else:
                 call_command(name, *arguments)
@@ -202,6 +206,7 @@ def _set_up_project(command: Command) -> None:
         ).start()
     else:
         override_settings(INSTALLED_APPS=["syzygy", *APPS]).enable()
+        override_settings(MIGRATION_DROP_DELAY=command.drop_delay).enable()
     mock.patch.multiple(
         MigrationQuestioner,
         ask_rename=lambda *question: command.confirms_renames,
