@@ -190,7 +190,7 @@ class Backend:
         bases = (original,) if issubclass(original, Editor) else (self.editor_class, original)
         with (
             internals.using_editor(self.connection, type("Editor", bases, attributes)),
-            internals.filtering_constraints(self.connection, _hide_prebuilt),
+            internals.filtering_constraints(self.connection, self.select_constraints),
         ):
             yield
 
@@ -245,7 +245,15 @@ class Backend:
             columns = introspection.get_table_description(cursor, table)
             constraints = introspection.get_constraints(cursor, table)
         by_name = {column.name: column for column in columns}
-        return Table(by_name, _hide_prebuilt(lambda: constraints, table))
+        return Table(by_name, self.select_constraints(lambda: constraints, table))
+
+    def select_constraints(self, read: Callable[[], Constraints], table: str) -> Constraints:
+        """Return those of a table's constraints that Django may take for its own."""
+        return {
+            name: constraint
+            for name, constraint in read().items()
+            if not name.startswith(PREBUILT_PREFIX)
+        }
 
     def read_column(self, table: str, name: str) -> Column | None:
         """Return a column of a table, or ``None`` if either doesn't exist."""
@@ -466,11 +474,3 @@ class Backend:
     def _unsupported(self, feature: str) -> NotSupportedError:
         vendor = self.connection.display_name
         return NotSupportedError(f"Syzygy doesn't support {feature} on {vendor}.")
-
-
-def _hide_prebuilt(read: Callable[[], Constraints], table: str) -> Constraints:
-    return {
-        name: constraint
-        for name, constraint in read().items()
-        if not name.startswith(PREBUILT_PREFIX)
-    }

@@ -14,6 +14,7 @@ from syzygy.backends.editor import Editor
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import allowlist, locks, triggers
 from syzygy.backends.statements import Access, Statement, TableSize
+from syzygy.internals import Constraints
 
 _FIND_COLUMN = """
     SELECT NOT attnotnull, pg_get_expr(adbin, adrelid) FROM pg_attribute
@@ -24,6 +25,11 @@ _FIND_KEY_COLUMNS = """
     SELECT attname FROM pg_constraint
     JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY(conkey)
     WHERE conrelid = to_regclass(%s) AND contype = 'p' ORDER BY array_position(conkey, attnum)
+"""
+_FIND_DERIVED_CONSTRAINTS = """
+    SELECT derived.conname FROM pg_constraint derived
+    JOIN pg_constraint own ON (own.oid, own.conrelid) = (derived.conparentid, derived.conrelid)
+    WHERE own.conrelid = to_regclass(%s)
 """
 # reltuples is as old as the last ANALYZE, and the count of live rows as the last statistics reset.
 _FIND_SIZE = """
@@ -182,6 +188,15 @@ class PostgreSQLBackend(Backend):
         for is_nullable, default in self.query_rows(_FIND_COLUMN, *map(self.quote, (table, name))):
             return Column(is_nullable, None if default == "NULL" else default, is_sql=True)
         return None
+
+    def select_constraints(self, read: Callable[[], Constraints], table: str) -> Constraints:
+        constraints = super().select_constraints(read, table)
+        # A foreign key has another constraint for each partition that it refers to. They are
+        # dropped with it, so that Django would fail to drop them.
+        if sum(bool(constraint["foreign_key"]) for constraint in constraints.values()) > 1:
+            for (name,) in self.query_rows(_FIND_DERIVED_CONSTRAINTS, self.quote(table)):
+                constraints.pop(name, None)
+        return constraints
 
     def read_size(self, table: str) -> TableSize | None:
         [(rows, data_bytes, total_bytes)] = self.query_rows(_FIND_SIZE, self.quote(table))
