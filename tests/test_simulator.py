@@ -56,6 +56,10 @@ def test_fixed_seeds_have_no_fault_with_partitions() -> None:
     simulate("--seeds", "1,3", "--partitions")
 
 
+def test_fixed_seeds_have_no_fault_with_a_drop_delay() -> None:
+    simulate("--seeds", "1,3", "--drop-delay", "--pipelines", "normal,undo")
+
+
 def test_fixed_faults_stay_fixed(tmp_path: Path) -> None:
     """Each history is played on the type of database on which its fault was found."""
     lines = REGRESSIONS.read_text().splitlines()

@@ -374,3 +374,14 @@ def test_column_with_a_temporary_default_can_become_text(books: Books) -> None:
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('b')")
     assert column("code") == ["x", "5 %"]
+
+
+def test_column_of_a_postponed_removal_is_not_added_again(books: Books) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "isbn", char(null=True, db_column="code")))
+    migrate()
+    books.add(m.RemoveField("Book", "isbn"))
+    books.add(m.AddField("Book", "code", IntegerField(null=True)))
+    with pytest.raises(CommandError, match="the column code belongs to the field isbn"):
+        migrate("--pre-deploy")
+    assert applied() == ["0001", "0002"]

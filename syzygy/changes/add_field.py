@@ -24,7 +24,30 @@ class AddFieldChange(Change):
     operation: AddField
 
     def validate(self, rollout: Rollout) -> None:
-        """Refuse a name that the shadow column of an earlier rename still occupies."""
+        """Refuse a name that another column still occupies during the rollout."""
+        self._refuse_name_of_removed_field(rollout)
+        self._refuse_name_of_shadow_column(rollout)
+
+    def _refuse_name_of_removed_field(self, rollout: Rollout) -> None:
+        """The order of migrations goes by the names of fields, which ``db_column`` hides."""
+        model = rollout.state.models.get(self.model)
+        # Inside SeparateDatabaseAndState, two fields may share a column on purpose.
+        adds_column = any(self.operation in each.operations for each in rollout.migrations)
+        if rollout.is_backward or not adds_column or model is None:
+            return
+        added = model.fields.get(self.operation.name)
+        if added is None or added.many_to_many:
+            return
+        column = get_column(self.operation.name, added)
+        for name, field in model.fields.items():
+            if field is not added and not field.many_to_many and get_column(name, field) == column:
+                raise CommandError(
+                    f"{self.operation.describe()}: until the rollout is over, the column {column} "
+                    f"belongs to the field {name}. Nothing was applied.\n"
+                    "Give the new field another db_column, or add it in a later rollout."
+                )
+
+    def _refuse_name_of_shadow_column(self, rollout: Rollout) -> None:
         model = rollout.schema.models.models.get(self.model)
         if model is None:
             return
