@@ -10,10 +10,12 @@ from typing import Any
 import pytest
 from django.core.management import call_command
 from django.core.management.base import SystemCheckError
-from django.db import migrations, models
+from django.db import connection, connections, migrations, models
 from django.db.migrations.operations.base import Operation
 
 from syzygy import Stage
+from syzygy.backends.mysql import MySQLBackend
+from syzygy.backends.postgresql import PostgreSQLBackend
 from syzygy.checks import without_stages
 from syzygy.operations import ConvertFields
 from tests.conftest import ROOT, Project
@@ -289,3 +291,31 @@ def test_untested_django(shop: Project, monkeypatch: pytest.MonkeyPatch) -> None
     assert "syzygy.W003" not in check()
     monkeypatch.setattr("django.VERSION", (newest[0], newest[1] + 1, 0, "final", 0))
     assert "syzygy.W003" in check()
+
+
+def test_database_of_another_vendor(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections["other"], "vendor", "oracle")
+    monkeypatch.setattr(connections["other"], "display_name", "Oracle")
+    output = check(tags=["syzygy"])
+    assert 'DATABASES["other"]: (syzygy.W005) Syzygy doesn\'t support Oracle' in output
+
+
+@pytest.mark.parametrize(
+    ("backend", "version", "product"),
+    [
+        (PostgreSQLBackend, "CockroachDB CCL v25.2.0 (x86_64-pc-linux-gnu)", "CockroachDB"),
+        (PostgreSQLBackend, "PostgreSQL 18.1 on x86_64-pc-linux-gnu", None),
+        (MySQLBackend, "8.0.11-TiDB-v8.5.0", "TiDB"),
+        (MySQLBackend, "8.0.40-Vitess", "Vitess"),
+        (MySQLBackend, "10.11.11-MariaDB", None),
+    ],
+)
+def test_server_that_poses_as_a_supported_one(
+    database: None, monkeypatch: pytest.MonkeyPatch, backend: Any, version: str, product: str | None
+) -> None:
+    connection.ensure_connection()
+    connection.connection.create_function("version", 0, lambda: version)
+    monkeypatch.setattr("syzygy.backends.get_backend", backend)
+    assert check() == ""  # It doesn't ask the server.
+    output = check(databases=["default"])
+    assert f"(syzygy.W006) Syzygy doesn't support {product}" in output if product else not output

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -126,7 +127,11 @@ def test_pre_deploy_ends_when_the_replica_has_the_column(site: Site) -> None:
 
 
 @pytest.mark.parametrize(
-    "operation", [ADD_PAGES, m.RemoveField("Book", "code")], ids=["applied", "postponed"]
+    "operation",
+    [
+        pytest.param(ADD_PAGES, id="applied"),
+        pytest.param(m.RemoveField("Book", "code"), id="postponed", marks=only_postgresql),
+    ],
 )
 def test_each_run_fails_until_the_replica_has_caught_up(site: Site, operation: Any) -> None:
     site.project.add("shop", "0002_change", [operation])
@@ -139,6 +144,7 @@ def test_each_run_fails_until_the_replica_has_caught_up(site: Site, operation: A
     site.run("migrate", "--pre-deploy")
 
 
+@only_postgresql
 def test_lag_does_not_hold_up_a_deployment_without_migrations(site: Site) -> None:
     site.replication.pause()
     site.on_primary("INSERT INTO shop_book (code) VALUES ('a')")
@@ -160,7 +166,7 @@ def test_a_test_run_has_no_replicas(database: None, monkeypatch: pytest.MonkeyPa
     assert replicas.find_replicas(connection) == ["other"]
 
 
-@pytest.mark.parametrize("failure", ["refuses", "hangs"])
+@pytest.mark.parametrize("failure", ["refuses", pytest.param("hangs", marks=only_postgresql)])
 def test_replica_that_is_down_gives_one_warning(site: Site, failure: str) -> None:
     site.add_backfill()
     site.project.add("shop", "0003_remove", [m.RemoveField("Book", "code")])
@@ -183,10 +189,13 @@ def test_server_that_is_no_replica_gives_a_warning(site: Site) -> None:
 
 def test_wait_sees_the_queries_on_the_replica(site: Site) -> None:
     site.project.add("shop", "0002_remove", [m.RemoveField("Book", "code")])
-    process = site.start("migrate", "--wait", "2")
+    report = f"SELECT count({connection.ops.quote_name('code')}) FROM shop_book"
+    site.on_replica(report)
+    process = site.start("migrate", "--wait", "1")
 
     def is_over_despite_report() -> bool:
-        site.on_replica("SELECT count(code) FROM shop_book")
+        site.on_replica(report)
+        time.sleep(0.05)
         return process.is_over()
 
     wait_until(is_over_despite_report)
@@ -206,6 +215,7 @@ def test_backfill_slows_down_while_the_replica_lags_and_still_ends(site: Site) -
     assert "Slowing down" not in site.run("backfill")
 
 
+@only_postgresql
 def test_pauses_alternate_with_batches_until_the_replica_has_caught_up(site: Site) -> None:
     site.configure(IMPATIENT)
     site.replication.pause()

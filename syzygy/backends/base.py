@@ -218,6 +218,21 @@ class Backend:
         """
         return nullcontext()
 
+    def can_enclose_migrations(self) -> bool:
+        """Return whether an atomic migration may run inside a transaction that Syzygy begins.
+
+        A schema editor with its own online DDL needs to be outside of any. It either begins none,
+        or commits its own halfway. The latter can't be seen, but such an editor can't have
+        Syzygy's lock timeouts either, which repeat the whole transaction.
+        """
+        if not self.connection.features.can_rollback_ddl:
+            return False
+        editor_class = type(self.connection).SchemaEditorClass
+        if conf.get("MIGRATION_ONLINE_DDL") or editor_class.__module__.startswith("django."):
+            return True
+        has_transaction = editor_class(self.connection).atomic_migration
+        return has_transaction and self.get_lock_timeout() is not None
+
     def get_exchange_sql(self, editor: Any, table: str, column: str, other: str) -> list[str]:
         """Return the statements that exchange the names of two columns. All names are quoted."""
         renames = [(other, "syzygy_name"), (column, other), ("syzygy_name", column)]

@@ -141,7 +141,7 @@ class Alteration:
         options: EditorOptions,
         obstacle: str | None,
     ) -> Step:
-        is_atomic = self.migration.atomic and self.database.connection.features.can_rollback_ddl
+        is_atomic = self.migration.atomic and self.database.backend.can_enclose_migrations()
         prologue = [*preparation.get_lock_sql(collected.statements), *self._get_refresh_sql()]
         prologue = prologue if is_atomic else []
         options = replace(options, replacements=preparation.get_replacements())
