@@ -65,7 +65,7 @@ def find_replicas(connection: BaseDatabaseWrapper) -> list[str]:
 
 # Asking a replica.
 
-# When each alias has last failed, for as long as it hasn't answered since.
+# When each alias has last failed, by time.monotonic(). It has had its warning.
 _failed_at: dict[str, float] = {}
 
 
@@ -81,13 +81,11 @@ def query(alias: str, read: Callable[[Backend], T]) -> T:
     answer: Future[T] = Future()
     Thread(target=_read_into, args=(answer, alias, read), daemon=True).start()
     try:
-        result = answer.result(ANSWER_SECONDS)
+        return answer.result(ANSWER_SECONDS)
     except (Error, TimeoutError) as error:
         reason = get_reason(error) or f"no answer within {ANSWER_SECONDS} seconds"
         _warn_once(alias, f'Continuing without the replica "{alias}": {reason}')
         raise Unavailable(alias) from error
-    _failed_at.pop(alias, None)
-    return result
 
 
 def _read_into(answer: Future[T], alias: str, read: Callable[[Backend], T]) -> None:
