@@ -169,6 +169,17 @@ def test_large_table_changes_online_and_ends_as_with_django(site: Site) -> None:
     assert schema() == schema("other")
 
 
+@pytest.mark.parametrize("site", ["postgis"], indirect=True)
+def test_conversion_of_the_backend_is_not_replaced_by_a_cast(site: Site) -> None:
+    site.add('migrations.AddField("Book", "place", PointField(null=True, spatial_index=False))')
+    site.migrate()
+    execute("UPDATE shop_book SET place = 'SRID=4326;POINT(1 2)' WHERE id = 1")
+    field = "PointField(null=True, spatial_index=False, dim=3)"
+    site.add(f'migrations.AlterField("Book", "place", {field})')
+    assert "with an expression of its own" in site.migrate()
+    assert query("SELECT ST_AsText(place) FROM shop_book WHERE id = 1") == [("POINT Z (1 2 0)",)]
+
+
 def test_wait_sees_the_old_release(site: Site) -> None:
     execute("CREATE EXTENSION pg_stat_statements")
     site.add('migrations.RemoveField("Book", "pages")')

@@ -203,6 +203,8 @@ def _try_statement(
         raise CannotReplace(obstacle)
     new = _read_definition(backend, probe.COPY, column)
     cast = f"::{new.type}" if f" USING {column}::" in statement.sql else ""
+    if statement.matches(r"\bUSING\b") and not cast:  # Such as ST_Force3D() of PostGIS.
+        raise CannotReplace(f"the database backend converts {column} with an expression of its own")
     name = online.get_temporary_name(statement.key)
     return ShadowColumn(statement.key, statement.get("table"), column, name, old.type, new, cast)
 
