@@ -1,4 +1,4 @@
-"""Lets one process at a time migrate a database, and apply each migration once."""
+"""Ensure that one process at a time migrates a database, and that each migration runs once."""
 
 import threading
 import time
@@ -19,18 +19,22 @@ _LOST = (
     "The server has ended the connection that held the migration lock, so another process may be "
     "migrating. Run the command again."
 )
-# What each thread has locked, by the alias of the database. An attempt tells whether it still has.
+_RETRY_INTERVAL = 0.3  # Seconds.
+
+# The locks that are held, by the id of the thread and the alias of the database. Each step of a
+# generator tries to acquire its lock, or confirms that it is still held, and yields the result.
 _held: dict[tuple[int, str], Generator[bool, None, None]] = {}
 
 
 @contextmanager
 def migration_lock(connection: BaseDatabaseWrapper, say: Callable[[str], None]) -> Iterator[None]:
-    """Wait until no other process migrates this database, and keep others out.
+    """Wait until no other process migrates this database, and hold the lock during the block.
 
-    The lock goes when the process dies. ``MIGRATION_LOCK = False`` turns it off.
+    ``say`` prints a line of progress. The lock is released if the process dies.
+    ``MIGRATION_LOCK = False`` turns it off.
     """
     holder = threading.get_ident(), connection.alias
-    # A migration that calls "migrate" is a part of what has the lock already.
+    # A migration that calls "migrate" runs under the lock of the outer command.
     if holder in _held or not conf.get("MIGRATION_LOCK"):
         yield
         return
@@ -38,9 +42,9 @@ def migration_lock(connection: BaseDatabaseWrapper, say: Callable[[str], None]) 
     with closing(attempts) as lock:
         if not next(lock):
             say("Another process is migrating this database. Waiting for it to finish.")
-            connection.close()  # The server may end it while it is idle.
+            connection.close()  # The server may close the connection while it is idle.
             while not next(lock):
-                time.sleep(0.3)
+                time.sleep(_RETRY_INTERVAL)
         _held[holder] = lock
         try:
             yield
@@ -51,8 +55,9 @@ def migration_lock(connection: BaseDatabaseWrapper, say: Callable[[str], None]) 
 def claim(recorder: Recorder, migration: Migration, *, is_applied: bool) -> None:
     """Make sure that no other process has applied or reverted a migration, or is about to.
 
-    ``is_applied`` is what the plan says. Called first in the migration's transaction, this keeps
-    others out until its end, even if the lock is lost meanwhile. Raises ``CommandError``.
+    ``is_applied`` is the state of the migration that the plan expects. Call this at the start of
+    the migration's transaction: it blocks other processes until that transaction ends, even if the
+    migration lock is lost in the meantime. Raises ``CommandError``.
     """
     connection = recorder.connection
     check_lock(connection)
@@ -65,8 +70,11 @@ def claim(recorder: Recorder, migration: Migration, *, is_applied: bool) -> None
 def check_lock(connection: BaseDatabaseWrapper) -> None:
     """Raise ``CommandError`` if this process had the lock, and has lost it."""
     lock = _held.get((threading.get_ident(), connection.alias))
+    if lock is None:
+        return
     try:
-        if lock is not None and not next(lock, False):
-            raise CommandError(_LOST)
+        is_held = next(lock, False)
     except Error as error:
         raise CommandError(f"{_LOST}\n{error}".strip()) from error
+    if not is_held:
+        raise CommandError(_LOST)

@@ -1,13 +1,13 @@
 """The operations of Syzygy 1.x.
 
-They are written to migration files as those of ``syzygy.operations``.
+Migration files import them from ``syzygy.operations``, so that is their ``__module__``.
 """
 
 from functools import cached_property
-from typing import Any
 
 from django.db.migrations import operations
 from django.db.migrations.operations.base import Operation
+from django.db.models import Field
 
 from syzygy.constants import Stage
 
@@ -16,29 +16,29 @@ field_db_default_supported = True
 
 
 class AddField(operations.AddField):
-    """Add a field that a release without it can leave out, until :class:`PostAddField`."""
+    """Add a field that the old release may omit from its INSERTs, until :class:`PostAddField`."""
 
     __module__ = "syzygy.operations"
     stage = Stage.PRE_DEPLOY
 
     def __init__(
-        self, model_name: str, name: str, field: Any, preserve_default: bool = True
+        self, model_name: str, name: str, field: Field, preserve_default: bool = True
     ) -> None:
         super().__init__(model_name, name, _relaxed(field), preserve_default)
 
     @cached_property
     def migration_name_fragment(self) -> str:
-        """Django's, but it can be assigned."""
+        """The same as Django's property, but it can be assigned."""
         return super().migration_name_fragment
 
     def reduce(self, operation: Operation, app_label: str) -> bool | list[Operation]:
-        """Let Django's own take its place in squashed migrations."""
+        """Optimize the operation as Django's ``AddField``, which replaces it when squashing."""
         plain = operations.AddField(self.model_name, self.name, self.field, self.preserve_default)
         return plain.reduce(operation, app_label)
 
 
 class PostAddField(operations.AlterField):
-    """Alter the field as declared, once all releases have it."""
+    """Give the field its declared definition after the rollout."""
 
     __module__ = "syzygy.operations"
     stage = Stage.POST_DEPLOY
@@ -50,17 +50,17 @@ class PostAddField(operations.AlterField):
 
 
 class PreRemoveField(operations.AlterField):
-    """Let a release without the field insert and delete rows."""
+    """Relax a field, so that the new release can insert and delete rows without it."""
 
     __module__ = "syzygy.operations"
     stage = Stage.PRE_DEPLOY
 
     def __init__(
-        self, model_name: str, name: str, field: Any, preserve_default: bool = True
+        self, model_name: str, name: str, field: Field, preserve_default: bool = True
     ) -> None:
         relaxed = _relaxed(field)
         if field.many_to_one or field.one_to_one:
-            relaxed.db_constraint = False
+            relaxed.db_constraint = False  # type: ignore[attr-defined]  # It is a ForeignKey.
         super().__init__(model_name, name, relaxed, preserve_default)
 
     @cached_property
@@ -75,20 +75,22 @@ get_post_add_field_operation = PostAddField
 
 
 def get_pre_remove_field_operation(
-    model_name: str, name: str, field: Any, preserve_default: bool = True
+    model_name: str, name: str, field: Field, preserve_default: bool = True
 ) -> PreRemoveField:
-    """Return the operation. Raises ``ValueError`` for a field with ``db_default``."""
+    """Return a :class:`PreRemoveField`. Raises ``ValueError`` for a field with ``db_default``."""
     if field.has_db_default():
-        raise ValueError(f'"{name}" has a db_default: it can be removed as it is.')
+        raise ValueError(f'"{name}" has a db_default, so it can be removed as it is.')
     return PreRemoveField(model_name, name, field, preserve_default)
 
 
-def _relaxed(field: Any) -> Any:
-    """The field with its default in the database if that suits all rows, else with NULL."""
+def _relaxed(field: Field) -> Field:
+    """Return a copy of a field that an INSERT may omit: with a ``db_default``, or nullable."""
     relaxed = field.clone()
-    is_constant = field.has_default() and not callable(field.default) and field.default is not None
-    if is_constant and not (field.unique or field.remote_field):
+    has_constant_default = (
+        field.has_default() and field.default is not None and not callable(field.default)
+    )
+    if has_constant_default and not field.unique and not field.remote_field:
         relaxed.db_default = field.default
-    elif not (field.has_db_default() or field.many_to_many):
+    elif not field.has_db_default() and not field.many_to_many:
         relaxed.null = True
     return relaxed

@@ -1,7 +1,7 @@
-"""The functions that projects written for Syzygy 1.x call.
+"""The functions of ``syzygy.plan`` in Syzygy 1.x.
 
-They judge the objects they are given, and ignore what is on disk or in a database. If no stage is
-safe, they raise :class:`AmbiguousStage`, and if no order is, :class:`AmbiguousPlan`.
+They judge the objects that they are given, and read neither migration files nor a database. They
+raise :class:`AmbiguousStage` if no stage is safe, and :class:`AmbiguousPlan` if no order is.
 """
 
 from collections.abc import Iterable
@@ -13,68 +13,94 @@ from django.db.migrations.operations.base import Operation
 
 from syzygy.constants import Stage
 from syzygy.exceptions import AmbiguousStage
-from syzygy.stages.decision import find_first_part, judge_migrations
+from syzygy.stages.decision import JudgedMigration, find_first_part, judge_migrations
 from syzygy.stages.schedule import Plan, make_schedule
 
-STAGE_SPLIT = "__stage__"  # Nothing uses it any more.
+STAGE_SPLIT = "__stage__"  # Unused since 2.0.
 
 
 def hash_plan(plan: Plan) -> str:
-    """Return a name for a plan: the same one for the same migrations."""
+    """Return the SHA-1 of the names and directions of the migrations in a plan, in hexadecimal."""
     names = ";".join(f"{migration}:{backward}" for migration, backward in plan)
     return sha1(names.encode(), usedforsecurity=False).hexdigest()
 
 
 def get_operation_stage(operation: Operation) -> Stage | None:
-    """Return the stage of an operation; ``None`` if it changes nothing in the database."""
-    return get_migration_stage(_migration([operation], ""))
+    """Return the stage of an operation, or ``None`` if it changes nothing in the database."""
+    return get_migration_stage(_make_migration([operation], app_label=""))
 
 
 def get_migration_stage(migration: Migration) -> Stage | None:
-    """Return the stage of a migration; ``None`` if it changes nothing in the database."""
-    [(_, _, verdict, *_)] = judge_migrations([migration], None)
+    """Return the stage of a migration, or ``None`` if it changes nothing in the database."""
+    verdict = _judge_alone(migration).verdict
     if not verdict.safe:
         raise AmbiguousStage(migration, verdict.reason, verdict.fix)
     return verdict.stage
 
 
 def must_post_deploy_migration(migration: Migration, backward: bool = False) -> bool | None:
-    """Return whether a migration has to be applied, or undone, after the rollout.
+    """Return whether a migration has to be applied after the rollout, or reverted if ``backward``.
 
-    ``None`` if it changes nothing in the database.
+    Return ``None`` if it changes nothing in the database.
     """
     stage = get_migration_stage(migration)
-    return stage and (stage is Stage.POST_DEPLOY) is not backward
+    if stage is None:
+        return None
+    if backward:
+        return stage is Stage.PRE_DEPLOY
+    return stage is Stage.POST_DEPLOY
 
 
 def get_pre_deploy_plan(plan: Plan) -> Plan:
-    """Return that part of a plan which runs before the rollout."""
-    is_backward = any(is_reverted for _, is_reverted in plan)
-    migrations = [migration for migration, _ in plan][:: -1 if is_backward else 1]
-    graph, found = MigrationGraph(), judge_migrations(migrations, None)
-    # As in 1.x, no migration is split, and code is undone after the rollout.
-    judged = [each._replace(first=[], verdict=each.verdict._replace(code="")) for each in found]
-    for each in judged:
-        graph.add_node(each.key, each.migration)
-        for parent in graph.nodes.keys() & {*each.migration.dependencies}:
-            graph.add_dependency(each.migration, each.key, parent)
-    return make_schedule(graph, judged, is_backward=is_backward).now
+    """Return the part of a plan that runs before the rollout."""
+    is_backward = any(backward for _, backward in plan)
+    migrations = [migration for migration, _ in plan]
+    if is_backward:
+        migrations.reverse()
+
+    judged_migrations = []
+    for judged in judge_migrations(migrations, None):
+        # As in 1.x, no migration runs in two parts. Without the code of its rule, a data migration
+        # isn't recognized as one, so it is reverted after the rollout, as in 1.x.
+        verdict = judged.verdict._replace(code="")
+        judged_migrations.append(judged._replace(first=[], verdict=verdict))
+
+    graph = MigrationGraph()
+    for judged in judged_migrations:
+        graph.add_node(judged.key, judged.migration)
+        for dependency in judged.migration.dependencies:
+            if dependency in graph.nodes:
+                graph.add_dependency(judged.migration, judged.key, dependency)
+    return make_schedule(graph, judged_migrations, is_backward=is_backward).now
 
 
 def partition_operations(
     operations: Iterable[Operation], app_label: str
 ) -> tuple[list[Operation], list[Operation]]:
     """Return the operations that run before the rollout, and those that run after it."""
-    migration = _migration(operations, app_label)
-    [(_, judged, *_)] = judge_migrations([migration], None)
-    first = find_first_part(judged, app_label)
-    if first is None or not all(verdict.safe for _, verdict in judged):
-        raise AmbiguousStage(migration, "It can't be divided.", "Deploy it in two rollouts.")
-    late = [each for position, each in enumerate(migration.operations) if position not in first]
-    return [migration.operations[position] for position in first], late
+    migration = _make_migration(operations, app_label)
+    judged = _judge_alone(migration).operations
+    first_part = find_first_part(judged, app_label)
+    is_safe = all(verdict.safe for _, verdict in judged)
+    if first_part is None or not is_safe:
+        reason = "The operations can't be divided into a pre-deploy and a post-deploy stage."
+        raise AmbiguousStage(migration, reason, "Deploy them in two rollouts.")
+
+    pre_deploy = []
+    post_deploy = []
+    for position, operation in enumerate(migration.operations):
+        if position in first_part:
+            pre_deploy.append(operation)
+        else:
+            post_deploy.append(operation)
+    return pre_deploy, post_deploy
 
 
-def _migration(operations: Iterable[Operation], app_label: str) -> Migration:
+def _judge_alone(migration: Migration) -> JudgedMigration:
+    return next(judge_migrations([migration], None))
+
+
+def _make_migration(operations: Iterable[Operation], app_label: str) -> Migration:
     migration = Migration("operations", app_label)
     migration.operations = list(operations)
     return migration

@@ -1,9 +1,8 @@
-"""The quorum of Syzygy 1.x: parties that count each other."""
+"""The quorum API of Syzygy 1.x, which counts parties. ``migrate --quorum`` doesn't use it."""
 
-from collections.abc import Callable
+import math
 from functools import cache
 from threading import get_ident
-from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
@@ -14,52 +13,71 @@ from syzygy.exceptions import QuorumDissolved
 
 
 class QuorumBase:
-    """Where parties wait for each other. Projects override these methods, ``CacheQuorum`` doesn't.
+    """The interface of a quorum backend.
 
-    A namespace is what the parties have in common. A counter gives each of them a number: the first
-    ones are the first quorum, those that follow are the next.
+    A project's own backend overrides :meth:`join`, :meth:`poll` and :meth:`sever`. ``CacheQuorum``
+    inherits them, and implements :meth:`read` and :meth:`increment` instead.
+
+    The parties that wait for each other share a namespace. A counter gives each party a ticket.
+    For a quorum of 3, the tickets 1 to 3 form the first group, and 4 to 6 the second. A group is
+    identified by its last ticket.
     """
 
-    ask: Callable[..., Any]
-    count: Callable[..., int]
-
     def __init__(self) -> None:
-        # The last number of the quorum that each thread joined; for 0, that any of them did.
-        self._joined: dict[tuple[str, int], int] = {}
+        # The group that each thread has joined last, by the namespace and the id of the thread.
+        self._thread_groups: dict[tuple[str, int], int] = {}
+        # The group that any thread has joined last, by the namespace.
+        self._latest_groups: dict[str, int] = {}
+
+    def read(self, namespace: str, name: str) -> int | None:
+        """Return the value of a counter, or ``None`` if it doesn't exist."""
+        raise NotImplementedError
+
+    def increment(self, namespace: str, name: str, step: int = 1) -> int:
+        """Atomically add to a counter, and return the new value."""
+        raise NotImplementedError
 
     def join(self, namespace: str, quorum: int) -> bool:
-        """Join, and return whether this party completes the quorum."""
+        """Join a group of ``quorum`` parties, and return whether this party completes it."""
         if quorum < 1:
             raise ValueError(f"A quorum needs at least 1 party, not {quorum}.")
-        number = self.count(namespace, "joined")
-        last = number + -number % quorum
-        self._joined[namespace, get_ident()] = self._joined[namespace, 0] = last
-        return number == last and not self.ask(namespace, "get", f"severed-{last}")
+        ticket = self.increment(namespace, "joined")
+        last_ticket = math.ceil(ticket / quorum) * quorum
+        self._thread_groups[namespace, get_ident()] = last_ticket
+        self._latest_groups[namespace] = last_ticket
+        return ticket == last_ticket and not self._is_severed(namespace, last_ticket)
 
     def poll(self, namespace: str, quorum: int) -> bool:
-        """Return whether the quorum that this party joined is complete.
+        """Return whether the group that this party has joined is complete.
 
-        Raises ``QuorumDissolved`` if it was severed.
+        Raises ``QuorumDissolved`` if it was severed, or if its counter is lost.
         """
-        last = self._get_last(namespace, quorum)
-        if self.ask(namespace, "get", f"severed-{last}"):
+        last_ticket = self._get_last_ticket(namespace, quorum)
+        if self._is_severed(namespace, last_ticket):
             self.sever(namespace, quorum)
             raise QuorumDissolved("Another party of the quorum failed or left.")
-        number = self.ask(namespace, "get", "joined")
-        if number is None and (namespace, 0) in self._joined:
-            raise QuorumDissolved("The cache has forgotten the quorum.")
-        return (number or 0) >= last
+        issued_tickets = self.read(namespace, "joined")
+        if issued_tickets is None and namespace in self._latest_groups:
+            raise QuorumDissolved("The cache has lost the state of the quorum.")
+        return (issued_tickets or 0) >= last_ticket
 
     def sever(self, namespace: str, quorum: int) -> None:
-        """Dissolve the quorum. Who hears of it does so, too; when all have, it is over."""
-        last = self._get_last(namespace, quorum)
-        if self.count(namespace, f"severed-{last}") == quorum:
-            missing = last - (self.ask(namespace, "get", "joined") or 0)
-            self.count(namespace, "joined", max(missing, 0))
+        """Dissolve the group. Each other party confirms that at its next :meth:`poll`."""
+        last_ticket = self._get_last_ticket(namespace, quorum)
+        confirmations = self.increment(namespace, f"severed-{last_ticket}")
+        if confirmations == quorum:
+            # Use up the remaining tickets, so that the next party starts a new group.
+            issued_tickets = self.read(namespace, "joined") or 0
+            remaining_tickets = max(last_ticket - issued_tickets, 0)
+            self.increment(namespace, "joined", remaining_tickets)
 
-    def _get_last(self, namespace: str, quorum: int) -> int:
-        last = self._joined.get((namespace, 0), quorum)
-        return self._joined.get((namespace, get_ident()), last)
+    def _is_severed(self, namespace: str, last_ticket: int) -> bool:
+        return bool(self.read(namespace, f"severed-{last_ticket}"))
+
+    def _get_last_ticket(self, namespace: str, quorum: int) -> int:
+        """Return the group of this thread, or else that of another thread, or else the first."""
+        latest_group = self._latest_groups.get(namespace, quorum)
+        return self._thread_groups.get((namespace, get_ident()), latest_group)
 
 
 QuorumDisolved = QuorumDissolved  # As 1.x spelled it.
@@ -84,10 +102,10 @@ def join_quorum(namespace: str, quorum: int) -> bool:
 
 
 def poll_quorum(namespace: str, quorum: int) -> bool:
-    """Return whether it is complete. Raises ``QuorumDissolved`` if it was severed."""
+    """Return whether the quorum is complete. Raises ``QuorumDissolved`` if it was severed."""
     return _get_backend().poll(namespace, quorum)
 
 
 def sever_quorum(namespace: str, quorum: int) -> None:
-    """Dissolve the quorum, also for the parties that have yet to join."""
+    """Dissolve the quorum, even for the parties that haven't joined yet."""
     _get_backend().sever(namespace, quorum)

@@ -8,14 +8,18 @@ operation if it only adds a constraint, and refuses the rollout otherwise.
 from collections import defaultdict
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any
+from typing import TypeAlias
 
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
+from django.db.models import Field
 from django.db.models.options import normalize_together
 
-from syzygy.stages.fields import ModelKey, find_field, has_constraint, has_room
+from syzygy.stages.fields import ModelKey, find_field, get_options, has_constraint, has_room
+
+# The entries of unique_together, each a tuple of field names.
+UniqueSets: TypeAlias = set[tuple[str, ...]]
 
 
 class Restriction(Enum):
@@ -28,7 +32,7 @@ class Restriction(Enum):
     SMALLER_TYPE = auto()
 
 
-def find_restrictions(old: Any, new: Any) -> set[Restriction]:
+def find_restrictions(old: Field, new: Field) -> set[Restriction]:
     """Return the ways in which the column of the field ``new`` is stricter than that of ``old``."""
     restrictions = set()
     if old.null and not new.null:
@@ -44,16 +48,16 @@ def find_restrictions(old: Any, new: Any) -> set[Restriction]:
     return restrictions
 
 
-def get_unique_sets(unique_together: Any) -> set[tuple[str, ...]]:
+def get_unique_sets(unique_together: UniqueSets | None) -> UniqueSets:
     """Return the tuples of field names in a value of ``unique_together``, which may be ``None``."""
     return set(normalize_together(unique_together or ()))
 
 
 @dataclass(frozen=True)
 class Reversal:
-    """The operation that lifts what an earlier operation has restricted.
+    """The operation that lifts a restriction which an earlier operation has added.
 
-    ``is_complete`` is true if none of the restrictions of the earlier operation is left.
+    ``is_complete`` is true if it lifts all restrictions of the earlier operation.
     """
 
     operation: Operation
@@ -73,11 +77,11 @@ class RestrictionLog:
         self._fields: dict[tuple[ModelKey, str], dict[ops.AlterField, set[Restriction]]] = (
             defaultdict(dict)
         )
-        self._unique_sets: dict[ModelKey, dict[Operation, set[tuple[str, ...]]]] = defaultdict(dict)
+        self._unique_sets: dict[ModelKey, dict[Operation, UniqueSets]] = defaultdict(dict)
         self._constraints: dict[tuple[ModelKey, str], Operation] = {}
 
     def record(self, operation: Operation, model: ModelKey, state: ProjectState) -> None:
-        """Note an operation on a model. ``state`` is the state before the operation."""
+        """Record an operation on a model. ``state`` is the state before the operation."""
         if isinstance(operation, ops.AlterField):
             self._alter_field(operation, model, state)
         elif isinstance(operation, ops.RenameField):
@@ -101,33 +105,40 @@ class RestrictionLog:
         for earlier, restrictions in earlier_operations.items():
             lifted = restrictions & find_restrictions(operation.field, earlier.field)
             if lifted:
-                self.reversals.setdefault(earlier, Reversal(operation, lifted == restrictions))
-            else:  # If it was lifted, it is back: the new release has the restriction.
+                is_complete = lifted == restrictions
+                self.reversals.setdefault(earlier, Reversal(operation, is_complete))
+            else:
+                # The new release has the restriction, even if another operation had lifted it.
                 self.reversals.pop(earlier, None)
         old_field = find_field(state, *model, operation.name)
         if old_field is not None:
             earlier_operations[operation] = find_restrictions(old_field, operation.field)
 
     def _remove_field(self, operation: ops.RemoveField, model: ModelKey) -> None:
-        for earlier, restrictions in self._fields.pop((model, operation.name), {}).items():
+        earlier_operations = self._fields.pop((model, operation.name), {})
+        for earlier, restrictions in earlier_operations.items():
             # The new release omits the column, and its default fits into any type.
             if restrictions - {Restriction.SMALLER_TYPE}:
                 self.reversals.setdefault(earlier, Reversal(operation, is_complete=False))
 
     def _delete_model(self, operation: ops.DeleteModel, model: ModelKey) -> None:
         # The new release doesn't write to the table, but it deletes rows that the table refers to.
-        for key in [key for key in self._fields if key[0] == model]:
-            for earlier, restrictions in self._fields.pop(key).items():
+        field_names = [name for owner, name in self._fields if owner == model]
+        for name in field_names:
+            earlier_operations = self._fields.pop((model, name))
+            for earlier, restrictions in earlier_operations.items():
                 if Restriction.FOREIGN_KEY in restrictions:
                     self.reversals.setdefault(earlier, Reversal(operation, is_complete=False))
 
     def _alter_unique_together(
         self, operation: ops.AlterUniqueTogether, model: ModelKey, state: ProjectState
     ) -> None:
-        options = state.models[model].options if model in state.models else {}
+        options = get_options(model, state.models)
         before = get_unique_sets(options.get("unique_together"))
         after = get_unique_sets(operation.option_value)
+        removed = before - after
         for earlier, added in self._unique_sets[model].items():
-            if added & (before - after):
-                self.reversals.setdefault(earlier, Reversal(operation, added.isdisjoint(after)))
+            if added & removed:
+                is_complete = added.isdisjoint(after)
+                self.reversals.setdefault(earlier, Reversal(operation, is_complete))
         self._unique_sets[model][operation] = after - before

@@ -7,15 +7,13 @@ skips the addition. Without ``--pre-deploy`` that order never occurs, and nothin
 
 from collections.abc import Container, Iterator
 from copy import copy
-from typing import Any
 
-from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.operations.base import Operation
 
 from syzygy.stages.fields import has_constraint
-from syzygy.stages.ordering import Key
+from syzygy.stages.ordering import Key, get_migration
 from syzygy.stages.restrictions import get_unique_sets
 
 
@@ -51,8 +49,12 @@ def removes_constraint_of(later: Operation, earlier: Operation) -> bool:
 def skip(
     graph: MigrationGraph, adding: Key, addition: Operation, removing: Key, removal: Operation
 ) -> None:
-    """Replace two migrations in the graph with copies that never create the constraint."""
-    _replace(graph, adding, Skipped(addition, f"{graph.nodes[removing]} removes the constraint"))
+    """Replace two migrations in the graph with copies that never create the constraint.
+
+    ``addition`` is an operation of the migration ``adding``, and ``removal`` one of ``removing``.
+    """
+    removing_migration = get_migration(graph, removing)
+    _replace(graph, adding, Skipped(addition, f"{removing_migration} removes the constraint"))
     # The other kinds of removal set a definition, and work whether the constraint exists or not.
     if isinstance(removal, ops.RemoveConstraint):
         _replace(graph, removing, Skipped(removal, "the constraint is never created"))
@@ -63,7 +65,7 @@ def restore_skipped(graph: MigrationGraph, applied: Container[Key]) -> None:
     for key in graph.nodes:
         if key in applied:
             continue
-        for operation in _get_migration(graph, key).operations:
+        for operation in get_migration(graph, key).operations:
             for later_key, later in _find_applied_successors(graph, key, applied):
                 if removes_constraint_of(later, operation):
                     skip(graph, key, operation, later_key, later)
@@ -84,20 +86,17 @@ def _find_applied_successors(
     graph: MigrationGraph, key: Key, applied: Container[Key]
 ) -> Iterator[tuple[Key, Operation]]:
     """Yield the operations of the applied migrations that follow one in its app, in order."""
+    app_label, _ = key
     for later_key in reversed(graph.backwards_plan(key)):
-        if later_key in applied and later_key[0] == key[0]:
-            for operation in _get_migration(graph, later_key).operations:
+        later_label, _ = later_key
+        if later_key in applied and later_label == app_label:
+            for operation in get_migration(graph, later_key).operations:
                 yield later_key, operation
 
 
 def _replace(graph: MigrationGraph, key: Key, skipped: Skipped) -> None:
-    migration = copy(_get_migration(graph, key))
-    operations: list[Any] = list(migration.operations)
+    migration = copy(get_migration(graph, key))
+    operations = list(migration.operations)
     operations[operations.index(skipped.operation)] = skipped
     migration.operations = operations
     graph.nodes[key] = migration
-
-
-def _get_migration(graph: MigrationGraph, key: Key) -> Migration:
-    migration: Any = graph.nodes[key]  # Only a graph that is being built has nodes without one.
-    return migration  # type: ignore[no-any-return]

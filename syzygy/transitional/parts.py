@@ -3,14 +3,17 @@
 from typing import Any, TypeAlias
 
 from django.db.migrations.state import ProjectState
-from django.db.models.options import normalize_together
+from django.db.models import Field
 
-from syzygy.stages.fields import change, has_constraint, has_room
+from syzygy.stages.fields import ModelKey, change, has_constraint, has_room
+from syzygy.stages.restrictions import UniqueSets, get_unique_sets
 
-# App label, name of the model, and name of a field, or a tuple for what is unique or checked: the
-# name of a constraint, or the fields in ``unique_together``.
+# The app label, the model's name in lower case, and one of:
+# - the name of a field;
+# - a tuple that only has the name of a constraint;
+# - a tuple of field names, for an entry of unique_together.
 PartKey: TypeAlias = tuple[str, str, Any]
-# The field or constraint for each key; ``None`` if there is none.
+# The field, the constraint or the entry of unique_together for each key. None if it is absent.
 Parts: TypeAlias = dict[PartKey, Any]
 
 # The options of a field that affect its column, apart from the column's type.
@@ -27,10 +30,12 @@ _OPTIONS_BESIDE_TYPE = (
 )
 
 
-def keep_relaxations(declared: Any, actual: Any, altered: Any) -> Any:
-    """Return an altered field, as relaxed as the actual one in all that it doesn't change.
+def keep_relaxations(declared: Field, actual: Field, altered: Field) -> Field:
+    """Return the field of an ``AlterField``, with the temporary changes that have to outlast it.
 
-    ``declared`` is the field before the alteration. Defaults are left to the caller.
+    ``declared`` is the field as the applied migrations declare it, ``actual`` is the field with
+    its temporary changes, and ``altered`` is the field of the operation. A temporary change is kept
+    if the operation doesn't change that property of the column. The caller handles defaults.
     """
     field = altered
     is_widened = has_room(actual, altered) and not has_room(altered, actual)
@@ -45,24 +50,33 @@ def keep_relaxations(declared: Any, actual: Any, altered: Any) -> Any:
     return field
 
 
-def with_type(field: Any, other: Any) -> Any:
-    """Return a field with the options of one, and the type of another."""
-    return change(other, **{name: getattr(field, name, None) for name in _OPTIONS_BESIDE_TYPE})
+def with_type(field: Field, other: Field) -> Field:
+    """Return a field with the options of ``field``, and the type of ``other``."""
+    options = {name: getattr(field, name, None) for name in _OPTIONS_BESIDE_TYPE}
+    return change(other, **options)
 
 
 def get_part(state: ProjectState, key: PartKey) -> Any:
-    """Return the field or the constraint that a model has; ``None`` if there is none."""
-    model = state.models[key[:2]]
-    parts = {(each.name,): each for each in model.options["constraints"]} | model.fields
-    return parts.get(key[2]) or (key[2] if key[2] in get_together(state, key[:2]) else None)
+    """Return the field, the constraint or the entry of ``unique_together``, or ``None``."""
+    app_label, model_name, name = key
+    model_state = state.models[app_label, model_name]
+    if name in model_state.fields:
+        return model_state.fields[name]
+    for constraint in model_state.options["constraints"]:
+        if name == (constraint.name,):
+            return constraint
+    if name in get_together(state, (app_label, model_name)):
+        return name
+    return None
 
 
-def get_together(state: ProjectState, model: tuple[str, str]) -> set[Any]:
-    """Return the sets of fields in ``unique_together``."""
-    return set(normalize_together(state.models[model].options.get("unique_together") or ()))
+def get_together(state: ProjectState, model: ModelKey) -> UniqueSets:
+    """Return the tuples of field names in the ``unique_together`` of a model."""
+    options = state.models[model].options
+    return get_unique_sets(options.get("unique_together"))
 
 
 def copy_models(state: ProjectState) -> ProjectState:
-    """Return a copy of a state without its rendered models, which operations change quickly."""
+    """Return a copy of a state without rendered models, so that operations needn't render any."""
     models = {key: model.clone() for key, model in state.models.items()}
     return ProjectState(models, real_apps=state.real_apps)
