@@ -219,7 +219,7 @@ def test_data_migration_does_not_overtake_a_database_default_for_nulls(books: Bo
     books.deploy("'a', NULL", plan=char(null=True))
     books.add(m.AlterField("Book", "plan", char(db_default="trial")))
     books.add(m.RunPython(mark_as_legacy, NOOP))
-    with pytest.raises(CommandError, match=r"It follows shop\.0002_step"):
+    with pytest.raises(CommandError, match=r"It depends on shop\.0002_step"):
         migrate(PRE)
     assert column("plan") == [None]
 
@@ -321,7 +321,7 @@ def test_data_migration_does_not_overtake_a_changed_database_default(books: Book
     books.deploy(n=IntegerField(null=True, db_default=1))
     books.add(m.AlterField("Book", "n", IntegerField(null=True, db_default=2)))
     books.add(m.RunPython(create_book, NOOP))
-    with pytest.raises(CommandError, match=r"It follows shop\.0002_step"):
+    with pytest.raises(CommandError, match=r"It depends on shop\.0002_step"):
         migrate(PRE)
 
 
