@@ -324,6 +324,10 @@ class Backend:
         assumption = f"Syzygy doesn't know the locks of {self.connection.display_name}"
         return [Access(statement.table, unknown, Work.REWRITE, assumption)]
 
+    def get_online_sql(self, statement: Statement, forecast: Forecast) -> str:
+        """Return a statement as it is sent for a guarded table, which it must not lock for long."""
+        return statement.sql
+
     # Slow statements.
 
     def without_time_limits(self, *, is_atomic: bool) -> AbstractContextManager[object]:

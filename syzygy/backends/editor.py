@@ -50,6 +50,9 @@ class EditorOptions:
     that SQL has added to a table. With ``separates_constraints``, a new column gets its constraints
     by statements of their own, so that they can be built online.
 
+    ``is_guarded`` tells whether the server is to refuse a statement rather than lock a table for
+    long. Only MySQL and MariaDB can do that.
+
     ``replacements`` has a function for each statement whose work was done ahead, by the statement's
     key. It returns what runs instead, or ``None`` if the statement has to run after all.
 
@@ -59,6 +62,7 @@ class EditorOptions:
     find_views: Callable[[str, str | None], list[str]] | None = None
     is_temporary: bool = False
     separates_constraints: bool = False
+    is_guarded: Callable[[str], bool] = lambda table: False
     replacements: Mapping[str, Callable[[], Iterable[str] | None]] = field(default_factory=dict)
     collected: list[Statement] = field(default_factory=list)
     forecast: Forecast = field(default_factory=Forecast)

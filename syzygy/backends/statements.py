@@ -81,12 +81,17 @@ class Work(IntEnum):
 
 @dataclass(frozen=True)
 class Access:
-    """What a statement does to a table. ``assumption`` says why ``work`` is only the worst case."""
+    """What a statement does to a table.
+
+    ``assumption`` says why ``work`` is only the worst case, and ``reason`` why the server has no
+    way to do the work without blocking.
+    """
 
     table: str
     lock: Lock
     work: Work = Work.NONE
     assumption: str = ""
+    reason: str = ""
 
 
 class TableSize(NamedTuple):

@@ -19,6 +19,7 @@ from django.db.migrations.operations.base import Operation
 
 from syzygy import internals
 from syzygy.backends import errors, get_backend
+from syzygy.backends.editor import EditorOptions
 from syzygy.backends.statements import Statement
 from syzygy.journal import ChangeKey, ChangeStatus, Journal, Kind, MigrationKey, TemporaryChange
 from syzygy.operations import ConvertFields
@@ -116,7 +117,7 @@ class _Progress:
             is_ddl = locks_table(self.left[0])
             try:
                 with nullcontext() if is_ddl else transaction.atomic(self.connection.alias):
-                    self.backend.execute_ddl(self.left[0])
+                    self._execute(self.left[0], is_ddl=is_ddl)
                     del self.left[0]
                     self.save()
             except DatabaseError as error:
@@ -130,6 +131,13 @@ class _Progress:
                 # Otherwise an earlier run could restore only one of the keys of a join table.
                 if errors.get_code(error) != errors.DUPLICATE_FOREIGN_KEY:
                     raise
+
+    def _execute(self, sql: str, *, is_ddl: bool) -> None:
+        if not is_ddl:  # Django's editor refuses any statement inside a transaction.
+            self.backend.execute_ddl(sql)
+            return
+        with self.connection.schema_editor() as editor:
+            editor.execute(sql, None)
 
 
 def _is_only_sql(operation: Operation) -> bool:
@@ -205,8 +213,13 @@ def _complete(database: Database, progress: _Progress) -> Steps:
     statements = [Statement(sql) for sql in progress.left]
     description = "Complete an interrupted operation"
     owner, table = progress.row.owner, statements[0].table
+
+    def run() -> None:
+        with database.backend.editing(EditorOptions(is_guarded=database.is_guarded)):
+            progress.finish()
+
     try:
-        yield Step(StepKind.SCHEMA, description, progress.finish, owner, table, statements)
+        yield Step(StepKind.SCHEMA, description, run, owner, table, statements)
     except DatabaseError as error:
         if not database.connection.is_usable():
             raise

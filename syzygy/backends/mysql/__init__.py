@@ -3,8 +3,8 @@
 import re
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from copy import copy
 from dataclasses import replace
+from functools import cached_property
 from typing import Any
 
 from django.core.management import CommandError
@@ -12,34 +12,18 @@ from django.db import DatabaseError, ProgrammingError
 from django.db.models import CharField, TextField
 
 from syzygy.backends import binlog, errors
-from syzygy.backends.base import PROBE_TABLE, ROW_LOCKS, Backend, Column, LogPosition, SyncedSide
-from syzygy.backends.editor import Editor
+from syzygy.backends.base import PROBE_TABLE, Backend, Column, LogPosition, SyncedSide
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.statements import Access, Blocks, Lock, Statement, TableSize, Work
-from syzygy.internals import Fragment
+from syzygy.backends.mysql import locks, online, probe
+from syzygy.backends.mysql.editor import MySQLEditor
+from syzygy.backends.mysql.online import Algorithm
+from syzygy.backends.statements import Access, Statement, TableSize
 from syzygy.output import say
-from syzygy.stages.fields import get_kind
-
-# Every ALTER TABLE takes the metadata lock for a moment. The other two are what the server holds
-# meanwhile, by the names of its LOCK clause. See "Online DDL Operations" in the manual of MySQL.
-METADATA_LOCK = Lock(Blocks.READS_AND_WRITES, "metadata lock")
-ONLINE = Lock(Blocks.NOTHING, "LOCK=NONE")
-SHARED = Lock(Blocks.WRITES, "LOCK=SHARED")
 
 _FIND_COLUMN = """
     SELECT is_nullable = 'YES', column_default,
         extra LIKE '%%DEFAULT_GENERATED%%' OR version() LIKE '%%MariaDB%%'
     FROM information_schema.columns
-    WHERE table_schema = database() AND table_name = %s AND column_name = %s
-"""
-# What SQL may have added to a column, and a MODIFY from the model would remove.
-_FIND_ATTRIBUTES = """
-    SELECT nullif(collation_name, table_collation), column_comment, extra
-    FROM information_schema.columns JOIN information_schema.tables USING (table_schema, table_name)
-    WHERE table_schema = database() AND table_name = %s AND column_name = %s
-"""
-_FIND_TYPE = """
-    SELECT column_type FROM information_schema.columns
     WHERE table_schema = database() AND table_name = %s AND column_name = %s
 """
 _FIND_SIZE = """
@@ -83,92 +67,12 @@ _FIND_QUERIES = """
 """
 _MIGRATION_LOCK = "CONCAT('syzygy:', SHA2(DATABASE(), 224))"
 
-# A new nullable foreign key. The column is empty, but to check that, the server would copy the
-# table and block writes meanwhile. With foreign_key_checks = 0 it doesn't.
-_NEW_RELATION = re.compile(
-    r"ALTER TABLE \S+ ADD COLUMN \S+ [\w()]+( UNSIGNED)? NULL( UNIQUE)? ?, ADD CONSTRAINT .+"
-)
-_LITERAL_DEFAULT_OF_TEXT = re.compile(r"^(\w*text) DEFAULT ('.*')((?: NOT)? NULL)$", re.DOTALL)
-_MODIFY_NULL = re.compile(r"MODIFY `(?P<column>[^`]+)` (?P<type>[\w(), ]+?)( NOT)? NULL")
-# The names that the catalog has for Django's types.
-_TYPE_NAMES = {
-    "bool": "tinyint",
-    "double precision": "double",
-    "integer": "int",
-    "numeric": "decimal",
-}
 _CHANGED_TABLE = re.compile(
     r"\b(?:TABLE|VIEW|ON)\s+(?:IF\s+(?:NOT\s+)?EXISTS\s+)?(`[^`]+`|[^\s(]+)", re.IGNORECASE
 )
 # The table doesn't exist yet, or the word after "ON" in a RunSQL is no name of a table at all.
 _NO_TABLE = {*errors.UNDEFINED_TABLE, 1064, 1103}
 _NEEDS_SUPER_PRIVILEGE = 1419
-
-
-def _normalize_type(name: str) -> str:
-    name = name.lower().replace(", ", ",")
-    for alias, canonical in _TYPE_NAMES.items():
-        name = name.replace(alias, canonical)
-    return re.sub(r"int\(\d+\)", "int", name)  # The display width means nothing.
-
-
-def _has_temporary_default(field: Any) -> bool:
-    return hasattr(field.db_default, "purpose")
-
-
-class MySQLEditor(Editor):
-    """Sets and drops temporary defaults, for which Django's statements don't always work."""
-
-    def quote_value(self, value: Any) -> str:
-        """Return the SQL of a value. For some types Django returns bytes."""
-        if isinstance(value, bytes):
-            return f"x'{value.hex()}'"
-        quoted: str | bytes = super().quote_value(value)
-        return quoted.decode() if isinstance(quoted, bytes) else quoted
-
-    def get_default_change(
-        self, build: Callable[[], Fragment], model: Any, fields: tuple[Any, Any], *, drop: bool
-    ) -> Fragment:
-        """Return the clause that changes the default of a column."""
-        old_field, new_field = fields
-        # After DROP DEFAULT, a column that allows NULL has no default at all, not even NULL.
-        sets_null = drop and new_field.null
-        if self.is_large_object(new_field) and (sets_null or _has_temporary_default(new_field)):
-            # MySQL has no SET DEFAULT for these types. NULL or NOT NULL changes in another clause.
-            field = copy(new_field)
-            field.null = old_field.null
-            definition, params = self.column_sql(model, field)
-            definition = str(definition).replace(" UNIQUE", "")
-            sql = f"MODIFY {self.quote_name(field.column)} {definition}"
-            return self._keep_attributes(model, old_field, sql), list(params or ())
-        if sets_null:
-            return f"ALTER COLUMN {self.quote_name(new_field.column)} SET DEFAULT NULL", []
-        return build()
-
-    def amend_column_type(self, field: Any, definition: str) -> str:
-        """Correct a temporary default, which Django writes as it suits the column's old type."""
-        if not _has_temporary_default(field):
-            return definition
-        # MySQL accepts the default of a text column only as an expression.
-        definition = _LITERAL_DEFAULT_OF_TEXT.sub(r"\1 DEFAULT (\2)\3", definition)
-        return definition.replace("%", "%%")  # Django formats the statement later.
-
-    def amend_column_change(self, model: Any, field: Any, sql: str) -> str:
-        """Let a temporary change keep what SQL has added to a column."""
-        return self._keep_attributes(model, field, sql) if self.syzygy_options.is_temporary else sql
-
-    def _keep_attributes(self, model: Any, field: Any, sql: str) -> str:
-        """Add to a MODIFY clause what the column has, and the clause would remove."""
-        backend = MySQLBackend(self.connection)
-        rows = backend.query_rows(_FIND_ATTRIBUTES, model._meta.db_table, field.column)
-        for collation, comment, extra in rows:
-            if collation and " COLLATE " not in sql and get_kind(field) == "text":
-                sql += f" COLLATE {self.quote_name(collation)}"
-            if on_update := re.search(r"on update \w+(\(\d?\))?", extra, re.IGNORECASE):
-                sql += f" {on_update[0]}"
-            if comment and " COMMENT " not in sql:
-                sql += f" COMMENT {self.quote_value(comment).replace('%', '%%')}"
-        return sql
 
 
 class MySQLBackend(Backend):
@@ -184,6 +88,10 @@ class MySQLBackend(Backend):
     has_recent_query_statistics = True
     sql_is_same = "CAST({} AS BINARY) <=> CAST({} AS BINARY)"  # A collation may ignore case.
     sql_random_uuid = {"uuid": "uuid()", "char(32)": "replace(uuid(), '-', '')"}
+    long_lock_advice = (
+        "To copy a table without blocking writes, make the change with pt-online-schema-change "
+        '(gh-ost can\'t handle foreign keys), and record the migration with "migrate --fake".'
+    )
     conversion_warning = (
         "Writes to {table} may wait for a second while its columns and triggers change."
     )
@@ -276,42 +184,25 @@ class MySQLBackend(Backend):
         return sorted(views)
 
     def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
-        table = statement.table
-        if statement.matches(r"^(UPDATE|DELETE|INSERT|REPLACE)\b"):
-            is_scan = statement.matches(r"^(UPDATE|DELETE)\b") and not statement.is_prepared
-            return [Access(table, ROW_LOCKS, Work.SCAN if is_scan else Work.NONE)]
-        if statement.matches(r"^CREATE (FULLTEXT|SPATIAL) INDEX\b"):
-            return [Access(table, SHARED, Work.SCAN)]
-        if statement.matches(r"^CREATE (UNIQUE )?INDEX\b"):
-            return [Access(table, ONLINE, Work.SCAN)]
-        if statement.matches(r"^ALTER TABLE\b"):
-            return [self._analyze_alteration(statement, forecast)]
-        if statement.matches(r"^(CREATE|DROP|RENAME|TRUNCATE)\b"):
-            return [Access(table, METADATA_LOCK)]
-        return []
+        prober = self._prober if self._is_worth_probing(statement.table, forecast) else None
+        access = locks.analyze(statement, forecast, prober)
+        return [access] if access else []
 
-    def _analyze_alteration(self, statement: Statement, forecast: Forecast) -> Access:
-        table = statement.table
-        if _NEW_RELATION.match(statement.sql) or self._changes_only_nullability(
-            statement, forecast
-        ):
-            return Access(table, ONLINE, Work.REWRITE)
-        if statement.matches(r"(?<!DROP )\b(FOREIGN KEY|CHECK) \(|\bSTORED\b"):
-            return Access(table, SHARED, Work.REWRITE)
-        if statement.matches(r"\b(MODIFY|CHANGE|CONVERT|ENGINE|PRIMARY KEY)\b|ADD .* DEFAULT \("):
-            return Access(table, SHARED, Work.REWRITE, "the statement wasn't tried")
-        if statement.matches(r"\bADD COLUMN\b.*\bUNIQUE\b"):
-            return Access(table, ONLINE, Work.REWRITE)
-        if statement.matches(r"\bUNIQUE\b|\bADD (INDEX|KEY)\b"):
-            return Access(table, ONLINE, Work.SCAN)
-        return Access(table, METADATA_LOCK)
+    def get_online_sql(self, statement: Statement, forecast: Forecast) -> str:
+        if not (online.takes_algorithm(statement.sql) and probe.can_try(statement.sql)):
+            return statement.sql
+        try:
+            answer = self._prober.probe(statement, forecast).answer
+        except probe.CannotProbe:
+            return statement.sql  # The plan has the reason, from analyze().
+        return answer.add_to(statement.sql) if isinstance(answer, Algorithm) else statement.sql
 
-    def _changes_only_nullability(self, statement: Statement, forecast: Forecast) -> bool:
-        match = _MODIFY_NULL.fullmatch(statement.get("changes"))
-        if not match or forecast.mentions(statement.table, f"MODIFY `{match['column']}`"):
-            return False
-        current = self.query_value(_FIND_TYPE, statement.table, match["column"])
-        return current is not None and _normalize_type(current) == _normalize_type(match["type"])
+    @cached_property
+    def _prober(self) -> probe.Prober:
+        return probe.Prober(self)
+
+    def _is_worth_probing(self, table: str, forecast: Forecast) -> bool:
+        return self.is_large(forecast.get_current_name(table)) and not forecast.creates(table)
 
     def prepare_backfill(self) -> None:
         # The server reads the whole table for (a, b) > (1, 2), not for a > 1 OR a = 1 AND b > 2.
@@ -381,8 +272,6 @@ class MySQLBackend(Backend):
     def limiting_lock_waits(self, seconds: float, statement: str) -> Iterator[None]:
         timeout = max(1, round(seconds))
         variables = {"lock_wait_timeout": timeout, "innodb_lock_wait_timeout": timeout}
-        if _NEW_RELATION.match(statement):
-            variables["foreign_key_checks"] = 0
         limits = ", ".join(f"{name} = {value}" for name, value in variables.items())
         defaults = ", ".join(f"{name} = DEFAULT" for name in variables)
         self.execute(f"SET SESSION {limits}")
