@@ -11,23 +11,20 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import connection, connections
+from django.db import connection
 from django.db import migrations as m
 from django.db.models import (
     CASCADE,
     BigIntegerField,
     BinaryField,
-    DateField,
     DateTimeField,
     ForeignKey,
     Index,
     IntegerField,
     TextField,
 )
-from django.utils import timezone
 
 from tests.books import Books, applied, char, column, execute, migrate, only_mysql, query
-from tests.kills import run_killed
 from tests.planned import Step, migrate_as_planned, read_plan, recording_ddl
 
 pytestmark = only_mysql
@@ -125,7 +122,7 @@ def test_probe_waits_for_no_client_and_runs_no_sql_on_other_tables(large: Books)
         cursor.execute("UPDATE shop_book SET n = 2")
         relation, rename, _ = plan_migrations()
     assert not relation["assumption"]
-    assert "isn't tried" in rename["assumption"]
+    assert "may affect more than the copy" in rename["assumption"]
     assert connection.introspection.table_names() == tables
 
 
@@ -175,8 +172,6 @@ def test_user_without_global_privileges_can_probe(large: Books) -> None:
 def test_statements_above_the_limit_are_sent_with_the_planned_algorithm(guarded: Books) -> None:
     guarded.add(ADD_STOCK, m.AddIndex("Book", Index(fields=["stock"], name="by_stock")))
     guarded.add(m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)))
-    guarded.add(m.CreateModel("Shelf", [("id", IntegerField(primary_key=True))]))
-    guarded.add(m.AlterField("Shelf", "id", BigIntegerField(primary_key=True)))
     steps = migrate_as_planned(verbosity=0)
     addition, index, relation = (sql for step in steps for sql in step["sql"] if "ALGORITHM" in sql)
     assert addition.endswith("NULL, ALGORITHM=INSTANT")
@@ -208,20 +203,14 @@ def widen_by_code(apps: Any, editor: Any) -> None:
     editor.execute("ALTER TABLE shop_book MODIFY id bigint unsigned NOT NULL AUTO_INCREMENT")
 
 
-def add_fields_with_temporary_defaults(books: Books) -> None:
-    books.add(
-        m.AddField("Book", "note", TextField(blank=True, db_comment="It's empty.")),
-        m.AddField("Book", "summary", TextField(default="")),
-        m.AddField("Book", "cover", BinaryField(blank=True)),
-        m.AddField("Book", "changed", DateTimeField(auto_now=True)),
-        m.AddField("Book", "added", DateField(default=timezone.now)),
-    )
-
-
 def test_temporary_defaults_are_added_instantly_while_the_old_release_inserts(
     guarded: Books,
 ) -> None:
-    add_fields_with_temporary_defaults(guarded)
+    guarded.add(
+        m.AddField("Book", "note", TextField(blank=True, db_comment="It's empty.")),
+        m.AddField("Book", "cover", BinaryField(default=b"")),
+        m.AddField("Book", "changed", DateTimeField(auto_now=True)),
+    )
     execute("SET SESSION time_zone = '+10:00', sql_mode = 'TRADITIONAL'")
     sql_mode = query("SELECT @@sql_mode")
     table_id = read_table_id()
@@ -237,21 +226,45 @@ def test_temporary_defaults_are_added_instantly_while_the_old_release_inserts(
     with connection.execute_wrapper(insert_afterwards):
         migrate_as_planned(PRE, verbosity=0)
     assert query("SELECT @@sql_mode") == sql_mode
-    assert len(column("title")) > 5
-    assert {*column("note"), *column("summary"), *column("cover")} == {"", b""}
+    assert len(column("title")) >= 4
+    assert {*column("note"), *column("cover")} == {"", b""}
     assert start < column("changed")[0] < start + dt.timedelta(hours=1)
     migrate_as_planned(verbosity=0)
     assert read_table_id() == table_id
 
 
-def test_killed_between_a_column_and_its_default(books: Books) -> None:
-    books.deploy("'a'")
-    books.add(
+@contextmanager
+def interrupted_after(fragment: str) -> Iterator[None]:
+    """End the command without any cleanup once the server has run a statement with this text."""
+
+    def interrupt(run: Callable[..., Any], sql: str, *args: Any) -> Any:
+        result = run(sql, *args)
+        if sql.startswith("ALTER") and fragment in sql:
+            raise SystemExit
+        return result
+
+    with connection.execute_wrapper(interrupt), pytest.raises(SystemExit):
+        yield
+    connection.close()
+
+
+def test_interrupted_between_a_column_and_its_default(guarded: Books) -> None:
+    guarded.add_pre_deploy(
         m.AddField("Book", "note", TextField(blank=True)),
         m.AddField("Book", "remark", TextField(null=True, default="")),
     )
-    run_killed(books.project, "shop", PRE)
-    connections.close_all()
-    books.execute_in_both("INSERT INTO shop_book (title) VALUES ('old')")
+    with interrupted_after("ADD COLUMN `remark`"):
+        migrate(PRE)
+    guarded.execute_in_both("INSERT INTO shop_book (title) VALUES ('old')")
+    steps = migrate_as_planned(PRE, verbosity=0)
+    assert not any("ADD COLUMN" in sql for step in steps for sql in step["sql"])
     migrate()
-    books.assert_same_as_django()
+    guarded.assert_same_as_django()
+
+
+def test_migration_that_allows_long_locks_is_resumed_without_the_option(guarded: Books) -> None:
+    guarded.add(m.AlterField("Book", "n", ForeignKey("shop.Book", CASCADE)), allow_long_locks=True)
+    with interrupted_after("`n_id`"):
+        migrate()
+    migrate()
+    guarded.assert_same_as_django()

@@ -96,6 +96,8 @@ class Backend:
     backfills_online = False
     # Whether indexes, constraints and type changes are built ahead of their migration.
     builds_online = False
+    # Whether a statement can demand to run online, so that the server refuses it otherwise.
+    enforces_online_ddl = False
     # Whether an interrupted operation has to be completed, as the server can't roll it back.
     resumes_operations = False
     # Whether a trigger can fill a column before NOT NULL is checked.

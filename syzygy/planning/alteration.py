@@ -16,7 +16,7 @@ from syzygy.backends.statements import Statement
 from syzygy.journal import ChangeStatus, Kind, MigrationKey
 from syzygy.planning.collecting import CollectedSQL, Collector
 from syzygy.planning.online import Preparation, forget_adopted_columns
-from syzygy.planning.resume import resumed
+from syzygy.planning.resume import resumed, skip_done
 from syzygy.planning.steps import Database, MigrationRun, Step, StepKind, Steps
 from syzygy.stages.fields import find_field, get_table
 from syzygy.stages.ordering import flatten, is_plain
@@ -80,13 +80,15 @@ class Alteration:
             find_views=database.backend.find_views if database.is_in_use else None,
             is_temporary=self.migration_run is None,
             separates_constraints=is_online and database.backend.builds_online,
+            is_guarded=partial(database.is_guarded, allows_long_locks=self._allows_long_locks),
         )
         preparation = Preparation(database, self.owner)
         collected = CollectedSQL()
         # Writing the SQL takes as long as running it on small tables.
         if database.is_preview or has_large_table or preparation.has_leftovers():
             collector = Collector(database, options)
-            collected = collector.collect(self.migration, self.state, is_backward=self.is_backward)
+            remaining = skip_done(database.journal, self.migration_run, self.migration)
+            collected = collector.collect(remaining, self.state, is_backward=self.is_backward)
         try:
             if is_online:
                 yield from preparation.steps(collected, self.get_resulting_state())
@@ -117,6 +119,10 @@ class Alteration:
         for table in sorted(tables):
             if statements := database.backend.get_analyze_sql(table):
                 yield database.make_sql_step(f"Analyze {table}", statements, self.owner, table)
+
+    @property
+    def _allows_long_locks(self) -> bool:
+        return self.migration_run is not None and self.migration_run.allows_long_locks
 
     @property
     def _owner_of_changes(self) -> MigrationKey | None:
@@ -158,6 +164,7 @@ class Alteration:
             is_atomic=is_atomic,
             is_destructive=self.is_destructive and bool(collected.statements),
             runs_python=collected.runs_python,
+            allows_long_locks=self._allows_long_locks,
             caveats=[*collected.caveats, *preparation.caveats],
             obstacle=obstacle or preparation.obstacle,
             migration_run=self.migration_run,

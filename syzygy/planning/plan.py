@@ -40,7 +40,8 @@ class TableEffect:
     """What a step does to one table: its strongest lock, and how much of the table it reads.
 
     ``size`` is ``None`` if the table doesn't exist yet. ``long_lock`` is the lock that blocks other
-    clients for as long as the step scans or rewrites a table, if there is one.
+    clients for as long as the step scans or rewrites a table, if there is one. For ``assumption``
+    and ``reason``, see ``Access``.
     """
 
     table: str
@@ -50,6 +51,7 @@ class TableEffect:
     work: Work = Work.NONE
     long_lock: Lock | None = None
     assumption: str = ""
+    reason: str = ""
 
 
 @dataclass(frozen=True)
@@ -208,7 +210,21 @@ def assess(database: Database, step: Step) -> PlannedStep:
     ordered = sorted(effects.values(), key=lambda effect: _rank(effect, step), reverse=True)
     caveats = _find_caveats(database, step, ordered)
     long_locks = list(_find_long_locks(database, step, ordered))
-    return PlannedStep(step, ordered, caveats, long_locks, _find_slow_work(database, step, ordered))
+    slow_work = _find_slow_work(database, step, ordered)
+    if database.is_preview:
+        step = replace(step, statements=list(_add_online_clauses(database, step)))
+    return PlannedStep(step, ordered, caveats, long_locks, slow_work)
+
+
+def _add_online_clauses(database: Database, step: Step) -> Iterator[Statement]:
+    """Yield the statements of a step as they are sent. See ``Database.is_guarded``."""
+    forecast = database.forecast.copy()
+    for statement in step.statements:
+        if database.is_guarded(statement.table, allows_long_locks=step.allows_long_locks):
+            yield replace(statement, sql=database.backend.get_online_sql(statement, forecast))
+        else:
+            yield statement
+        forecast.add(statement)
 
 
 def _find_slow_work(
@@ -255,12 +271,11 @@ def _find_long_locks(
     pairs = [(effect, effect) for effect in scanned if effect in locked]
     if scanned and not pairs:  # A transaction keeps the locks of its earlier statements.
         pairs = [(effect, scanned[0]) for effect in locked]
-    migration = step.migration_run.migration if step.migration_run else None
-    is_accepted = database.accepts_long_locks or getattr(migration, "allow_long_locks", False)
+    is_accepted = database.accepts_long_locks or step.allows_long_locks
     for effect, slow in pairs:
         subject = "it" if slow is effect else slow.table
         verb = "rewritten" if slow.work is Work.REWRITE else "scanned"
-        reason = step.obstacle or slow.assumption or "it has no online form"
+        reason = slow.reason or step.obstacle or slow.assumption or "it has no online form"
         sentence = f"{effect.table} is locked while {subject} is {verb}: {reason}."
         is_refused = not is_accepted and database.exceeds_lock_limit(slow.table)
         yield LongLock(effect.table, sentence, is_refused)
@@ -299,6 +314,7 @@ def _add_access(effect: TableEffect, access: Access) -> TableEffect:
         lock=max(effect.lock, access.lock),
         work=max(effect.work, access.work),
         assumption=effect.assumption or access.assumption,
+        reason=effect.reason or access.reason,
     )
 
 

@@ -111,6 +111,7 @@ class Planner:
         preview.database = replace(
             self.database, journal=journal, is_preview=True, forecast=Forecast()
         )
+        preview.database.backend = self.database.backend  # It remembers what it has probed.
         return preview
 
     # Which migrations run.

@@ -15,6 +15,7 @@ from typing import Any
 
 import django
 from django.db import DatabaseError, ProgrammingError, transaction
+from django.db.migrations import Migration, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation
 
 from syzygy import internals
@@ -50,11 +51,17 @@ class _Progress:
         self.row = journal.find_change(key) or empty
         self.done: list[str] = list(self.row.definition.get("done", []))
         self.left: list[str] = list(self.row.definition.get("left", []))
+        self.allows_long_locks: bool = self.row.definition.get("allows_long_locks", False)
         if self.left and self.row.definition["digest"] not in {_REFUSED, self._get_digest()}:
             del self.left[0]  # It has run, but that wasn't recorded any more.
 
     def save(self, digest: str | None = None) -> None:
-        definition = {"done": self.done, "left": self.left, "digest": digest or self._get_digest()}
+        definition = {
+            "done": self.done,
+            "left": self.left,
+            "digest": digest or self._get_digest(),
+            "allows_long_locks": self.allows_long_locks,
+        }
         self.row = replace(self.row, definition=definition)
         if self.row.id is None:
             self.row = self.journal.add_change(self.row)
@@ -147,6 +154,36 @@ def _is_only_sql(operation: Operation) -> bool:
     return operation.reduces_to_sql
 
 
+def _get_name(migration_run: MigrationRun | None) -> str:
+    """Return the name of the entry in the journal."""
+    if migration_run is None:
+        return _TEMPORARY
+    verb = "unapply" if migration_run.is_backward else "apply"
+    return f"{verb} {migration_run.migration.app_label}.{migration_run.migration.name}"
+
+
+def _get_key(number: int, operation: Operation) -> str:
+    return f"{number} {operation.describe()}"
+
+
+def skip_done(
+    journal: Journal, migration_run: MigrationRun | None, migration: Migration
+) -> Migration:
+    """Return a migration for a plan, in which what an interrupted run has done has no SQL."""
+    name = _get_name(migration_run)
+    rows = [row for row in find_unfinished(journal) if row.key.column == name]
+    if not (rows and migration_run):
+        return migration
+    remaining = copy(migration)
+    remaining.operations = [
+        SeparateDatabaseAndState(state_operations=[operation])
+        if _get_key(number, operation) in rows[0].definition["done"]
+        else operation
+        for number, operation in enumerate(migration.operations)
+    ]
+    return remaining
+
+
 @contextmanager
 def resumed(
     journal: Journal,
@@ -161,17 +198,14 @@ def resumed(
     if is_atomic or not get_backend(connection).resumes_operations:
         yield operations
         return
-    name = _TEMPORARY
-    if migration_run:
-        verb = "unapply" if migration_run.is_backward else "apply"
-        name = f"{verb} {migration_run.migration.app_label}.{migration_run.migration.name}"
-    progress = _Progress(journal, name, owner)
+    progress = _Progress(journal, _get_name(migration_run), owner)
+    progress.allows_long_locks = migration_run is not None and migration_run.allows_long_locks
     progress.finish()
     if not migration_run:  # The entry is of an operation that has failed, perhaps on this field.
         progress.done.clear()
     copies = [copy(operation) for operation in operations]
     for number, operation in enumerate(copies):
-        key = f"{number} {operation.describe()}"
+        key = _get_key(number, operation)
         for method in ("database_forwards", "database_backwards"):
             setattr(operation, method, partial(progress.run, key, getattr(operation, method)))
     try:
@@ -213,13 +247,15 @@ def _complete(database: Database, progress: _Progress) -> Steps:
     statements = [Statement(sql) for sql in progress.left]
     description = "Complete an interrupted operation"
     owner, table = progress.row.owner, statements[0].table
+    is_guarded = partial(database.is_guarded, allows_long_locks=progress.allows_long_locks)
 
     def run() -> None:
-        with database.backend.editing(EditorOptions(is_guarded=database.is_guarded)):
+        with database.backend.editing(EditorOptions(is_guarded=is_guarded)):
             progress.finish()
 
+    step = Step(StepKind.SCHEMA, description, run, owner, table, statements)
     try:
-        yield Step(StepKind.SCHEMA, description, run, owner, table, statements)
+        yield replace(step, allows_long_locks=progress.allows_long_locks)
     except DatabaseError as error:
         if not database.connection.is_usable():
             raise

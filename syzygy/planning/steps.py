@@ -37,6 +37,11 @@ class MigrationRun:
     is_backward: bool
     is_fake: bool = False
 
+    @property
+    def allows_long_locks(self) -> bool:
+        """Whether the class of the migration has ``allow_long_locks = True``."""
+        return bool(getattr(self.migration, "allow_long_locks", False))
+
 
 @dataclass(frozen=True)
 class Step:
@@ -46,7 +51,7 @@ class Step:
     what it does to tables by other means. With ``is_atomic`` it holds each lock until its end.
     ``caveats`` says why the SQL may differ when it runs, and ``obstacle`` why it can't run online.
     An ``is_optional`` step doesn't count for ``migrate --check``. With ``runs_python`` it calls
-    code of the project, which may take any time.
+    code of the project, which may take any time. ``allows_long_locks`` comes from its migration.
     """
 
     kind: StepKind
@@ -60,6 +65,7 @@ class Step:
     is_destructive: bool = False
     is_optional: bool = False
     runs_python: bool = False
+    allows_long_locks: bool = False
     caveats: Sequence[str] = ()
     obstacle: str = ""
     migration_run: MigrationRun | None = None
@@ -126,6 +132,16 @@ class Database:
             return False
         size = self.backend.read_size(self.forecast.get_current_name(table))
         return size is not None and size.data_bytes > limit
+
+    def is_guarded(self, table: str, *, allows_long_locks: bool) -> bool:
+        """Return whether the server is told to refuse a statement that locks a table for long.
+
+        ``allows_long_locks`` is that of the statement's step.
+        """
+        if allows_long_locks or self.accepts_long_locks or not self.is_in_use:
+            return False
+        is_enabled = self.backend.enforces_online_ddl and conf.get("MIGRATION_ONLINE_DDL")
+        return is_enabled and self.exceeds_lock_limit(table)
 
     def make_sql_step(
         self, description: str, statements: Sequence[str], owner: MigrationKey | None, table: str

@@ -11,10 +11,10 @@ from django.core.management import CommandError
 from django.db import DatabaseError, ProgrammingError
 from django.db.models import CharField, TextField
 
-from syzygy.backends import binlog, errors
+from syzygy.backends import errors
 from syzygy.backends.base import PROBE_TABLE, Backend, Column, LogPosition, SyncedSide
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.mysql import locks, online, probe
+from syzygy.backends.mysql import binlog, locks, online, probe
 from syzygy.backends.mysql.editor import MySQLEditor
 from syzygy.backends.mysql.online import Algorithm
 from syzygy.backends.statements import Access, Statement, TableSize
@@ -83,6 +83,7 @@ class MySQLBackend(Backend):
     default_lock_timeout = 1  # The server accepts only whole seconds.
     has_replication = True
     backfills_online = True
+    enforces_online_ddl = True
     resumes_operations = True
     coalesces_json_to_text = True
     has_recent_query_statistics = True
@@ -189,13 +190,14 @@ class MySQLBackend(Backend):
         return [access] if access else []
 
     def get_online_sql(self, statement: Statement, forecast: Forecast) -> str:
-        if not (online.takes_algorithm(statement.sql) and probe.can_try(statement.sql)):
-            return statement.sql
+        sql = statement.sql
+        if not online.takes_algorithm(sql) or online.checks_foreign_key(sql):
+            return sql
         try:
             answer = self._prober.probe(statement, forecast).answer
         except probe.CannotProbe:
-            return statement.sql  # The plan has the reason, from analyze().
-        return answer.add_to(statement.sql) if isinstance(answer, Algorithm) else statement.sql
+            return sql  # The plan has the reason, from analyze().
+        return answer.add_to(sql) if isinstance(answer, Algorithm) else sql
 
     @cached_property
     def _prober(self) -> probe.Prober:

@@ -86,14 +86,15 @@ class MySQLEditor(Editor):
         only kind of default. But it can instantly give such a default to an existing column.
         """
         default = field.db_default
-        is_expression = self.is_large_object(field) and not self.connection.mysql_is_mariadb
+        is_constant = isinstance(default, Value)
+        is_text = self.is_large_object(field)
         if not _has_temporary_default(field):
             super().add_field(model, field)
-        elif not isinstance(default, Value) and _defaults_to_now(field):
+        elif not is_constant and _defaults_to_now(field):
             self._add_timestamp(model, field)
-        elif is_expression and isinstance(default, Value) and default.value is None:
-            super().add_field(model, _with_default(field, "NULL", null=True))
-        elif is_expression and isinstance(default, Value) and default.value in ("", b""):
+        elif is_constant and is_text and default.value is None:
+            super().add_field(model, _with_default(field, "NULL", null=field.null))
+        elif is_constant and is_text and default.value in ("", b""):
             self._add_empty_text(model, field)
         else:
             super().add_field(model, field)
@@ -107,6 +108,9 @@ class MySQLEditor(Editor):
         self._alter_table(model, change, params)
 
     def _add_empty_text(self, model: Any, field: Any) -> None:
+        if self.connection.mysql_is_mariadb:
+            super().add_field(model, _with_default(field, "''", null=field.null))
+            return
         # Outside of strict mode, MySQL discards DEFAULT '' with a warning, but notes that an INSERT
         # may omit the column. So the old release can insert rows before the second statement.
         # NOT NULL gives the existing rows ''. If the field is nullable, the second statement

@@ -38,8 +38,6 @@ def _analyze_alteration(
         return access
     if prober is None:
         return _estimate(statement)
-    if not probe.can_try(statement.sql):
-        return _assume_copy(statement, "a statement of this form isn't tried on an empty copy")
     try:
         result = prober.probe(statement, forecast)
     except probe.CannotProbe as error:
@@ -58,9 +56,7 @@ def _analyze_without_probe(statement: Statement) -> Access | None:
         return Access(table, METADATA_LOCK)
     if online.matches(sql, r"\bLOCK( ?= ?| )NONE\b"):
         return Access(table, ONLINE, _estimate_work_in_place(sql))
-    if online.matches(sql, r"\bFOREIGN KEY\b.*\bREFERENCES\b") and not online.NEW_RELATION.match(
-        sql
-    ):
+    if online.checks_foreign_key(sql):
         return Access(table, SHARED, Work.REWRITE, reason=_explain_copy("to check a foreign key"))
     return None
 

@@ -21,9 +21,8 @@ _STRICT_MODES = {"STRICT_ALL_TABLES", "STRICT_TRANS_TABLES", "TRADITIONAL"}
 
 # A new nullable foreign key. The column is empty, but to check that, the server would copy the
 # table and block writes meanwhile. With foreign_key_checks = 0 it doesn't.
-NEW_RELATION = re.compile(
-    r"(?P<addition>ALTER TABLE \S+ ADD COLUMN (?P<column>\S+) [\w()]+( UNSIGNED)? NULL"
-    r"(?P<unique> UNIQUE)?) ?, ADD CONSTRAINT (?P<name>\S+) .+"
+_NEW_RELATION = re.compile(
+    r"ALTER TABLE \S+ ADD COLUMN \S+ [\w()]+( UNSIGNED)? NULL( UNIQUE)? ?, ADD CONSTRAINT .+"
 )
 
 # The server doesn't know the algorithm, or can't use it or the lock. The last three say that the
@@ -86,6 +85,11 @@ def takes_algorithm(sql: str) -> bool:
     return matches(sql, _ALTERS_TABLE) and not is_excluded
 
 
+def checks_foreign_key(sql: str) -> bool:
+    """Return whether a statement adds a foreign key for which the server copies the table."""
+    return matches(sql, r"\bFOREIGN KEY\b.*\bREFERENCES\b") and not _NEW_RELATION.match(sql)
+
+
 def execute_online(
     connection: Any, sql: str, execute: Callable[[str], object]
 ) -> Algorithm | Refusal:
@@ -116,7 +120,7 @@ def _list_algorithms(connection: Any, sql: str) -> Iterator[Algorithm]:
 @contextmanager
 def session_for(connection: Any, sql: str) -> Iterator[None]:
     """Set the session variable without which a statement would copy its table, if there is one."""
-    if NEW_RELATION.match(sql):
+    if _NEW_RELATION.match(sql):
         with _changing_variable(connection, "foreign_key_checks", lambda _: 0):
             yield
     elif NOT_STRICT in sql:

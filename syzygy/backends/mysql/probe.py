@@ -38,6 +38,10 @@ _CHANGED_TABLE = re.compile(
 )
 # A line of SHOW CREATE TABLE. The names of these constraints are unique in the whole database.
 _FOREIGN_KEY_OR_CHECK = re.compile(r",\n  CONSTRAINT .*?(?=,?\n)")
+_NEW_COLUMN_WITH_FOREIGN_KEY = re.compile(
+    r"(?P<column>ALTER TABLE \S+ ADD COLUMN .+), "
+    r"ADD CONSTRAINT (?P<name>\S+) FOREIGN KEY (?P<key>\S+) REFERENCES [^,]+"
+)
 _NAME_OF_CHECK = re.compile(rf"\bCONSTRAINT\s+{TABLE_NAME}\s+(?=CHECK\b)", re.IGNORECASE)
 
 
@@ -57,11 +61,11 @@ class Result:
     definition: str
 
 
-def can_try(sql: str) -> bool:
+def _can_try(sql: str) -> bool:
     """Return whether a statement can run on the copy without touching any other table."""
     if online.matches(sql, r"^DROP INDEX [\w?$]+ ON [\w?$]+$"):
         return True
-    has_parent = online.matches(sql, r"\bREFERENCES\b") and not online.NEW_RELATION.match(sql)
+    has_parent = online.matches(_replace_foreign_key(sql), r"\bREFERENCES\b")
     return online.takes_algorithm(sql) and not has_parent
 
 
@@ -73,17 +77,19 @@ class Prober:
         self._results: dict[tuple[str, str], Result] = {}
 
     def probe(self, statement: Statement, forecast: Forecast) -> Result:
-        """Try a statement for which :func:`can_try` holds. Raises :class:`CannotProbe`.
+        """Try a statement that alters a table. Raises :class:`CannotProbe`.
 
         The copy is the table as the statements in ``forecast`` are going to leave it.
         """
+        if not _can_try(statement.sql):
+            raise CannotProbe("it may affect more than the copy")
         table = statement.table
         current_name = forecast.get_current_name(table)
         earlier = [
             planned.sql
             for name in dict.fromkeys([current_name, table])
             for planned in forecast.statements.get(name, ())
-            if can_try(planned.sql)
+            if _can_try(planned.sql)
         ]
         try:
             definition = _read_definition(self.backend, self.backend.quote(current_name))
@@ -109,7 +115,7 @@ class Prober:
             raise CannotProbe("the server or the session is read-only")
         if not re.search(r"^\) ENGINE=InnoDB\b", definition, re.MULTILINE):
             raise CannotProbe("the table's engine isn't InnoDB")
-        with closing(self.backend.connection.copy()) as connection:
+        with closing(self.backend.copy_connection()) as connection:
             session = Backend(connection)
             session.execute(f"SET SESSION lock_wait_timeout = {_LOCK_TIMEOUT_SECONDS}")
             _leave_binary_log(session)
@@ -145,13 +151,18 @@ def _read_definition(backend: Backend, quoted_table: str) -> str:
     return _FOREIGN_KEY_OR_CHECK.sub("", definition)
 
 
+def _replace_foreign_key(sql: str) -> str:
+    """Give a new column only the index of its foreign key. Unchecked, the key costs no more."""
+    relation = _NEW_COLUMN_WITH_FOREIGN_KEY.fullmatch(sql)
+    if relation is None:
+        return sql
+    return f"{relation['column']}, ADD INDEX {relation['name']} {relation['key']}"
+
+
 def _redirect(sql: str) -> str:
     """Return the statement that does to the copy what ``sql`` does to its table."""
-    if relation := online.NEW_RELATION.match(sql):
-        # Without foreign_key_checks, a foreign key costs as much as its index.
-        index = f", ADD INDEX {relation['name']} ({relation['column']})"
-        sql = relation["addition"] if relation["unique"] else relation["addition"] + index
-    sql, count = _CHANGED_TABLE.subn(rf"\g<1>{COPY}", _NAME_OF_CHECK.sub("", sql))
+    sql = _NAME_OF_CHECK.sub("", _replace_foreign_key(sql))
+    sql, count = _CHANGED_TABLE.subn(rf"\g<1>{COPY}", sql)
     if not count:
         raise CannotProbe("the table of the statement isn't recognized")
     return sql
@@ -159,16 +170,27 @@ def _redirect(sql: str) -> str:
 
 def _run(session: Backend, sql: str) -> Result:
     table_id = _read_table_id(session)
-    with online.session_for(session.connection, sql):
-        if online.takes_algorithm(sql):
-            answer = online.execute_online(session.connection, sql, session.execute)
-        else:  # MariaDB's DROP INDEX has no such clause.
-            answer = Algorithm.INPLACE
-            session.execute(sql)
-        if isinstance(answer, Refusal):
-            session.execute(sql)
+    try:
+        answer = _alter(session, sql)
+    except DatabaseError as error:
+        # Django looks up indexes in the catalog, which doesn't show the earlier steps of a plan.
+        # Either such a statement won't be sent, or it fails at once.
+        if errors.get_code(error) not in errors.ALREADY_DONE:
+            raise
+        answer = Algorithm.INSTANT
     is_rebuilt = None if table_id is None else _read_table_id(session) != table_id
     return Result(answer, is_rebuilt, _read_definition(session, COPY))
+
+
+def _alter(session: Backend, sql: str) -> Algorithm | Refusal:
+    if not online.takes_algorithm(sql):  # MariaDB's DROP INDEX has no such clause.
+        session.execute(sql)
+        return Algorithm.INPLACE
+    with online.session_for(session.connection, sql):
+        answer = online.execute_online(session.connection, sql, session.execute)
+        if isinstance(answer, Refusal):
+            session.execute(sql)  # Later statements need its result.
+    return answer
 
 
 def _read_table_id(session: Backend) -> int | None:
