@@ -13,6 +13,7 @@ import pytest
 from django.core.management import CommandError
 from django.db import connection
 from django.db import migrations as m
+from django.db.backends.signals import connection_created
 from django.db.models import (
     CASCADE,
     BigIntegerField,
@@ -145,6 +146,27 @@ def test_two_processes_plan_at_once_and_drop_a_leftover_copy(large: Books) -> No
         assert "Cannot change column type" in output
         assert "Assumes the worst" not in output
     assert COPY not in connection.introspection.table_names()
+
+
+def test_copy_stays_out_of_the_binary_log(large: Books) -> None:
+    large.add(ADD_STOCK)
+    is_logged = []
+
+    def watch(run: Callable[..., Any], sql: str, params: Any, many: bool, context: Any) -> Any:
+        if f"TABLE {COPY}" in sql:
+            context["cursor"].execute("SELECT @@sql_log_bin")
+            is_logged.append(context["cursor"].fetchone()[0])
+        return run(sql, params, many, context)
+
+    def install(connection: Any, **arguments: Any) -> None:
+        connection.execute_wrappers.append(watch)
+
+    connection_created.connect(install)
+    try:
+        read_plan()
+    finally:
+        connection_created.disconnect(install)
+    assert set(is_logged) == {0}
 
 
 def test_read_only_user_gets_a_plan_that_assumes_the_worst(large: Books) -> None:

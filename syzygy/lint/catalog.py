@@ -272,8 +272,8 @@ def check_lock(it: Subject) -> Iterator[Finding]:
     an index, and for NOT NULL. There, ``migrate`` avoids the lock, unless the migration has code or
     SQL, or ``atomic = False``. If code runs in the same transaction, others wait for its end, too.
 
-    On MySQL you can alter the column with gh-ost, and record the migration with ``migrate --fake``.
-    MariaDB 11.2 and later only needs that for keys.
+    On MySQL you can alter the column with pt-online-schema-change, and record the migration with
+    ``migrate --fake``. MariaDB 11.2 and later only needs that for keys.
 
     Bad::
 
