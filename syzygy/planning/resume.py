@@ -2,7 +2,11 @@
 
 Before an operation runs there, the journal records its statements, and then which of them are left.
 The next ``migrate`` runs these before it looks at anything else. So an operation is either done or
-not done. It has to be the SQL itself: Django can't write it again once a part of it has run.
+not done.
+
+It has to be the SQL itself. Django writes it from the catalog as it was before the operation, and
+the next run may be that of a release without the migration. The operation of a temporary change is
+in no file at all.
 """
 
 from collections.abc import Container, Iterator, Sequence
