@@ -94,7 +94,7 @@ class Kind(Enum):
     SHADOW_COLUMN = "shadow column"  # The other name of a renamed column.
     SYNC_TRIGGER = "sync trigger"
     HELD_DROP = "held drop"  # Of a column, or of a table if the name of the column is "".
-    # These exist only while a migration runs, and after it was interrupted.
+    # These exist only while a migration runs, after it was interrupted, and after "backfill".
     PREBUILT_INDEX = "prebuilt index"
     PREBUILT_CONSTRAINT = "prebuilt constraint"
     PREBUILT_COLUMN = "prebuilt column"
@@ -143,6 +143,11 @@ class TemporaryChange:
     status: ChangeStatus
     since: datetime = field(default_factory=timezone.now)
     id: int | None = None
+
+    @property
+    def ahead(self) -> Stage | None:
+        """The stage for which ``backfill`` has built this object, or ``None`` if it hasn't."""
+        return Stage(self.definition["ahead"]) if "ahead" in self.definition else None
 
     def describe(self) -> str:
         """Name the change, such as "shop_book.code: temporary default"."""
@@ -252,6 +257,12 @@ class Journal:
         for row in rows:
             if row not in current:
                 self.delete_change(row)
+
+    def get_awaiting(self) -> set[MigrationKey]:
+        """Return the postponed migrations of the rollouts whose pre-deploy stage has succeeded."""
+        statuses = {Status.EXPANDED, Status.HOLDING}
+        rollouts = [rollout for rollout in self.get_open() if rollout.status in statuses]
+        return {key for rollout in rollouts for key in rollout.migrations} & self.get_postponed()
 
     def add(self, status: Status, migrations: Mapping[MigrationKey, Entry]) -> Rollout:
         """Record a rollout that begins now."""

@@ -1,17 +1,21 @@
-"""Ensure that one process at a time migrates a database, and that each migration runs once."""
+"""Ensure that one process at a time migrates a database, and that each migration runs once.
+
+The work locks do the same for one piece of slow work, which ``backfill`` may do instead.
+"""
 
 import threading
 import time
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Collection, Generator, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
+from hashlib import sha256
 
 from django.core.management import CommandError
 from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
 
-from syzygy import conf
+from syzygy import conf, output
 from syzygy.backends import get_backend
 from syzygy.loader import Recorder
 
@@ -19,11 +23,17 @@ _LOST = (
     "The server has ended the connection that held the migration lock, so another process may be "
     "migrating. Run the command again."
 )
+_LOST_WORK = (
+    "The server has ended the connection that kept other processes from doing the same work. Run "
+    "the command again."
+)
 _RETRY_INTERVAL = 0.3  # Seconds.
 
 # The locks that are held, by the id of the thread and the alias of the database. Each step of a
 # generator tries to acquire its lock, or confirms that it is still held, and yields the result.
 _held: dict[tuple[int, str], Generator[bool, None, None]] = {}
+# The names of the work locks that each thread has, in the same way.
+_held_work: dict[tuple[int, str], frozenset[str]] = {}
 
 
 @contextmanager
@@ -50,6 +60,65 @@ def migration_lock(connection: BaseDatabaseWrapper, say: Callable[[str], None]) 
             yield
         finally:
             del _held[holder]
+
+
+@contextmanager
+def work_locks(connection: BaseDatabaseWrapper, names: Collection[str]) -> Iterator[None]:
+    """Wait until no other process has any of these locks, and hold them all.
+
+    They are released when the process dies. ``MIGRATION_LOCK = False`` turns them off.
+    """
+    with try_work_locks(connection, names) as attempt:
+        if not attempt():
+            busy = [name for name in sorted(names) if not _is_free(connection, name)]
+            output.say(
+                f'"backfill" or "migrate" is working on {", ".join(busy[:3]) or "the same table"}. '
+                "Waiting for it to finish. If you stop it instead, its work isn't lost."
+            )
+            while not attempt():
+                time.sleep(_RETRY_INTERVAL)
+                get_backend(connection).query_value("SELECT 1")  # Or it may be ended as idle.
+        yield
+
+
+def _is_free(connection: BaseDatabaseWrapper, name: str) -> bool:
+    with try_work_locks(connection, [name]) as attempt:
+        return attempt()
+
+
+@contextmanager
+def try_work_locks(
+    connection: BaseDatabaseWrapper, names: Collection[str]
+) -> Iterator[Callable[[], bool]]:
+    """Provide a function that takes all of these locks until the end of the block, or none.
+
+    The function doesn't wait, and returns whether it has succeeded.
+    """
+    holder = threading.get_ident(), connection.alias
+    before = _held_work.get(holder, frozenset())
+    missing = set(names) - before  # A migration may call "migrate".
+    if not missing or not conf.get("MIGRATION_LOCK"):
+        yield lambda: True
+        return
+
+    def check() -> None:
+        try:
+            next(lock)
+        except (Error, StopIteration) as error:
+            raise CommandError(_LOST_WORK) from error
+
+    def attempt() -> bool:
+        is_taken = next(lock)
+        if is_taken:
+            _held_work[holder] = before | missing
+        return is_taken
+
+    digests = sorted(sha256(name.encode()).hexdigest()[:24] for name in missing)
+    try:
+        with closing(get_backend(connection).attempt_work_locks(digests, check)) as lock:
+            yield attempt
+    finally:
+        _held_work[holder] = before
 
 
 def claim(recorder: Recorder, migration: Migration, *, is_applied: bool) -> None:

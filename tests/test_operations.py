@@ -229,28 +229,6 @@ def test_it_tells_how_far_it_is(
     ]
 
 
-def test_the_command_fills_ahead(products: Project, capsys: pytest.CaptureFixture[str]) -> None:
-    where = Backfill("Product", "name", F("slug"), where=Q(name="e"))
-    products.add("shop", "0002_fill", [Backfill("Product", "slug", "x"), where], atomic=False)
-    capsys.readouterr()
-    call_command("backfill")
-    assert slugs() == ["old", "x", "x", "x", "x"]
-    assert capsys.readouterr().out.splitlines() == [
-        "shop.0002_fill: Fill field slug on Product... OK",
-        "shop.0002_fill: Fill field name on Product... left to migrate, as it may not be safe to "
-        "repeat",
-    ]
-    products.add("shop", "0003_size", [django.AddField("Product", "size", SIZE)])
-    products.add("shop", "0004_size", [Backfill("Product", "size", 1)], atomic=False)
-    with pytest.raises(CommandError, match="size"):  # There is no such column yet.
-        call_command("backfill")
-    capsys.readouterr()
-    migrate()
-    assert run("SELECT name FROM shop_product WHERE name = 'x'") == [("x",)]
-    call_command("backfill")
-    assert capsys.readouterr().out == "No back-fill is pending.\n"
-
-
 def test_squashed_it_needs_no_editing(products: Project) -> None:
     source = """
 from django.db import migrations

@@ -276,6 +276,7 @@ def test_backfill_fails_if_a_policy_may_hide_rows(books: Books, command: str) ->
     books.deploy("'a', NULL", n=IntegerField(null=True))
     execute(HIDING_POLICY)
     books.add(Backfill("Book", "n", 7), atomic=False)
+    migrate("--pre-deploy")
     with books.as_owner(), pytest.raises(CommandError, match="Row-level security may hide rows"):
         call_command(command, verbosity=0)
     assert applied() == ["0001"]

@@ -455,6 +455,16 @@ class Backend:
         while True:
             yield True
 
+    def attempt_work_locks(
+        self, names: Sequence[str], check: Callable[[], None]
+    ) -> Generator[bool, None, None]:
+        """Try to take all of these locks or none, as :meth:`attempt_migration_lock` does one.
+
+        The names consist of letters and digits, and have at most 24 characters.
+        """
+        while True:
+            yield True
+
     def describe_migration_lock_holder(self) -> str | None:
         """Return who holds the migration lock, or ``None`` if it is free."""
         return None

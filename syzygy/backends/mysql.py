@@ -82,6 +82,7 @@ _FIND_QUERIES = """
     AND (digest IS NULL OR (schema_name = database() AND digest_text REGEXP %s))
 """
 _MIGRATION_LOCK = "CONCAT('syzygy:', SHA2(DATABASE(), 224))"
+_WORK_LOCK = "CONCAT('syzygy:', SHA2(CONCAT(DATABASE(), ' ', %s), 224))"
 
 # A new nullable foreign key. The column is empty, but to check that, the server would copy the
 # table and block writes meanwhile. With foreign_key_checks = 0 it doesn't.
@@ -424,6 +425,25 @@ class MySQLBackend(Backend):
             # A session that has ended has lost its locks. A live one has a lock for each attempt.
             if self.connection.connection is not None and self.connection.is_usable():
                 self.connection.connection.cursor().execute("DO RELEASE_ALL_LOCKS()")
+
+    def attempt_work_locks(
+        self, names: Sequence[str], check: Callable[[], None]
+    ) -> Generator[bool, None, None]:
+        # The session may have the migration lock too, so each lock is released by its name.
+        def release() -> None:
+            if self.connection.connection is not None and self.connection.is_usable():
+                calls = ", ".join(f"RELEASE_LOCK({_WORK_LOCK})" for _ in names)
+                self.connection.connection.cursor().execute(f"DO {calls}", names)
+
+        try:
+            while not all(self.query_value(f"SELECT GET_LOCK({_WORK_LOCK}, 0)", n) for n in names):
+                release()
+                yield False
+            is_own = f"SELECT IS_USED_LOCK({_WORK_LOCK}) = CONNECTION_ID()"
+            while True:
+                yield bool(self.query_value(is_own, names[0]))
+        finally:
+            release()
 
     def describe_migration_lock_holder(self) -> str | None:
         holder = self.query_value(f"SELECT IS_USED_LOCK({_MIGRATION_LOCK})")

@@ -4,8 +4,8 @@ import os
 import re
 import sqlite3
 import tempfile
-from collections.abc import Callable, Generator, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
@@ -269,34 +269,49 @@ class SQLiteBackend(Backend):
         ]
 
     def attempt_migration_lock(self, check: Callable[[], None]) -> Generator[bool, None, None]:
-        # The lock is that of a file beside the database.
-        path = self._get_lock_path()
+        return self.attempt_work_locks(["migrate"], check)
+
+    def attempt_work_locks(
+        self, names: Sequence[str], check: Callable[[], None]
+    ) -> Generator[bool, None, None]:
+        # Each lock is that of a file beside the database.
+        paths = list(map(self._get_lock_path, names))
         while True:
-            with path.open("w") as file:
-                is_taken = locks.lock(file, locks.LOCK_EX | locks.LOCK_NB)
-                # The previous holder may have removed the file since it was opened.
-                if is_taken and os.fstat(file.fileno()).st_nlink:
-                    try:
-                        while True:
-                            yield True
-                    finally:
-                        with suppress(PermissionError):  # Windows keeps a file that is open.
-                            path.unlink()
+            with ExitStack() as stack:
+                if all(stack.enter_context(_try_to_lock(path)) for path in paths):
+                    while True:
+                        yield True
             yield False
 
     def describe_migration_lock_holder(self) -> str | None:
-        path = self._get_lock_path()
+        path = self._get_lock_path("migrate")
         if not path.exists():
             return None
         with path.open() as file:
             is_free = locks.lock(file, locks.LOCK_SH | locks.LOCK_NB)
         return None if is_free else f"held by the process that has {path} open"
 
-    def _get_lock_path(self) -> Path:
+    def _get_lock_path(self, name: str) -> Path:
         _, _, database = self.query_rows("PRAGMA database_list")[0]
         # Only threads of this process see a database in memory.
         database = database or f"{tempfile.gettempdir()}/{os.getpid()}-{self.connection.alias}"
-        return Path(f"{database}-migrate-lock")
+        return Path(f"{database}-{name}-lock")
+
+
+@contextmanager
+def _try_to_lock(path: Path) -> Iterator[bool]:
+    """Provide whether a file could be locked. If so, it is removed at the end of the block."""
+    with path.open("w") as file:
+        is_taken = locks.lock(file, locks.LOCK_EX | locks.LOCK_NB)
+        # The previous holder may have removed the file since it was opened.
+        if not (is_taken and os.fstat(file.fileno()).st_nlink):
+            yield False
+            return
+        try:
+            yield True
+        finally:
+            with suppress(PermissionError):  # Windows keeps a file that is open.
+                path.unlink()
 
 
 @contextmanager

@@ -13,11 +13,11 @@ from syzygy import conf, internals
 from syzygy.backends import timeouts
 from syzygy.backends.editor import EditorOptions
 from syzygy.backends.statements import Statement
-from syzygy.journal import ChangeStatus, Kind, MigrationKey
+from syzygy.journal import ChangeStatus, Kind, MigrationKey, TemporaryChange
 from syzygy.planning.collecting import CollectedSQL, Collector
 from syzygy.planning.online import Preparation, forget_adopted_columns
 from syzygy.planning.resume import resumed
-from syzygy.planning.steps import Database, MigrationRun, Step, StepKind, Steps
+from syzygy.planning.steps import Database, MigrationRun, Source, Step, StepKind, Steps
 from syzygy.stages.fields import find_field, get_table
 from syzygy.stages.ordering import flatten, is_plain
 from syzygy.stages.rules import model_key
@@ -90,7 +90,9 @@ class Alteration:
         try:
             if is_online:
                 yield from preparation.steps(collected, self.get_resulting_state())
-            yield from preparation.drop_conflicting_leftovers(collected.statements)
+            yield from preparation.drop_conflicting_leftovers(
+                collected.statements, self._is_obsolete
+            )
             yield self._make_step(collected, preparation, options, obstacle)
         except (Exception, KeyboardInterrupt) as error:
             yield from preparation.abort(error)
@@ -122,6 +124,16 @@ class Alteration:
     def _owner_of_changes(self) -> MigrationKey | None:
         return None if self.only_ends_changes else self.owner
 
+    def _is_obsolete(self, leftover: TemporaryChange) -> bool:
+        """Return whether an object that the preparation hasn't used was built for this migration.
+
+        Then its file has been edited since. A column that the models get may be in use.
+        """
+        if self.is_backward or leftover.owner != (self.migration.app_label, self.migration.name):
+            return False
+        is_column = leftover.key.kind is Kind.PREBUILT_COLUMN
+        return not (is_column and locate(self.get_resulting_state(), leftover.key))
+
     def _find_obstacle(self) -> str | None:
         """Return why nothing of the migration can be done ahead, if that is so."""
         if not conf.get("MIGRATION_ONLINE_DDL"):
@@ -147,6 +159,9 @@ class Alteration:
         options = replace(options, replacements=preparation.get_replacements())
         statements = [Statement(sql, is_prepared=True) for sql in prologue]
         statements += preparation.replace(collected.statements)
+        source = None
+        if self.database.is_preview:
+            source = Source(collected.statements, self.get_resulting_state())
         return Step(
             StepKind.MIGRATION if self.migration_run else StepKind.SCHEMA,
             self.description,
@@ -161,6 +176,7 @@ class Alteration:
             caveats=[*collected.caveats, *preparation.caveats],
             obstacle=obstacle or preparation.obstacle,
             migration_run=self.migration_run,
+            source=source,
         )
 
     def _find_table(self) -> str:

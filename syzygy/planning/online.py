@@ -31,8 +31,10 @@ from syzygy.backends.postgresql.online import Build, Recipe
 from syzygy.backends.postgresql.probe import CannotProbe
 from syzygy.backends.postgresql.shadow_columns import ShadowColumn, TypeChange
 from syzygy.backends.statements import Statement, unquote
+from syzygy.constants import Stage
 from syzygy.journal import ChangeKey, ChangeStatus, Kind, MigrationKey, TemporaryChange
 from syzygy.output import format_bytes, name_database, say
+from syzygy.planning import conflicts
 from syzygy.planning.collecting import CollectedSQL
 from syzygy.planning.steps import Database, Record, Steps, make_backfill_step, make_check_step
 from syzygy.rows import nulls
@@ -55,12 +57,18 @@ class _Replacement(NamedTuple):
 
 
 class Preparation:
-    """Does ahead what takes long of one migration. ``obstacle`` says why a part of it can't be."""
+    """Does ahead what takes long of one migration. ``obstacle`` says why a part of it can't be.
 
-    def __init__(self, database: Database, owner: MigrationKey | None) -> None:
+    ``ahead`` is set by ``backfill``. It is the first stage in which the objects may exist.
+    """
+
+    def __init__(
+        self, database: Database, owner: MigrationKey | None, ahead: Stage | None = None
+    ) -> None:
         self.database = database
         self.backend = database.backend
         self.owner = owner
+        self.ahead = ahead
         self.editor: Any = type(database.connection).SchemaEditorClass  # It has the templates.
         self.obstacle = ""
         self.caveats: list[str] = []
@@ -487,7 +495,7 @@ class Preparation:
             with transaction.atomic(self.database.connection.alias):
                 self.backend.execute_ddl(addition.sql)
                 number = online.find_column_number(self.backend, table, column)
-                definition = {"statement": digest, "number": number}
+                definition = {**row.definition, "number": number}
                 journal.put_change(replace(row, definition=definition, status=ChangeStatus.DONE))
 
         step = self.database.make_sql_step(
@@ -553,6 +561,8 @@ class Preparation:
     ) -> TemporaryChange:
         key = ChangeKey(kind, table, name)
         owner = self.owner or ("", "")
+        if self.ahead:
+            definition = {**definition, "ahead": self.ahead.value}
         self._prebuilt[key] = TemporaryChange(key, owner, definition, ChangeStatus.INTENDED)
         return self._prebuilt[key]
 
@@ -580,27 +590,29 @@ class Preparation:
         yield from drop_prebuilt(self.database, self._get_own_rows())
 
     def has_leftovers(self) -> bool:
-        """Return whether an interrupted run has left prebuilt objects."""
+        """Return whether ``backfill`` or an interrupted run has left prebuilt objects."""
         return self.database.is_in_use and bool(_find_prebuilt(self.database))
 
-    def drop_conflicting_leftovers(self, statements: Sequence[Statement]) -> Steps:
-        """Drop what an interrupted run has left, if the migration changes its table's columns.
-
-        Its triggers may fail from then on, and its column may have a name that is needed.
-        """
-        editor = self.editor
-        templates = {editor.sql_create_column, editor.sql_rename_column, editor.sql_delete_column}
-        changes = [statement for statement in statements if statement.template in templates]
-        conflicting = []
-        for row in _find_prebuilt(self.database) if changes else ():
-            own = [statement for statement in changes if statement.table == row.key.table]
-            if not own or row.key in self._prebuilt or row.key.kind is Kind.PREBUILT_INDEX:
-                continue
-            # A column with another name may be in use, if its migration was completed by hand.
-            is_name_needed = any(_get_new_name(statement) == row.key.column for statement in own)
-            if row.key.kind is not Kind.PREBUILT_COLUMN or is_name_needed:
-                conflicting.append(row)
-        yield from drop_prebuilt(self.database, conflicting)
+    def drop_conflicting_leftovers(
+        self, statements: Sequence[Statement], is_obsolete: Callable[[TemporaryChange], bool]
+    ) -> Steps:
+        """Drop what other runs have built, if it is obsolete or the statements invalidate it."""
+        rows = _find_prebuilt(self.database) if self.database.is_in_use else []
+        leftovers = [row for row in rows if row.key not in self._prebuilt]
+        invalid = [
+            row
+            for row in leftovers
+            if is_obsolete(row)
+            or any(conflicts.invalidates_object(self.editor, s, row) for s in statements)
+        ]
+        # The foreign key of another table may refer to a shadow column.
+        owners = {row.owner for row in invalid if row.key.kind is Kind.RETYPED_COLUMN}
+        invalid += [
+            row
+            for row in leftovers
+            if row.owner in owners and row.key.kind is Kind.PREBUILT_CONSTRAINT
+        ]
+        yield from drop_prebuilt(self.database, [row for row in leftovers if row in invalid])
 
     def abort(self, error: BaseException) -> Steps:
         """Drop what was built for a migration that has failed, so that it rejects no write.
@@ -656,7 +668,7 @@ def drop_prebuilt(database: Database, rows: Sequence[TemporaryChange]) -> Steps:
 def clean_up(
     database: Database, models: ProjectState, is_abandoned: Callable[[TemporaryChange], bool]
 ) -> Steps:
-    """Drop what was built for interrupted migrations that are abandoned, and name the rest.
+    """Drop what was built for abandoned migrations, and name what interrupted ones have left.
 
     ``models`` has those of the applied migrations. Their columns are never dropped.
     """
@@ -667,7 +679,7 @@ def clean_up(
             yield Record(partial(database.journal.delete_change, row))
         elif is_abandoned(row):
             abandoned.append(row)
-        else:
+        elif not row.ahead:
             tables.add(row.key.table)
     yield from drop_prebuilt(database, abandoned)
     if tables and not database.is_preview:
@@ -696,11 +708,6 @@ def _get_drop_sql(database: Database, row: TemporaryChange) -> list[str]:
     if online.find_column_number(backend, table, name) != row.definition["number"]:
         return []
     return [online.get_drop_column_sql(backend.quote(table), backend.quote(name))]
-
-
-def _get_new_name(statement: Statement) -> str:
-    """Return the name that a statement gives to a new or a renamed column."""
-    return unquote(statement.get("column" if "definition" in statement.parts else "new_column"))
 
 
 def _get_backfill_value(backfill: Statement) -> str:

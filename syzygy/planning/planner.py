@@ -311,11 +311,30 @@ class Planner:
         yield from renames.drop_shadow_columns(database, schema, own, is_contract=False)
         yield Record(partial(schema.forget_ended, is_own))
 
+        obsolete = self.find_obsolete_prebuilt()
+
         def is_abandoned(row: TemporaryChange) -> bool:
+            if row.ahead:
+                return row in obsolete
             return self.is_final and (is_own(row) or not all(row.owner))
 
         yield from online.clean_up(database, schema.models, is_abandoned)
         yield from holds.begin(database, self.holds)
+
+    def withdraws(self, key: Key) -> bool:
+        """Return whether the command reverts a migration, or gives it up while it is pending."""
+        if self.undo:
+            return key in self.undo.entries
+        if not self.is_final or (self.schedule.planned and not self.schedule.is_backward):
+            return False
+        return key[0] in {self.request.app_label, *(m.app_label for m in self.schedule.planned)}
+
+    def find_obsolete_prebuilt(self) -> list[TemporaryChange]:
+        """Return the objects that ``backfill`` has built, and that this command drops."""
+        # A migration that was faked hasn't adopted its objects.
+        applied = self.loader.get_known().intersection(self.loader.applied_migrations)
+        rows = [row for row in self.database.journal.get_changes() if row.ahead]
+        return [row for row in rows if row.owner in applied or self.withdraws(row.owner)]
 
     def _drop_withdrawn_triggers(self, is_own: Callable[[TemporaryChange], bool]) -> Steps:
         """Drop the sync triggers of abandoned conversions. Their old fields have the data."""

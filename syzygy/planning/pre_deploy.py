@@ -13,14 +13,15 @@ from syzygy.changes.alter_field import find_early_defaults
 from syzygy.changes.base import Rollout
 from syzygy.constants import Stage
 from syzygy.exceptions import StageError
-from syzygy.journal import Status
+from syzygy.journal import Kind, Status, TemporaryChange
 from syzygy.output import name_database
-from syzygy.planning import holds, relaxing, renames, temporary
+from syzygy.planning import holds, online, relaxing, renames, temporary
 from syzygy.planning.planner import Planner, StepsToState
 from syzygy.planning.steps import Step, StepKind, Steps
 from syzygy.planning.undo import check_columns
-from syzygy.stages.ordering import Key, find_blockers
-from syzygy.stages.rules import New
+from syzygy.stages.fields import get_table
+from syzygy.stages.ordering import ADDITIONS, Key, find_blockers, flatten
+from syzygy.stages.rules import New, model_key
 from syzygy.stages.schedule import Plan, refuse_destructive_sql
 from syzygy.stages.split import get_key, is_applied
 from syzygy.transitional.schema import TransitionalSchema
@@ -127,7 +128,35 @@ class PreDeployPlanner(Planner):
             self.synchronizer.select(self._get_rollout(schema, self.schedule.planned))
         yield from self.synchronizer.try_rows()
 
+    def find_obsolete_prebuilt(self) -> list[TemporaryChange]:
+        """Return what ``backfill --post-deploy`` has built, if the next release may violate it."""
+        journal = self.database.journal
+        rows = [row for row in journal.get_changes() if row.ahead is Stage.POST_DEPLOY]
+        rows = [row for row in rows if row.key.kind is not Kind.PREBUILT_COLUMN]
+        if not rows:
+            return []
+        known, postponed, models = (
+            self.loader.get_known(),
+            journal.get_awaiting(),
+            self.get_state().models,
+        )
+        altered = {
+            get_table(model, models)
+            for migration in self.order
+            if get_key(migration) not in postponed
+            for operation in flatten(migration.operations)
+            if not isinstance(operation, ADDITIONS)
+            and (model := model_key(operation, migration.app_label))
+        }
+        owners = {
+            row.owner
+            for row in rows
+            if row.key.table in altered or row.owner not in known or self.withdraws(row.owner)
+        }
+        return [row for row in rows if row.owner in owners]
+
     def _prepare(self, schema: TransitionalSchema) -> Steps:
+        yield from online.drop_prebuilt(self.database, self.find_obsolete_prebuilt())
         if self.schedule.judged:
             earlier = self._get_state_without_planned() if self.schedule.is_backward else None
             rollout = self._get_rollout(schema, self.schedule.planned)

@@ -39,6 +39,14 @@ class MigrationRun:
 
 
 @dataclass(frozen=True)
+class Source:
+    """Django's own statements for a step, and the state after them. ``backfill`` reads it."""
+
+    statements: Sequence[Statement]
+    state: ProjectState
+
+
+@dataclass(frozen=True)
 class Step:
     """One unit of work. The executor calls ``run``.
 
@@ -63,6 +71,7 @@ class Step:
     caveats: Sequence[str] = ()
     obstacle: str = ""
     migration_run: MigrationRun | None = None
+    source: Source | None = None  # Only in a preview.
 
     @property
     def migration(self) -> str | None:

@@ -49,6 +49,7 @@ PRELOADED_MODULES = [
     "django.test.signals",
     "django.utils.translation.trans_null",
     "syzygy.apps",
+    "syzygy.management.commands.backfill",
     "syzygy.management.commands.makemigrations",
     "syzygy.management.commands.migrate",
     "syzygy.operations",

@@ -1,7 +1,7 @@
 """A random history for a seed."""
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Any, TypeVar
 
@@ -168,6 +168,7 @@ def generate_history(
         pipeline: PIPELINE_WEIGHTS[pipeline] for pipeline in Pipeline if pipeline in pipelines
     }
     rollouts = [_plan_rollout(random, weights, pull_requests) for pull_requests in releases]
+    rollouts = [replace(rollout, runs_backfill=random.random() < 0.3) for rollout in rollouts]
     return History(first_release, rollouts, has_large_tables, extra, has_partitions)
 
 

@@ -53,6 +53,8 @@ class Rollout:
     # For Pipeline.KILLED: the number of the writing statement before which each stage is killed.
     kill_pre_deploy_at: int = 0
     kill_post_deploy_at: int = 0
+    # Whether backfill runs before the deployment, while both releases serve, and afterwards.
+    runs_backfill: bool = False
 
 
 @dataclass(frozen=True)
@@ -89,6 +91,8 @@ def _dump_rollout(rollout: Rollout) -> dict[str, Any]:
     if rollout.pipeline is Pipeline.KILLED:
         data["kill_pre_deploy_at"] = rollout.kill_pre_deploy_at
         data["kill_post_deploy_at"] = rollout.kill_post_deploy_at
+    if rollout.runs_backfill:
+        data["runs_backfill"] = True
     return data
 
 
@@ -114,6 +118,7 @@ def _load_rollout(data: dict[str, Any]) -> Rollout:
         pull_requests=[list(map(_load_change, changes)) for changes in data["pull_requests"]],
         kill_pre_deploy_at=data.get("kill_pre_deploy_at", 0),
         kill_post_deploy_at=data.get("kill_post_deploy_at", 0),
+        runs_backfill=data.get("runs_backfill", False),
     )
 
 

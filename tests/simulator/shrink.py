@@ -117,8 +117,10 @@ def _with_simpler_circumstances(history: History) -> Iterator[History]:
     if history.has_large_tables:
         yield replace(history, has_large_tables=False)
     for index, rollout in enumerate(history.rollouts):
+        if rollout.runs_backfill:
+            yield _with_rollout(history, index, replace(rollout, runs_backfill=False))
         if rollout.pipeline is not Pipeline.NORMAL:
-            yield _with_rollout(history, index, Rollout(Pipeline.NORMAL, rollout.pull_requests))
+            yield _with_rollout(history, index, replace(rollout, pipeline=Pipeline.NORMAL))
 
 
 def _without_first_changes(history: History) -> Iterator[History]:

@@ -66,6 +66,7 @@ class Simulation:
         self.undo_time: str | None = None
         # Whether this rollout has needed "migrate --drop-now".
         self.has_dropped_early = False
+        self.runs_backfill = False
 
     def run(self) -> Result:
         """Play the history on empty databases."""
@@ -115,6 +116,11 @@ class Simulation:
         self.has_dropped_early = False
         if self.rollouts == len(self.history.rollouts):
             self._let_drop_delay_pass()
+        # An administrator who changes the schema by hand would have to use the prebuilt columns.
+        self.runs_backfill = rollout.runs_backfill and rollout.pipeline is not Pipeline.FAKED
+        if rollout.pipeline is Pipeline.KILLED and self.runs_backfill:
+            self._kill(["backfill"], rollout.kill_post_deploy_at)
+        self._backfill()
         pipelines = {
             Pipeline.NORMAL: self._deploy,
             Pipeline.REPEATED: self._deploy_repeating_commands,
@@ -256,6 +262,17 @@ class Simulation:
         self._pre_deploy()
         self._start("new", self.latest)
         self.traffic.serve()
+        self._backfill()
+
+    def _backfill(self, *arguments: str) -> None:
+        """Run backfill with the latest files if the rollout does so, and let the releases serve."""
+        if not self.runs_backfill:
+            return
+        self._correct_rows()
+        report = self._run(self._make_command(["backfill", *arguments]))
+        self._check_success(report)
+        self.traffic.serve()
+        self._correct_rows()
 
     def _pre_deploy(self, *target: str) -> None:
         """Run ``migrate --pre-deploy``, or raise ``Refusal``."""
@@ -299,6 +316,8 @@ class Simulation:
         """Stop one of two releases."""
         self.traffic.stop(role)
         self._correct_rows()
+        if role == "old":
+            self._backfill("--post-deploy")
 
     def _promote_new_release(self) -> None:
         self.traffic.start("old", self.traffic.releases.pop("new"))
@@ -362,9 +381,9 @@ class Simulation:
         folder = (build or self.latest).project.folder
         role = None if self.history.extra is Extra.NONE else extras.OWNER_ROLE
         delay = timedelta(days=7) if self.history.has_drop_delay else None
-        return Command(
-            folder, self.database, [*arguments, "--noinput"], role=role, drop_delay=delay
-        )
+        if arguments[0] == "migrate":
+            arguments = [*arguments, "--noinput"]
+        return Command(folder, self.database, arguments, role=role, drop_delay=delay)
 
     def _run(self, command: Command) -> Report:
         report = run_command(command)
@@ -427,5 +446,4 @@ class Simulation:
 def _describe(command: Command) -> str:
     """Return a command line without what differs from run to run."""
     words = [argument.partition("=")[0] for argument in command.arguments]
-    words.remove("--noinput")
-    return " ".join(words)
+    return " ".join(word for word in words if word != "--noinput")

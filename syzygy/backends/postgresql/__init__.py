@@ -109,7 +109,10 @@ _DISABLE_IDLE_TIMEOUTS = """
     SELECT set_config(name, '0', true) FROM pg_settings
     WHERE name IN ('idle_in_transaction_session_timeout', 'transaction_timeout')
 """
-_TRY_MIGRATION_LOCK = "SELECT pg_try_advisory_xact_lock(hashtext('syzygy migrate'), {schema})"
+_TRY_LOCKS = """
+    SELECT bool_and(pg_try_advisory_xact_lock(hashtext(name), {schema}))
+    FROM unnest(ARRAY[{names}]) AS name
+"""
 _FIND_MIGRATION_LOCK_HOLDER = """
     SELECT concat('held by process ', pid, ' of the role ' || usename, ' from ' || client_addr)
     FROM pg_locks JOIN pg_stat_activity USING (pid)
@@ -331,6 +334,11 @@ class PostgreSQLBackend(Backend):
             return None
 
     def attempt_migration_lock(self, check: Callable[[], None]) -> Generator[bool, None, None]:
+        return self.attempt_work_locks(["migrate"], check)
+
+    def attempt_work_locks(
+        self, names: Sequence[str], check: Callable[[], None]
+    ) -> Generator[bool, None, None]:
         # An open transaction of a separate connection holds the lock, so that it works through
         # PgBouncer. No process waits inside a transaction or keeps a snapshot, because CREATE INDEX
         # CONCURRENTLY would wait for that.
@@ -343,12 +351,13 @@ class PostgreSQLBackend(Backend):
 
         # The copy of the connection may have another schema.
         schema = self.query_value("SELECT hashtext(coalesce(current_schema(), ''))")
+        literals = ", ".join(f"'syzygy {name}'" for name in names)
         holder = self.copy_connection()
         with closing(holder), holder.cursor() as cursor:
             while True:
                 cursor.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
                 cursor.execute(_DISABLE_IDLE_TIMEOUTS)
-                cursor.execute(_TRY_MIGRATION_LOCK.format(schema=schema))
+                cursor.execute(_TRY_LOCKS.format(schema=schema, names=literals))
                 if cursor.fetchone()[0]:
                     break
                 cursor.execute("ROLLBACK")

@@ -141,6 +141,14 @@ def find_retyped_column(statement: Statement) -> str | None:
     return match[1] if match else None
 
 
+def is_lossless(backend: Backend, statement: Statement) -> bool:
+    """Return whether a statement gives a column a type that holds each of its possible values."""
+    match = re.match(r"ALTER COLUMN (.+?) TYPE (\w+)", statement.get("changes"))
+    if match is None:
+        return False
+    return (_read_definition(backend, statement.get("table"), match[1]).type, match[2]) in _LOSSLESS
+
+
 def plan_type_change(
     backend: Backend, statements: Sequence[Statement], table: str, forecast: Forecast
 ) -> TypeChange:
