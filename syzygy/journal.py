@@ -5,7 +5,7 @@ and in each tenant's schema. A new database has no rollouts, and gets no tables.
 names and parameters. The only SQL in it is what an interrupted operation on MySQL has left to run.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime
 from enum import Enum
@@ -13,7 +13,7 @@ from functools import cache
 from typing import Any, NamedTuple, TypeAlias
 
 from django.apps.registry import Apps
-from django.db import models
+from django.db import models, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.recorder import MigrationRecorder
 from django.utils import timezone
@@ -100,6 +100,7 @@ class Kind(Enum):
     PREBUILT_COLUMN = "prebuilt column"
     RETYPED_COLUMN = "shadow column of a type change"
     UNFINISHED_STATEMENT = "unfinished statement"
+    ENQUEUED_BACKFILL = "enqueued backfill"  # Its ranges of keys, and which of them are done.
 
     @property
     def is_prebuilt(self) -> bool:
@@ -109,7 +110,8 @@ class Kind(Enum):
     @property
     def is_transitional(self) -> bool:
         """Whether it is a part of the schema that the two releases share."""
-        return not self.is_prebuilt and self not in {Kind.UNFINISHED_STATEMENT, Kind.HELD_DROP}
+        others = {Kind.UNFINISHED_STATEMENT, Kind.HELD_DROP, Kind.ENQUEUED_BACKFILL}
+        return not self.is_prebuilt and self not in others
 
 
 class ChangeStatus(Enum):
@@ -334,6 +336,17 @@ class Journal:
     def save_change(self, change: TemporaryChange) -> None:
         """Write the owner, the definition and the status of a recorded change."""
         self._changes.filter(id=change.id).update(**self._get_details(change))
+
+    def update_definition(
+        self, change: TemporaryChange, update: Callable[[dict[str, Any]], None]
+    ) -> None:
+        """Let a function modify the current definition of a change, if that is still recorded."""
+        rows = self._changes.filter(id=change.id)
+        with transaction.atomic(self.connection.alias):
+            rows.update(status=change.status.value)  # It takes the lock, even on SQLite.
+            for definition in rows.values_list("definition", flat=True):
+                update(definition)
+                rows.update(definition=definition)
 
     def put_change(self, change: TemporaryChange) -> None:
         """Record a temporary change, in place of one with the same key if there is one."""

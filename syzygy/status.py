@@ -19,6 +19,7 @@ from syzygy.journal import Journal, Kind, MigrationKey, Rollout, Status, Tempora
 from syzygy.output import format_time, name_database
 from syzygy.planning import holds
 from syzygy.planning.usage import format_name
+from syzygy.rows.ranges import EnqueuedBackfill, find_enqueued
 
 _DESCRIPTIONS = {
     Status.EXPANDING: '"migrate --pre-deploy" has begun, and has not succeeded yet',
@@ -44,6 +45,7 @@ class Report:
     rollouts: list[Rollout]
     postponed: list[MigrationKey]
     temporary: list[TemporaryChange]
+    enqueued: list[EnqueuedBackfill]
     lock_holder: str | None
     held: list[TemporaryChange]
     warnings: list[str]
@@ -95,9 +97,13 @@ def read_status(connection: BaseDatabaseWrapper) -> Report:
     if last and last not in rollouts:
         rollouts.append(last)
     holder = get_backend(connection).describe_migration_lock_holder()
-    temporary = [row for row in journal.get_changes() if row.key.kind is not Kind.HELD_DROP]
+    listed_apart = {Kind.HELD_DROP, Kind.ENQUEUED_BACKFILL}
+    temporary = [row for row in journal.get_changes() if row.key.kind not in listed_apart]
     held, warnings = journal.get_held_drops(), list(holds.find_recent_uses(journal))
-    return Report(connection.alias, rollouts, postponed, temporary, holder, held, warnings)
+    enqueued = find_enqueued(journal)
+    return Report(
+        connection.alias, rollouts, postponed, temporary, enqueued, holder, held, warnings
+    )
 
 
 def as_text(report: Report) -> str:
@@ -117,6 +123,13 @@ def as_text(report: Report) -> str:
         lines += [
             f"  {each.describe()}, for {'.'.join(each.owner)}, {_format_age(each.since)} old"
             for each in report.temporary
+        ]
+    if report.enqueued:
+        lines.append("Enqueued backfills:")
+        lines += [
+            f"  {entry.row.key.table}.{entry.row.key.column}, for {'.'.join(entry.row.owner)}: "
+            f"{entry.describe()}"
+            for entry in report.enqueued
         ]
     if report.held:
         lines.append("Held back by MIGRATION_DROP_DELAY:")
@@ -162,12 +175,22 @@ def as_json(report: Report) -> dict[str, Any]:
         }
         for row in report.held
     ]
+    enqueued = [
+        {
+            "table": entry.row.key.table,
+            "column": entry.row.key.column,
+            "migration": ".".join(entry.row.owner),
+            "ranges": entry.count(),
+        }
+        for entry in report.enqueued
+    ]
     return {
         "rollouts": rollouts,
         "postponed": [".".join(key) for key in report.postponed],
         "temporary": temporary,
         "held": held,
         "warnings": report.warnings,
+        "enqueued": enqueued,
         "lock": report.lock_holder,
         "next": report.next_step,
     }

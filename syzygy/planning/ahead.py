@@ -25,7 +25,8 @@ from syzygy.planning.collecting import CollectedSQL
 from syzygy.planning.online import Preparation
 from syzygy.planning.plan import PlannedStep, make_plan
 from syzygy.planning.planner import Planner, Request
-from syzygy.planning.steps import Database, Source, Step, StepKind, Steps
+from syzygy.planning.steps import Database, Record, Source, Step, StepKind, Steps
+from syzygy.rows.ranges import find_entry
 from syzygy.stages.ordering import find_blockers, find_code, flatten
 from syzygy.stages.split import get_key
 
@@ -166,15 +167,17 @@ class AheadPlanner:
         key = job.migration.app_label, job.migration.name
         return self.planner.loader.project_state(key, at_end=False)
 
-    def fill(self, job: Job, operation: Backfill) -> Steps:
-        """Yield the step that runs one of the backfills of a job."""
+    def fill(self, job: Job, position: int) -> Steps:
+        """Yield the step that runs one of the backfills of a job, in place of any workers."""
+        operation, journal = job.backfills[position], self.database.journal
         connection, state = self.database.connection, self.get_state(job)
         app_label = job.migration.app_label
         table = state.apps.get_model(app_label, operation.model_name)._meta.db_table
-        editor = connection.schema_editor()
-        run = partial(operation.database_forwards, app_label, editor, state, state)
+        run = partial(operation.fill, connection, app_label, state)
         accesses = [Access(table, ROW_LOCKS, Work.SCAN)]
         yield Step(StepKind.BACKFILL, operation.describe(), run, job.key, table, (), accesses)
+        if entry := find_entry(journal, job.key, position):
+            yield Record(partial(journal.delete_change, entry.row))
 
 
 def _is_data_migration(migration: Migration) -> bool:

@@ -1,18 +1,23 @@
 """The work locks by which ``migrate`` and ``backfill`` stay out of each other's way.
 
 A table has one for its indexes, constraints and shadow columns, and a migration has one for its
-``Backfill`` operations. So a deployment only waits for a ``backfill`` that works on the same thing.
+``Backfill`` operations. Each range of keys that was enqueued for workers has one too. So a
+deployment only waits for a process that works on the same thing.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager
 
 from django.db.migrations import AddField, Migration
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 from syzygy.constants import Stage
+from syzygy.journal import Journal, MigrationKey
+from syzygy.lock import work_locks
 from syzygy.operations import Backfill
 from syzygy.planning.planner import Planner
+from syzygy.rows.ranges import find_enqueued
 from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import flatten
 from syzygy.stages.rules import model_key
@@ -24,7 +29,7 @@ def name_table_lock(table: str) -> str:
     return f"the table {table}"
 
 
-def name_migration_lock(key: tuple[str, str]) -> str:
+def name_migration_lock(key: MigrationKey) -> str:
     """Return the name of the lock for the ``Backfill`` operations of a migration."""
     return ".".join(key)
 
@@ -47,19 +52,52 @@ def _adds_plain_column(operation: Operation) -> bool:
     return not (field.is_relation or field.unique or field.db_index)  # type: ignore[attr-defined]
 
 
-def find_work_locks(planner: Planner, state: ProjectState) -> set[str]:
-    """Return the locks that a ``migrate`` command needs. Most need none.
+@contextmanager
+def excluding_backfill(planner: Planner, state: ProjectState) -> Iterator[None]:
+    """Keep ``backfill`` and its workers away from what a ``migrate`` command does in the block.
 
     ``state`` is that of the applied migrations.
     """
     database, schedule = planner.database, planner.schedule
     if not database.is_in_use or database.is_test:
-        return set()
+        yield
+        return
+    # A rollback doesn't wait for a Backfill, which does it no harm.
+    filling = (
+        set() if schedule.is_backward else set(map(get_key, _select_backfills(schedule.running)))
+    )
+    names = {*map(name_migration_lock, filling), *_find_all_table_locks(planner, state)}
+    with holding(database.journal, names, filling):
+        yield
+    if entries := find_enqueued(database.journal):
+        pending = database.journal.get_awaiting() - planner.loader.applied_migrations.keys()
+        for entry in entries:
+            if entry.row.owner not in pending:  # Its remaining tasks do nothing.
+                database.journal.delete_change(entry.row)
+
+
+@contextmanager
+def holding(
+    journal: Journal, names: Collection[str], filling: Collection[MigrationKey]
+) -> Iterator[None]:
+    """Hold work locks, and those of the enqueued ranges of the migrations in ``filling``."""
+    with work_locks(journal.connection, names):
+        # Only now, as "backfill --enqueue" may have added them meanwhile.
+        entries = (
+            [entry for entry in find_enqueued(journal) if entry.row.owner in filling]
+            if filling
+            else []
+        )
+        ranges = {entry.name_lock(index) for entry in entries for index in entry.unfinished}
+        with work_locks(journal.connection, ranges):
+            yield
+
+
+def _find_all_table_locks(planner: Planner, state: ProjectState) -> set[str]:
+    backend = planner.database.backend
     names = {name_table_lock(row.key.table) for row in planner.find_obsolete_prebuilt()}
-    if not schedule.is_backward:  # A rollback doesn't wait for a Backfill, which does it no harm.
-        names.update(name_migration_lock(get_key(m)) for m in _select_backfills(schedule.running))
     affected = list(_find_affected(planner))
-    if affected and database.backend.backfills_online and database.backend.has_large_table():
+    if affected and backend.backfills_online and backend.has_large_table():
         for migration in affected:
             names.update(find_table_locks(migration, state))
     return names

@@ -7,7 +7,7 @@ goes on with the rows that are left.
 import time
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 from uuid import UUID
 
 from django.apps.registry import Apps
@@ -40,11 +40,22 @@ GROWTH = 1.2
 STRETCH = 50_000
 
 
+class KeyRange(NamedTuple):
+    """The primary keys ``after`` one, up to and with the ``last``. ``None`` is no limit."""
+
+    after: Any = None
+    last: Any = None
+
+
+ALL_KEYS = KeyRange()
+
+
 def fill(
     rows: Rows,
     change: Callable[[Rows], object],
     smallest: int = 0,
     on_commit: Callable[[int], None] = lambda count: None,
+    within: KeyRange = ALL_KEYS,
 ) -> None:
     """Call ``change`` with one batch of the rows after the other, in the order of their keys.
 
@@ -52,11 +63,12 @@ def fill(
     is rolled back and tried again. ``on_commit`` is called with the number of rows in each batch.
     Raises ``CommandError`` with the first row that the database rejects.
     """
+    rows = _between(rows, *within)
     if not (total := rows.count()):
         return
     connection = connections[rows.db]
     get_backend(connection).prepare_backfill()
-    table = rows.model._base_manager.using(rows.db)
+    table = _between(rows.model._base_manager.using(rows.db), *within)
     name = table.model._meta.db_table.strip('"`')
     number = smallest = smallest or SMALLEST_BATCH
     last = _get_keys(table).last()  # Else it might never catch up with a release.
@@ -103,19 +115,21 @@ def _describe_progress(table: str, done: int, total: int, elapsed: float, pause:
     return text
 
 
-def backfill(rows: Rows, name: str, value: Any) -> None:
+def backfill(rows: Rows, name: str, value: Any, within: KeyRange = ALL_KEYS) -> None:
     """Set the field ``name`` to a constant or an expression, in batches.
 
     Raises ``CommandError`` if the session can't see all rows, or if a row stays as it was.
     """
     _require_visible_rows(rows, name)
-    fill(rows, partial(_set_value, name=name, value=value))
+    fill(rows, partial(_set_value, name=name, value=value), within=within)
 
 
-def backfill_each(rows: Rows, name: str, compute: Callable[[Any], Any]) -> None:
+def backfill_each(
+    rows: Rows, name: str, compute: Callable[[Any], Any], within: KeyRange = ALL_KEYS
+) -> None:
     """Set the field ``name`` to what ``compute`` returns for each row, as :func:`backfill` does."""
     _require_visible_rows(rows, name)
-    fill(rows, partial(_set_computed_values, name=name, compute=compute))
+    fill(rows, partial(_set_computed_values, name=name, compute=compute), within=within)
 
 
 def fill_defaults(connection: BaseDatabaseWrapper, model: Any, name: str, field: Any) -> None:

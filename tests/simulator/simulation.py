@@ -268,11 +268,10 @@ class Simulation:
         """Run backfill with the latest files if the rollout does so, and let the releases serve."""
         if not self.runs_backfill:
             return
-        self._correct_rows()
-        report = self._run(self._make_command(["backfill", *arguments]))
-        self._check_success(report)
+        self._check_success(self._run(self._make_command(["backfill", *arguments])))
         self.traffic.serve()
-        self._correct_rows()
+        if len(self.traffic.releases) == 1:
+            self._correct_rows()
 
     def _pre_deploy(self, *target: str) -> None:
         """Run ``migrate --pre-deploy``, or raise ``Refusal``."""

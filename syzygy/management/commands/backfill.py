@@ -1,18 +1,22 @@
 """``backfill``: does the slow work of pending migrations ahead of ``migrate``."""
 
 from functools import partial
+from importlib.util import find_spec
 from typing import Any
 
-from django.core.management import CommandParser
+import django
+from django.core.management import CommandError, CommandParser
 from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from syzygy.backends import get_backend
 from syzygy.backends.timeouts import lock_timeouts
 from syzygy.diagnosis import explained
 from syzygy.executor import Executor
-from syzygy.lock import work_locks
+from syzygy.journal import Journal
 from syzygy.management import Interruptible
-from syzygy.output import printing_to
+from syzygy.output import name_database, printing_to
+from syzygy.planning import exclusion
 from syzygy.planning.ahead import AheadPlanner, Job
 
 
@@ -35,11 +39,22 @@ class Command(Interruptible):
             help="Only the new release is running. Also build and validate the constraints of "
             "postponed migrations, which may reject writes of the old release.",
         )
+        parser.add_argument(
+            "--enqueue",
+            nargs="?",
+            const="default",
+            metavar="QUEUE",
+            help="Divide a Backfill operation into tasks for the workers of django.tasks, instead "
+            'of running it (default queue: "default").',
+        )
 
     @explained()
     def handle(self, *args: Any, **options: Any) -> None:
         """Run one job after the other."""
         connection = connections[options["database"]]
+        self.queue = "default" if options["enqueue"] is True else options["enqueue"]
+        if self.queue:
+            _check_workers(connection, self.queue)
         plan = partial(AheadPlanner, connection, is_post_deploy=options["post_deploy"])
         with printing_to(self.stdout), lock_timeouts(get_backend(connection)):
             jobs = list(plan().find_jobs())
@@ -50,22 +65,64 @@ class Command(Interruptible):
                 if not (job.preparation or job.backfills):
                     self._report(job)
                     continue
-                with work_locks(connection, job.locks):
+                filling = [job.key] if job.backfills and not self.queue else []
+                with exclusion.holding(Journal(connection), job.locks, filling):
                     # Hours may have passed, and other releases may have been deployed.
-                    self._run(plan(), job)
+                    is_done = self._run(plan(), job)
+                if not is_done:
+                    return
 
-    def _run(self, planner: AheadPlanner, planned: Job) -> None:
+    def _run(self, planner: AheadPlanner, planned: Job) -> bool:
+        """Run a job as it is now. Return false if workers have yet to do a part of it."""
         job = next((job for job in planner.find_jobs() if job.key == planned.key), None)
         if job is None or not job.locks <= planned.locks:
             self.stdout.write("  Skipped: another process has done it, or has changed the plan.")
-            return
+            return True
         executor = Executor(planner.planner, stdout=self.stdout)
         if job.preparation:
             executor.run_ahead(job.preparation())
-        for operation in job.backfills:
-            executor.run_ahead(planner.fill(job, operation))
+        for position in range(len(job.backfills)):
+            if not self.queue:
+                executor.run_ahead(planner.fill(job, position))
+            elif self._enqueue(planner, job, position):
+                return False
         self._report(job)
+        return True
+
+    def _enqueue(self, planner: AheadPlanner, job: Job, position: int) -> int:
+        """Enqueue the tasks of a ``Backfill``, and return their number."""
+        from syzygy import workers
+
+        journal, state = planner.database.journal, planner.get_state(job)
+        count = workers.enqueue(journal, job.migration, position, state, self.queue)
+        title = f"  {job.backfills[position].describe()}"
+        if not count:
+            self.stdout.write(f"{title}: no range is left to fill.")
+            return 0
+        self.stdout.write(f"{title}: enqueued {count} {'task' if count == 1 else 'tasks'}.")
+        self.stdout.write(
+            f'"migrate --status{name_database(journal.connection.alias)}" shows the progress. Run '
+            "this command again for the ranges that fail, and for what follows."
+        )
+        return count
 
     def _report(self, job: Job) -> None:
         for remark in job.remarks:
             self.stdout.write(f"  {remark}")
+
+
+def _check_workers(connection: BaseDatabaseWrapper, queue: str) -> None:
+    """Raise ``CommandError`` unless workers can run tasks for a database."""
+    if django.VERSION < (6, 0) and not find_spec("django_tasks"):
+        raise CommandError(
+            'On Django 5.2, --enqueue needs django-tasks: pip install "django-syzygy[tasks]"',
+            returncode=2,
+        )
+    if getattr(connection, "schema_name", "public") != "public":
+        raise CommandError(
+            "--enqueue doesn't work in the schema of a tenant, which a worker wouldn't select.",
+            returncode=2,
+        )
+    from syzygy import workers
+
+    workers.check_backend(queue)
