@@ -91,8 +91,9 @@ SETTINGS = {
         True,
         lambda value: isinstance(value, bool),
         "False",
-        "Whether ``migrate`` takes a lock, so that one process at a time migrates a database. Turn "
-        "it off only if a proxy in front of the database can't hold a lock.",
+        "Whether ``migrate`` takes a lock, so that one process at a time migrates a database. It "
+        "also covers the work locks of ``backfill``. Turn it off only if a proxy in front of the "
+        "database can't hold a lock.",
     ),
     "MIGRATION_LOCK_TIMEOUT": _Setting(
         None,

@@ -72,7 +72,8 @@ class Report:
         if self.held:
             due = min(holds.get_due_time(row.since) for row in self.held)
             return f"After {format_time(due)}, to drop what is held: migrate{option}"
-        if any(not change.ahead for change in self.temporary):
+        ahead = {row.owner for row in self.temporary if row.ahead}
+        if any(row.owner not in ahead for row in self.temporary):
             return (
                 "Temporary changes are left over. If rows violate the models, correct them. Then "
                 f"name the last migration of the app: migrate APP NAME{option}"

@@ -28,6 +28,7 @@ from django.db.models import (
     UniqueConstraint,
 )
 
+from syzygy import Stage, operations
 from syzygy.journal import Journal
 from syzygy.operations import Backfill
 from tests.books import Books, applied, char, column, execute, migrate, only_postgresql, query
@@ -39,6 +40,7 @@ UNIQUE = m.AddConstraint("Book", UniqueConstraint(fields=["n"], name="one_n"))
 POSITIVE = m.AddConstraint("Book", CheckConstraint(condition=Q(n__gt=0), name="positive"))
 REQUIRED = m.AlterField("Book", "n", IntegerField(default=7))
 WIDER = m.AlterField("Book", "n", BigIntegerField(null=True))
+RENAME = operations.RenameField("Book", "n", "pages", stage=Stage.PRE_DEPLOY)
 CODE = m.RunSQL("UPDATE shop_book SET n = n", "")
 INSERT = "INSERT INTO shop_book (title, n) VALUES ('new', {})"
 # It waits in the first row until the test removes the file "stop".
@@ -89,7 +91,8 @@ def in_other_release(books: Books, *operations: Any) -> Iterator[None]:
     path.unlink()
     project.add("shop", "0002_hotfix", operations)
     yield
-    project.write("shop", "0003_step", source.replace("0001_step", "0002_hotfix"))
+    project.write("shop", "0002_step", source.replace("0001_step", "0002_hotfix"))
+    del sys.modules[f"{project.packages['shop']}.0002_step"]
 
 
 def start(books: Books, *arguments: str) -> tuple[Process, Path]:
@@ -300,6 +303,32 @@ def test_naming_the_last_applied_migration_gives_up_what_was_built(large: Books)
     large.project.path("shop", "0002_step").unlink()
     migrate("shop", "0001")
     large.assert_same_as_django()
+
+
+@only_postgresql
+def test_renamed_column_gets_both_names_ahead(large: Books) -> None:
+    large.add(RENAME)
+    assert "Backfill shop_book.pages... OK" in backfill()
+    assert migrate("--status").endswith("Next: Nothing.\n")
+    with in_other_release(large, m.RemoveField("Book", "k")):
+        assert "relaxed" not in migrate()
+    large.execute_in_both(INSERT.format(3))
+    assert "Backfill" not in migrate("--pre-deploy")
+    assert column("n") == column("pages") == [1, None, 3]
+    migrate()
+    large.assert_same_as_django()
+
+
+@only_postgresql
+@pytest.mark.parametrize("operation", [WIDER, m.RemoveField("Book", "n")], ids=["alter", "remove"])
+def test_other_name_is_dropped_if_another_release_changes_the_column(
+    large: Books, operation: Any
+) -> None:
+    large.add(RENAME)
+    backfill()
+    with in_other_release(large, operation):
+        deploy()
+        large.assert_same_as_django()
 
 
 def test_backfill_operation_runs_only_once_it_is_postponed(large: Books) -> None:

@@ -10,23 +10,28 @@ from functools import partial
 from itertools import takewhile
 from typing import Any
 
+from django.core.management import CommandError
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.migrations import Migration
+from django.db.migrations import Migration, RenameField
 from django.db.migrations.state import ProjectState
 
 from syzygy.backends.base import ROW_LOCKS
 from syzygy.backends.postgresql import shadow_columns
 from syzygy.backends.statements import Access, Statement, Work, unquote
+from syzygy.changes.rename_field import select_renamed
 from syzygy.constants import Stage
+from syzygy.exceptions import StageError
 from syzygy.journal import MigrationKey
 from syzygy.operations import Backfill
-from syzygy.planning import conflicts, exclusion
+from syzygy.planning import conflicts, exclusion, renames
 from syzygy.planning.collecting import CollectedSQL
 from syzygy.planning.online import Preparation
 from syzygy.planning.plan import PlannedStep, make_plan
 from syzygy.planning.planner import Planner, Request
+from syzygy.planning.pre_deploy import PreDeployPlanner
 from syzygy.planning.steps import Database, Record, Source, Step, StepKind, Steps
 from syzygy.rows.ranges import find_entry
+from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import find_blockers, find_code, flatten
 from syzygy.stages.split import get_key
 
@@ -77,6 +82,8 @@ class AheadPlanner:
             migration = run.migration
             if not _is_data_migration(migration):
                 job = self._plan_preparation(migration, plan, position, filled)
+                if not (filled or job.preparation):
+                    self._plan_shadow_columns(job)
                 if job.preparation or job.remarks:
                     yield job
                 continue
@@ -135,6 +142,34 @@ class AheadPlanner:
             raise
         if preparation.obstacle and not job.remarks:  # The plan hasn't foreseen it.
             job.remarks.append(f"A part is left to migrate: {preparation.obstacle}.")
+
+    def _plan_shadow_columns(self, job: Job) -> None:
+        """Let the last migration that renames a field give all renamed columns both names.
+
+        ``migrate --pre-deploy`` begins with the same steps. Elsewhere than on PostgreSQL, a
+        concurrent ``migrate`` would take them for interrupted ones.
+        """
+        is_renaming = any(
+            isinstance(each, RenameField) for each in flatten(job.migration.operations)
+        )
+        if not (is_renaming and self.database.backend.builds_online):
+            return
+        planner = PreDeployPlanner(self.database.connection, Request())
+        try:
+            planner.select(planner.loader.graph.leaf_nodes())
+            rollout = planner.read_rollout()
+        except (CommandError, StageError):
+            job.remarks.append('Left to migrate: "migrate --pre-deploy --plan" says why.')
+            return
+        fields = select_renamed(rollout)
+        owners = {renames.find_owner(rollout, renamed) for renamed in fields}
+        last = [key for key in map(get_key, self.planner.order) if key in owners][-1:]
+        tables = {get_table(renamed.model, rollout.schema.models.models) for renamed in fields}
+        if last == [job.key] and any(map(self.database.is_large, tables)):
+            job.preparation = partial(
+                renames.add_shadow_columns, planner.database, rollout, is_ahead=True
+            )
+            job.locks = set(map(exclusion.name_table_lock, tables))
 
     def _plan_backfills(self, migration: Migration, filled: list[Migration]) -> Job:
         backfills: list[Backfill] = []

@@ -13,7 +13,7 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 from syzygy.constants import Stage
-from syzygy.journal import Journal, MigrationKey
+from syzygy.journal import Journal, Kind, MigrationKey
 from syzygy.lock import work_locks
 from syzygy.operations import Backfill
 from syzygy.planning.planner import Planner
@@ -96,11 +96,23 @@ def holding(
 def _find_all_table_locks(planner: Planner, state: ProjectState) -> set[str]:
     backend = planner.database.backend
     names = {name_table_lock(row.key.table) for row in planner.find_obsolete_prebuilt()}
+    if planner.is_final or planner.schedule.planned:
+        names.update(_find_shadow_locks(planner, state))
     affected = list(_find_affected(planner))
     if affected and backend.backfills_online and backend.has_large_table():
         for migration in affected:
             names.update(find_table_locks(migration, state))
     return names
+
+
+def _find_shadow_locks(planner: Planner, state: ProjectState) -> set[str]:
+    """Return the locks of the tables on which the command may drop shadow columns of renames."""
+    rows = planner.database.journal.get_changes()
+    if not any(row.key.kind is Kind.SHADOW_COLUMN for row in rows):
+        return set()
+    schema = planner.database.read_schema(state)
+    dropped = schema.shadows if planner.is_final else planner.find_obsolete_shadows(schema)
+    return {name_table_lock(schema.shadows[renamed].key.table) for renamed in dropped}
 
 
 def _select_backfills(migrations: Iterable[Migration]) -> Iterator[Migration]:

@@ -44,6 +44,7 @@ from syzygy.transitional.schema import Renamed, TransitionalSchema
 
 # Steps, and the state that the database has after them.
 StepsToState = Generator[Step | Record | Begin, None, ProjectState]
+StepsToSchema = Generator[Step | Record | Begin, None, TransitionalSchema]
 
 
 @dataclass(frozen=True)
@@ -218,6 +219,7 @@ class Planner:
         yield from self._check(schema)
         yield from self._begin()
         yield Record(schema.settle_journal)
+        schema = yield from self._drop_obsolete_shadows(schema)
         yield from self._prepare(schema)
         if self.schedule.now:
             yield from self._run_migrations(state, schema.state)
@@ -335,6 +337,29 @@ class Planner:
         applied = self.loader.get_known().intersection(self.loader.applied_migrations)
         rows = [row for row in self.database.journal.get_changes() if row.ahead]
         return [row for row in rows if row.owner in applied or self.withdraws(row.owner)]
+
+    def find_obsolete_shadows(self, schema: TransitionalSchema) -> list[Renamed]:
+        """Return the renamed fields of a later release whose shadow columns this one invalidates.
+
+        ``backfill`` has added these. No release uses them, as no rollout has their migrations.
+        """
+        if not schema.shadows:
+            return []
+        in_use = {*self.loader.applied_migrations, *map(get_key, self.order)}
+        in_use.update(key for each in self.database.journal.get_open() for key in each.migrations)
+        rows = schema.shadows.items()
+        unused = [renamed for renamed, row in rows if row.ahead and row.owner not in in_use]
+        if self.schedule.is_backward:
+            return unused
+        return [renamed for renamed in unused if renames.is_changed_by(self.order, renamed)]
+
+    def _drop_obsolete_shadows(self, schema: TransitionalSchema) -> StepsToSchema:
+        """Yield the steps that drop these shadow columns. Return the schema without them."""
+        obsolete = self.find_obsolete_shadows(schema)
+        if not obsolete:
+            return schema
+        yield from renames.drop_shadow_columns(self.database, schema, obsolete, is_contract=False)
+        return self.database.read_schema(schema.models)
 
     def _drop_withdrawn_triggers(self, is_own: Callable[[TemporaryChange], bool]) -> Steps:
         """Drop the sync triggers of abandoned conversions. Their old fields have the data."""

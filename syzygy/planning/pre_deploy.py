@@ -118,6 +118,12 @@ class PreDeployPlanner(Planner):
                     "of that release, and then this command again."
                 )
 
+    def read_rollout(self) -> Rollout:
+        """Return the rollout of the schedule. Raises ``CommandError`` if it would be refused."""
+        schema = self.database.read_schema(self.get_state())
+        self.validate(schema)
+        return self._get_rollout(schema, self.schedule.planned)
+
     def _get_rollout(self, schema: TransitionalSchema, migrations: Sequence[Migration]) -> Rollout:
         new = self.schedule.judged[-1].new if self.schedule.judged else New()
         state = self.get_state(self.schedule.now)

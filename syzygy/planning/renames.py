@@ -1,31 +1,42 @@
 """The steps that give a renamed column both names, and that drop the one which is left over."""
 
 from collections.abc import Iterable
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
+from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
+from django.db.migrations.operations.fields import FieldOperation
 from django.db.migrations.state import ProjectState
 
 from syzygy.changes import rename_field
 from syzygy.changes.base import Rollout
+from syzygy.constants import Stage
 from syzygy.journal import MigrationKey
 from syzygy.planning.conversions import make_verification, synchronize
-from syzygy.planning.steps import Database, Steps
+from syzygy.planning.steps import Database, Record, Steps
 from syzygy.planning.temporary import alter
 from syzygy.stages.fields import ModelKey, change, find_field, widen
-from syzygy.stages.ordering import flatten
+from syzygy.stages.ordering import find_code, flatten
+from syzygy.stages.rules import model_key
 from syzygy.stages.split import get_key
 from syzygy.transitional.defaults import NULL, Purpose, get_purpose, with_default
 from syzygy.transitional.schema import Renamed, TransitionalSchema, make_shadow_field
 
 
 def add_shadow_columns(
-    database: Database, rollout: Rollout, earlier: ProjectState | None = None
+    database: Database,
+    rollout: Rollout,
+    earlier: ProjectState | None = None,
+    *,
+    is_ahead: bool = False,
 ) -> Steps:
     """Yield the steps after which the columns that a rollout renames have both names.
 
     If it is about to be reverted, ``earlier`` has the models of the release that comes back.
+    With ``is_ahead``, the journal says that ``backfill`` has added the columns.
     """
     by_model: dict[ModelKey, list[Renamed]] = {}
     for renamed in rename_field.select_renamed(rollout):
@@ -40,12 +51,14 @@ def add_shadow_columns(
         for renamed in fields:
             if renamed.shadow_name not in rollout.schema.state.models[model].fields:
                 yield from _add_shadow_column(database, rollout, renamed, earlier)
+            if is_ahead:
+                yield Record(partial(_mark_as_ahead, database, rollout, renamed))
         yield from _add_shadow_indexes(database, rollout, fields)
         for renamed in fields:
             conversion = rename_field.get_conversion(
                 database.connection, renamed, rollout.schema.state
             )
-            owner = _find_owner(rollout, renamed)
+            owner = find_owner(rollout, renamed)
             yield from synchronize(
                 database, conversion, conversion.forwards, owner, only_empty=True
             )
@@ -54,7 +67,7 @@ def add_shadow_columns(
 def _add_shadow_column(
     database: Database, rollout: Rollout, renamed: Renamed, earlier: ProjectState | None
 ) -> Steps:
-    schema, owner = rollout.schema, _find_owner(rollout, renamed)
+    schema, owner = rollout.schema, find_owner(rollout, renamed)
     (app_label, model_name), name, shadow_name = renamed
     # The column has to hold what either release writes before its triggers are created.
     for other in _find_other_definitions(rollout, renamed, earlier):
@@ -73,6 +86,15 @@ def _add_shadow_column(
     )
 
 
+def _mark_as_ahead(database: Database, rollout: Rollout, renamed: Renamed) -> None:
+    schema = database.read_schema(rollout.schema.models)
+    conversion = rename_field.get_conversion(database.connection, renamed, schema.state)
+    if not conversion.is_in_sync():  # Otherwise a release may use the column.
+        row = schema.shadows[renamed]
+        definition = {**row.definition, "ahead": Stage.PRE_DEPLOY.value}
+        database.journal.save_change(replace(row, definition=definition))
+
+
 def _add_shadow_indexes(database: Database, rollout: Rollout, fields: list[Renamed]) -> Steps:
     app_label, model_name = fields[0].model
     options: Any = rollout.schema.state.apps.get_model(app_label, model_name)._meta
@@ -83,13 +105,13 @@ def _add_shadow_indexes(database: Database, rollout: Rollout, fields: list[Renam
         if index.name not in existing and not database.forecast.mentions(table, index.name):
             addition = ops.SeparateDatabaseAndState([ops.AddIndex(model_name, index)])
             description = f"Add the temporary index {index.name} to {table}"
-            owner = _find_owner(rollout, fields[0])
+            owner = find_owner(rollout, fields[0])
             yield from alter(
                 database, rollout.schema, (app_label, addition), owner, description=description
             )
 
 
-def _find_owner(rollout: Rollout, renamed: Renamed) -> MigrationKey:
+def find_owner(rollout: Rollout, renamed: Renamed) -> MigrationKey:
     """Return the migration that renames a field."""
     return next(
         get_key(migration)
@@ -113,6 +135,22 @@ def _find_other_definitions(
     if fields and earlier:
         fields += filter(None, (find_field(earlier, *renamed.model, name) for name in names))
     return fields
+
+
+def is_changed_by(migrations: Iterable[Migration], renamed: Renamed) -> bool:
+    """Return whether migrations may change a renamed field, or its table or its constraints."""
+    for migration in migrations:
+        for operation in flatten(migration.operations):
+            if find_code(operation, migration.app_label) == "unknown":
+                return True
+            if model_key(operation, migration.app_label) != renamed.model:
+                continue
+            if isinstance(operation, FieldOperation):
+                if operation.name in {renamed.name, renamed.shadow_name}:
+                    return True
+            elif not isinstance(operation, ops.AddIndex):
+                return True
+    return False
 
 
 def drop_shadow_columns(
