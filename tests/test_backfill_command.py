@@ -311,7 +311,7 @@ def test_renamed_column_gets_both_names_ahead(large: Books) -> None:
     assert "Backfill shop_book.pages... OK" in backfill()
     assert migrate("--status").endswith("Next: Nothing.\n")
     with in_other_release(large, m.RemoveField("Book", "k")):
-        assert "relaxed" not in migrate()
+        assert "relaxed" not in migrate("--pre-deploy") + migrate()
     large.execute_in_both(INSERT.format(3))
     assert "Backfill" not in migrate("--pre-deploy")
     assert column("n") == column("pages") == [1, None, 3]

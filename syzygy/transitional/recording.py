@@ -69,7 +69,9 @@ def recorded(
     for key, difference in after.items():
         if key in rows:
             row = rows[key]
-            if row.definition != difference.definition or row.status is not ChangeStatus.DONE:
+            # No state tells whether "backfill" has made the change.
+            definition = {name: value for name, value in row.definition.items() if name != "ahead"}
+            if definition != difference.definition or row.status is not ChangeStatus.DONE:
                 changed.append(
                     replace(row, definition=difference.definition, owner=owner or row.owner)
                 )
