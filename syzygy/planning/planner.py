@@ -44,6 +44,7 @@ from syzygy.transitional.schema import Renamed, TransitionalSchema
 
 # Steps, and the state that the database has after them.
 StepsToState = Generator[Step | Record | Begin, None, ProjectState]
+StepsToSchema = Generator[Step | Record | Begin, None, TransitionalSchema]
 
 
 @dataclass(frozen=True)
@@ -219,6 +220,7 @@ class Planner:
         yield from self._check(schema)
         yield from self._begin()
         yield Record(schema.settle_journal)
+        schema = yield from self._drop_obsolete_shadows(schema)
         yield from self._prepare(schema)
         if self.schedule.now:
             yield from self._run_migrations(state, schema.state)
@@ -312,11 +314,53 @@ class Planner:
         yield from renames.drop_shadow_columns(database, schema, own, is_contract=False)
         yield Record(partial(schema.forget_ended, is_own))
 
+        obsolete = self.find_obsolete_prebuilt()
+
         def is_abandoned(row: TemporaryChange) -> bool:
+            if row.ahead:
+                return row in obsolete
             return self.is_final and (is_own(row) or not all(row.owner))
 
         yield from online.clean_up(database, schema.models, is_abandoned)
         yield from holds.begin(database, self.holds)
+
+    def withdraws(self, key: Key) -> bool:
+        """Return whether the command reverts a migration, or gives it up while it is pending."""
+        if self.undo:
+            return key in self.undo.entries
+        if not self.is_final or (self.schedule.planned and not self.schedule.is_backward):
+            return False
+        return key[0] in {self.request.app_label, *(m.app_label for m in self.schedule.planned)}
+
+    def find_obsolete_prebuilt(self) -> list[TemporaryChange]:
+        """Return the objects that ``backfill`` has built, and that this command drops."""
+        # A migration that was faked hasn't adopted its objects.
+        applied = self.loader.get_known().intersection(self.loader.applied_migrations)
+        rows = [row for row in self.database.journal.get_changes() if row.ahead]
+        return [row for row in rows if row.owner in applied or self.withdraws(row.owner)]
+
+    def find_obsolete_shadows(self, schema: TransitionalSchema) -> list[Renamed]:
+        """Return the renamed fields of a later release whose shadow columns this one invalidates.
+
+        ``backfill`` has added these. No release uses them, as no rollout has their migrations.
+        """
+        if not schema.shadows:
+            return []
+        in_use = {*self.loader.applied_migrations, *map(get_key, self.order)}
+        in_use.update(key for each in self.database.journal.get_open() for key in each.migrations)
+        rows = schema.shadows.items()
+        unused = [renamed for renamed, row in rows if row.ahead and row.owner not in in_use]
+        if self.schedule.is_backward:
+            return unused
+        return [renamed for renamed in unused if renames.is_changed_by(self.order, renamed)]
+
+    def _drop_obsolete_shadows(self, schema: TransitionalSchema) -> StepsToSchema:
+        """Yield the steps that drop these shadow columns. Return the schema without them."""
+        obsolete = self.find_obsolete_shadows(schema)
+        if not obsolete:
+            return schema
+        yield from renames.drop_shadow_columns(self.database, schema, obsolete, is_contract=False)
+        return self.database.read_schema(schema.models)
 
     def _drop_withdrawn_triggers(self, is_own: Callable[[TemporaryChange], bool]) -> Steps:
         """Drop the sync triggers of abandoned conversions. Their old fields have the data."""
