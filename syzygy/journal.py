@@ -231,26 +231,31 @@ class Journal:
 
     def get_postponed(self) -> set[MigrationKey]:
         """Return the migrations that open rollouts have postponed. Some may be applied by now."""
+        unsettled = {Status.EXPANDING, Status.UNDOING}
         return {
             key
             for rollout in self.get_open()
             for key, entry in rollout.migrations.items()
-            if entry.stage is Stage.POST_DEPLOY and rollout.status is not Status.UNDOING
+            if entry.stage is Stage.POST_DEPLOY and rollout.status not in unsettled
         }
 
     def get_held_migrations(self) -> set[MigrationKey]:
-        """Return the pending migrations of the rollouts that only wait for a drop to be due."""
+        """Return the pending migrations that wait for a drop to be due, their own or another."""
         holding = [rollout for rollout in self.get_open() if rollout.status is Status.HOLDING]
-        if not holding:
-            return set()
-        applied = MigrationRecorder(self.connection).applied_migrations()
-        return {key for rollout in holding for key in rollout.migrations if key not in applied}
+        return self._select_pending(holding) | {row.owner for row in self.get_held_drops()}
 
     def get_held_drops(self) -> list[TemporaryChange]:
         """Return an entry for each column and table that a held migration is going to drop."""
-        held = self.get_held_migrations()
-        changes = self.get_changes() if held else []
-        return [row for row in changes if row.key.kind is Kind.HELD_DROP and row.owner in held]
+        rows = [row for row in self.get_changes() if row.key.kind is Kind.HELD_DROP]
+        if not rows:
+            return []
+        staying = [rollout for rollout in self.get_open() if rollout.status is not Status.UNDOING]
+        pending = self._select_pending(staying)
+        return [row for row in rows if row.owner in pending]
+
+    def _select_pending(self, rollouts: list[Rollout]) -> set[MigrationKey]:
+        applied = MigrationRecorder(self.connection).applied_migrations() if rollouts else {}
+        return {key for rollout in rollouts for key in rollout.migrations if key not in applied}
 
     def forget_ended_holds(self) -> None:
         """Delete the entries of the drops that have run, or whose rollout was undone."""

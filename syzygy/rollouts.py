@@ -123,7 +123,8 @@ class RolloutTracker:
         if rollout.status is not status:
             rollout.status = status
             self.journal.save(rollout)
-            self.current = self.current or rollout
+            if self.current is None or self.current.id < rollout.id:
+                self.current = rollout
 
     def _is_last_app(self, rollout: Rollout, app_label: str) -> bool:
         """Return whether an app is part of a rollout, and no other app has temporary changes."""

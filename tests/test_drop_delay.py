@@ -232,3 +232,66 @@ def test_query_since_the_rollout_is_reported(books: Books) -> None:
     query(nightly_job)
     for arguments in ([], ["--status"]):
         assert "WARNING: shop_book.code was used once since its rollout" in migrate(*arguments)
+
+
+def test_held_migration_is_no_target_once_it_is_overtaken(books: Books) -> None:
+    books.add(REMOVE_CODE)
+    roll_out()
+    books.add(ADD_STOCK)
+    migrate(PRE)
+    with pytest.raises(CommandError, match="can't be a target"):
+        migrate("shop", "0002")
+    insert_as_new_release()
+
+
+def test_reverting_a_later_migration_keeps_the_hold(books: Books) -> None:
+    books.add(REMOVE_CODE)
+    books.add(ADD_STOCK)
+    books.add(m.AddField("Book", "n", IntegerField(null=True)))
+    roll_out()
+    migrate("shop", "0003")
+    assert (applied(), get_held()) == (["0001", "0003"], [("shop_book", "code")])
+
+
+def test_due_drop_warns_that_its_undo_takes_later_rollouts(books: Books) -> None:
+    books.add(REMOVE_CODE)
+    roll_out()
+    books.add(ADD_STOCK)
+    roll_out()
+    let_the_delay_pass()
+    assert "To undo rollout 1, and with it ALL LATER ROLLOUTS" in migrate()
+
+
+def test_proxy_is_held_with_the_field_that_refers_to_it(books: Books) -> None:
+    books.add(m.CreateModel("Novel", [], {"proxy": True}, bases=("shop.book",)))
+    books.add(m.AddField("Book", "sequel", ForeignKey("shop.Novel", CASCADE, null=True)))
+    roll_out()
+    books.add(m.RemoveField("Book", "sequel"))
+    roll_out()
+    books.add(m.DeleteModel("Novel"))
+    roll_out()
+    assert applied() == ["0001", "0002", "0003"]
+    let_the_delay_pass()
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_rename_is_never_held(books: Books) -> None:
+    books.add(RenameField("Book", "title", "name", Stage.POST_DEPLOY), REMOVE_CODE)
+    migrate(PRE)
+    with pytest.raises(CommandError, match=r"needs the rename in shop\.0002_step"):
+        migrate()
+
+
+def test_delay_begins_if_each_app_is_migrated_by_itself(books: Books) -> None:
+    books.project.add(
+        "press", "0001_a", [m.CreateModel("Ink", [("id", BigAutoField(primary_key=True))])]
+    )
+    roll_out()
+    books.project.add("press", "0002_b", [m.DeleteModel("Ink")])
+    books.add(REMOVE_CODE)
+    migrate(PRE)
+    migrate("shop")
+    migrate("press")
+    assert get_held() == [("shop_book", "code"), ("press_ink", None)]
+    assert read_status()["rollouts"][-1]["status"] == "holding"

@@ -157,3 +157,22 @@ def test_index_on_an_expression_gets_statistics(huge: Books) -> None:
     huge.add(m.AddIndex("Book", Index(Abs("n"), name="by_abs")))
     migrate_as_planned(verbosity=0)
     assert query("SELECT attname FROM pg_stats WHERE tablename = 'by_abs'") == [("abs",)]
+
+
+@only_postgresql
+def test_long_lock_is_found_in_any_spelling(huge: Books) -> None:
+    add_column = "ALTER TABLE shop_book ADD stock integer"
+    migrations = [
+        [m.RenameModel("Book", "Tome"), m.AddIndex("Tome", Index(fields=["n"], name="by_n"))],
+        [m.RunSQL("CREATE INDEX ON public.SHOP_BOOK (n)")],
+        [m.RunSQL("REINDEX INDEX shop_book_pkey")],
+        [m.RunSQL("CLUSTER shop_book USING shop_book_pkey")],
+        [m.RunSQL("LOCK shop_book; UPDATE shop_book SET n = 1")],
+        [m.RunSQL("ALTER TABLE shop_book ALTER n SET NOT NULL, ADD CHECK (n > 0) NOT VALID")],
+        [m.RunSQL(f"{add_column}; WITH a AS (SELECT 1) UPDATE shop_book SET stock = 1")],
+        [m.RunSQL(f"{add_column}; CREATE TABLE copy AS SELECT * FROM shop_book")],
+    ]
+    for operations in migrations:
+        huge.add(*operations)
+        assert any(step["refused"] for step in read_plan()), operations
+        huge.project.path("shop", f"{huge.count:04}_step").unlink()

@@ -25,6 +25,8 @@ PROBE_TABLE = "syzygy_probe"
 
 ROW_LOCKS = Lock(Blocks.CHANGED_ROWS, "row locks")
 NO_LOCK = Lock(Blocks.NOTHING, "")  # It sorts before every other lock.
+# A query that may read any table. It prolongs the locks that its transaction holds already.
+UNKNOWN_WORK = Access("", NO_LOCK, Work.SCAN, "a query runs while the lock is held")
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 # The name of a table, with its schema and quotes if it has any.
 TABLE_NAME = r"""(?:(?:"[^"]+"|`[^`]+`|[\w$]+)\.)?(?:"[^"]+"|`[^`]+`|[\w$]+)"""
 _TARGET = re.compile(
-    r"\b(?:TABLE|INTO|UPDATE(?!\s+ON\b)|DELETE\s+FROM|TRUNCATE(?:\s+TABLE)?|ON(?:\s+TABLE)?)\s+"
+    r"(?:^\s*(?:VACUUM\s+FULL|CLUSTER|LOCK(?!\s+TABLE)|REINDEX\s+INDEX(?:\s+CONCURRENTLY)?)|"
+    r"\b(?:TABLE|INTO|UPDATE(?!\s+ON\b)|DELETE\s+FROM|TRUNCATE(?:\s+TABLE)?|ON(?:\s+TABLE)?))\s+"
     rf"(?!COLUMN\b)(?:IF\s+(?:NOT\s+)?EXISTS\s+)?(?:ONLY\s+)?({TABLE_NAME})",
     re.IGNORECASE,
 )
@@ -40,8 +41,13 @@ class Statement:
         """The table that the statement is about, as ``db_table`` has it. It may be ""."""
         if self.get("table") or self.get("old_table"):
             return unquote(self.get("table") or self.get("old_table"))
+        return unquote(self.target)
+
+    @property
+    def target(self) -> str:
+        """The name of the table as the text has it, with any quotes and schema. It may be ""."""
         match = _TARGET.search(self.sql)
-        return unquote(match[1]) if match else ""
+        return match[1] if match else ""
 
     def matches(self, pattern: str) -> bool:
         """Return whether a regular expression is found outside of strings and quoted names."""

@@ -124,7 +124,7 @@ class Alteration:
 
     @property
     def _allows_long_locks(self) -> bool:
-        return self.migration_run is not None and self.migration_run.allows_long_locks
+        return self.owner in self.database.accepting_migrations
 
     @property
     def _owner_of_changes(self) -> MigrationKey | None:

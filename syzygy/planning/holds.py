@@ -18,13 +18,15 @@ from django.db.migrations import (
     DeleteModel,
     Migration,
     RemoveField,
+    RenameField,
+    RenameModel,
     SeparateDatabaseAndState,
 )
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 from django.utils import timezone
 
-from syzygy import conf
+from syzygy import conf, internals
 from syzygy.constants import Stage
 from syzygy.journal import ChangeKey, ChangeStatus, Journal, Kind, TemporaryChange
 from syzygy.loader import Loader
@@ -83,16 +85,30 @@ class HoldPolicy:
         drops = self._find_drops(migrations)
         since = {row.owner: row.since for row in self.database.journal.get_held_drops()}
         holds: dict[Key, Hold] = {}
+        state = copy_models(self.state)  # After the migrations that aren't held.
         for migration in migrations:
             key, now = get_key(migration), timezone.now()
             until = get_due_time(since.get(key, now))
             if drops[key] and until > now:
                 holds[key] = Hold(migration, drops[key], until, is_new=key not in since)
-            elif blockers := find_blockers(self.loader.graph, key, holds):
-                holds[key] = Hold(migration, follows=holds[blockers[0]].follows or blockers[0])
+            elif blocker := self._find_blocker(migration, holds, state):
+                holds[key] = Hold(migration, follows=holds[blocker].follows or blocker)
+            else:
+                migration.mutate_state(state, preserve=False)
         self._refuse_reused_names(migrations, {key: hold.names for key, hold in holds.items()})
         self._refuse_needed(migrations, holds)
         return list(holds.values())
+
+    def _find_blocker(
+        self, migration: Migration, held: Collection[Key], state: ProjectState
+    ) -> Key | None:
+        """Return a held migration that this one can't overtake, if there is one."""
+        key = get_key(migration)
+        blockers = find_blockers(self.loader.graph, key, held)
+        # A proxy or an unmanaged model has no data to hold, but a held field may refer to it.
+        if held and not blockers and _leaves_references(migration, state):
+            blockers = [other for other in self.loader.graph.forwards_plan(key) if other in held]
+        return blockers[-1] if blockers else None
 
     def check_pre_deploy(self, migrations: Sequence[Migration], held: Collection[Key]) -> None:
         """Raise ``CommandError`` if one of these migrations needs the name of a held drop."""
@@ -102,13 +118,11 @@ class HoldPolicy:
     def _find_drops(self, migrations: Sequence[Migration]) -> dict[Key, Names]:
         """Return what each migration drops. What this plan itself creates has no data to keep."""
         finder = _DropFinder(self.database, migrations)
-        installed_apps = {app_label for app_label, _ in self.loader.applied_migrations}
         state = copy_models(self.state)
         drops: dict[Key, Names] = defaultdict(set)
         for migration in migrations:
-            names = set(finder.find(migration.operations, migration.app_label, state))
-            if migration.app_label in installed_apps:
-                drops[get_key(migration)] |= names
+            names = finder.find(migration.operations, migration.app_label, state)
+            drops[get_key(migration)].update(names)
         return drops
 
     def _refuse_reused_names(
@@ -123,10 +137,14 @@ class HoldPolicy:
         for key, names in held_names.items():
             for name in sorted(needed.intersection(names)):
                 reason = f"This release needs the name {format_name(name)}."
-                raise make_refusal(self.database, key, reason)
+                raise make_refusal(self.loader, key, reason)
 
     def _refuse_needed(self, migrations: Sequence[Migration], holds: dict[Key, Hold]) -> None:
-        """Refuse to hold a migration that ``migrate --pre-deploy`` wouldn't postpone."""
+        """Refuse to hold a migration without which the release can't work."""
+        for key, hold in holds.items():
+            if _renames(hold.migration):  # The transitional schema doesn't have the new name.
+                reason = f"This release needs the rename in {hold.migration} now."
+                raise make_refusal(self.loader, hold.follows or key, reason)
         unproven = holds.keys() - self.database.journal.get_postponed()
         for judged in judge_migrations(migrations, copy_models(self.state)) if unproven else ():
             verdict = judged.verdict
@@ -135,21 +153,43 @@ class HoldPolicy:
                 reason = f"This release needs {judged.migration} now."
                 if judged.first:
                     reason += ' "migrate --pre-deploy" would apply only the part that it needs.'
-                raise make_refusal(self.database, holds[judged.key].follows or judged.key, reason)
+                raise make_refusal(self.loader, holds[judged.key].follows or judged.key, reason)
 
 
-def make_refusal(database: Database, held: Key, reason: str) -> CommandError:
+def make_refusal(loader: Loader, held: Key, reason: str) -> CommandError:
     """Return the error for a command that can't run while a migration is held."""
-    return CommandError(f"{reason} Nothing was applied.\n{advise_drop_now(database, held)}")
+    return CommandError(f"{reason} Nothing was applied.\n{advise_drop_now(loader, held)}")
 
 
-def advise_drop_now(database: Database, held: Key) -> str:
+def advise_drop_now(loader: Loader, held: Key) -> str:
     """Return how to apply a held migration before it is due."""
     name = ".".join(held)
+    ancestors = loader.graph.forwards_plan(held)[:-1]
+    earlier = [".".join(key) for key in ancestors if key not in loader.applied_migrations]
+    others = f", and to apply {', '.join(earlier)} before it" if earlier else ""
+    option = name_database(loader.connection.alias) if loader.connection else ""
     return (
-        f"MIGRATION_DROP_DELAY holds back {name}. To drop its data for good, run this first:\n"
-        f"migrate --drop-now {name}{name_database(database.connection.alias)}"
+        f"MIGRATION_DROP_DELAY holds back {name}. To drop its data for good{others}, run this "
+        f"first:\nmigrate --drop-now {name}{option}"
     )
+
+
+def _renames(migration: Migration) -> bool:
+    operations = flatten(migration.operations)
+    return any(isinstance(operation, RenameField | RenameModel) for operation in operations)
+
+
+def _leaves_references(migration: Migration, state: ProjectState) -> bool:
+    """Return whether a migration deletes a model to which a field of this state still refers."""
+    deleted = [
+        (migration.app_label, operation.name_lower)
+        for operation in flatten(migration.operations)
+        if isinstance(operation, DeleteModel)
+    ]
+    if not deleted:
+        return False
+    after = migration.mutate_state(state)
+    return any(internals.is_model_referenced(after, key) for key in deleted)
 
 
 class _DropFinder:
@@ -174,6 +214,9 @@ class _DropFinder:
                 yield from self.find(operation.database_operations, app_label, copy_models(state))
             elif isinstance(operation, CreateModel):
                 self.new_models.add((app_label, operation.name_lower))
+            elif isinstance(operation, RenameModel):
+                if (app_label, operation.old_name_lower) in self.new_models:
+                    self.new_models.add((app_label, operation.new_name_lower))
             elif isinstance(operation, AddField):
                 key = app_label, operation.model_name_lower, operation.name_lower
                 self.exempt_fields.add(key)

@@ -1,6 +1,7 @@
 """Warns of the steps that block a large table for long, and refuses those above the size limit."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from django.core.management import CommandError
 from django.db.migrations.exceptions import IrreversibleError
@@ -62,7 +63,8 @@ def describe_postponed_locks(pre_deploy: Planner) -> Iterator[str]:
     database, schedule = pre_deploy.database, pre_deploy.schedule
     if not (schedule.waiting and database.backend.has_large_table()):
         return
-    planner = Planner(database.connection, pre_deploy.request)
+    # A held migration takes its lock, too, only later.
+    planner = Planner(database.connection, replace(pre_deploy.request, ignores_drop_delay=True))
     try:
         planner.select(pre_deploy.targets)
         plan = make_plan(planner, validates=False)

@@ -525,13 +525,13 @@ class Preparation:
                 yield from self._backfill_latest(backfill)
             for partition in build.partitions:
                 sql = online.get_validation_sql(partition, build.temporary_name)
-                description = f"Validate the constraint {name} on {unquote(partition)}"
+                description = f"Validate the constraint {name} on {_for_people(partition)}"
                 step = make_step(description, [sql], table=unquote(partition))
                 yield replace(step, run=partial(self._validate, replace(build, validation=sql)))
             description = f"Validate the constraint {name} on {table}"
             statements = [build.validation]
             if build.is_index:
-                description = f"Build the index {name} on {table} concurrently"
+                description = f"Build the index {name} on {_for_people(table)} concurrently"
                 statements = [*(found.drop_sql for found in existing), build.validation]
             step = make_step(description, statements)
             if build.partitions:  # All rows have been read by now.
@@ -708,6 +708,11 @@ def _get_drop_sql(database: Database, row: TemporaryChange) -> list[str]:
     if online.find_column_number(backend, table, name) != row.definition["number"]:
         return []
     return [online.get_drop_column_sql(backend.quote(table), backend.quote(name))]
+
+
+def _for_people(table: str) -> str:
+    """Return the name of a table without the quotes that it has between schema and name."""
+    return table.replace('"', "")
 
 
 def _get_backfill_value(backfill: Statement) -> str:

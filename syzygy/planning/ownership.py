@@ -67,13 +67,15 @@ def for_app(loader: Loader, schedule: Schedule, targets: Iterable[Key]) -> Owner
     return Ownership(migrations=ancestors, kept=ancestors & (pending - running))
 
 
-def for_target(loader: Loader, schedule: Schedule, targets: Collection[Key]) -> Ownership:
+def for_target(
+    loader: Loader, schedule: Schedule, targets: Collection[Key], *, moves_forward: bool
+) -> Ownership:
     """Return what ``migrate APP NAME`` owns. It abandons the app's later migrations, too."""
     own = for_app(loader, schedule, targets)
     abandoned_apps = {app_label for app_label, _ in targets}
     kept = set(own.kept)
     if schedule.is_backward:
         abandoned_apps.update(migration.app_label for migration, _ in schedule.now)
-    elif schedule.now:  # It goes forward step by step, and the later migrations may follow.
+    elif moves_forward:  # It goes forward step by step, and the later migrations may follow.
         kept.update(loader.get_known().difference(own.migrations))
     return Ownership(own.migrations, abandoned_apps, kept)

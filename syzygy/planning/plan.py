@@ -13,13 +13,21 @@ from django.db import DatabaseError, connections
 from django.db.migrations.exceptions import IrreversibleError
 
 from syzygy import sql
-from syzygy.backends.base import NO_LOCK, PROBE_TABLE, ROW_LOCKS
+from syzygy.backends.base import NO_LOCK, PROBE_TABLE, ROW_LOCKS, UNKNOWN_WORK
 from syzygy.backends.errors import get_reason
+from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Access, Blocks, Lock, Statement, TableSize, Work
 from syzygy.changes import get_change
 from syzygy.changes.base import Context
 from syzygy.planning.planner import Planner
-from syzygy.planning.steps import Database, MigrationRun, Record, Step, StepKind
+from syzygy.planning.steps import (
+    Database,
+    MigrationRun,
+    Record,
+    Step,
+    StepKind,
+    is_above_lock_limit,
+)
 from syzygy.stages.ordering import flatten
 from syzygy.stages.split import get_key
 
@@ -190,23 +198,7 @@ def _do_nothing() -> None:
 
 def assess(database: Database, step: Step) -> PlannedStep:
     """Find out what a step does to its tables. The forecast has the steps before it."""
-    effects: dict[str, TableEffect] = {}
-    held: dict[str, Lock] = {}
-    for accesses in [*_analyze(database, step), step.accesses]:
-        if not step.is_atomic:
-            held.clear()
-        for access in accesses:
-            if table := access.table or step.table:
-                effect = effects.get(table) or _measure(database, table)
-                effects[table] = _add_access(effect, access)
-                held[table] = max(held.get(table, NO_LOCK), access.lock)
-        if any(access.work and effects[access.table].size for access in accesses if access.table):
-            for table, lock in _select_blocking(held):
-                effects[table] = replace(effects[table], long_lock=lock)
-    if step.runs_python:
-        for table, lock in _select_blocking(held):
-            worst = Access(table, lock, Work.SCAN, "Python code runs while the lock is held")
-            effects[table] = replace(_add_access(effects[table], worst), long_lock=lock)
+    effects = _find_effects(database, step)
     ordered = sorted(effects.values(), key=lambda effect: _rank(effect, step), reverse=True)
     caveats = _find_caveats(database, step, ordered)
     long_locks = list(_find_long_locks(database, step, ordered))
@@ -214,6 +206,37 @@ def assess(database: Database, step: Step) -> PlannedStep:
     if database.is_preview:
         step = replace(step, statements=list(_add_online_clauses(database, step)))
     return PlannedStep(step, ordered, caveats, long_locks, slow_work)
+
+
+def _find_effects(database: Database, step: Step) -> dict[str, TableEffect]:
+    effects: dict[str, TableEffect] = {}
+    held: dict[str, Lock] = {}
+    names = database.forecast.copy()  # The step itself may rename a table.
+    for statement in step.statements:
+        names.add(statement)
+    for accesses in [*_analyze(database, step), step.accesses]:
+        if not step.is_atomic:
+            held.clear()
+        for access in accesses:
+            if access == UNKNOWN_WORK:
+                _assume_the_worst(effects, held, access.assumption)
+            elif table := access.table or step.table:
+                effect = effects.get(table) or _measure(database, table, names)
+                effects[table] = _add_access(effect, access)
+                held[table] = max(held.get(table, NO_LOCK), access.lock)
+        if any(access.work and effects[access.table].size for access in accesses if access.table):
+            for table, lock in _select_blocking(held):
+                effects[table] = replace(effects[table], long_lock=lock)
+    if step.runs_python:
+        _assume_the_worst(effects, held, "Python code runs while the lock is held")
+    return effects
+
+
+def _assume_the_worst(effects: dict[str, TableEffect], held: dict[str, Lock], why: str) -> None:
+    """Count work of an unknown duration as a scan of each table that is locked meanwhile."""
+    for table, lock in _select_blocking(held):
+        worst = Access(table, lock, Work.SCAN, why)
+        effects[table] = replace(_add_access(effects[table], worst), long_lock=lock)
 
 
 def _add_online_clauses(database: Database, step: Step) -> Iterator[Statement]:
@@ -277,7 +300,7 @@ def _find_long_locks(
         verb = "rewritten" if slow.work is Work.REWRITE else "scanned"
         reason = slow.reason or step.obstacle or slow.assumption or "it has no online form"
         sentence = f"{effect.table} is locked while {subject} is {verb}: {reason}."
-        is_refused = not is_accepted and database.exceeds_lock_limit(slow.table)
+        is_refused = not is_accepted and is_above_lock_limit(slow.size)
         yield LongLock(effect.table, sentence, is_refused)
 
 
@@ -303,9 +326,10 @@ def _split(statements: Sequence[Statement]) -> Iterator[Statement]:
             yield from map(Statement, sql.statements(statement.sql))
 
 
-def _measure(database: Database, table: str) -> TableEffect:
-    size = database.backend.read_size(database.forecast.get_current_name(table))
-    return TableEffect(table, size, size is not None and database.is_large(table))
+def _measure(database: Database, table: str, forecast: Forecast) -> TableEffect:
+    current_name = forecast.get_current_name(table)
+    size = database.backend.read_size(current_name)
+    return TableEffect(table, size, size is not None and database.backend.is_large(current_name))
 
 
 def _add_access(effect: TableEffect, access: Access) -> TableEffect:

@@ -90,6 +90,11 @@ class Planner:
             is_in_use=is_in_use,
             is_test=request.is_test,
             accepts_long_locks=request.allows_long_locks,
+            accepting_migrations={
+                key
+                for key, migration in self.loader.disk_migrations.items()
+                if getattr(migration, "allow_long_locks", False)
+            },
         )
         self.undo: Undo | None = None
         if request.undo is not None:
@@ -137,6 +142,12 @@ class Planner:
         plan = [(migration, is_backward) for migration, _ in plan if migration not in held]
         self.schedule = Schedule(plan, held, {}, is_backward)
         return plan
+
+    @property
+    def moves_forward(self) -> bool:
+        """Whether the command applies a migration, or begins to hold one."""
+        is_holding = any(hold.is_new for hold in self.holds)
+        return not self.schedule.is_backward and (bool(self.schedule.now) or is_holding)
 
     def _plan_drop(self, key: Key) -> Plan:
         """Return the plan of ``--drop-now``, which is empty once its migration is applied."""
@@ -237,8 +248,26 @@ class Planner:
                 f"{'.'.join(key)} is applied in part, and this release has squashed it. Nothing "
                 'was applied. Run "migrate" with a release from before the squash first.'
             )
+        self._validate_holds(squashed_away)
         schema.check_journal()
         self._refuse_irreversible()
+
+    def _validate_holds(self, squashed_away: set[Key]) -> None:
+        for key in squashed_away & self.database.journal.get_held_migrations():
+            name = ".".join(key)
+            raise CommandError(
+                f"MIGRATION_DROP_DELAY holds back {name}, and this release has squashed it. "
+                "Nothing was applied. Leave it out of the squash, or drop its data for good with a "
+                f"release from before the squash: migrate --drop-now {name}"
+            )
+        for hold in self.holds if self.request.migration_name else ():
+            key = get_key(hold.migration)
+            later = self.loader.graph.backwards_plan(key) if key in self.targets else ()
+            if self.loader.applied_migrations.keys() & set(later):
+                raise CommandError(
+                    f"{hold.migration} can't be a target: MIGRATION_DROP_DELAY holds it back, and "
+                    'later migrations are applied. Nothing was applied. To revert those, use "--undo".'
+                )
 
     def _refuse_irreversible(self) -> None:
         if not self.schedule.is_backward or not self.schedule.now or self.request.is_fake:
@@ -388,7 +417,9 @@ class Planner:
         if self.undo:
             return ownership.for_undo(self.undo, self.database.journal)
         if self.request.migration_name:
-            return ownership.for_target(self.loader, self.schedule, self.targets)
+            return ownership.for_target(
+                self.loader, self.schedule, self.targets, moves_forward=self.moves_forward
+            )
         if self.request.app_label or self.request.drop_now:
             return ownership.for_app(self.loader, self.schedule, self.targets)
         return ownership.for_all_apps(self.loader)
@@ -399,10 +430,10 @@ class Planner:
             return {}
         parts = schema.without(self._get_ownership().owns)
         # The release relies on these as they are, whichever migration has relaxed them.
-        held = changes.relax(self._find_held(), schema.models, self.connection)
+        held = changes.relax(self.find_held(), schema.models, self.connection)
         return {key: part for key, part in parts.items() if key not in held}
 
-    def _find_held(self) -> list[Migration]:
+    def find_held(self) -> list[Migration]:
         """Return the migrations that stay held, including those that the targets leave out."""
         held = self.database.journal.get_held_migrations()
         held.update(map(get_key, self.schedule.waiting))
@@ -468,6 +499,7 @@ class Planner:
         self, migration: Migration, state: ProjectState, *, is_backward: bool
     ) -> Alteration:
         history = self.history
+        is_accepting = get_key(migration) in self.database.accepting_migrations
         what = "; ".join(operation.describe() for operation in migration.operations)
         return Alteration(
             self.database,
@@ -475,7 +507,7 @@ class Planner:
             migration,
             state,
             get_key(migration),
-            migration_run=MigrationRun(migration, is_backward),
+            migration_run=MigrationRun(migration, is_backward, allows_long_locks=is_accepting),
             claim=partial(claim, history.recorder, migration, is_applied=is_backward),
             run_and_record=history.unapply_migration if is_backward else history.apply_migration,
         )

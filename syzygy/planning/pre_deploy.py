@@ -52,7 +52,7 @@ class PreDeployPlanner(Planner):
         for migration in self.schedule.running:
             if get_key(migration) in held:  # A fallback in the settings has hurried it.
                 reason = f"This release needs {migration} before the rollout."
-                raise holds.make_refusal(self.database, get_key(migration), reason)
+                raise holds.make_refusal(self.loader, get_key(migration), reason)
         applied: dict[Key, Any] = self.loader.applied_migrations
         for key in self.schedule.verdicts:
             if is_applied(key, applied):  # On the way back, it was split just now.
@@ -78,7 +78,7 @@ class PreDeployPlanner(Planner):
         new = set(map(get_key, self.order)) - self.database.journal.get_held_migrations()
         blockers = {other for key in new for other in find_blockers(self.loader.graph, key, held)}
         for blocker in sorted(blockers):
-            refusal.add_note(holds.advise_drop_now(self.database, blocker))
+            refusal.add_note(holds.advise_drop_now(self.loader, blocker))
 
     def steps(self, state: ProjectState, *, validates: bool = True) -> Steps:
         """Yield the steps of the command, of which the last one waits for the replicas."""

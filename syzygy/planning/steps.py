@@ -1,6 +1,6 @@
 """What the planner yields, and the database that it plans for."""
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Collection, Generator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
@@ -13,7 +13,7 @@ from syzygy import conf
 from syzygy.backends import get_backend, timeouts
 from syzygy.backends.base import NO_LOCK, ROW_LOCKS
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.statements import Access, Statement, Work
+from syzygy.backends.statements import Access, Statement, TableSize, Work
 from syzygy.journal import Journal, MigrationKey
 from syzygy.transitional.schema import TransitionalSchema
 
@@ -36,11 +36,7 @@ class MigrationRun:
     migration: Migration
     is_backward: bool
     is_fake: bool = False
-
-    @property
-    def allows_long_locks(self) -> bool:
-        """Whether the class of the migration has ``allow_long_locks = True``."""
-        return bool(getattr(self.migration, "allow_long_locks", False))
+    allows_long_locks: bool = False
 
 
 @dataclass(frozen=True)
@@ -111,7 +107,8 @@ class Database:
 
     In a preview no step runs, and ``forecast`` has what the earlier steps would have changed.
     ``is_in_use`` is false for a new database, which no release uses yet, and ``is_test`` true for
-    that of a test run. ``accepts_long_locks`` is the option ``--allow-long-locks``.
+    that of a test run. ``accepts_long_locks`` is the option ``--allow-long-locks``, and
+    ``accepting_migrations`` are those with ``allow_long_locks = True``.
     """
 
     journal: Journal
@@ -119,6 +116,7 @@ class Database:
     is_in_use: bool = True
     is_test: bool = False
     accepts_long_locks: bool = False
+    accepting_migrations: Collection[MigrationKey] = ()
     forecast: Forecast = field(default_factory=Forecast)
 
     def __post_init__(self) -> None:
@@ -136,11 +134,8 @@ class Database:
 
     def exceeds_lock_limit(self, table: str) -> bool:
         """Return whether a table is larger than ``MIGRATION_LONG_LOCK_LIMIT``."""
-        limit = conf.get("MIGRATION_LONG_LOCK_LIMIT")
-        if limit is None or not self.is_large(table):
-            return False
-        size = self.backend.read_size(self.forecast.get_current_name(table))
-        return size is not None and size.data_bytes > limit
+        name = self.forecast.get_current_name(table)
+        return self.is_large(table) and is_above_lock_limit(self.backend.read_size(name))
 
     def is_guarded(self, table: str, *, allows_long_locks: bool) -> bool:
         """Return whether the server is told to refuse a statement that locks a table for long.
@@ -168,6 +163,12 @@ class Database:
             statements=[Statement(sql, parts={"table": table}) for sql in statements],
             is_atomic=self.connection.features.can_rollback_ddl,
         )
+
+
+def is_above_lock_limit(size: TableSize | None) -> bool:
+    """Return whether the size of a table is above ``MIGRATION_LONG_LOCK_LIMIT``."""
+    limit: int | None = conf.get("MIGRATION_LONG_LOCK_LIMIT")
+    return limit is not None and size is not None and size.data_bytes > limit
 
 
 def make_backfill_step(

@@ -4,8 +4,9 @@ The facts are from "Explicit Locking" and from the page on ALTER TABLE in Postgr
 """
 
 import re
+from dataclasses import replace
 
-from syzygy.backends.base import ROW_LOCKS, Backend
+from syzygy.backends.base import ROW_LOCKS, UNKNOWN_WORK, Backend
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import probe
 from syzygy.backends.statements import TABLE_NAME, Access, Blocks, Lock, Statement, Work, unquote
@@ -32,9 +33,10 @@ _STATEMENTS = [
     (r"^ALTER TABLE [^,]* VALIDATE CONSTRAINT [^,]*$", SHARE_UPDATE_EXCLUSIVE, Work.SCAN),
     (r"^ALTER TABLE [^,]* FOREIGN KEY\b.*\bNOT VALID$", SHARE_ROW_EXCLUSIVE, Work.NONE),
     (r"^ALTER TABLE [^,]* FOREIGN KEY\b", SHARE_ROW_EXCLUSIVE, Work.SCAN),
+    (r"^ALTER TABLE .*\bSET NOT NULL\b", ACCESS_EXCLUSIVE, Work.SCAN),
     (r"^ALTER TABLE .*\b(NOT VALID$|USING INDEX (?!TABLESPACE))", ACCESS_EXCLUSIVE, Work.NONE),
     (r"^ALTER TABLE .*\bSET (TABLESPACE|LOGGED|UNLOGGED)\b", ACCESS_EXCLUSIVE, Work.REWRITE),
-    (r"^ALTER TABLE .*\b(SET NOT NULL|UNIQUE|CHECK|EXCLUDE|KEY)\b", ACCESS_EXCLUSIVE, Work.SCAN),
+    (r"^ALTER TABLE .*\b(UNIQUE|CHECK|EXCLUDE|KEY)\b", ACCESS_EXCLUSIVE, Work.SCAN),
     (r"^ALTER TABLE .*\bDEFAULT\b.*\bREFERENCES\b", ACCESS_EXCLUSIVE, Work.SCAN),
     (r"^(ALTER TABLE|CREATE TABLE|DROP|LOCK|TRUNCATE)\b", ACCESS_EXCLUSIVE, Work.NONE),
 ]
@@ -49,6 +51,17 @@ _REFERENCED_TABLE = re.compile(rf"\bREFERENCES\s+({TABLE_NAME})", re.IGNORECASE)
 _RETYPED_COLUMN = re.compile(
     r"""ALTER\s+(?:COLUMN\s+)?("[^"]+"|\w+)\s+(?:SET DATA )?TYPE\b""", re.IGNORECASE
 )
+_RUNS_QUERY = (
+    r"^(SELECT|WITH|CALL|MERGE|REFRESH)\b"
+    r"|^(INSERT|CREATE (\w+ )?TABLE|CREATE MATERIALIZED VIEW)\b.*\bSELECT\b"
+)
+# A table, or the table of an index, by a name that may have a schema, and capitals without quotes.
+_RESOLVE_TABLE = """
+    SELECT CASE WHEN pg_table_is_visible(c.oid) THEN '' ELSE nspname || '"."' END || relname
+    FROM to_regclass(%s) AS target LEFT JOIN pg_index ON indexrelid = target
+    JOIN pg_class c ON c.oid = coalesce(indrelid, target)
+    JOIN pg_namespace n ON n.oid = relnamespace
+"""
 _FIND_PARTITIONED_INDEX = """
     SELECT 1 FROM pg_class c JOIN pg_index ON indrelid = c.oid
     JOIN pg_attribute ON attrelid = c.oid AND attnum = ANY(indkey)
@@ -59,6 +72,10 @@ _FIND_PARTITIONED_INDEX = """
 def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[Access]:
     """Return what a statement does to its table, and to those that its foreign keys refer to."""
     accesses = []
+    if not (statement.parts or statement.is_prepared):  # It is a project's own SQL.
+        statement = _resolve_table(backend, statement)
+        if statement.matches(_RUNS_QUERY):
+            accesses.append(UNKNOWN_WORK)
     for pattern, lock, work in _STATEMENTS:
         if statement.matches(pattern):
             accesses.append(Access(statement.table, lock, work))
@@ -70,6 +87,14 @@ def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[
     for table in _REFERENCED_TABLE.findall(statement.sql):
         accesses.append(Access(unquote(table), SHARE_ROW_EXCLUSIVE))
     return accesses
+
+
+def _resolve_table(backend: Backend, statement: Statement) -> Statement:
+    """Return a statement whose table has the name that ``db_table`` would have."""
+    if not statement.target or "`" in statement.target:
+        return statement
+    table = backend.query_value(_RESOLVE_TABLE, statement.target)
+    return replace(statement, parts={"table": table}) if table else statement
 
 
 def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access | None:
