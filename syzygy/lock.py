@@ -73,7 +73,7 @@ def work_locks(connection: BaseDatabaseWrapper, names: Collection[str]) -> Itera
             busy = [name for name in sorted(names) if not _is_free(connection, name)]
             output.say(
                 f'"backfill" or "migrate" is working on {", ".join(busy[:3]) or "the same table"}. '
-                "Waiting for it to finish. If you stop it instead, its work isn't lost."
+                "Waiting for it to finish. It is safe to stop a backfill instead."
             )
             while not attempt():
                 time.sleep(_RETRY_INTERVAL)

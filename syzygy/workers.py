@@ -9,7 +9,7 @@ import sys
 import time
 from contextlib import suppress
 from hashlib import sha256
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import django
 from django.core.management import CommandError
@@ -28,7 +28,7 @@ from syzygy.rows.batches import KeyRange
 from syzygy.rows.ranges import EnqueuedBackfill, RangeStatus, find_entry
 from syzygy.stages.split import get_key
 
-if django.VERSION >= (6, 0):
+if TYPE_CHECKING or django.VERSION >= (6, 0):
     from django.tasks import default_task_backend, task, task_backends
     from django.tasks.backends.dummy import DummyBackend
     from django.tasks.backends.immediate import ImmediateBackend
@@ -114,11 +114,7 @@ def backfill_range(database: str, migration: str, position: int, code: str, keys
     if entry is None or KeyRange(*keys) not in entry.ranges:
         return "Nothing to do: the migration was applied, withdrawn or enqueued again."
     is_filled = worker.fill(entry, entry.ranges.index(KeyRange(*keys)), LOCK_SECONDS)
-    # The task of a killed worker is lost on most backends. Its range is the one without a lock.
-    entry = worker.read_entry()
-    for index, status in enumerate(entry.statuses) if entry else ():
-        if entry and status is RangeStatus.STARTED:
-            worker.fill(entry, index, seconds=0)
+    worker.take_over()
     return "Filled." if is_filled else "Nothing to do: another process fills or has filled it."
 
 
@@ -161,6 +157,15 @@ class _Worker:
                 raise
             entry.set_status(self.journal, index, RangeStatus.DONE)
         return True
+
+    def take_over(self) -> None:
+        """Fill the ranges of killed workers, whose tasks most backends never run again."""
+        entry = self.read_entry()
+        if entry is None:
+            return
+        for index, status in enumerate(entry.statuses):
+            if status is RangeStatus.STARTED:  # A live worker has the lock.
+                self.fill(entry, index, seconds=0)
 
     def _run(self, keys: KeyRange) -> None:
         loader, key = Loader(self.connection), (self.app_label, self.name)

@@ -133,7 +133,7 @@ def test_migrate_adopts_what_was_built_before_the_deployment(large: Books, opera
 
 @only_postgresql
 def test_primary_key_is_widened_ahead_with_the_keys_that_refer_to_it(books: Books) -> None:
-    fields = {
+    fields: dict[str, Any] = {
         "id": IntegerField(primary_key=True),
         "sequel": ForeignKey("shop.Book", CASCADE, null=True),
     }

@@ -12,6 +12,7 @@ from django.db.models import IntegerField
 
 from tests.books import Books, applied, column, migrate, only_servers, query
 from tests.processes import Process, wait_until
+from tests.settings import VENDOR
 
 APPS = "syzygy django_tasks_db tests.shop tests.press"
 ROWS = 250  # Three ranges.
@@ -37,6 +38,7 @@ class Migration(migrations.Migration):
     dependencies = [("shop", "0001_step")]
     operations = [Backfill("Book", "n", from_row=compute)]
 """
+only_sqlite = pytest.mark.skipif(VENDOR != "sqlite", reason="The database makes no difference.")
 FILLED = [key * 2 for key in range(1, ROWS + 1)]
 
 
@@ -120,6 +122,7 @@ def test_no_other_process_works_on_the_range_of_a_live_worker(queue: Queue) -> N
     assert sorted(queue.get_calls()) == list(range(1, ROWS + 1))
 
 
+@only_sqlite
 def test_only_the_ranges_that_have_failed_are_enqueued_again(queue: Queue) -> None:
     (queue.folder / "fail-150").touch()
     queue.work()
@@ -130,6 +133,7 @@ def test_only_the_ranges_that_have_failed_are_enqueued_again(queue: Queue) -> No
     assert column("n") == FILLED
 
 
+@only_sqlite
 def test_worker_with_other_code_fails_and_changes_nothing(queue: Queue) -> None:
     source = MIGRATION.format(folder=str(queue.folder))
     queue.project.write("shop", "0002_fill", source.replace("* 2", "* 30"))
@@ -142,6 +146,7 @@ def test_worker_with_other_code_fails_and_changes_nothing(queue: Queue) -> None:
     assert set(column("n")) == {None}
 
 
+@only_sqlite
 def test_tasks_do_nothing_after_a_rollback(queue: Queue) -> None:
     migrate("--pre-deploy", "--undo")
     assert "Enqueued" not in migrate("--status")
@@ -150,6 +155,7 @@ def test_tasks_do_nothing_after_a_rollback(queue: Queue) -> None:
     assert queue.get_calls() == []
 
 
+@only_sqlite
 def test_backend_without_workers_is_refused(books: Books) -> None:
     result = books.project.run("backfill", "--enqueue")
     assert result.returncode == 2

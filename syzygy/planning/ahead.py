@@ -149,9 +149,8 @@ class AheadPlanner:
         ``migrate --pre-deploy`` begins with the same steps. Elsewhere than on PostgreSQL, a
         concurrent ``migrate`` would take them for interrupted ones.
         """
-        is_renaming = any(
-            isinstance(each, RenameField) for each in flatten(job.migration.operations)
-        )
+        operations = flatten(job.migration.operations)
+        is_renaming = any(isinstance(operation, RenameField) for operation in operations)
         if not (is_renaming and self.database.backend.builds_online):
             return
         planner = PreDeployPlanner(self.database.connection, Request())
@@ -159,7 +158,7 @@ class AheadPlanner:
             planner.select(planner.loader.graph.leaf_nodes())
             rollout = planner.read_rollout()
         except (CommandError, StageError):
-            job.remarks.append('Left to migrate: "migrate --pre-deploy --plan" says why.')
+            job.remarks.append('Left to migrate: "migrate --pre-deploy" would refuse this release.')
             return
         fields = select_renamed(rollout)
         owners = {renames.find_owner(rollout, renamed) for renamed in fields}

@@ -5,7 +5,7 @@ A table has one for its indexes, constraints and shadow columns, and a migration
 deployment only waits for a process that works on the same thing.
 """
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
 from django.db.migrations import AddField, Migration
@@ -56,16 +56,16 @@ def _adds_plain_column(operation: Operation) -> bool:
 def excluding_backfill(planner: Planner, state: ProjectState) -> Iterator[None]:
     """Keep ``backfill`` and its workers away from what a ``migrate`` command does in the block.
 
-    ``state`` is that of the applied migrations.
+    ``state`` is that of the applied migrations. Afterwards, the enqueued backfills of the migrations
+    that the command has applied or withdrawn are forgotten.
     """
     database, schedule = planner.database, planner.schedule
     if not database.is_in_use or database.is_test:
         yield
         return
     # A rollback doesn't wait for a Backfill, which does it no harm.
-    filling = (
-        set() if schedule.is_backward else set(map(get_key, _select_backfills(schedule.running)))
-    )
+    applying = [] if schedule.is_backward else schedule.running
+    filling = {get_key(migration) for migration in applying if _has_backfill(migration)}
     names = {*map(name_migration_lock, filling), *_find_all_table_locks(planner, state)}
     with holding(database.journal, names, filling):
         yield
@@ -83,11 +83,8 @@ def holding(
     """Hold work locks, and those of the enqueued ranges of the migrations in ``filling``."""
     with work_locks(journal.connection, names):
         # Only now, as "backfill --enqueue" may have added them meanwhile.
-        entries = (
-            [entry for entry in find_enqueued(journal) if entry.row.owner in filling]
-            if filling
-            else []
-        )
+        enqueued = find_enqueued(journal) if filling else []
+        entries = [entry for entry in enqueued if entry.row.owner in filling]
         ranges = {entry.name_lock(index) for entry in entries for index in entry.unfinished}
         with work_locks(journal.connection, ranges):
             yield
@@ -115,10 +112,8 @@ def _find_shadow_locks(planner: Planner, state: ProjectState) -> set[str]:
     return {name_table_lock(schema.shadows[renamed].key.table) for renamed in dropped}
 
 
-def _select_backfills(migrations: Iterable[Migration]) -> Iterator[Migration]:
-    for migration in migrations:
-        if any(isinstance(operation, Backfill) for operation in migration.operations):
-            yield migration
+def _has_backfill(migration: Migration) -> bool:
+    return any(isinstance(operation, Backfill) for operation in migration.operations)
 
 
 def _find_affected(planner: Planner) -> Iterator[Migration]:
