@@ -6,11 +6,15 @@ import json
 import signal
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
+from uuid import uuid4
 
 import pytest
-from django.db.models import IntegerField
+from django.db.migrations import CreateModel
+from django.db.models import CompositePrimaryKey, IntegerField, UUIDField
 
-from tests.books import Books, applied, column, migrate, only_servers, query
+from syzygy.operations import Backfill
+from tests.books import Books, applied, column, execute, migrate, only_servers, query
 from tests.processes import Process, wait_until
 from tests.settings import VENDOR
 
@@ -49,6 +53,9 @@ class Queue:
         self.project = books.project
         self.folder = books.project.folder
         self.started: list[Process] = []
+        # Creating the table of the tasks without its twenty migrations saves seconds.
+        self.project.packages["django_tasks_database"] = None  # type: ignore[assignment]
+        self.run("migrate", "--run-syncdb")
 
     def run(self, *arguments: str) -> str:
         result = self.project.run(*arguments, SYZYGY_TEST_APPS=APPS)
@@ -79,9 +86,6 @@ class Queue:
 def queue(books: Books) -> Iterator[Queue]:
     books.deploy(*["'a', NULL"] * ROWS, n=IntegerField(null=True))
     queue = Queue(books)
-    # Creating the table without its twenty migrations saves seconds.
-    books.project.packages["django_tasks_database"] = None  # type: ignore[assignment]
-    queue.run("migrate", "--run-syncdb")
     (queue.folder / "calls").touch()
     books.project.write("shop", "0002_fill", MIGRATION.format(folder=str(queue.folder)))
     migrate("--pre-deploy")
@@ -120,6 +124,25 @@ def test_no_other_process_works_on_the_range_of_a_live_worker(queue: Queue) -> N
     (queue.folder / "wait-50").unlink()
     assert (worker.end(), migrating.end()) == (0, 0)
     assert sorted(queue.get_calls()) == list(range(1, ROWS + 1))
+
+
+@only_servers
+def test_ranges_of_composite_keys_cover_every_row(books: Books) -> None:
+    fields: list[Any] = [
+        ("pk", CompositePrimaryKey("id", "part")),
+        ("id", UUIDField()),
+        ("part", IntegerField()),
+        ("n", IntegerField(null=True)),
+    ]
+    books.add(CreateModel("Book", fields))
+    queue = Queue(books)
+    rows = ", ".join(f"('{uuid4().hex}', 1)" for _ in range(ROWS))
+    execute(f"INSERT INTO shop_book (id, part) VALUES {rows}")
+    books.add(Backfill("Book", "n", 7), atomic=False)
+    migrate("--pre-deploy")
+    assert "enqueued 3 tasks" in queue.run("backfill", "--enqueue")
+    queue.work()
+    assert column("n") == [7] * ROWS
 
 
 @only_sqlite

@@ -56,8 +56,8 @@ def _adds_plain_column(operation: Operation) -> bool:
 def excluding_backfill(planner: Planner, state: ProjectState) -> Iterator[None]:
     """Keep ``backfill`` and its workers away from what a ``migrate`` command does in the block.
 
-    ``state`` is that of the applied migrations. Afterwards, the enqueued backfills of the migrations
-    that the command has applied or withdrawn are forgotten.
+    ``state`` is that of the applied migrations. Afterwards, the enqueued backfills of the
+    migrations that the command has applied or withdrawn are forgotten.
     """
     database, schedule = planner.database, planner.schedule
     if not database.is_in_use or database.is_test:

@@ -182,13 +182,14 @@ def _lock(batch: Rows, *parents: str) -> Rows:
 
 def _set_value(batch: Rows, name: str, value: Any) -> None:
     locked = _lock(batch)
+    # The field comes first, as Django can't lock rows whose first column is a composite key.
     if hasattr(value, "resolve_expression"):
         result = ExpressionWrapper(value, output_field=models.Field())
-        before = list(locked.values_list("pk", name, result))
+        before = [(key, old, new) for old, key, new in locked.values_list(name, "pk", result)]
         if any(isinstance(part, Random) for part in result.flatten()):
             before = [(key, old, old) for key, old, _ in before]  # The UPDATE draws again.
     else:
-        before = [(key, old, value) for key, old in locked.values_list("pk", name)]
+        before = [(key, old, value) for old, key in locked.values_list(name, "pk")]
     changed = update(batch, {name: value})
     _require_changed(batch, name, changed, before)
 
