@@ -5,6 +5,7 @@ of Django. In the other modules, ruff's rule SLF001 rejects the use of private n
 """
 
 import logging
+from argparse import Action, ArgumentParser
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -72,6 +73,16 @@ def set_field_options(field: Field, options: Mapping[str, Any]) -> None:
 def ask_for_choice(questioner: Any, question: str, choices: list[str]) -> int:
     """Ask a question at the terminal, and return the number of the answer, counted from 1."""
     return int(questioner._choice_input(question, choices))
+
+
+def get_options(parser: ArgumentParser) -> list[Action]:
+    """Return the arguments that were added to a parser."""
+    return list(parser._actions)
+
+
+def add_option(parser: ArgumentParser, option: Action) -> None:
+    """Add an argument of another parser."""
+    parser._add_action(option)
 
 
 def create_empty_test_database(connection: BaseDatabaseWrapper) -> None:
@@ -268,6 +279,23 @@ def reading_from(alias: str) -> AbstractContextManager[None]:
 def assuming_applied(keys: Collection[tuple[str, str]]) -> AbstractContextManager[None]:
     """Let every loader take these migrations for the applied ones."""
     return _patched(MigrationRecorder, "applied_migrations", lambda _: dict.fromkeys(keys))
+
+
+def finding_history(
+    has_table: Callable[[BaseDatabaseWrapper, str], bool],
+) -> AbstractContextManager[object]:
+    """Let Django ask this function whether ``django_migrations`` exists, not list all tables."""
+    known: set[tuple[str, str | None]] = set()  # Aliases and schemas. The table is never dropped.
+
+    def has_history(recorder: MigrationRecorder) -> bool:
+        connection = recorder.connection
+        place = connection.alias, getattr(connection, "schema_name", None)
+        if place not in known and has_table(connection, recorder.Migration._meta.db_table):
+            known.add(place)
+        return place in known
+
+    # Not with _patched(): a pool may fork from another thread, which could never take that lock.
+    return patch.object(MigrationRecorder, "has_table", has_history)
 
 
 def quick_states() -> AbstractContextManager[None]:

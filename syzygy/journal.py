@@ -169,7 +169,7 @@ class Journal:
     def exists(self) -> bool:
         """Return whether the database has the journal's tables."""
         if not self._has_tables:
-            self._has_tables = ROLLOUTS_TABLE in self.connection.introspection.table_names()
+            self._has_tables = get_backend(self.connection).has_table(ROLLOUTS_TABLE)
         return self._has_tables
 
     def get_create_sql(self) -> list[str]:
@@ -178,11 +178,10 @@ class Journal:
         These get the privileges of ``django_migrations``, so that backups go on working.
         """
         backend = get_backend(self.connection)
-        existing = self.connection.introspection.table_names()
         statements = []
         # On MySQL an interruption may leave one table. The last one tells that both exist.
         for model in (_get_change_model(), _get_rollout_model()):
-            if model._meta.db_table not in existing:
+            if not backend.has_table(model._meta.db_table):
                 statements += backend.get_create_table_sql(model)
                 statements += backend.get_grant_sql(model._meta.db_table)
         return statements

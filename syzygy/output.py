@@ -1,5 +1,6 @@
 """Prints messages from deep inside a step to the output of the running command."""
 
+import shlex
 import shutil
 import time
 from collections.abc import Iterator
@@ -9,7 +10,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
 from django.core.management.base import OutputWrapper
-from django.db import DEFAULT_DB_ALIAS
+from django.db import DEFAULT_DB_ALIAS, connections
 
 # Seconds between two reports of a step's progress: at a terminal, and in a log.
 SHOW_PROGRESS_EVERY = 0.5
@@ -109,8 +110,11 @@ def show_progress(message: str) -> None:
 
 
 def name_database(alias: str) -> str:
-    """Return the option with which a command uses this database, if it needs one."""
-    return "" if alias == DEFAULT_DB_ALIAS else f" --database {alias}"
+    """Return the options with which a command uses this database, if it needs any."""
+    options = "" if alias == DEFAULT_DB_ALIAS else f" --database {alias}"
+    # With django-tenants, advice for one schema must not be applied to all.
+    schema = getattr(connections[alias], "schema_name", None)
+    return f"{options} --schema {shlex.quote(schema)}" if schema else options
 
 
 def format_time(moment: datetime) -> str:

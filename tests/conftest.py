@@ -30,7 +30,7 @@ if VENDOR != "sqlite":  # The database makes no difference to these.
     names = "checks conf demo docs git_hooks makemigrations plan quorum rules sql"
     collect_ignore += [f"test_{name}.py" for name in names.split()]
 if VENDOR != "postgresql":  # django-tenants and others know no other one.
-    collect_ignore += ["test_packages.py"]
+    collect_ignore += ["test_packages.py", "test_tenants.py"]
 if VENDOR == "mysql":  # It takes long, and finds nothing that it doesn't find on PostgreSQL.
     collect_ignore += ["test_rehearse.py"]
 _numbers = itertools.count()

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
 from django.conf import settings
-from django.db import DatabaseError, connection, transaction
 from django.utils import timezone
 
 from tests.conftest import ROOT
@@ -34,95 +32,12 @@ def follow_page(shop: Shop, part: int) -> None:
             shop.write(caption, text)
 
 
-# django-tenants
-
-TENANTS = """
-DATABASES = {{"default": {server!r}}}
-DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
-SHARED_APPS = ["tenants", "django_tenants", "syzygy", "django.contrib.contenttypes"]
-TENANT_APPS = ["shop"]
-INSTALLED_APPS = SHARED_APPS + TENANT_APPS
-TENANT_MODEL = "tenants.Tenant"
-TENANT_DOMAIN_MODEL = "tenants.Domain"
-"""
-TENANT = """
-from django_tenants.models import DomainMixin, TenantMixin
-
-class Tenant(TenantMixin): pass
-
-class Domain(DomainMixin): pass
-"""
 # Of the new release.
 CUSTOMER = """
 class Customer(models.Model):
     name = models.CharField(max_length=100)
     email = models.CharField(max_length=100, default="")
 """
-
-
-@pytest.fixture
-def tenants(
-    tmp_path: Path, processes: ForkServer, database: None, monkeypatch: pytest.MonkeyPatch
-) -> Shop:
-    """A shop with a tenant, and a new release."""
-    require_module("django_tenants")
-    monkeypatch.setenv("PYTHONPATH", str(ROOT))  # For the processes of --executor=subprocess.
-    shop = Shop(ROOT / "docs" / "examples" / "shop", tmp_path, processes)
-    server = {**settings.DATABASES["default"], "ENGINE": "django_tenants.postgresql_backend"}
-    shop.write("config/settings.py", TENANTS.format(server=server))
-    shop.write("tenants/models.py", TENANT)
-    follow_page(shop, 1)
-    succeed(shop, "makemigrations tenants")
-    succeed(shop, "migrate --shared")
-    for name in ("template", "acme"):
-        create_tenant(shop, name)
-    shop.write("shop/models.py", CUSTOMER)
-    succeed(shop, "makemigrations shop")
-    return shop
-
-
-def create_tenant(shop: Shop, name: str) -> None:
-    code = f"from tenants.models import Tenant; Tenant.objects.create(schema_name='{name}')"
-    succeed(shop, f'shell -c "{code}"')
-
-
-def can_insert(columns: str, tenant: str = "acme") -> bool:
-    """Whether a release that knows these columns can add a customer of the tenant."""
-    values = ", ".join("'x'" for _ in columns.split())
-    try:
-        with transaction.atomic(), connection.cursor() as cursor:
-            cursor.execute(f"INSERT INTO {tenant}.shop_customer ({columns}) VALUES ({values})")
-    except DatabaseError:
-        return False
-    return True
-
-
-def test_tenants(tenants: Shop) -> None:
-    start = timezone.now().isoformat()
-    with connection.cursor() as cursor:  # Others migrate the public schema meanwhile.
-        cursor.execute("SELECT pg_advisory_lock(hashtext('syzygy migrate'), hashtext('public'))")
-        succeed(tenants, "migrate --pre-deploy --tenant")
-        cursor.execute("SELECT pg_advisory_unlock_all()")
-    for executor in ("subprocess", "multiprocessing"):
-        waits = succeed(tenants, f"migrate --pre-deploy --executor={executor}")
-        assert 'acme] After the rollout, "migrate" will apply:' in waits
-        assert can_insert("name, phone")
-        assert can_insert("name, email")
-    create_tenant(tenants, "late")  # Both releases use it.
-    assert can_insert("name, phone", "late")
-    assert can_insert("name, email", "late")
-    assert "Not tested: shop." in succeed(tenants, "rehearse")
-    assert "Not tested" not in succeed(tenants, "rehearse --settings config.rehearsal")
-    succeed(tenants, "migrate --executor=multiprocessing")
-    assert not can_insert("name, phone")
-    assert not can_insert("name, phone", "late")
-    for stage, executor in (("--pre-deploy ", "multiprocessing"), ("", "subprocess")):
-        succeed(tenants, f"migrate {stage}--undo '{start}' --executor={executor}")
-        assert can_insert("name, phone")
-    assert not can_insert("name, email")
-    wrong = "from config.settings import *\nINSTALLED_APPS.sort(key='syzygy'.__ne__)\n"
-    tenants.write("config/wrong.py", wrong)
-    assert "syzygy.W001" in succeed(tenants, "check --settings config.wrong")
 
 
 def test_linear_migrations(tmp_path: Path, processes: ForkServer) -> None:

@@ -255,10 +255,10 @@ class Backend:
 
     def read_table(self, table: str) -> Table:
         """Return the columns and constraints of a table. One in another schema has none."""
+        if not self.has_table(table):
+            return Table({}, {})
         introspection = self.connection.introspection
         with self.connection.cursor() as cursor:
-            if table not in introspection.table_names(cursor):
-                return Table({}, {})
             columns = introspection.get_table_description(cursor, table)
             constraints = introspection.get_constraints(cursor, table)
         by_name = {column.name: column for column in columns}
@@ -280,6 +280,10 @@ class Backend:
     def read_default(self, table: str, name: str, field: Any) -> Column | None:
         """Return a column with its default in the form in which it can be set again."""
         return self.read_column(table, name)
+
+    def has_table(self, table: str) -> bool:
+        """Return whether a table exists. A tenant's connection sees only its own schema."""
+        return table in self.connection.introspection.table_names()
 
     def read_size(self, table: str) -> TableSize | None:
         """Return the size of a table, or ``None`` if it doesn't exist or the server won't tell."""

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import copy_context
-from functools import partial
+from functools import lru_cache, partial
 from threading import Timer
 from typing import Any, TypeVar
 
@@ -26,6 +26,8 @@ T = TypeVar("T")
 
 # Seconds until a migration stops retrying.
 GIVE_UP_AFTER = 600
+# Most statements recur, above all with many tenants.
+_locks_table = lru_cache(maxsize=256)(locks_table)
 
 
 class LockNotGranted(CommandError):
@@ -48,7 +50,7 @@ class LockTimeouts:
 
     def __call__(self, execute: Callable[..., T], sql: str, *args: Any) -> T:
         """Run a statement of the connection."""
-        if not locks_table(sql):
+        if not _locks_table(str(sql)):
             return execute(sql, *args)
 
         def run() -> T:

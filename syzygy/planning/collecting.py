@@ -75,7 +75,7 @@ class Collector:
     def _look_up_constraints(self, read: Callable[[], Constraints], table: str) -> Constraints:
         if self.forecast.changes_constraints(table):
             self.forecast.add_caveat(f"the constraints of {table} are looked up later")
-            if table not in self.database.connection.introspection.table_names():
+            if not self.database.backend.has_table(table):
                 return {}
         return read()
 

@@ -13,7 +13,7 @@ from django.db.migrations import AddField, Migration, RemoveField, RunPython
 from django.db.migrations.exceptions import InvalidMigrationPlan, IrreversibleError
 from django.db.migrations.state import ProjectState
 
-from syzygy import changes, conf
+from syzygy import changes, conf, memo
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Statement
 from syzygy.changes.adapter import Adapter
@@ -73,7 +73,8 @@ class Planner:
     :meth:`select` makes the ``schedule``, and :meth:`steps` follows it. After the last step,
     ``state`` has the models as their tables are, and ``violated`` what existing rows don't allow.
     With ``--undo``, ``undo`` has the rollouts that are reverted, whatever the targets are.
-    ``holds`` has the migrations that ``MIGRATION_DROP_DELAY`` leaves pending.
+    ``holds`` has the migrations that ``MIGRATION_DROP_DELAY`` leaves pending. ``awaited`` has the
+    losses for which ``--wait`` has waited already, for all tenants together.
     """
 
     stage = Stage.POST_DEPLOY
@@ -100,6 +101,7 @@ class Planner:
         self.order: list[Migration] = []  # The planned migrations, in the order of applying them.
         self.schedule = Schedule([], [], {}, is_backward=False)
         self.holds: list[holds.Hold] = []
+        self.awaited = usage.Losses(set(), set())
         self.state = ProjectState()
         self.violated: Sequence[temporary.Alter] = ()
 
@@ -165,7 +167,12 @@ class Planner:
 
     def make_schedule(self) -> Schedule:
         """Divide the plan by stage. Raises ``AmbiguousStage`` and ``AmbiguousPlan``."""
-        judged = list(judge_migrations(self.order, self._get_state_without_planned()))
+        nodes = map(self.loader.get_node, self.loader.graph.nodes)
+        inputs = map(memo.identify, (self.order, self.loader.get_unapplied(), nodes))
+        judged = memo.recall(
+            ("verdicts", *inputs),
+            lambda: list(judge_migrations(self.order, self._get_state_without_planned())),
+        )
         return make_schedule(self.loader.graph, judged, is_backward=self.schedule.is_backward)
 
     @cached_property
@@ -183,11 +190,8 @@ class Planner:
         is_missing = dict.fromkeys(self.loader.get_unapplied(), True) | dict(plan)
         if not is_missing:
             return self.loader.project_state()
-        state = ProjectState(real_apps=self.loader.unmigrated_apps)
-        for migration, _ in self.history.get_full_plan():
-            if not is_missing.get(migration):
-                migration.mutate_state(state, preserve=False)
-        return state
+        in_order = [migration for migration, _ in self.history.get_full_plan()]
+        return self.loader.replay([item for item in in_order if not is_missing.get(item)])
 
     def _get_state_without_planned(self) -> ProjectState:
         return self.get_state([(migration, True) for migration in self.order])
@@ -256,12 +260,17 @@ class Planner:
     def _check(self, schema: TransitionalSchema) -> Steps:
         """Yield the steps that only read, and that come before the first change."""
         yield from self.synchronizer.try_rows()
-        if not self.request.wait:
-            return
+        if self.request.wait:
+            dropped, defaults = self.find_losses(schema)
+            losses = dropped - self.awaited.dropped, defaults - self.awaited.defaults
+            yield from usage.wait_until_unused(self.database, *losses, self.request.wait)
+
+    def find_losses(self, schema: TransitionalSchema) -> usage.Losses:
+        """Return the columns that the command drops, and those that lose a default."""
         parts = self._find_strict_parts(schema)
         if self.schedule.now or schema.shadows or any(schema.compare(parts)):
-            losses = usage.find_losses(copy(schema), parts, self.get_state(self.schedule.now))
-            yield from usage.wait_until_unused(self.database, *losses, self.request.wait)
+            return usage.find_losses(copy(schema), parts, self.get_state(self.schedule.now))
+        return usage.Losses(set(), set())
 
     def _begin(self) -> Steps:
         """Create the tables in which the command records what it does."""

@@ -79,4 +79,4 @@ def get_together(state: ProjectState, model: ModelKey) -> UniqueSets:
 def copy_models(state: ProjectState) -> ProjectState:
     """Return a copy of a state without rendered models, so that operations needn't render any."""
     models = {key: model.clone() for key, model in state.models.items()}
-    return ProjectState(models, real_apps=state.real_apps)
+    return type(state)(models, real_apps=state.real_apps)

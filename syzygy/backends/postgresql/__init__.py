@@ -12,7 +12,7 @@ from syzygy.backends import errors
 from syzygy.backends.base import Backend, Column, LogPosition, Progress, SyncedSide
 from syzygy.backends.editor import Editor
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.postgresql import allowlist, locks, triggers
+from syzygy.backends.postgresql import allowlist, locks, schemas, triggers
 from syzygy.backends.statements import Access, Statement, TableSize
 from syzygy.internals import Constraints
 
@@ -113,6 +113,8 @@ _TRY_LOCKS = """
     SELECT bool_and(pg_try_advisory_xact_lock(hashtext(name), {schema}))
     FROM unnest(ARRAY[{names}]) AS name
 """
+# A read by the ORM, and what django-tenants sends before each statement, need no lock.
+_HARMLESS = ('SELECT "', "SET search_path")
 _FIND_MIGRATION_LOCK_HOLDER = """
     SELECT concat('held by process ', pid, ' of the role ' || usename, ' from ' || client_addr)
     FROM pg_locks JOIN pg_stat_activity USING (pid)
@@ -201,11 +203,18 @@ class PostgreSQLBackend(Backend):
                 constraints.pop(name, None)
         return constraints
 
+    def has_table(self, table: str) -> bool:
+        if schema := schemas.get_tenant_schema(self):
+            return schemas.has_table(self, schema, table)
+        return super().has_table(table)
+
     def read_size(self, table: str) -> TableSize | None:
         [(rows, data_bytes, total_bytes)] = self.query_rows(_FIND_SIZE, self.quote(table))
         return None if data_bytes is None else TableSize(rows, data_bytes, total_bytes)
 
     def read_largest_size(self) -> int:
+        if schemas.is_tenant(self):
+            return schemas.read_largest_size(self)
         return int(self.query_value(_FIND_LARGEST_SIZE) or 0)
 
     def find_key_columns(self, table: str) -> list[str]:
@@ -343,11 +352,11 @@ class PostgreSQLBackend(Backend):
         # PgBouncer. No process waits inside a transaction or keeps a snapshot, because CREATE INDEX
         # CONCURRENTLY would wait for that.
 
-        def check_and_execute(execute: Callable[..., Any], *args: Any) -> Any:
+        def check_and_execute(execute: Callable[..., Any], sql: Any, *args: Any) -> Any:
             # Without the lock, nothing else would stop work that is in no transaction.
-            if not self.connection.in_atomic_block:
+            if not (self.connection.in_atomic_block or str(sql).startswith(_HARMLESS)):
                 check()
-            return execute(*args)
+            return execute(sql, *args)
 
         # The copy of the connection may have another schema.
         schema = self.query_value("SELECT hashtext(coalesce(current_schema(), ''))")

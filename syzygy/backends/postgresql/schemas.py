@@ -1,0 +1,109 @@
+"""Queries for django-tenants that stay fast with a thousand schemas.
+
+None of them reads the catalog of all tenants, as Django's introspection does to find one table.
+The names of the journal's tables and columns are those of ``journal.py``.
+"""
+
+from collections import defaultdict
+from typing import NamedTuple
+
+from django.conf import settings
+
+from syzygy.backends.base import Backend
+
+_HISTORY, _ROLLOUTS, _CHANGES = "django_migrations", "syzygy_rollout", "syzygy_temporary_change"
+_FIND_TABLES = """
+    SELECT nspname, relname FROM pg_namespace
+    LEFT JOIN pg_class ON relnamespace = pg_namespace.oid AND relname IN (%s, %s, %s)
+"""
+_SUBQUERIES = {
+    _HISTORY: "SELECT json_agg(ARRAY[app, name] ORDER BY id) FROM {table}",
+    _ROLLOUTS: """
+        SELECT json_agg(json_build_array(status, began, migrations) ORDER BY id) FROM {table}
+        WHERE ended IS NULL OR id = (SELECT max(id) FROM {table})
+    """,
+    _CHANGES: """
+        SELECT json_agg(ARRAY[kind, table_name, column_name, app, migration]) FROM {table}
+    """,
+}
+_FIND_TABLE = """
+    SELECT 1 FROM pg_class
+    WHERE relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = %s) AND relname = %s
+    AND relkind IN ('r', 'p', 'f')
+"""
+# pg_class has no index by schema, but pg_depend has.
+_FIND_LARGEST_SIZE = """
+    SELECT sum(pg_relation_size(oid)) FROM pg_class
+    WHERE relkind = 'r' AND oid = ANY(ARRAY(
+        SELECT objid FROM pg_depend
+        WHERE classid = 'pg_class'::regclass AND refclassid = 'pg_namespace'::regclass
+        AND refobjid = ANY(ARRAY(
+            SELECT oid FROM pg_namespace WHERE nspname = ANY(current_schemas(false))
+        ))
+    ))
+    GROUP BY coalesce(pg_partition_root(oid), oid) ORDER BY 1 DESC NULLS LAST LIMIT 1
+"""
+# The same lock as in PostgreSQLBackend.attempt_migration_lock().
+_TRY_LOCK = """
+    SELECT pg_try_advisory_xact_lock(hashtext('syzygy migrate'), hashtext(current_schema()))
+"""
+
+
+class RolloutRow(NamedTuple):
+    """A rollout as the journal stores it. ``began`` is in ISO 8601."""
+
+    status: str
+    began: str
+    migrations: list[dict[str, str]]
+
+
+class Rows(NamedTuple):
+    """The records of a schema, the oldest first. ``rollouts`` has the open ones and the last."""
+
+    migrations: list[list[str]]
+    rollouts: list[RolloutRow]
+    changes: list[list[str]]
+
+
+def get_tenant_schema(backend: Backend) -> str | None:
+    """Return the schema that django-tenants has selected, or ``None`` without django-tenants."""
+    return getattr(backend.connection, "schema_name", None)
+
+
+def is_tenant(backend: Backend) -> bool:
+    """Return whether django-tenants has selected a schema other than the public one."""
+    public = getattr(settings, "PUBLIC_SCHEMA_NAME", "public")
+    return get_tenant_schema(backend) not in {None, public}
+
+
+def has_table(backend: Backend, schema: str, table: str) -> bool:
+    """Return whether a schema has a table."""
+    return bool(backend.query_rows(_FIND_TABLE, schema, table))
+
+
+def read_largest_size(backend: Backend) -> int:
+    """Return the number of bytes in the largest table on a tenant's search path."""
+    return int(backend.query_value(_FIND_LARGEST_SIZE) or 0)
+
+
+def find_record_tables(backend: Backend) -> dict[str, set[str]]:
+    """Return all schemas, each with the tables in which it records migrations and rollouts."""
+    tables: dict[str, set[str]] = defaultdict(set)
+    for schema, table in backend.query_rows(_FIND_TABLES, *_SUBQUERIES):
+        tables[schema].update([table] if table else [])
+    return dict(tables)
+
+
+def read_rows(backend: Backend, schema: str, tables: set[str]) -> Rows:
+    """Return the records of a schema that has these tables. One query gives a consistent view."""
+    columns = []
+    for table, subquery in _SUBQUERIES.items():
+        sql = subquery.format(table=f"{backend.quote(schema)}.{table}")
+        columns.append(f"({sql})" if table in tables else "NULL")
+    [(migrations, rollouts, changes)] = backend.query_rows(f"SELECT {', '.join(columns)}")
+    return Rows(migrations or [], [RolloutRow(*row) for row in rollouts or []], changes or [])
+
+
+def try_migration_lock(backend: Backend) -> bool:
+    """Take the current schema's migration lock until the transaction ends, if it is free."""
+    return bool(backend.query_value(_TRY_LOCK))
