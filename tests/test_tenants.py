@@ -142,7 +142,7 @@ def find_signalled(output: str) -> list[str]:
 def test_both_releases_use_all_tenants_during_a_rollout_and_its_undo(shop: Shop) -> None:
     start = timezone.now().isoformat()
     output = succeed(shop, "migrate_schemas --pre-deploy --executor=multiprocessing")
-    assert "acme] To undo it: migrate --pre-deploy --undo 1 --schema acme" in output
+    assert "To undo it: migrate --pre-deploy --undo 1 --schema acme" in output
     assert "Traceback" not in output
     assert find_tenants("name, phone") == find_tenants("name, email") == TENANTS
     code = "from tenants.models import Tenant; Tenant.objects.create(schema_name='late')"
@@ -175,7 +175,8 @@ def test_older_release_is_refused_by_tenants_that_it_cannot_use(shop: Shop) -> N
     succeed(shop, "migrate")
     for name in ("0002_email", "0003_phone"):
         (shop.folder / f"shop/migrations/{name}.py").unlink()
-    assert "acme] This code can't write to shop_customer" in fail(shop, "migrate --pre-deploy")
+    output = fail(shop, "migrate --pre-deploy")
+    assert 'Error in the schema "acme": This code can\'t write to shop_customer' in output
 
 
 @pytest.mark.parametrize("executor", ["standard", "multiprocessing", "subprocess"])
@@ -185,7 +186,8 @@ def test_broken_tenant_does_not_stop_the_others(
     monkeypatch.setenv("PYTHONPATH", str(ROOT))  # For the processes of --executor=subprocess.
     execute("ALTER TABLE template.shop_customer ADD COLUMN email text")
     output = fail(shop, f"migrate --pre-deploy --executor={executor}")
-    assert 'template] column "email" of relation "shop_customer" already exists' in output
+    assert 'Error in the schema "template": shop.0002_email' in output
+    assert 'column "email" of relation "shop_customer" already exists' in output
     assert "Tenants: 2 migrated, 0 skipped because they are up to date, 1 failed." in output
     assert "template: See the error above." in output
     assert "Traceback" not in output
@@ -198,7 +200,7 @@ def test_status_counts_the_stages_and_the_next_run_goes_on(shop: Shop) -> None:
     execute("ALTER SCHEMA template RENAME TO late")
     (shop.folder / "fail").write_text("acme")
     output = fail(shop, "migrate")
-    assert "acme] LookupError: The shelf is empty." in output
+    assert "LookupError: The shelf is empty." in output
     assert "template: The schema doesn't exist." in output
     assert succeed(shop, "migrate --status").splitlines()[:5] == [
         "Schemas: 4",

@@ -26,7 +26,7 @@ class Command(migrate.Command):
     """Migrates the schema that the connection is set to."""
 
     def execute(self, *args: Any, **options: Any) -> Any:
-        """Run the command. For one tenant among many, print an error with the tenant's prefix."""
+        """Run the command. For one tenant among many, print the error with the tenant's name."""
         connection: Any = connections[options["database"]]
         schema_name = connection.schema_name
         if schema_name != get_public_schema_name():
@@ -37,8 +37,8 @@ class Command(migrate.Command):
             if not options.get("progress_file"):
                 raise
             # An executor passes on only the first error, and only if it can be pickled.
-            is_explained = isinstance(error, CommandError)
-            self.stderr.write(str(error) if is_explained else traceback.format_exc())
+            reason = str(error) if isinstance(error, CommandError) else traceback.format_exc()
+            self.stderr.write(f'Error in the schema "{schema_name}": {reason}')
             if not connection.in_atomic_block:
                 connection.close()  # It may be broken, and the next tenant would use it.
             raise SchemaFailed(f'The migrations of "{schema_name}" have failed.') from None
