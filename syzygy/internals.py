@@ -23,7 +23,7 @@ from django.db.migrations.autodetector import MigrationAutodetector
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
-from django.db.migrations.utils import field_is_referenced, get_references
+from django.db.migrations.utils import field_is_referenced
 from django.db.models import Field, Model
 from django.db.models.signals import ModelSignal
 from django.db.models.sql import Query
@@ -48,11 +48,6 @@ def get_referenced_fields(resolved_expression: Any) -> set[Field]:
     """Return the fields whose columns an expression reads."""
     query: Any = Query
     return {column.target for column in query._gen_cols([resolved_expression])}
-
-
-def is_model_referenced(project: ProjectState, model: tuple[str, str]) -> bool:
-    """Return whether a field of any model refers to a model, by its app label and lower name."""
-    return any(get_references(project, model))
 
 
 def get_fetched_relations(row: Model) -> list[str]:

@@ -26,7 +26,7 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 from django.utils import timezone
 
-from syzygy import conf, internals
+from syzygy import conf
 from syzygy.constants import Stage
 from syzygy.journal import ChangeKey, ChangeStatus, Journal, Kind, TemporaryChange
 from syzygy.loader import Loader
@@ -85,30 +85,16 @@ class HoldPolicy:
         drops = self._find_drops(migrations)
         since = {row.owner: row.since for row in self.database.journal.get_held_drops()}
         holds: dict[Key, Hold] = {}
-        state = copy_models(self.state)  # After the migrations that aren't held.
         for migration in migrations:
             key, now = get_key(migration), timezone.now()
             until = get_due_time(since.get(key, now))
             if drops[key] and until > now:
                 holds[key] = Hold(migration, drops[key], until, is_new=key not in since)
-            elif blocker := self._find_blocker(migration, holds, state):
-                holds[key] = Hold(migration, follows=holds[blocker].follows or blocker)
-            else:
-                migration.mutate_state(state, preserve=False)
+            elif blockers := find_blockers(self.loader.graph, key, holds):
+                holds[key] = Hold(migration, follows=holds[blockers[-1]].follows or blockers[-1])
         self._refuse_reused_names(migrations, {key: hold.names for key, hold in holds.items()})
         self._refuse_needed(migrations, holds)
         return list(holds.values())
-
-    def _find_blocker(
-        self, migration: Migration, held: Collection[Key], state: ProjectState
-    ) -> Key | None:
-        """Return a held migration that this one can't overtake, if there is one."""
-        key = get_key(migration)
-        blockers = find_blockers(self.loader.graph, key, held)
-        # A proxy or an unmanaged model has no data to hold, but a held field may refer to it.
-        if held and not blockers and _leaves_references(migration, state):
-            blockers = [other for other in self.loader.graph.forwards_plan(key) if other in held]
-        return blockers[-1] if blockers else None
 
     def check_pre_deploy(self, migrations: Sequence[Migration], held: Collection[Key]) -> None:
         """Raise ``CommandError`` if one of these migrations needs the name of a held drop."""
@@ -177,19 +163,6 @@ def advise_drop_now(loader: Loader, held: Key) -> str:
 def _renames(migration: Migration) -> bool:
     operations = flatten(migration.operations)
     return any(isinstance(operation, RenameField | RenameModel) for operation in operations)
-
-
-def _leaves_references(migration: Migration, state: ProjectState) -> bool:
-    """Return whether a migration deletes a model to which a field of this state still refers."""
-    deleted = [
-        (migration.app_label, operation.name_lower)
-        for operation in flatten(migration.operations)
-        if isinstance(operation, DeleteModel)
-    ]
-    if not deleted:
-        return False
-    after = migration.mutate_state(state)
-    return any(internals.is_model_referenced(after, key) for key in deleted)
 
 
 class _DropFinder:

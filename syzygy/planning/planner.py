@@ -1,7 +1,6 @@
 """The steps of ``migrate`` without ``--pre-deploy``, and all that both stages have in common."""
 
 from collections.abc import Callable, Generator, Iterable, Sequence
-from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
@@ -189,12 +188,21 @@ class Planner:
     @cached_property
     def explanations(self) -> dict[int, Verdict]:
         """The verdicts on the migrations of the plan, by the ``id`` of their last operations."""
-        # A plain "migrate" needs no stages, so it has a plan even if they are ambiguous.
-        with suppress(StageError):
-            verdicts = self.schedule.verdicts or self.make_schedule().verdicts
-            last = {key: self.loader.get_node(key).operations[-1:] for key in verdicts}
-            return {id(operation): verdicts[key] for key in last for operation in last[key]}
-        return {}
+        planner: Planner = self
+        if not self.schedule.verdicts:
+            # Making a schedule splits migrations in the graph, and skips operations. A plain
+            # "migrate" does neither, so its own graph has to stay as it is.
+            planner = Planner(self.connection, self.request)
+            planner.select(self.targets)
+        try:
+            verdicts = self.schedule.verdicts or planner.make_schedule().verdicts
+        except StageError:  # A plain "migrate" has a plan even if the stages are ambiguous.
+            return {}
+        return {
+            id(operation): verdict
+            for key, verdict in verdicts.items()
+            for operation in planner.loader.get_node(key).operations[-1:]
+        }
 
     def get_state(self, plan: Iterable[tuple[Migration, bool]] = ()) -> ProjectState:
         """Return the state after the applied migrations, and after this plan."""
@@ -270,7 +278,7 @@ class Planner:
             if self.loader.applied_migrations.keys() & set(later):
                 raise CommandError(
                     f"{hold.migration} can't be a target: MIGRATION_DROP_DELAY holds it back, and "
-                    'later migrations are applied. Nothing was applied. To revert those, use "--undo".'
+                    "later migrations are applied. Nothing was changed. To revert them, use --undo."
                 )
 
     def _refuse_irreversible(self) -> None:
