@@ -162,7 +162,7 @@ def test_index_on_an_expression_gets_statistics(huge: Books) -> None:
 @only_postgresql
 def test_long_lock_is_found_in_any_spelling(huge: Books) -> None:
     add_column = "ALTER TABLE shop_book ADD stock integer"
-    migrations = [
+    migrations: list[list[Any]] = [
         [m.RenameModel("Book", "Tome"), m.AddIndex("Tome", Index(fields=["n"], name="by_n"))],
         [m.RunSQL("CREATE INDEX ON public.SHOP_BOOK (n)")],
         [m.RunSQL("REINDEX INDEX shop_book_pkey")],

@@ -56,7 +56,7 @@ def add_unique(**options: Any) -> m.AddConstraint:
     return m.AddConstraint("Book", UniqueConstraint(fields=["id", "n"], name="once", **options))
 
 
-CHANGES = {
+CHANGES: dict[str, list[Any]] = {
     "index": [ADD_INDEX],
     "equal indexes": [ADD_INDEX, m.AddIndex("Book", Index(fields=["n"], name="again"))],
     "index on an expression": [m.AddIndex("Book", Index(Lower("title"), name="by_title"))],
