@@ -12,7 +12,7 @@ from django.db import DatabaseError, ProgrammingError
 from django.db.models import CharField, TextField
 
 from syzygy.backends import errors
-from syzygy.backends.base import PROBE_TABLE, Backend, Column, LogPosition, SyncedSide
+from syzygy.backends.base import PROBE_TABLE, Backend, Column, LogPosition, Progress, SyncedSide
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.mysql import binlog, locks, online, probe
 from syzygy.backends.mysql.editor import MySQLEditor
@@ -286,6 +286,17 @@ class MySQLBackend(Backend):
                 self.connection.connection.cursor().execute(f"SET SESSION {defaults}")
             raise
         self.execute(f"SET SESSION {defaults}")
+
+    def find_work_id(self, table: str) -> int | None:
+        return int(self.query_value("SELECT connection_id()"))
+
+    def read_progress(self, work_id: int | None) -> Progress:
+        # Only MariaDB has a percentage there, and only for some of the phases.
+        percentage = "nullif(progress, 0)" if self.is_mariadb else "NULL"
+        sql = f"SELECT state, {percentage} FROM information_schema.processlist WHERE id = %s"
+        for phase, percent in self.query_rows(sql, work_id):
+            return Progress(phase or "", None if percent is None else float(percent) / 100)
+        return Progress()
 
     def describe_blocker(self, statement: str) -> str | None:
         description: str | None = self.query_value(_FIND_BLOCKER)
