@@ -1,16 +1,14 @@
-"""Which migrations are new since a git commit."""
+"""Ask git which migration files were added, modified or deleted since a commit."""
 
-import ast
 import logging
 import os
 import subprocess
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
 
 from django.core.management import CommandError
-from django.db.migrations import Migration
 from django.db.migrations.loader import MigrationLoader
 
 from syzygy.stages.ordering import Key
@@ -18,81 +16,124 @@ from syzygy.stages.ordering import Key
 logger = logging.getLogger("syzygy")
 
 
+@dataclass(frozen=True)
+class ChangedFile:
+    """A migration file that was modified or deleted, with its content before the change."""
+
+    key: Key
+    path: Path
+    old_source: str
+
+
 def find_new(migrations: Collection[Key], ref: str) -> set[Key]:
-    """Return those of the migrations whose files the commit lacks.
+    """Return the migrations, out of the given ones, whose files aren't in the commit ``ref``.
 
-    Files that aren't committed yet count, those that git ignores don't: a virtual environment in
-    the checkout has migrations, too. Raises ``CommandError`` for an unknown commit, or where there
-    is no repository.
+    Uncommitted files count as new. Ignored files don't, because a virtual environment inside the
+    checkout also contains migrations.
+
+    Raises ``CommandError`` if the commit doesn't exist, or outside of a git repository.
+    """
+    commit = _resolve_commit(ref)
+    old_names = _list_files("ls-tree", "-r", "--full-tree", "--name-only", commit)
+    current_names = _list_files(
+        "ls-files", "--cached", "--others", "--exclude-standard", "--full-name", ":/"
+    )
+    added_files = _select_migration_files(migrations, current_names - old_names)
+    return added_files.keys() & migrations
+
+
+def find_changed(migrations: Collection[Key], ref: str) -> list[ChangedFile]:
+    """Return the migration files that this branch has modified or deleted.
+
+    Only the apps of the given migrations are examined. The comparison starts at the merge base
+    with ``ref``, so that later commits on ``ref`` don't count. If there is no merge base, as in a
+    shallow clone, log a warning and return no files.
     """
     try:
-        commit = run_git("rev-parse", "--verify", "--end-of-options", f"{ref}^{{commit}}").strip()
-    except CommandError as error:
-        fix = "Name another one."
-        remote, _, branch = ref.partition("/")
-        if branch and remote in run_git("remote").split():
-            fix = f'Run "git fetch {remote} {branch}:refs/remotes/{ref}", or name another one.'
-        elif run_git("rev-parse", "--is-shallow-repository").strip() == "true":
-            fix = 'This clone is shallow. Run "git fetch --unshallow".'
-        message = f'--since: there is no commit "{ref}". {fix}'
-        raise CommandError(message, returncode=2) from error
-    before = run_git("ls-tree", "-rz", "--full-tree", "--name-only", commit).split("\0")
-    now = run_git("ls-files", "-zco", "--exclude-standard", "--full-name", ":/").split("\0")
-    return _find_files(migrations, {*now} - {*before}).keys() & migrations
-
-
-def find_edited(migrations: Mapping[Key, Migration], ref: str) -> Iterator[tuple[str, str]]:
-    """Yield the name and the path of what was edited or deleted since the commit.
-
-    Only the apps of these migrations count, and no comments. What a squashed one replaces may go.
-    """
-    try:
-        start = run_git("merge-base", ref, "HEAD").strip()  # Others may have added some since.
+        merge_base = run_git("merge-base", ref, "HEAD").strip()
     except CommandError:
         logger.warning("Edited migrations aren't checked: git finds no merge base with %s.", ref)
-        return
-    names = run_git("diff", "--name-only", "--no-renames", "--diff-filter=DM", "-z", start)
-    top, files = top_level(), _find_files(migrations, names.split("\0"))
-    before = {key: run_git("show", f"{start}:{name}") for key, name in files.items()}
-    squashed = [text for text in before.values() if " replaces = " in text]
-    replaced = str([*squashed, *(each.replaces for each in migrations.values())])
-    for key, text in before.items():
-        path = top / files[key]
-        with suppress(SyntaxError):  # Nobody has applied that one.
-            now = path.read_text("utf-8") if key in migrations else ""
-            is_same = ast.dump(ast.parse(now)) == ast.dump(ast.parse(text))
-            if not (is_same or text in squashed or key[1] in replaced):
-                yield ".".join(key), str(path)
-
-
-def _find_files(migrations: Iterable[Key], names: Iterable[str]) -> dict[Key, str]:
-    """Return which of these files of the repository are migrations of the same apps."""
-    top = top_level()
-    packages = {MigrationLoader.migrations_module(label)[0]: label for label, _ in migrations}
-    labels = {Path(*import_module(p or "").__path__).resolve(): a for p, a in packages.items()}
-    return {
-        (labels[path.parent], path.stem): name
-        for name in names
-        if (path := (top / name).resolve()).parent in labels
-        if path.suffix == ".py" and path.stem[0] not in "_~"  # As Django has it.
-    }
+        return []
+    names = _list_files("diff", "--name-only", "--no-renames", "--diff-filter=DM", merge_base)
+    root = top_level()
+    changed_files = []
+    for key, name in _select_migration_files(migrations, names).items():
+        old_source = run_git("show", f"{merge_base}:{name}")
+        changed_files.append(ChangedFile(key, root / name, old_source))
+    return changed_files
 
 
 def top_level() -> Path:
-    """Return the top folder of the repository that the current folder belongs to."""
-    return Path(run_git("rev-parse", "--show-toplevel").rstrip("\n"))
+    """Return the root of the repository that contains the current directory."""
+    output = run_git("rev-parse", "--show-toplevel")
+    return Path(output.rstrip("\n"))
 
 
 def run_git(*arguments: str) -> str:
-    """Return what git prints. Raises ``CommandError`` with the first line of its complaint."""
-    # In a hook these name the repository as seen from its top, where nobody needs to be.
-    environment = {key: value for key, value in os.environ.items() if key[:4] != "GIT_"}
+    """Run git, and return its standard output.
+
+    Raises ``CommandError`` with exit status 2 if git fails or isn't installed.
+    """
+    # In a hook, git sets variables such as GIT_DIR to paths relative to the repository's root,
+    # which are wrong in any other directory.
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("GIT_")}
     command = ["git", *arguments]
     try:
-        done = subprocess.run(command, capture_output=True, check=False, env=environment)  # noqa: S603
+        process = subprocess.run(command, capture_output=True, check=False, env=environment)  # noqa: S603
     except FileNotFoundError as error:
         raise CommandError("git isn't installed.", returncode=2) from error
-    if done.returncode:
-        complaint, _, _ = done.stderr.decode(errors="replace").strip().partition("\n")
-        raise CommandError(f"git {arguments[0]}: {complaint}", returncode=2)
-    return done.stdout.decode(errors="surrogateescape")
+    if process.returncode != 0:
+        stderr = process.stderr.decode(errors="replace").strip()
+        first_line, _, _ = stderr.partition("\n")
+        raise CommandError(f"git {arguments[0]}: {first_line}", returncode=2)
+    return process.stdout.decode(errors="surrogateescape")
+
+
+def _resolve_commit(ref: str) -> str:
+    """Return the hash of the commit that ``ref`` names."""
+    try:
+        output = run_git("rev-parse", "--verify", "--end-of-options", f"{ref}^{{commit}}")
+    except CommandError as error:
+        message = f'--since: there is no commit "{ref}". {_advise_on_missing_commit(ref)}'
+        raise CommandError(message, returncode=2) from error
+    return output.strip()
+
+
+def _advise_on_missing_commit(ref: str) -> str:
+    remote, _, branch = ref.partition("/")
+    if branch and remote in run_git("remote").split():
+        return f'Run "git fetch {remote} {branch}:refs/remotes/{ref}", or specify another commit.'
+    if run_git("rev-parse", "--is-shallow-repository").strip() == "true":
+        return 'This clone is shallow. Run "git fetch --unshallow".'
+    return "Specify an existing branch, tag or commit."
+
+
+def _list_files(subcommand: str, *arguments: str) -> set[str]:
+    """Run a git command that prints file names, and return the names."""
+    output = run_git(subcommand, "-z", *arguments)
+    return set(output.split("\0"))
+
+
+def _select_migration_files(migrations: Iterable[Key], names: Iterable[str]) -> dict[Key, str]:
+    """Return the files, out of ``names``, that are migrations of the same apps as ``migrations``.
+
+    The names are relative to the root of the repository. The files don't have to exist.
+    """
+    app_labels = {app_label for app_label, _ in migrations}
+    label_by_directory = {_get_migrations_directory(label): label for label in app_labels}
+    root = top_level()
+    files = {}
+    for name in sorted(names):
+        path = (root / name).resolve()
+        app_label = label_by_directory.get(path.parent)
+        # MigrationLoader.load_disk() skips the same modules.
+        is_skipped = path.stem.startswith(("_", "~"))
+        if app_label and path.suffix == ".py" and not is_skipped:
+            files[app_label, path.stem] = name
+    return files
+
+
+def _get_migrations_directory(app_label: str) -> Path:
+    package_name, _ = MigrationLoader.migrations_module(app_label)
+    package = import_module(str(package_name))
+    return Path(*package.__path__).resolve()

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).parent.parent
 collect_ignore = []
 if VENDOR != "sqlite":  # The database makes no difference to these.
-    names = "checks conf demo docs git_hooks makemigrations plan quorum rules sql"
+    names = "checks conf demo docs git_hooks makemigrations missing plan quorum rules sql"
     collect_ignore += [f"test_{name}.py" for name in names.split()]
 if VENDOR != "postgresql":  # django-tenants and others know no other one.
     collect_ignore += ["test_packages.py"]

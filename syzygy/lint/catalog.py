@@ -4,6 +4,7 @@ Its docstring is what ``--explain`` prints and the documentation shows. The exam
 bodies of a ``Migration``; the tests run them: the check reports the bad one, not the good one.
 """
 
+import inspect
 import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple, TypeAlias
@@ -12,11 +13,13 @@ from django.apps import apps
 from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
+from django.db.models import Value
 
 from syzygy import conf
 from syzygy.constants import Stage
+from syzygy.lint import edited, missing
 from syzygy.lint.reporters import Finding
-from syzygy.lint.source import read
+from syzygy.lint.source import read_lines
 from syzygy.sql import SchemaChange, schema_changes
 from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.fields import get_table
@@ -79,6 +82,14 @@ def check(code: str) -> Callable[[Check], Check]:
         return function
 
     return register
+
+
+def get_explanations() -> dict[str, str]:
+    """Return the documentation of every check, in reStructuredText, by its code."""
+    explanations = {code: inspect.getdoc(function) or "" for code, function in CHECKS.items()}
+    explanations[missing.CODE] = missing.EXPLANATION
+    explanations[edited.CODE] = edited.EXPLANATION
+    return explanations
 
 
 # Stages
@@ -178,7 +189,7 @@ def check_undeclared_stage(it: Subject) -> Iterator[Finding]:
     before = next((each for each in reversed(it.earlier) if each.migration is not migration), it)
     is_early = before.verdict.code == OPAQUE.code and not before.judged.verdict.is_declared
     if key and it.table and it.verdict.needs is Stage.POST_DEPLOY and is_early:
-        _, lines = read(getattr(before.operation, "code", before.migration).__module__)
+        lines = read_lines(getattr(before.operation, "code", before.migration).__module__)
         if re.search(rf"\b({key[1]}|{it.table}|VIEW)\b", "".join(lines), re.IGNORECASE):
             reason = f"{before.migration} runs before the rollout, because it declares no stage."
             fix = "If it prepares for this, add stage = Stage.POST_DEPLOY there, else PRE_DEPLOY."
@@ -214,6 +225,50 @@ def check_nulls(it: Subject) -> Iterator[Finding]:
             "Fill them in a migration before this one, with syzygy.operations:\n"
             f'Backfill("{change.model_name}", "{change.name}", value=...)',
             is_error=True,
+        )
+
+
+@check("duplicate-default")
+def check_duplicate_default(subject: Subject) -> Iterator[Finding]:
+    """A nullable field becomes required and unique, and all its NULLs get the same default.
+
+    Django evaluates the default once, even if it is a callable such as ``uuid4``. The migration
+    then fails as soon as two rows are NULL. Give each row its own value first.
+
+    Bad::
+
+        operations = [
+            migrations.AlterField("product", "sku", models.IntegerField(unique=True, default=0)),
+        ]
+
+    Good::
+
+        operations = [Backfill("product", "sku", value=models.F("id"))]
+        atomic = False
+
+    and in the next migration::
+
+        operations = [migrations.AlterField("product", "sku", models.IntegerField(unique=True))]
+    """
+    operation = subject.operation
+    if not isinstance(operation, ops.AlterField) or not subject.table:
+        return
+    becomes_required = "not-null" in subject.verdict.codes
+    is_filled = any(
+        each.is_code and Stage.POST_DEPLOY in {each.verdict.stage, each.judged.verdict.stage}
+        for each in subject.earlier
+    )
+    field: Any = operation.field
+    if field.has_db_default():
+        is_expression = hasattr(field.db_default, "resolve_expression")
+        has_single_default = isinstance(field.db_default, Value) or not is_expression
+    else:
+        has_single_default = field.has_default()
+    if becomes_required and field.unique and has_single_default and not is_filled:
+        yield Finding(
+            "All NULLs get the same default, so the unique constraint fails if there are two.",
+            "Give each row its own value in an earlier migration, with syzygy.operations:\n"
+            f'Backfill("{operation.model_name}", "{operation.name}", value=...)',
         )
 
 

@@ -1,67 +1,110 @@
-"""The file of a migration: where its operations stand, and which findings it ignores."""
+"""Find operations in the source file of a migration, and read its ``syzygy: ignore`` comments."""
 
 import ast
 import linecache
 import re
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass
 
 from django.db.migrations import Migration
 
 from syzygy.lint.reporters import Finding
 
-_IGNORE = re.compile(r"#\s*syzygy:\s*ignore\[([^\]]*)\]")
+_IGNORE_COMMENT = re.compile(r"#\s*syzygy:\s*ignore\[([^\]]*)\]")
+
+
+@dataclass(frozen=True)
+class _Span:
+    """The line on which an operation starts, and all its lines including the comments above it."""
+
+    line: int
+    all_lines: range
 
 
 def locate(
     findings: Collection[Finding], migration: Migration, position: int | None = None
 ) -> Iterator[Finding]:
-    """Yield findings with their place: the operation at that position, or all of the migration.
+    """Yield the findings with their file and line, except for those that a comment ignores.
 
-    Those that a comment there ignores are left out.
+    ``position`` is the index of the operation that the findings are about, or ``None`` if they are
+    about the whole migration.
     """
     if not findings:
         return
-    path, lines = read(migration.__module__)
-    line, places = _parse("".join(lines), len(migration.operations))
-    what, own = f"Migration {migration}", range(0)
-    if position is not None:
-        what = migration.operations[position].describe()
-        line, own = places[position] if places else (line, own)
-    ignored = {
-        code.strip()
-        for number, text in enumerate(lines, start=1)
-        # A line of no operation is about all of them.
-        if number in own or not any(number in place for _, place in places)
-        for codes in _IGNORE.findall(text)
-        for code in codes.split(",")
-    }
+    path = _get_path(migration.__module__)
+    lines = read_lines(migration.__module__)
+    tree = ast.parse("".join(lines))
+    other_spans = _find_operation_spans(tree, len(migration.operations))
+    line = _find_class_line(tree)
+    if position is None:
+        description = f"Migration {migration}"
+    else:
+        description = migration.operations[position].describe()
+        if other_spans:
+            line = other_spans.pop(position).line
+
+    # A comment applies unless it belongs to another operation.
+    applicable_lines = []
+    for number, text in enumerate(lines, start=1):
+        if not any(number in span.all_lines for span in other_spans) or number == line:
+            applicable_lines.append(text)
+    ignored_codes = find_ignored_codes(applicable_lines)
+
     for finding in findings:
-        if finding.code not in ignored:
-            yield finding._replace(operation=what, migration=str(migration), path=path, line=line)
+        if finding.code not in ignored_codes:
+            yield finding._replace(
+                operation=description, migration=str(migration), path=path, line=line
+            )
 
 
-def read(module: str) -> tuple[str, list[str]]:
-    """Return the path of a module and its lines: none where only the byte code is there."""
-    path = getattr(sys.modules.get(module), "__file__", None) or "unknown"
+def find_ignored_codes(lines: Iterable[str]) -> set[str]:
+    """Return the codes in the ``# syzygy: ignore[CODE, ...]`` comments of some source lines."""
+    codes: set[str] = set()
+    for line in lines:
+        for code_list in _IGNORE_COMMENT.findall(line):
+            codes.update(code.strip() for code in code_list.split(","))
+    return codes
+
+
+def read_lines(module_name: str) -> list[str]:
+    """Return the source lines of an imported module, or no lines if only its bytecode exists."""
+    path = _get_path(module_name)
     linecache.checkcache(path)
-    return path, linecache.getlines(path)
+    return linecache.getlines(path)
 
 
-def _parse(text: str, count: int) -> tuple[int, list[tuple[int, range]]]:
-    """Return the line of the class, and for each operation its line and all that belong to it.
+def _get_path(module_name: str) -> str:
+    module = sys.modules.get(module_name)
+    return getattr(module, "__file__", None) or "unknown"
 
-    The comments above an operation belong to it.
+
+def _find_class_line(tree: ast.Module) -> int:
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ClassDef) and node.name == "Migration":
+            return node.lineno
+    return 1
+
+
+def _find_operation_spans(tree: ast.Module, operation_count: int) -> list[_Span]:
+    """Return the span of each operation, or no spans if the source can't be matched with them.
+
+    That is the case if the list is computed, or has an element such as ``*more_operations``.
     """
-    first, places = 1, []
-    for node in ast.walk(ast.parse(text)):
+    for node in ast.walk(tree):
         match node:
-            case ast.ClassDef(name="Migration"):
-                first = node.lineno
-            # If some are unpacked, it isn't known which is which.
-            case ast.Assign([ast.Name("operations")], ast.List(each)) if len(each) == count:
-                end = node.lineno
-                for operation in each:
-                    begin, end = min(end + 1, operation.lineno), operation.end_lineno or 0
-                    places.append((operation.lineno, range(begin, end + 1)))
-    return first, places
+            case ast.Assign(targets=[ast.Name("operations")], value=ast.List(elements)):
+                if len(elements) == operation_count:
+                    return _get_spans(elements, node.lineno)
+    return []
+
+
+def _get_spans(elements: list[ast.expr], list_line: int) -> list[_Span]:
+    spans = []
+    previous_end = list_line
+    for element in elements:
+        start = min(previous_end + 1, element.lineno)
+        end = element.end_lineno or element.lineno
+        spans.append(_Span(element.lineno, range(start, end + 1)))
+        previous_end = end
+    return spans

@@ -10,6 +10,7 @@ from django.db import connections
 from syzygy.diagnosis import explained
 from syzygy.executor import find_refusal
 from syzygy.lint import reporters
+from syzygy.lint.missing import find_missing_migrations
 from syzygy.management import Interruptible
 from syzygy.rehearsal.releases import find_deployed
 from syzygy.rehearsal.run import Rehearsal, rehearse
@@ -17,7 +18,7 @@ from syzygy.rehearsal.run import Rehearsal, rehearse
 
 def as_text(report: Rehearsal) -> str:
     """Return the report for people."""
-    if not report.steps:
+    if not report.steps and not report.findings:
         return "There is nothing to rehearse: no migration is pending."
     count = len(report.findings)
     is_partial = any(note.startswith("Not tested: ") for note in report.notes)
@@ -68,6 +69,7 @@ class Command(Interruptible):
             report = rehearse(options["database"], deployed, revert=options["revert"])
             if options["since"] is None:  # Only the real database has its triggers and policies.
                 report.add_refusal(find_refusal(connections[options["database"]]))
+            report.findings += find_missing_migrations()
         self.stdout.write(FORMATS[options["format"]](report))
         if report.findings:
             sys.exit(1)

@@ -1,0 +1,219 @@
+"""The ``edited-migration`` check, which compares a migration with its version in git.
+
+It compares syntax trees. The old version is never executed, because the modules that it imports
+may no longer exist.
+"""
+
+import ast
+from collections.abc import Iterator, Mapping
+from copy import deepcopy
+from difflib import SequenceMatcher
+from itertools import zip_longest
+
+from django.db.migrations import Migration
+
+from syzygy.git import ChangedFile, find_changed
+from syzygy.lint.reporters import Finding
+from syzygy.lint.source import locate
+from syzygy.stages.ordering import Key
+
+CODE = "edited-migration"
+EXPLANATION = """\
+The operations of an existing migration were edited, or its file was renamed or deleted.
+
+A database that has already applied the migration never gets the edit, so it differs from a new
+database. Restore the migration, and make the change in a new one.
+
+The check runs with ``--since``. It compares the operations, and the functions and constants in the
+same file that they use. Imports, comments, formatting, ``dependencies`` and ``stage`` may change.
+You can delete the migrations that a squashed migration replaces."""
+
+# How many characters of an operation a finding quotes, in total and before the first difference.
+EXCERPT_LENGTH = 90
+EXCERPT_CONTEXT = 40
+
+
+def find_edited_migrations(migrations: Mapping[Key, Migration], ref: str) -> Iterator[Finding]:
+    """Yield a warning for each migration that was edited or deleted since the commit ``ref``.
+
+    ``migrations`` are those on disk. Only their apps are examined.
+    """
+    old_versions = _parse_old_versions(find_changed(migrations, ref))
+    replaced: set[Key] = set()
+    for migration in migrations.values():
+        replaced.update(map(_as_key, migration.replaces))
+    for old_tree in old_versions.values():
+        # The same branch may remove "replaces" and delete the files that it named.
+        replaced.update(_read_replaces(old_tree))
+
+    for file, old_tree in old_versions.items():
+        if file.key in migrations:
+            yield from _report_edits(file, old_tree, migrations[file.key])
+        elif file.key not in replaced and not _read_replaces(old_tree):
+            yield _report_deletion(file)
+
+
+def _parse_old_versions(files: list[ChangedFile]) -> dict[ChangedFile, ast.Module]:
+    trees = {}
+    for file in files:
+        try:
+            trees[file] = ast.parse(file.old_source.removeprefix("\N{BYTE ORDER MARK}"))
+        except SyntaxError:
+            continue  # No database can have applied that version.
+    return trees
+
+
+def _report_edits(file: ChangedFile, old_tree: ast.Module, migration: Migration) -> list[Finding]:
+    new_tree = ast.parse(file.path.read_bytes())
+    differences = list(_describe_differences(_outline(old_tree), _outline(new_tree)))
+    if not differences:
+        return []
+    summary = "Its operations were edited. Databases that have applied it don't get the edit."
+    finding = Finding(
+        reason="\n".join([summary, *differences]),
+        fix="Restore the migration, and make the change in a new one.",
+        code=CODE,
+    )
+    return list(locate([finding], migration))
+
+
+def _report_deletion(file: ChangedFile) -> Finding:
+    name = ".".join(file.key)
+    return Finding(
+        reason="The file was renamed or deleted. Databases may already have applied it.",
+        fix="Restore the file. To revert its operations, write a new migration.",
+        code=CODE,
+        operation=f"Migration {name}",
+        migration=name,
+        path=str(file.path),
+        line=1,
+    )
+
+
+def _as_key(pair: Key) -> Key:
+    """Return an item of ``replaces`` as a tuple. Old migrations may have lists."""
+    app_label, name = pair
+    return app_label, name
+
+
+def _read_replaces(tree: ast.Module) -> set[Key]:
+    """Return the migrations that a file lists literally in ``replaces``."""
+    keys = set()
+    for statement in _get_statements(tree):
+        if isinstance(statement, ast.Assign) and _get_defined_name(statement) == "replaces":
+            for node in ast.walk(statement.value):
+                match node:
+                    case ast.Tuple([ast.Constant(str(app_label)), ast.Constant(str(name))]):
+                        keys.add((app_label, name))
+    return keys
+
+
+def _outline(tree: ast.Module) -> list[str]:
+    """Return normalized source code for each operation, and for each definition that is used."""
+    used_names = set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load):
+            used_names.add(node.id)
+    normalized = _Normalizer(tree).visit(deepcopy(tree))
+    operations: list[ast.AST] = []
+    definitions: list[ast.AST] = []
+    for statement in _get_statements(normalized):
+        name = _get_defined_name(statement)
+        value = getattr(statement, "value", None)
+        if name == "operations" and isinstance(value, ast.List | ast.Tuple):
+            operations += value.elts
+        elif name in {None, "operations"} or name in used_names:
+            definitions.append(statement)
+    operation_sources = [ast.unparse(node) for node in operations]
+    definition_sources = [ast.unparse(node) for node in definitions]
+    return operation_sources + sorted(definition_sources)
+
+
+def _get_statements(tree: ast.Module) -> Iterator[ast.stmt]:
+    """Yield the statements of a module, with the class ``Migration`` replaced by its body."""
+    for statement in tree.body:
+        if isinstance(statement, ast.ClassDef) and statement.name == "Migration":
+            yield from statement.body
+        else:
+            yield statement
+
+
+def _get_defined_name(statement: ast.stmt) -> str | None:
+    match statement:
+        case ast.FunctionDef(name=name) | ast.ClassDef(name=name):
+            return name
+        case ast.Assign(targets=[ast.Name(name)]) | ast.AnnAssign(target=ast.Name(name)):
+            return name
+    return None
+
+
+class _Normalizer(ast.NodeTransformer):
+    """Removes the differences between two files that don't affect their operations."""
+
+    def __init__(self, tree: ast.Module) -> None:
+        self.imported_names = set()
+        for node in ast.walk(tree):
+            if isinstance(node, ast.alias):
+                package, _, _ = node.name.partition(".")
+                self.imported_names.add(node.asname or package)
+
+    def visit_Import(self, node: ast.Import) -> None:
+        return None
+
+    def visit_ImportFrom(self, node: ast.ImportFrom) -> None:
+        return None
+
+    def visit_Expr(self, node: ast.Expr) -> ast.AST | None:
+        if isinstance(node.value, ast.Constant):
+            return None  # A docstring.
+        return self.generic_visit(node)
+
+    def visit_Constant(self, node: ast.Constant) -> ast.AST:
+        return ast.Constant(node.value)  # Without the "u" prefix of Python 2.
+
+    def visit_Call(self, node: ast.Call) -> ast.AST:
+        node.keywords.sort(key=lambda keyword: keyword.arg or "")
+        return self.generic_visit(node)
+
+    def visit_Attribute(self, node: ast.Attribute) -> ast.AST:
+        """Shorten both ``models.CASCADE`` and ``django.db.models.CASCADE`` to ``CASCADE``."""
+        root = node.value
+        while isinstance(root, ast.Attribute):
+            root = root.value
+        if isinstance(root, ast.Name) and root.id in self.imported_names:
+            return ast.Name(node.attr, node.ctx)
+        return self.generic_visit(node)
+
+
+def _describe_differences(old_outline: list[str], new_outline: list[str]) -> Iterator[str]:
+    """Yield the lines of a short diff."""
+    matcher = SequenceMatcher(a=old_outline, b=new_outline, autojunk=False)
+    for tag, old_start, old_end, new_start, new_end in matcher.get_opcodes():
+        if tag == "equal":
+            continue
+        old_sources = old_outline[old_start:old_end]
+        new_sources = new_outline[new_start:new_end]
+        for old_source, new_source in zip_longest(old_sources, new_sources, fillvalue=""):
+            start = max(_find_first_difference(old_source, new_source) - EXCERPT_CONTEXT, 0)
+            if old_source:
+                yield f"- {_excerpt(old_source, start)}"
+            if new_source:
+                yield f"+ {_excerpt(new_source, start)}"
+
+
+def _find_first_difference(old_source: str, new_source: str) -> int:
+    for index, (old_character, new_character) in enumerate(zip_longest(old_source, new_source)):
+        if old_character != new_character:
+            return index
+    return 0
+
+
+def _excerpt(source: str, start: int) -> str:
+    """Return a part of the source code as a single line."""
+    end = start + EXCERPT_LENGTH
+    excerpt = " ".join(source[start:end].split())
+    if start > 0:
+        excerpt = f"...{excerpt}"
+    if end < len(source):
+        excerpt = f"{excerpt}..."
+    return excerpt
