@@ -1,10 +1,11 @@
-"""Says in a few lines what is wrong with a migration, or why the database refused it."""
+"""Turn errors in migration files, and errors of the database, into short messages."""
 
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from traceback import walk_tb
-from typing import Any
+from types import FrameType
 
 from django.core.exceptions import FieldDoesNotExist, FieldError, ImproperlyConfigured
 from django.core.management import CommandError
@@ -15,71 +16,133 @@ from django.db.migrations.operations.base import Operation
 
 from syzygy.exceptions import StageError
 
-# Packages that import a project's files and call its code, or are called by it.
-_FRAMEWORK = {"__main__", "django", "syzygy", "psycopg", "MySQLdb", *sys.stdlib_module_names}
+# A frame in any other top-level package counts as the project's code.
+_FRAMEWORK_PACKAGES = {
+    "__main__",
+    "django",
+    "MySQLdb",
+    "psycopg",
+    "syzygy",
+    *sys.stdlib_module_names,
+}
+
+
+@dataclass
+class Origin:
+    """What was running when an exception was raised, according to its traceback."""
+
+    migration: Migration | None = None
+    operation: Operation | None = None
+    # Whether Django was importing the migration files.
+    is_loading: bool = False
+    # "path:line" of the innermost frame in the project's code, or "" if there is none.
+    location: str = ""
+
+    @property
+    def step(self) -> str:
+        """The migration and the description of the operation, as far as they are known."""
+        step = str(self.migration or "")
+        if self.operation is not None:
+            step += f": {self.operation.describe()}"
+        return step
 
 
 @contextmanager
 def explained() -> Iterator[None]:
-    """Raise ``CommandError`` for an error in a migration's file, or of the database.
+    """Convert an error in a migration file, or an error of the database, to ``CommandError``.
 
-    Other errors of the code that a migration runs stay as they are: they need their traceback.
+    Other exceptions, such as a bug in a ``RunPython`` function, propagate with their traceback.
     """
     try:
         yield
     except CommandError as error:
-        if notes := vars(error).pop("__notes__", None):  # Django prints only the message.
+        # Django prints only the message of a CommandError, so move the notes into it.
+        notes = _get_notes(error)
+        if notes:
+            del error.__notes__
             error.args = ("\n".join([str(error), *notes]),)
         raise
     except Exception as error:
-        if text := _explain(error):
-            raise CommandError("\n".join([text, *getattr(error, "__notes__", [])])) from error
-        raise
+        lines = _explain(error)
+        if lines is None:
+            raise
+        raise CommandError("\n".join(lines)) from error
 
 
-def _explain(error: Exception) -> str:
-    what = f"{type(error).__name__}: {error}"
+def find_origin(error: Exception) -> Origin:
+    """Return the migration, the operation and the line of the project that raised an exception."""
+    origin = Origin()
+    for frame, line in walk_tb(error.__traceback__):
+        # Django's executor, loader and migrations have these objects in local variables.
+        for name in ("self", "migration", "operation"):
+            value = frame.f_locals.get(name)
+            if isinstance(value, Operation):
+                origin.operation = value
+            elif isinstance(value, Migration):
+                origin.migration = value
+                origin.location = ""  # The outer frames have only started the command.
+            elif isinstance(value, MigrationLoader):
+                origin.is_loading = True
+                origin.location = ""
+        if _is_project_code(frame):
+            origin.location = f"{frame.f_code.co_filename}:{line}"
+    return origin
+
+
+def _is_project_code(frame: FrameType) -> bool:
+    module_name = str(frame.f_globals.get("__name__"))
+    package, _, _ = module_name.partition(".")
+    return package not in _FRAMEWORK_PACKAGES
+
+
+def _get_notes(error: Exception) -> list[str]:
+    return getattr(error, "__notes__", [])
+
+
+def _explain(error: Exception) -> list[str] | None:
+    """Return the lines of the message for an error, or ``None`` if it needs its traceback."""
+    if isinstance(error, DatabaseError):
+        return _explain_database_error(error)
+    message = _explain_known_error(error) or _explain_by_origin(error)
+    if not message:
+        return None
+    return [message, *_get_notes(error)]
+
+
+def _explain_database_error(error: DatabaseError) -> list[str]:
+    # MySQL's driver passes the error's number as the first argument.
+    reason = str(error.args[-1] if error.args else error).strip()
+    origin = find_origin(error)
+    if not origin.step:
+        return [f"The database refused: {reason}", *_get_notes(error)]
+    heading = origin.step
+    if origin.location:
+        heading += f" ({origin.location})"
+    return [heading, reason, *_get_notes(error), "Correct the cause, and run the command again."]
+
+
+def _explain_known_error(error: Exception) -> str | None:
+    """Return the message for an exception that itself says where the problem is."""
     if isinstance(error, SyntaxError):
         return f"{error.filename}:{error.lineno}: {type(error).__name__}: {error.msg}"
     if isinstance(error, exceptions.CircularDependencyError):
         return f"These migrations depend on each other: {error}"
-    # Their messages say what is wrong, and what to do.
-    is_clear = type(error).__module__ == exceptions.__name__
-    if is_clear or isinstance(error, (ImproperlyConfigured, StageError)):
+    is_migration_error = type(error).__module__ == exceptions.__name__
+    if is_migration_error or isinstance(error, ImproperlyConfigured | StageError):
         return str(error)
-    found, step, place = find_origin(error)
-    if isinstance(error, DatabaseError):
-        return _explain_refusal(error, f"{step} ({place})" if step and place else step)
-    is_known = isinstance(error, (LookupError, FieldDoesNotExist, FieldError, ValueError))
-    if step and not place and is_known:
-        hint = "" if isinstance(error, ValueError) else "No such model or field: "
-        return f"{step}: {hint}{what}"
-    return f"{place}: {what}" if place and MigrationLoader in found else ""
+    return None
 
 
-def find_origin(error: Exception) -> tuple[dict[type, Any], str, str]:
-    """Return the objects at work, the step of the migration, and the line of the project."""
-    found: dict[type, Any] = {}
-    place = ""
-    for frame, line in walk_tb(error.__traceback__):
-        for name in ("self", "migration", "operation"):
-            value = frame.f_locals.get(name)
-            for kind in (Migration, Operation, MigrationLoader):
-                if isinstance(value, kind):
-                    found[kind] = value
-                    place = "" if kind in {Migration, MigrationLoader} else place
-        if str(frame.f_globals.get("__name__")).partition(".")[0] not in _FRAMEWORK:
-            place = f"{frame.f_code.co_filename}:{line}"
-    step = str(found.get(Migration, ""))
-    if Operation in found:
-        step += f": {found[Operation].describe()}"
-    return found, step, place
-
-
-def _explain_refusal(error: DatabaseError, step: str) -> str:
-    """Return what the server said, about which operation, and what to do."""
-    reason = str(error.args[-1] if error.args else error).strip()
-    if not step:
-        return f"The database refused: {reason}"
-    notes = vars(error).pop("__notes__", [])
-    return "\n".join([step, reason, *notes, "Correct the cause, and run the command again."])
+def _explain_by_origin(error: Exception) -> str | None:
+    """Return the message for a file that can't be imported, or for an invalid operation."""
+    origin = find_origin(error)
+    description = f"{type(error).__name__}: {error}"
+    if origin.location:
+        return f"{origin.location}: {description}" if origin.is_loading else None
+    if not origin.step:
+        return None
+    if isinstance(error, ValueError):
+        return f"{origin.step}: {description}"
+    if isinstance(error, LookupError | FieldDoesNotExist | FieldError):
+        return f"{origin.step}: No such model or field: {description}"
+    return None

@@ -96,7 +96,9 @@ def test_not_possible(
 ) -> None:
     hook = Path(".git/hooks/commit-msg")
     hook.write_text("#!/usr/bin/env python3\n")
-    with pytest.raises(CommandError, match=r"isn't a shell script. Add to it: .*--since HEAD"):
+    with pytest.raises(
+        CommandError, match=r"isn't a shell script. Add this command to it: .*--since HEAD"
+    ):
         call_command("insert_git_hooks")
     assert hook.read_text() == "#!/usr/bin/env python3\n"
     os.chdir(tmp_path_factory.mktemp("elsewhere"))

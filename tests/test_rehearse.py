@@ -42,10 +42,10 @@ from django.db.models.functions import Round
 from django.db.models.lookups import Exact
 from django.db.models.signals import post_migrate
 
-from syzygy.management.commands.rehearse import as_text
 from syzygy.operations import ConvertFields
 from syzygy.rehearsal import run
 from syzygy.rehearsal.releases import find_deployed
+from syzygy.rehearsal.reports import as_text
 from tests.changes import BASE, CHANGES, Change, char, develop, money
 from tests.conftest import Project
 from tests.plugin import require_program
@@ -134,7 +134,7 @@ def test_wrong_orders_break(change: Change, project: Project, database: None) ->
     start = write(project, change)
     early, late = WRONG_ORDERS[change.id]
     for first, expected, release in [((), early, "old"), (("--plan",), late, "new")]:
-        report = rehearse(start=start, first=first)
+        report = rehearse(start=start, pre_deploy_arguments=first)
         blamed = {each.operation for each in report.findings}
         assert expected in blamed if expected else not report.findings, as_text(report)
         assert all(f"the {release} release fails" in each.reason for each in report.findings)
@@ -160,7 +160,7 @@ def test_what_is_not_reproduced_is_said(
     name: str, first: Sequence[str], project: Project, database: None
 ) -> None:
     change = next(change for change in CHANGES if change.id == name)
-    report = rehearse(start=write(project, change), first=first)
+    report = rehearse(start=write(project, change), pre_deploy_arguments=first)
     assert not report.findings
     assert report.notes[-1].startswith("Not reproduced: ")
 
@@ -171,8 +171,8 @@ def test_what_is_not_reproduced_is_said(
         (m.RunSQL("DROP TABLE nowhere"), '"migrate" fails', ""),
         (
             m.RunSQL("SELECT 1", "ALTER TABLE shop_product DROP COLUMN name"),
-            '--pre-deploy", the old release fails at SELECT, INSERT, UPDATE, DELETE of',
-            "Correct its reverse operation.",
+            '--pre-deploy", the old release fails to run SELECT, INSERT, UPDATE, DELETE on',
+            "Fix the reverse of this operation.",
         ),
         (
             m.RunSQL(
@@ -180,8 +180,8 @@ def test_what_is_not_reproduced_is_said(
                 "ALTER TABLE shop_product DROP COLUMN colour",
                 [m.AddField("Product", "color", IntegerField(null=True))],
             ),
-            "the new release fails at SELECT, INSERT, UPDATE, DELETE of shop.Product",
-            "No other stage helps: the models don't match the database then.",
+            "the new release fails to run SELECT, INSERT, UPDATE, DELETE on shop.Product",
+            "Changing the stage won't help: the models don't match the resulting schema.",
         ),
     ],
     ids=["fails", "backwards", "typo"],
@@ -232,7 +232,7 @@ def test_values_that_the_other_release_reads(project: Project, database: None) -
     alter = m.AlterField("Product", "name", Mirrored(max_length=100))
     project.add("shop", "0002_name", [alter], stage="pre_deploy")
     (finding,) = rehearse(start=["shop.0001"]).findings
-    assert "the old release fails at SELECT of" in finding.reason
+    assert "the old release fails to run SELECT on" in finding.reason
     assert "in the other release" in finding.reason
 
 
@@ -292,9 +292,9 @@ def test_sql_that_stops_the_running_release(
     report = rehearse(start=["shop.0001"])
     assert len(report.findings) == (stage == "pre_deploy")
     for finding in report.findings:
-        assert f"the old release fails at {action} of shop.Product" in finding.reason
+        assert f"the old release fails to run {action} on shop.Product" in finding.reason
         assert finding.operation == "Raw SQL operation"
-    assert f"rejects {action} of shop.Product by the new release" in report.notes[0]
+    assert f"rejects {action} on shop.Product by the new release" in report.notes[0]
 
 
 def test_what_only_the_state_had_lost(project: Project, database: None) -> None:
@@ -435,8 +435,8 @@ def test_model_without_rows_is_named(project: Project, database: None) -> None:
     report = rehearse(start=["shop.0002"])
     assert not report.findings
     assert report.notes == [
-        "Not tested: shop.Product (no row satisfies its constraint pattern; "
-        "register_values('shop.Product.sku') helps)"
+        "Not tested: shop.Product (no generated row satisfies the constraint pattern; "
+        "use register_values('shop.Product.sku'))"
     ]
 
 
@@ -456,7 +456,7 @@ def test_what_a_release_cannot_do_alone_is_no_finding(project: Project, database
     project.add("shop", "0002_person", [m.CreateModel("Person", fields)])
     report = rehearse(start=["shop.0001"])
     assert not report.findings, as_text(report)
-    what = "The database rejects INSERT of shop.Person by the new release, because of a constraint"
+    what = "The database rejects INSERT on shop.Person by the new release, because of a constraint"
     assert report.notes[0].startswith(what)
 
 
@@ -478,7 +478,7 @@ def test_models_of_another_database_are_named(
     report = rehearse(start=["shop.0001"])
     assert not report.findings
     assert report.notes == [
-        "Not tested: shop.brand, which a router has elsewhere: "
+        "Not tested: shop.brand, which is routed to another database: "
         "shop.0002_Brand: Add field size to Brand"
     ]
 
@@ -584,7 +584,7 @@ def test_command(project: Project, database: None, capsys: pytest.CaptureFixture
     broken = project.run("rehearse")
     assert (broken.returncode, broken.stderr) == (1, "")
     assert "error[rehearsal] Remove field note from product" in broken.stdout
-    assert "the old release fails at SELECT, INSERT, UPDATE, DELETE of" in broken.stdout
+    assert "the old release fails to run SELECT, INSERT, UPDATE, DELETE on" in broken.stdout
     with pytest.raises(SystemExit, match="1"):
         call_command("rehearse", format="github")
     assert capsys.readouterr().out.startswith("::error file=")

@@ -144,7 +144,7 @@ def test_values_can_be_registered(database: None, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(values, "_MAKERS", {**values._MAKERS})
     model = make(code=IsbnField())
     rows: Any = RowFactory("default")
-    with pytest.raises(CannotMakeRow, match=r"register_values\('shop.Product.code'\) helps"):
+    with pytest.raises(CannotMakeRow, match=r"use register_values\('shop.Product.code'\)"):
         rows.create(model, 7, full=True)
     register_values(IsbnField)(lambda field, number: f"978{number:010}")
     assert rows.create(model, 7, full=True).code.startswith("978")

@@ -113,6 +113,13 @@ class Backend:
     # Whether the server can have replicas.
     has_replication = False
 
+    # The kinds of change that lock a table while the server scans or rewrites it, if Django's SQL
+    # runs unchanged. check_migrations estimates locks from these when it has no plan. A kind is the
+    # code of a rule, the kind of a change in a RunSQL, or "code" for a RunPython in a transaction.
+    blocking_changes: frozenset[str] = frozenset()
+    # Those of the blocking changes for which migrate has online DDL.
+    online_changes: frozenset[str] = frozenset()
+
     # How a trigger compares two values, how it sets a column, and what separates two assignments.
     sql_is_same = "{} IS NOT DISTINCT FROM {}"
     sql_assign = "NEW.{} = {}"

@@ -182,6 +182,9 @@ class MySQLBackend(Backend):
     resumes_operations = True
     coalesces_json_to_text = True
     has_recent_query_statistics = True
+    blocking_changes = frozenset(
+        {"add-constraint", "alter-key", "compute", "convert-fields", "exclude", "narrow", "widen"}
+    )
     sql_is_same = "CAST({} AS BINARY) <=> CAST({} AS BINARY)"  # A collation may ignore case.
     sql_random_uuid = {"uuid": "uuid()", "char(32)": "replace(uuid(), '-', '')"}
     conversion_warning = (

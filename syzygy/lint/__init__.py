@@ -1,1 +1,1 @@
-"""The checks of ``check_migrations``: what breaks a release or blocks a busy table."""
+"""The checks of ``check_migrations``: find what breaks a release or locks a large table."""

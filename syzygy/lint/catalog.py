@@ -1,81 +1,34 @@
-"""The checks of ``check_migrations``: a function each.
+"""The checks that ``check_migrations`` runs on each operation.
 
-Its docstring is what ``--explain`` prints and the documentation shows. The examples in it are
-bodies of a ``Migration``; the tests run them: the check reports the bad one, not the good one.
+The docstring of a check is its documentation, which ``--explain`` also prints. The examples in it
+are bodies of a ``Migration`` class. The tests verify that the check reports the bad example and
+accepts the good one.
 """
 
 import inspect
 import re
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from collections.abc import Callable, Iterator
+from typing import TypeAlias
 
 from django.apps import apps
-from django.db.migrations import Migration
-from django.db.migrations import operations as ops
-from django.db.migrations.operations.base import Operation
-from django.db.models import Value
+from django.db.migrations import AlterField, RenameModel, RunPython, RunSQL
+from django.db.models import Field, Value
 
 from syzygy import conf
 from syzygy.constants import Stage
 from syzygy.lint import edited, missing
 from syzygy.lint.reporters import Finding
 from syzygy.lint.source import read_lines
-from syzygy.sql import SchemaChange, schema_changes
-from syzygy.stages.decision import JudgedMigration
-from syzygy.stages.fields import get_table
-from syzygy.stages.ordering import find_code, is_plain
-from syzygy.stages.rules import DECLARED, NO_EFFECT, OPAQUE, UNKNOWN, Verdict, model_key
-
-
-class Subject(NamedTuple):
-    """An operation and what is known of it.
-
-    ``judged`` is its migration, and ``earlier`` what runs before.
-    """
-
-    operation: Operation
-    judged: JudgedMigration
-    vendor: str
-    verdict: Verdict
-    earlier: "Sequence[Subject]"
-
-    @property
-    def migration(self) -> Migration:
-        """The migration that the operation belongs to."""
-        return self.judged.migration
-
-    @property
-    def table(self) -> str:
-        """The table that the operation alters, if the running release uses it."""
-        return find_table(self.operation, self.judged)
-
-    @property
-    def sql_changes(self) -> list[SchemaChange]:
-        """What SQL does to tables, except to those that only the new release uses."""
-        tables = {get_table(key, self.judged.models) for key in self.judged.new.models}
-        sql = self.operation.sql if isinstance(self.operation, ops.RunSQL) else ""
-        return [each for each in schema_changes(sql) if each.table not in tables]
-
-    @property
-    def is_code(self) -> bool:
-        """Whether the operation runs code or SQL with unknown effects."""
-        has_effect = self.verdict.code != NO_EFFECT.code
-        return has_effect and find_code(self.operation, self.migration.app_label) != ""
-
-
-def find_table(operation: Operation, judged: JudgedMigration) -> str:
-    """Return the table that an operation alters, if the running release uses it."""
-    key = model_key(operation, judged.migration.app_label)
-    is_used = key in judged.models and key not in judged.new.models
-    return get_table(key, judged.models) if key and is_used else ""
-
+from syzygy.lint.subject import Subject
+from syzygy.stages.ordering import is_plain
+from syzygy.stages.rules import DECLARED, OPAQUE, UNKNOWN, model_key
 
 Check: TypeAlias = Callable[[Subject], Iterator[Finding]]
 CHECKS: dict[str, Check] = {}
 
 
 def check(code: str) -> Callable[[Check], Check]:
-    """Register a function that yields what is wrong with an operation."""
+    """Register a function that yields the findings for an operation."""
 
     def register(function: Check) -> Check:
         CHECKS[code] = function
@@ -86,7 +39,9 @@ def check(code: str) -> Callable[[Check], Check]:
 
 def get_explanations() -> dict[str, str]:
     """Return the documentation of every check, in reStructuredText, by its code."""
-    explanations = {code: inspect.getdoc(function) or "" for code, function in CHECKS.items()}
+    explanations = {}
+    for code, function in CHECKS.items():
+        explanations[code] = inspect.getdoc(function) or ""
     explanations[missing.CODE] = missing.EXPLANATION
     explanations[edited.CODE] = edited.EXPLANATION
     return explanations
@@ -94,45 +49,66 @@ def get_explanations() -> dict[str, str]:
 
 # Stages
 
-# What breaks a release at once in the wrong stage. Others do so if it writes certain values.
-SURE = {"add-field", "create-model", "delete-model", "drop-by-sql", "remove-field"}
-SURE |= {"add-default", "convert-fields", "remove-default"}
+# The rules whose operations always break a release if they run in the wrong stage. The other
+# operations break it only if it writes certain values, so they get a warning instead of an error.
+ALWAYS_BREAKING_RULES = {
+    "add-default",
+    "add-field",
+    "convert-fields",
+    "create-model",
+    "delete-model",
+    "drop-by-sql",
+    "remove-default",
+    "remove-field",
+}
+# The kinds of SchemaChange that can make the database reject writes of the old release.
+RESTRICTING_SQL = {
+    "add_constraint",
+    "add_not_null_column",
+    "add_unique",
+    "drop_default",
+    "set_not_null",
+}
 
 
 @check("unsafe")
-def check_unsafe(it: Subject) -> Iterator[Finding]:
-    """The change breaks the running release or the new one, whenever it runs.
+def check_unsafe(subject: Subject) -> Iterator[Finding]:
+    """The operation breaks the old release or the new release, whichever stage it runs in.
 
     The finding says what to write instead, and has the code of the rule: ``add-unique-field``,
     ``alter-generated``, ``alter-join-table``, ``alter-order``, ``alter-target``, ``alter-type``,
     ``both-stages``, ``existing-table``, ``no-constraint``, ``primary-key``, ``rename-by-sql``,
     ``rename-column``, ``rename-field``, ``rename-model``, ``rename-table`` or ``replace-field``.
 
-    Operations can contradict each other, too: those of one migration, if some have to run before
-    the rollout and others after it (``ambiguous-stage``), or those of migrations in the wrong order
-    (``ambiguous-plan``).
+    Operations that are safe individually can also conflict. ``ambiguous-stage`` means that one
+    migration contains both pre-deploy and post-deploy operations. ``ambiguous-plan`` means that a
+    pre-deploy migration needs a post-deploy migration of the same rollout.
 
     Bad::
 
         operations = [migrations.RenameField("product", "stock", "rest")]
 
-    Good: the models have ``rest = IntegerField(db_column="stock")``, and the column stays::
+    Good, because ``rest = IntegerField(db_column="stock")`` keeps the name of the column::
 
         operations = [
             migrations.AlterField("product", "stock", models.IntegerField(db_column="stock")),
             migrations.RenameField("product", "stock", "rest"),
         ]
     """
-    if not it.verdict.safe:
-        is_accepted = it.judged.verdict.safe and not it.judged.verdict.is_declared  # By a fallback.
-        yield Finding(it.verdict.reason, it.verdict.fix, not is_accepted, code=it.verdict.code)
+    verdict = subject.verdict
+    if verdict.safe:
+        return
+    # Only a fallback setting gives a stage to a migration that is unsafe and declares none.
+    migration_verdict = subject.judged.verdict
+    has_fallback = migration_verdict.safe and not migration_verdict.is_declared
+    yield Finding(verdict.reason, verdict.fix, is_error=not has_fallback, code=verdict.code)
 
 
 @check("wrong-stage")
-def check_wrong_stage(it: Subject) -> Iterator[Finding]:
+def check_wrong_stage(subject: Subject) -> Iterator[Finding]:
     """The migration runs in a stage in which the operation breaks a release.
 
-    SQL does, too, if it forbids before the rollout what the running release may write.
+    This includes pre-deploy SQL that adds a restriction which the old release may violate.
 
     Bad::
 
@@ -144,25 +120,45 @@ def check_wrong_stage(it: Subject) -> Iterator[Finding]:
         stage = Stage.POST_DEPLOY
         operations = [migrations.RemoveField("product", "name")]
     """
-    verdict, decision = it.verdict, it.judged.verdict
-    is_known = verdict.code not in {OPAQUE.code, DECLARED}
-    if is_known and decision.is_declared and verdict.needs not in {None, decision.stage}:
-        fix = f"Move it to a migration with stage = Stage.{verdict.needs.name}."
-        yield Finding(f"It runs {decision.stage}. {verdict.reason}", fix, verdict.code in SURE)
-    kinds = {"set_not_null", "drop_default", "add_constraint", "add_unique", "add_not_null_column"}
-    for change in it.sql_changes:
-        if decision.stage is Stage.PRE_DEPLOY and change.kind in kinds:
-            reason = f"The running release may write rows to {change.table} that this forbids."
-            fix = "Move it to a migration with stage = Stage.POST_DEPLOY."
-            yield Finding(reason, fix, is_error=change.kind == "add_not_null_column")
+    yield from _check_declared_stage(subject)
+    if subject.judged.verdict.stage is Stage.PRE_DEPLOY:
+        yield from _check_pre_deploy_sql(subject)
+
+
+def _check_declared_stage(subject: Subject) -> Iterator[Finding]:
+    verdict = subject.verdict
+    if not subject.judged.verdict.is_declared or verdict.code in {OPAQUE.code, DECLARED}:
+        return
+    declared_stage = subject.judged.verdict.stage
+    required_stage = verdict.needs
+    if required_stage is not None and required_stage is not declared_stage:
+        yield Finding(
+            reason=f"The migration is declared {declared_stage}. {verdict.reason}",
+            fix=f"Move the operation to a migration with stage = Stage.{required_stage.name}.",
+            is_error=verdict.code in ALWAYS_BREAKING_RULES,
+        )
+
+
+def _check_pre_deploy_sql(subject: Subject) -> Iterator[Finding]:
+    for change in subject.sql_changes:
+        if change.kind in RESTRICTING_SQL:
+            yield Finding(
+                reason=f"After this SQL, {change.table} may reject writes of the old release.",
+                fix="Move the operation to a migration with stage = Stage.POST_DEPLOY.",
+                is_error=change.kind == "add_not_null_column",
+            )
 
 
 @check("undeclared-stage")
-def check_undeclared_stage(it: Subject) -> Iterator[Finding]:
-    """The migration has code or SQL, and declares no stage. So it runs before the rollout.
+def check_undeclared_stage(subject: Subject) -> Iterator[Finding]:
+    """The migration contains ``RunPython`` or ``RunSQL``, and doesn't declare a stage.
 
-    The running release has to cope with what it changes, and goes on writing rows that it misses.
-    That is an error if the next migration has to wait, and is about a model that the code names.
+    By default, such a migration runs before the rollout. The old release has to be compatible with
+    its result, and the migration misses the rows that the old release writes afterwards. Choose
+    ``Stage.PRE_DEPLOY`` if the new release needs the result, and ``Stage.POST_DEPLOY`` otherwise.
+
+    The finding is an error if the next migration is post-deploy, and changes a model that the
+    Python code or SQL mentions.
 
     Bad::
 
@@ -173,34 +169,71 @@ def check_undeclared_stage(it: Subject) -> Iterator[Finding]:
         stage = Stage.POST_DEPLOY
         operations = [migrations.RunSQL("UPDATE shop_product SET name = 'x'", "")]
     """
-    migration, *_, models, new = it.judged
-    # The running release doesn't mind what an app does whose tables are all new.
-    is_in_use = any(key[0] == migration.app_label and key not in new.models for key in models)
-    is_told = any(each.is_code and each.migration is migration for each in it.earlier)
-    is_opaque = it.is_code and it.verdict.code in {OPAQUE.code, UNKNOWN.code}
-    if is_opaque and is_in_use and not (it.judged.verdict.is_declared or is_told):
-        stage = it.judged.verdict.stage or it.verdict.stage
+    yield from _check_own_stage(subject)
+    yield from _check_stage_of_previous_migration(subject)
+
+
+def _check_own_stage(subject: Subject) -> Iterator[Finding]:
+    judged = subject.judged
+    if judged.verdict.is_declared or not subject.runs_custom_code:
+        return
+    if subject.verdict.code not in {OPAQUE.code, UNKNOWN.code}:
+        return
+    if any(other.runs_custom_code for other in subject.earlier_in_migration):
+        return  # One finding is enough for a migration.
+    old_models = judged.models.keys() - judged.new.models
+    old_app_labels = {app_label for app_label, _ in old_models}
+    if subject.migration.app_label not in old_app_labels:
+        return  # The old release uses none of the app's tables.
+    stage = judged.verdict.stage or subject.verdict.stage
+    yield Finding(
+        reason=f"The migration declares no stage, so it runs {stage}.",
+        fix=(
+            "Does the new release need the result? Then set stage = Stage.PRE_DEPLOY, "
+            "otherwise Stage.POST_DEPLOY.\n"
+            "To compute new fields from old fields of the same row, use ConvertFields instead."
+        ),
+    )
+
+
+def _check_stage_of_previous_migration(subject: Subject) -> Iterator[Finding]:
+    """Report a data migration without a stage that may prepare for this post-deploy operation."""
+    migration = subject.migration
+    model = model_key(subject.operation, migration.app_label)
+    if model is None or not subject.table or subject.verdict.needs is not Stage.POST_DEPLOY:
+        return
+    candidates = [other for other in subject.earlier if other.migration is not migration]
+    if not candidates:
+        return
+    previous = candidates[-1]
+    if previous.verdict.code != OPAQUE.code or previous.judged.verdict.is_declared:
+        return
+    _, model_name = model
+    # SQL that mentions a view may depend on any table.
+    pattern = rf"\b({model_name}|{subject.table}|VIEW)\b"
+    if re.search(pattern, _read_source(previous), re.IGNORECASE):
         yield Finding(
-            f"It runs {stage}, because the migration declares no stage.",
-            "Add stage = Stage.PRE_DEPLOY or Stage.POST_DEPLOY to the migration.\n"
-            "To compute new fields from old ones of the same row, use ConvertFields instead.",
+            reason=f"{previous.migration} declares no stage, so it runs before the rollout.",
+            fix=(
+                f"Does the new release need the result of {previous.migration.name}? "
+                "Then set stage = Stage.PRE_DEPLOY in it.\n"
+                f"If it only prepares rows for {migration.name}, set Stage.POST_DEPLOY."
+            ),
+            is_error=True,
         )
-    key = model_key(it.operation, migration.app_label)
-    before = next((each for each in reversed(it.earlier) if each.migration is not migration), it)
-    is_early = before.verdict.code == OPAQUE.code and not before.judged.verdict.is_declared
-    if key and it.table and it.verdict.needs is Stage.POST_DEPLOY and is_early:
-        lines = read_lines(getattr(before.operation, "code", before.migration).__module__)
-        if re.search(rf"\b({key[1]}|{it.table}|VIEW)\b", "".join(lines), re.IGNORECASE):
-            reason = f"{before.migration} runs before the rollout, because it declares no stage."
-            fix = "If it prepares for this, add stage = Stage.POST_DEPLOY there, else PRE_DEPLOY."
-            yield Finding(reason, fix, is_error=True)
+
+
+def _read_source(subject: Subject) -> str:
+    """Return the source of the module that contains an operation's Python function or SQL."""
+    owner = getattr(subject.operation, "code", subject.migration)
+    return "".join(read_lines(owner.__module__))
 
 
 @check("nulls-not-filled")
-def check_nulls(it: Subject) -> Iterator[Finding]:
-    """A new field becomes NOT NULL, but the running release has written rows without it.
+def check_nulls_not_filled(subject: Subject) -> Iterator[Finding]:
+    """A new field becomes NOT NULL, but the old release leaves it NULL in the rows that it inserts.
 
-    Give the field a default, or fill it in a migration between the two, by a ``Backfill``.
+    Give the field a default, or add a migration with a ``Backfill`` between the two.
 
     Bad::
 
@@ -214,16 +247,11 @@ def check_nulls(it: Subject) -> Iterator[Finding]:
 
         operations = [migrations.AddField("product", "size", models.IntegerField(default=0))]
     """
-    change: Any = it.operation
-    is_filled = any(
-        each.is_code and Stage.POST_DEPLOY in {each.verdict.stage, each.judged.verdict.stage}
-        for each in it.earlier
-    )
-    if "leaves-null" in it.verdict.codes and it.table and not is_filled:
+    operation = _get_alteration_without_backfill(subject)
+    if operation is not None and "leaves-null" in subject.verdict.codes:
         yield Finding(
-            "It fails on rows that the running release has written: they have NULL there.",
-            "Fill them in a migration before this one, with syzygy.operations:\n"
-            f'Backfill("{change.model_name}", "{change.name}", value=...)',
+            reason="The migration fails on rows that the old release has inserted with NULL.",
+            fix=_suggest_backfill(operation, "Backfill the field"),
             is_error=True,
         )
 
@@ -243,41 +271,55 @@ def check_duplicate_default(subject: Subject) -> Iterator[Finding]:
 
     Good::
 
-        operations = [Backfill("product", "sku", value=models.F("id"))]
         atomic = False
+        operations = [Backfill("product", "sku", value=models.F("id"))]
 
     and in the next migration::
 
-        operations = [migrations.AlterField("product", "sku", models.IntegerField(unique=True))]
+        operations = [
+            migrations.AlterField("product", "sku", models.IntegerField(unique=True, default=0)),
+        ]
     """
-    operation = subject.operation
-    if not isinstance(operation, ops.AlterField) or not subject.table:
+    operation = _get_alteration_without_backfill(subject)
+    if operation is None or "not-null" not in subject.verdict.codes:
         return
-    becomes_required = "not-null" in subject.verdict.codes
-    is_filled = any(
-        each.is_code and Stage.POST_DEPLOY in {each.verdict.stage, each.judged.verdict.stage}
-        for each in subject.earlier
-    )
-    field: Any = operation.field
-    if field.has_db_default():
-        is_expression = hasattr(field.db_default, "resolve_expression")
-        has_single_default = isinstance(field.db_default, Value) or not is_expression
-    else:
-        has_single_default = field.has_default()
-    if becomes_required and field.unique and has_single_default and not is_filled:
+    if operation.field.unique and _has_one_default_for_all_rows(operation.field):
         yield Finding(
-            "All NULLs get the same default, so the unique constraint fails if there are two.",
-            "Give each row its own value in an earlier migration, with syzygy.operations:\n"
-            f'Backfill("{operation.model_name}", "{operation.name}", value=...)',
+            reason="All NULLs get the same default, so two of them violate the unique constraint.",
+            fix=_suggest_backfill(operation, "Give each row its own value"),
         )
 
 
-@check("rename-content-type")
-def check_content_type(it: Subject) -> Iterator[Finding]:
-    """Django renames the model's content type, which the running release still looks for.
+def _get_alteration_without_backfill(subject: Subject) -> AlterField | None:
+    """Return the operation if it alters a field of a table in use, and no backfill precedes it."""
+    if not isinstance(subject.operation, AlterField) or not subject.table:
+        return None
+    if subject.follows_post_deploy_data_migration:
+        return None
+    return subject.operation
 
-    Until it is gone, its users lack the permissions on the model, and it doesn't find what refers
-    to the model's rows by generic relations.
+
+def _has_one_default_for_all_rows(field: Field) -> bool:
+    if not field.has_db_default():
+        return field.has_default()
+    # The database evaluates an expression such as RandomUUID() for each row.
+    is_expression = hasattr(field.db_default, "resolve_expression")
+    return not is_expression or isinstance(field.db_default, Value)
+
+
+def _suggest_backfill(operation: AlterField, goal: str) -> str:
+    return (
+        f"{goal} in an earlier migration, with syzygy.operations:\n"
+        f'Backfill("{operation.model_name}", "{operation.name}", value=...)'
+    )
+
+
+@check("rename-content-type")
+def check_rename_content_type(subject: Subject) -> Iterator[Finding]:
+    """Django renames the model's content type, which the old release still looks up by name.
+
+    For the rest of the rollout, users of the old release lose their permissions on the model, and
+    the old release can't follow generic relations to it.
 
     Bad, even if the table keeps its name::
 
@@ -287,48 +329,35 @@ def check_content_type(it: Subject) -> Iterator[Finding]:
 
         operations = [migrations.AlterModelOptions("Brand", {"verbose_name": "label"})]
     """
-    # Django renames the content type only for these.
-    renames = [each for each in it.migration.operations if isinstance(each, ops.RenameModel)]
-    has_types = apps.is_installed("django.contrib.contenttypes")
-    if it.operation in renames and it.verdict.safe and it.table and has_types:
-        reason = "The running release loses the model's permissions and generic relations."
-        fix = "If it needs them, keep the name of the class, and set verbose_name."
-        yield Finding(reason, fix)
+    if not isinstance(subject.operation, RenameModel):
+        return
+    if subject.operation not in subject.migration.operations:
+        return  # Django doesn't rename content types inside SeparateDatabaseAndState.
+    if subject.verdict.safe and subject.table and apps.is_installed("django.contrib.contenttypes"):
+        yield Finding(
+            reason="The old release loses the model's permissions and generic relations.",
+            fix="If the old release needs them, keep the class name, and set verbose_name.",
+        )
 
 
 # Locks
 
-# What locks a big table for long: codes of rules, kinds of SQL, and that of ``find_changes``.
-# The first two always do so, the others unless ``migrate`` avoids it.
-ALWAYS_SLOW = {"compute", "exclude"}
-SLOW_ON_MYSQL = {*ALWAYS_SLOW, "add-constraint", "alter-key", "convert-fields", "narrow", "widen"}
-SLOW_ON_POSTGRESQL = SLOW_ON_MYSQL - {"convert-fields"}  # Its triggers need no lock there.
-SLOW_ON_POSTGRESQL |= {"add-index", "add-unique", "code", "leaves-null", "not-null", "set-not-null"}
-
-
-def find_changes(it: Subject) -> Iterator[tuple[str, str]]:
-    """Yield the tables that an operation locks, and why: one of the codes above, or another."""
-    for change in it.sql_changes:
-        if not change.online:
-            yield change.table, change.kind.replace("_", "-")
-    if isinstance(it.operation, ops.RunPython) and it.is_code and it.migration.atomic:
-        for each in it.earlier:
-            if each.migration is it.migration and each.verdict.code != NO_EFFECT.code:
-                yield each.table, "code"  # The lock stays until the end of the transaction.
-    for code in it.verdict.codes:
-        yield it.table, code
+# The kind of change for a RunPython that extends the locks of earlier operations.
+PYTHON_IN_TRANSACTION = "code"
 
 
 @check("long-lock")
-def check_lock(it: Subject) -> Iterator[Finding]:
-    """Others wait for the table until the database has gone through all of its rows.
+def check_long_lock(subject: Subject) -> Iterator[Finding]:
+    """The table is locked while the database scans or rewrites all its rows.
 
-    It does so to check a constraint, or if a column gets another type; on PostgreSQL also to build
-    an index, and for NOT NULL. There, ``migrate`` avoids the lock, unless the migration has code or
-    SQL, or ``atomic = False``. If code runs in the same transaction, others wait for its end, too.
+    That happens when a constraint is validated or a column changes its type. On PostgreSQL it also
+    happens when an index is built or a column becomes NOT NULL. There, ``migrate`` avoids the lock
+    with online DDL, unless the migration contains ``RunPython`` or ``RunSQL``, or has
+    ``atomic = False``. A ``RunPython`` also holds the locks of earlier operations in its
+    transaction until it has finished.
 
     On MySQL you can alter the column with gh-ost, and record the migration with ``migrate --fake``.
-    MariaDB 11.2 and later only needs that for keys.
+    MariaDB 11.2 and later needs that only for keys.
 
     Bad::
 
@@ -339,29 +368,58 @@ def check_lock(it: Subject) -> Iterator[Finding]:
 
         operations = [migrations.AlterField("product", "name", models.CharField(max_length=200))]
     """
-    slow = SLOW_ON_MYSQL if it.vendor == "mysql" else set()
-    if it.vendor == "postgresql":
-        # The operations of django.contrib.postgres avoid the lock, too.
-        is_gentle = type(it.operation).__module__.startswith("django.contrib.postgres.")
-        is_gentle |= conf.get("MIGRATION_ONLINE_DDL") and is_plain(it.migration)
-        slow = ALWAYS_SLOW if is_gentle else SLOW_ON_POSTGRESQL
-    found = {table: code for table, code in find_changes(it) if table and code in slow}
-    for table, code in found.items():
-        fix = "Run it when few people use the table."
-        if it.vendor == "postgresql" and code not in ALWAYS_SLOW:
+    backend = subject.backend
+    blocking_kinds = backend.blocking_changes
+    if _can_run_online(subject):
+        blocking_kinds -= backend.online_changes
+    changes = _find_table_changes(subject)
+    kind_by_table = {table: kind for table, kind in changes if table and kind in blocking_kinds}
+
+    for table, kind in kind_by_table.items():
+        if kind in backend.online_changes:
             fix = (
-                "Write a migration with Django's operations alone, and another one with the code.\n"
-                "Leave atomic and MIGRATION_ONLINE_DDL on. Then migrate avoids the lock."
+                "Move RunPython and RunSQL to a separate migration, and leave atomic and "
+                "MIGRATION_ONLINE_DDL on.\n"
+                "Then migrate runs Django's operations online."
             )
-        yield Finding(f"It locks {table} for long if the table is big.", fix, blocked=table)
+        else:
+            fix = "Run the migration when the table has little traffic."
+        reason = f"This can lock {table} for a long time if the table is large."
+        yield Finding(reason, fix, locked_table=table)
 
 
-# Code and SQL
+def _can_run_online(subject: Subject) -> bool:
+    """Return whether the operation uses online DDL, if the database has any for its change."""
+    # Such as AddIndexConcurrently and AddConstraintNotValid.
+    if type(subject.operation).__module__.startswith("django.contrib.postgres."):
+        return True
+    return bool(conf.get("MIGRATION_ONLINE_DDL")) and is_plain(subject.migration)
+
+
+def _find_table_changes(subject: Subject) -> Iterator[tuple[str, str]]:
+    """Yield each table that an operation locks, with the kind of change.
+
+    See ``Backend.blocking_changes`` for the kinds. The table is "" if it isn't in use yet.
+    """
+    for change in subject.sql_changes:
+        if not change.online:
+            yield change.table, change.kind.replace("_", "-")
+    runs_python = isinstance(subject.operation, RunPython) and subject.runs_custom_code
+    if runs_python and subject.migration.atomic:
+        # Locks are held until the end of the transaction.
+        for other in subject.earlier_in_migration:
+            if other.has_effect:
+                yield other.table, PYTHON_IN_TRANSACTION
+    for code in sorted(subject.verdict.codes):
+        yield subject.table, code
+
+
+# Data migrations
 
 
 @check("irreversible")
-def check_reversible(it: Subject) -> Iterator[Finding]:
-    """The migration can't be undone, so the release can't be rolled back.
+def check_irreversible(subject: Subject) -> Iterator[Finding]:
+    """The migration can't be reverted, so the release can't be rolled back.
 
     Bad::
 
@@ -372,8 +430,14 @@ def check_reversible(it: Subject) -> Iterator[Finding]:
         stage = Stage.POST_DEPLOY
         operations = [migrations.RunSQL("UPDATE shop_product SET stock = 0", reverse_sql="")]
     """
-    if isinstance(it.operation, ops.RunPython | ops.RunSQL) and not it.operation.reversible:
-        is_sql = isinstance(it.operation, ops.RunSQL)
-        noop = "reverse_sql=RunSQL.noop" if is_sql else "reverse_code=RunPython.noop"
-        reason = "The release can't be rolled back, as this can't be undone."
-        yield Finding(reason, f"Add {noop} if there is nothing to undo.")
+    if isinstance(subject.operation, RunSQL):
+        argument = "reverse_sql=RunSQL.noop"
+    elif isinstance(subject.operation, RunPython):
+        argument = "reverse_code=RunPython.noop"
+    else:
+        return
+    if not subject.operation.reversible:
+        yield Finding(
+            reason="The operation is irreversible, so the release can't be rolled back.",
+            fix=f"Add {argument} if there is nothing to revert.",
+        )

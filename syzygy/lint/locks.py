@@ -1,7 +1,7 @@
-"""What pending migrations lock, as the plan of ``migrate`` has it. This needs the database."""
+"""What migrations lock: according to the plan of ``migrate``, or estimated without a database."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from django.core.management import CommandError
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -9,53 +9,70 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from syzygy.exceptions import StageError
 from syzygy.lint.reporters import Finding
 from syzygy.lint.source import locate
+from syzygy.lint.subject import find_table, is_custom_code
+from syzygy.operations import ConvertFields
 from syzygy.planning.plan import PlannedStep, make_plan
 from syzygy.planning.planner import Planner, Request
 from syzygy.planning.pre_deploy import PreDeployPlanner
 from syzygy.planning.reports import describe_effect
 from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.fields import get_table
-from syzygy.stages.ordering import Key
-from syzygy.stages.rules import model_key
+from syzygy.stages.ordering import Key, flatten
+from syzygy.stages.rules import NO_EFFECT, model_key
+
+UNKNOWN_LOCKS = "depends on its Python code or SQL"
 
 
 def read_steps(connection: BaseDatabaseWrapper) -> dict[Key, list[PlannedStep]]:
-    """Return the steps of each pending migration, in both stages."""
+    """Return the steps that the two stages would run for each pending migration."""
     steps: dict[Key, list[PlannedStep]] = defaultdict(list)
-    applied_early: set[Key | None] = set()
+    # Both plans start from the current database, so the second one repeats these migrations.
+    completed: set[Key | None] = set()
     for planner_class in (PreDeployPlanner, Planner):
         planner = planner_class(connection, Request())
         try:
             planner.select(planner.loader.graph.leaf_nodes())
             plan = make_plan(planner, validates=False)
         except (CommandError, StageError):
-            continue  # The other checks report why "migrate --pre-deploy" refuses.
+            continue  # The other checks report why migrate refuses these migrations.
         for planned in plan:
-            if planned.step.owner and planned.step.owner not in applied_early:
-                steps[planned.step.owner].append(planned)
-        waiting = {(each.app_label, each.name) for each in planner.schedule.waiting}
-        applied_early = {each.step.owner for each in plan if each.step.migration_run} - waiting
+            owner = planned.step.owner
+            if owner and owner not in completed:
+                steps[owner].append(planned)
+        completed = {planned.step.owner for planned in plan if planned.step.migration_run}
+        for migration in planner.schedule.waiting:
+            completed.discard((migration.app_label, migration.name))
     return steps
 
 
 def revise_findings(
     judged: JudgedMigration, findings: Sequence[Finding], steps: Sequence[PlannedStep]
 ) -> Iterator[Finding]:
-    """Yield the findings of a migration, with the plan's long locks in place of the estimated."""
-    long_locks = dict(lock for planned in steps for lock in planned.describe_long_locks())
-    tables = {effect.table for planned in steps for effect in planned.effects if effect.size}
-    is_certain = not any(planned.caveats for planned in steps)
+    """Yield the findings of a migration, with the plan's long locks instead of estimated ones."""
+    long_locks: dict[str, str] = {}
+    for planned in steps:
+        long_locks.update(planned.describe_long_locks())
+    # The tables about which the plan knows better than the estimate.
+    planned_tables = set(long_locks)
+    if not any(planned.caveats for planned in steps):
+        for planned in steps:
+            planned_tables.update(effect.table for effect in planned.effects if effect.size)
+
     for finding in findings:
-        if finding.blocked not in long_locks and not (is_certain and finding.blocked in tables):
+        if finding.locked_table not in planned_tables:
             yield finding
-    for table, sentence in long_locks.items():
-        fix = 'Remove the cause, or run it when few clients use the table. See "migrate --plan".'
-        finding = Finding(sentence, fix, blocked=table, code="long-lock")
+    for table, reason in long_locks.items():
+        finding = Finding(
+            reason=reason,
+            fix='Remove the cause, or migrate when traffic is low. See "migrate --plan".',
+            locked_table=table,
+            code="long-lock",
+        )
         yield from locate([finding], judged.migration, _find_position(judged, table))
 
 
 def _find_position(judged: JudgedMigration, table: str) -> int | None:
-    """Return the position of the first operation on a table, or else of the first operation."""
+    """Return the index of the first operation on a table, falling back to the first operation."""
     for position, (operation, _) in enumerate(judged.operations):
         model = model_key(operation, judged.migration.app_label)
         if model and get_table(model, judged.models) == table:
@@ -63,9 +80,39 @@ def _find_position(judged: JudgedMigration, table: str) -> int | None:
     return 0 if judged.operations else None
 
 
-def summarize_locks(steps: Sequence[PlannedStep]) -> str:
+def describe_planned_locks(steps: Sequence[PlannedStep]) -> list[str]:
     """Return a line for each way in which the steps of a migration affect an existing table."""
-    lines = [describe_effect(each) for planned in steps for each in planned.effects if each.size]
-    if any("Python" in caveat for planned in steps for caveat in planned.caveats):
-        lines.append("Depends on its code.")
-    return "\n".join(dict.fromkeys(lines)) or "nothing"
+    lines = []
+    caveats: list[str] = []
+    for planned in steps:
+        lines += [describe_effect(effect) for effect in planned.effects if effect.size]
+        caveats += planned.caveats
+    if any("Python" in caveat for caveat in caveats):
+        lines.append(UNKNOWN_LOCKS)
+    return _without_duplicates(lines)
+
+
+def describe_estimated_locks(judged: JudgedMigration, findings: Sequence[Finding]) -> list[str]:
+    """Return a line for each lock of a migration, judging by its operations and its findings."""
+    long_locks = {}
+    for finding in findings:
+        if finding.locked_table:
+            long_locks[finding.locked_table] = finding.reason
+    lines = list(long_locks.values())
+    effective_operations = [
+        operation for operation, verdict in judged.operations if verdict.code != NO_EFFECT.code
+    ]
+    for operation in flatten(effective_operations):
+        table = find_table(operation, judged)
+        is_conversion = isinstance(operation, ConvertFields)
+        if is_custom_code(operation, judged.migration.app_label) and not is_conversion:
+            lines.append(UNKNOWN_LOCKS)
+        elif table and table not in long_locks:
+            lines.append(f"{table}, briefly")
+        if table and is_conversion:
+            lines.append(f"the rows of {table}, in batches: a million rows may take minutes")
+    return _without_duplicates(lines)
+
+
+def _without_duplicates(lines: Iterable[str]) -> list[str]:
+    return list(dict.fromkeys(lines))

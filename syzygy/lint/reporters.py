@@ -1,119 +1,175 @@
-"""The formats in which ``check_migrations`` reports its findings."""
+"""The findings of ``check_migrations``, and the formats in which it reports them."""
 
+import html
 import json
 import os
 from collections.abc import Callable, Sequence
-from html import escape
-from typing import NamedTuple, TypeAlias
+from dataclasses import dataclass
+from textwrap import indent
 
 
-class Finding(NamedTuple):
-    """What is wrong with an operation, the fix in one line or two, and the place.
-
-    ``blocked`` names the table if the problem is a lock: that of a small table is none. A check
-    yields only these; the linter adds the rest, unless the check gives another code.
-    ``operation`` describes the operation in Django's words. ``path`` is absolute.
-    """
+@dataclass(frozen=True)
+class Finding:
+    """A problem with an operation or a migration, its fix, and its place in the source."""
 
     reason: str
     fix: str
     is_error: bool = False
-    blocked: str = ""
+    # The table, if the problem is a lock. Such a finding is dropped if the table is small.
+    locked_table: str = ""
+    # The linter fills in the code of the check, unless the check has set another one.
     code: str = ""
-    line: int = 0
-    operation: str = ""
+
+    # source.locate() fills in the remaining fields.
+    operation: str = ""  # The result of Operation.describe().
     migration: str = ""
-    path: str = ""
+    path: str = ""  # An absolute path.
+    line: int = 0
 
     @property
     def level(self) -> str:
-        """``error`` or ``warning``, as GitHub calls them, too."""
+        """``error`` or ``warning``. GitHub's workflow commands have the same names."""
         return "error" if self.is_error else "warning"
 
     @property
+    def details(self) -> str:
+        """The reason, followed by the fix if there is one."""
+        if self.fix:
+            return f"{self.reason}\n{self.fix}"
+        return self.reason
+
+    @property
     def message(self) -> str:
-        """All that there is to say, without the place."""
-        return "\n".join(filter(None, [f"{self.operation}: {self.reason}", self.fix]))
+        """The complete text of the finding, without its location."""
+        return f"{self.operation}: {self.details}"
 
 
-# A row of a table: the migration, its stage, its operations, and what it locks.
-Summary: TypeAlias = tuple[str, str, str, str]
+@dataclass(frozen=True)
+class Summary:
+    """What a migration does, for a row of the Markdown table."""
+
+    migration: str
+    stage: str
+    operations: list[str]
+    locks: list[str]
 
 
-def text(findings: Sequence[Finding], summaries: Sequence[Summary]) -> str:
-    """Return four lines at most for each finding, errors last, then the counts."""
-    errors = sum(finding.is_error for finding in findings)
-    parts = [describe(each) + "\n" for each in sorted(findings, key=lambda each: each.is_error)]
-    parts.append(f"{_count(len(summaries), 'migration')} checked.")
-    parts.append(f"{_count(errors, 'error')}, {_count(len(findings) - errors, 'warning')}.")
-    return "\n".join(parts)
+@dataclass(frozen=True)
+class Report:
+    """The result of ``check_migrations``. There is a summary for each checked migration."""
 
-
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'s' * (number != 1)}"
+    findings: list[Finding]
+    summaries: list[Summary]
 
 
 def describe(finding: Finding) -> str:
-    """Return a finding as people read it."""
+    """Return a finding as text for a terminal."""
     path = os.path.relpath(finding.path)
-    path = finding.path if path.startswith(os.pardir) else path
-    head = f"{path}:{finding.line}: {finding.level}[{finding.code}] {finding.operation}"
-    details = "\n".join(filter(None, [finding.reason, finding.fix]))
-    return head + "\n    " + details.replace("\n", "\n    ")
+    if path.startswith(os.pardir):
+        path = finding.path
+    label = f"{finding.level}[{finding.code}]"
+    heading = f"{path}:{finding.line}: {label} {finding.operation}"
+    details = indent(finding.details, "    ")
+    return f"{heading}\n{details}"
 
 
-def markdown(findings: Sequence[Finding], summaries: Sequence[Summary]) -> str:
-    """Return a table of the migrations, and below it what ``text`` has."""
-    rows = ["| Migration | Runs | What it does | What it locks |", "|-|-|-|-|"]
-    rows += [f"| {' | '.join(map(_escape_cell, each))} |" for each in summaries]
-    return "\n".join([*rows, "", "```text", text(findings, summaries), "```"])
+def pluralize(count: int, noun: str) -> str:
+    """Return a count with its noun, such as "1 error" or "2 errors"."""
+    if count == 1:
+        return f"1 {noun}"
+    return f"{count} {noun}s"
 
 
-def github(findings: Sequence[Finding], summaries: Sequence[Summary]) -> str:
-    """Return GitHub's workflow commands, which annotate the lines of a pull request."""
-    return "\n".join(
-        f"::{each.level} file={_escape(_hosted_path(each), ':,')},line={each.line}"
-        f",title={each.code}::{_escape(each.message)}"
-        for each in findings
-    )
+def as_text(report: Report) -> str:
+    """Return the warnings, then the errors, then the totals."""
+    warnings = [finding for finding in report.findings if not finding.is_error]
+    errors = [finding for finding in report.findings if finding.is_error]
+    paragraphs = [describe(finding) for finding in warnings + errors]
+    migration_count = pluralize(len(report.summaries), "migration")
+    error_count = pluralize(len(errors), "error")
+    warning_count = pluralize(len(warnings), "warning")
+    paragraphs.append(f"{migration_count} checked.\n{error_count}, {warning_count}.")
+    return "\n\n".join(paragraphs)
 
 
-def gitlab(findings: Sequence[Finding], summaries: Sequence[Summary]) -> str:
-    """Return a report of GitLab's Code Quality."""
+def as_markdown(report: Report) -> str:
+    """Return a table of the migrations, followed by the text report."""
+    lines = ["| Migration | Stage | Operations | Locks |", "|-|-|-|-|"]
+    for summary in report.summaries:
+        cells = [
+            summary.migration,
+            summary.stage,
+            "\n".join(summary.operations),
+            "\n".join(summary.locks) or "none",
+        ]
+        row = " | ".join(_escape_cell(cell) for cell in cells)
+        lines.append(f"| {row} |")
+    lines += ["", "```text", as_text(report), "```"]
+    return "\n".join(lines)
+
+
+def as_github(report: Report) -> str:
+    """Return GitHub workflow commands that annotate the lines of a pull request."""
+    return "\n".join(annotate_for_github(report.findings))
+
+
+def annotate_for_github(findings: Sequence[Finding], notices: Sequence[str] = ()) -> list[str]:
+    """Return a GitHub workflow command for each finding and each notice."""
+    commands = []
+    for finding in findings:
+        path = _escape_property(_get_repository_path(finding))
+        properties = f"file={path},line={finding.line},title={finding.code}"
+        message = _escape_message(finding.message)
+        commands.append(f"::{finding.level} {properties}::{message}")
+    commands += [f"::notice::{_escape_message(notice)}" for notice in notices]
+    return commands
+
+
+def as_gitlab(report: Report) -> str:
+    """Return a GitLab Code Quality report."""
     issues = [
         {
-            "description": each.message,
-            "check_name": each.code,
-            # It stays the same when lines move.
-            "fingerprint": f"{each.migration} {each.code} {each.operation}",
-            "severity": "critical" if each.is_error else "minor",
-            "location": {"path": _hosted_path(each), "lines": {"begin": each.line}},
+            "description": finding.message,
+            "check_name": finding.code,
+            # Without the line, so that GitLab recognizes the finding after the file is edited.
+            "fingerprint": f"{finding.migration} {finding.code} {finding.operation}",
+            "severity": "critical" if finding.is_error else "minor",
+            "location": {
+                "path": _get_repository_path(finding),
+                "lines": {"begin": finding.line},
+            },
         }
-        for each in findings
+        for finding in report.findings
     ]
     return json.dumps(issues, indent=2)
 
 
-FORMATS: dict[str, Callable[[Sequence[Finding], Sequence[Summary]], str]] = {
-    "text": text,
-    "markdown": markdown,
-    "github": github,
-    "gitlab": gitlab,
+FORMATS: dict[str, Callable[[Report], str]] = {
+    "text": as_text,
+    "markdown": as_markdown,
+    "github": as_github,
+    "gitlab": as_gitlab,
 }
 
 
-def _hosted_path(finding: Finding) -> str:
-    """Return the path as seen from the top of the repository that a CI job checked out."""
-    top = os.environ.get("GITHUB_WORKSPACE") or os.environ.get("CI_PROJECT_DIR") or os.curdir
-    return os.path.relpath(finding.path, top).replace(os.sep, "/")
+def _get_repository_path(finding: Finding) -> str:
+    """Return the path of a finding relative to the repository that the CI job has checked out."""
+    root = os.environ.get("GITHUB_WORKSPACE") or os.environ.get("CI_PROJECT_DIR")
+    path = os.path.relpath(finding.path, root or os.curdir)
+    return path.replace(os.sep, "/")
 
 
 def _escape_cell(text: str) -> str:
-    return escape(text, quote=False).replace("|", "\\|").replace("\n", "<br>")
+    text = html.escape(text, quote=False)
+    return text.replace("|", "\\|").replace("\n", "<br>")
 
 
-def _escape(text: str, more: str = "") -> str:
-    """Return the text with what would end a workflow command's property or message escaped."""
-    for character in f"%\r\n{more}":
-        text = text.replace(character, f"%{ord(character):02X}")
-    return text
+# These two escape the same characters as GitHub's own toolkit, @actions/core.
+
+
+def _escape_message(text: str) -> str:
+    return text.replace("%", "%25").replace("\r", "%0D").replace("\n", "%0A")
+
+
+def _escape_property(text: str) -> str:
+    return _escape_message(text).replace(":", "%3A").replace(",", "%2C")

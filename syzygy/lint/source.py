@@ -5,7 +5,7 @@ import linecache
 import re
 import sys
 from collections.abc import Collection, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from django.db.migrations import Migration
 
@@ -53,8 +53,8 @@ def locate(
 
     for finding in findings:
         if finding.code not in ignored_codes:
-            yield finding._replace(
-                operation=description, migration=str(migration), path=path, line=line
+            yield replace(
+                finding, operation=description, migration=str(migration), path=path, line=line
             )
 
 

@@ -1,158 +1,246 @@
-"""Makes rows that obey the constraints of their model."""
+"""Generate rows that satisfy the constraints of their model."""
 
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import date, timedelta
 from random import Random
-from typing import Any
+from typing import NamedTuple
 
 from django.core.exceptions import FieldError, ValidationError
 from django.db import DatabaseError, router, transaction
-from django.db.models import AutoField, BaseConstraint, F, ForeignKey, Model, Q, UniqueConstraint
+from django.db.models import AutoField, BaseConstraint, Field, ForeignKey, Model
 from django.db.models.fields.proxy import OrderWrt
 
+from syzygy.rehearsal.constraints import (
+    get_constraints,
+    get_field_names,
+    get_literals,
+    is_constrained,
+)
 from syzygy.rehearsal.values import CannotMakeRow, value_for
+
+# Its digits differ, which exposes a conversion that loses one of them.
+FIRST_NUMBER = 1234
+# How many values to try before giving up on the constraints of a row.
+MAX_ATTEMPTS = 500
+# The length up to which text is padded, for constraints that require a minimum length.
+MAX_PADDED_LENGTH = 30
+
+
+class _RowKind(NamedTuple):
+    """The arguments of ``RowFactory.create()`` that decide whether a row can be generated."""
+
+    model: type[Model]
+    other_model: type[Model] | None
+    full: bool
+
+
+class _ModelConstraint(NamedTuple):
+    """A constraint, and the model that declares it."""
+
+    model: type[Model]
+    constraint: BaseConstraint
 
 
 class RowFactory:
-    """Makes rows of any model, and saves the rows that they refer to.
+    """Inserts rows of any model, along with the rows that their foreign keys refer to.
 
-    A row that breaks a constraint gets other values at random: those that the constraints mention,
-    and their neighbours. ``register_values`` helps where that isn't enough.
+    If a row violates a constraint, the factory tries other values at random: the literals in the
+    constraints, and values next to them. Where that isn't enough, a project can supply values with
+    ``register_values()``.
     """
 
     def __init__(self, alias: str) -> None:
         self.alias = alias
-        # Their digits differ, which shows conversions that lose one.
-        self.numbers, self._random = itertools.count(1234), Random(0)  # noqa: S311
-        self._unsolved: dict[Any, str] = {}  # Models of which no row can be made, and why.
+        self.numbers = itertools.count(FIRST_NUMBER)
+        self._random = Random(0)  # noqa: S311 - seeded, so that a rehearsal is reproducible
+        # Why a kind of row can't be generated.
+        self._obstacles: dict[_RowKind, str] = {}
 
     def create(
-        self, model: type[Model], number: int, *, full: bool, also: type[Model] | None = None
+        self,
+        model: type[Model],
+        number: int,
+        *,
+        full: bool,
+        other_model: type[Model] | None = None,
     ) -> Model:
-        """Return a new row. Only a ``full`` one has the values that it can do without.
+        """Insert a row, and return it.
 
-        Rows with the same number differ only where constraints are about it. They obey those of
-        their model, and of ``also``, the model that the other release has of the table. Raises
-        ``CannotMakeRow``.
+        With ``full``, optional fields get values as well. Rows with the same ``number`` differ only
+        in fields that a constraint refers to. The row also satisfies the constraints of
+        ``other_model``, which is the other release's model of the same table.
+
+        Raises ``CannotMakeRow`` if no valid row is found.
         """
-        key = model, also, full
-        if key in self._unsolved:
-            raise CannotMakeRow(self._unsolved[key])
-        self._unsolved[key] = f"the first row of {model._meta.label} would need another one"
-        fields = [field for field in written_fields(model) if full or is_needed(field)]
+        kind = _RowKind(model, other_model, full)
+        if kind in self._obstacles:
+            raise CannotMakeRow(self._obstacles[kind])
+        row = self._build(kind, number)
         try:
-            row = model(**{field.attname: self._value(field, number) for field in fields})
-        finally:
-            del self._unsolved[key]
-        if problem := self._repair(row, also):
-            self._unsolved[key] = problem
-            raise CannotMakeRow(problem)
-        Model.save(row, using=self.alias, force_insert=True)  # Whatever its mixins make of save().
+            self._satisfy_constraints(row, other_model)
+        except CannotMakeRow as error:
+            self._obstacles[kind] = str(error)
+            raise
+        # Bypass any save() that the model inherits from a mixin.
+        Model.save(row, using=self.alias, force_insert=True)
         return row
 
-    def _value(self, field: Any, number: int) -> Any:
-        is_free = not any(field.name in fields_of(c) for c in constraints_of(field.model))
-        if not isinstance(field, ForeignKey):
-            return value_for(field, number if is_free else next(self.numbers))
-        target = field.related_model
-        if not router.allow_migrate_model(self.alias, target):
-            return value_for(field.target_field, number)  # Of a row in another database.
-        row = target._base_manager.using(self.alias).first() if is_free else None
-        if row is None:
-            row = self.create(target, next(self.numbers), full=False)
-        return getattr(row, field.target_field.attname)
+    def _build(self, kind: _RowKind, number: int) -> Model:
+        """Return an unsaved row with a first value for each field."""
+        # This ends the recursion if required foreign keys form a cycle.
+        self._obstacles[kind] = f"the first row of {kind.model._meta.label} would need another one"
+        values = {}
+        try:
+            for field in get_written_fields(kind.model):
+                if kind.full or _needs_value(field):
+                    values[field.attname] = self._make_value(field, number)
+        finally:
+            del self._obstacles[kind]
+        return kind.model(**values)
 
-    def _repair(self, row: Model, also: type[Model] | None) -> str:
-        """Change a row until it obeys all constraints. Return which one it can't obey."""
-        model, choices = type(row), dict[str, list[Any]]()
-        models = [each for each in (model, *model._meta.all_parents, also) if each]
-        constraints = [(each, c) for each in models for c in constraints_of(each)]
-        for _ in range(500):
-            broken: Any = next((c for m, c in constraints if not self._obeys(row, m, c)), None)
-            if not broken:
-                return ""
-            names = fields_of(broken)
-            fields = [field for field in written_fields(model) if field.name in names]
+    def _make_value(self, field: Field, number: int) -> object:
+        if isinstance(field, ForeignKey):
+            return self._make_reference(field, number)
+        if is_constrained(field.model, field.name):
+            number = next(self.numbers)
+        return value_for(field, number)
+
+    def _make_reference(self, field: ForeignKey, number: int) -> object:
+        """Return a value for a foreign key, and insert the row that it refers to if necessary."""
+        related_model = field.remote_field.model
+        if not router.allow_migrate_model(self.alias, related_model):
+            return value_for(field.target_field, number)  # The row is in another database.
+        related_row = None
+        if not is_constrained(field.model, field.name):
+            related_row = related_model._base_manager.using(self.alias).first()
+        if related_row is None:
+            related_row = self.create(related_model, next(self.numbers), full=False)
+        return getattr(related_row, field.target_field.attname)
+
+    def _satisfy_constraints(self, row: Model, other_model: type[Model] | None) -> None:
+        """Change the row until it satisfies all constraints, or raise ``CannotMakeRow``."""
+        model = type(row)
+        constraints = _collect_constraints(model, other_model)
+        candidates: dict[str, list[object]] = {}
+        for attempt in itertools.count():
+            violated = self._find_violated(row, constraints)
+            if violated is None:
+                return
+            names = get_field_names(violated)
+            fields = [field for field in get_written_fields(model) if field.name in names]
             if not fields:
-                break
+                raise _unsatisfiable(violated, f"{model._meta.label}.<field>")
+            if attempt == MAX_ATTEMPTS:
+                raise _unsatisfiable(violated, f"{model._meta.label}.{fields[0].name}")
             field = self._random.choice(fields)
-            if field.name not in choices:
-                seeds = [value for _, each in constraints for value in literals(each)]
-                seeds += [getattr(row, each.attname) for each in fields]
-                found = self._candidates(field, seeds)
-                choices[field.name] = [v for v in found if field.null or v is not None]
-            setattr(row, field.attname, self._random.choice(choices[field.name]))
-        label = f"{model._meta.label}.{fields[0].name if fields else '…'}"
-        return f"no row satisfies its constraint {broken.name}; register_values({label!r}) helps"
+            if field.name not in candidates:
+                seeds = _collect_seeds(row, fields, constraints)
+                candidates[field.name] = self._make_candidates(field, seeds)
+            setattr(row, field.attname, self._random.choice(candidates[field.name]))
 
-    def _candidates(self, field: Any, seeds: list[Any]) -> Iterator[Any]:
-        """Yield what a field might hold instead."""
+    def _make_candidates(self, field: Field, seeds: Sequence[object]) -> list[object]:
+        """Return the values to try for a field."""
         number = next(self.numbers)
-        yield None
-        yield self._value(field, number)
-        if isinstance(field, ForeignKey) or getattr(field, "auto_now_add", False):
-            return
-        yield from (value for value, _ in field.flatchoices)
-        for seed in [*seeds, 0, ""]:
-            with suppress(ValidationError, TypeError, ValueError, OverflowError):
-                value = field.to_python(seed)
-                yield value
-                if isinstance(value, str):  # As long as the column allows.
-                    yield f"{value}{number:0{min(field.max_length or 30, 30) - len(value)}}"
-                unit: Any = timedelta(days=1) if isinstance(value, date | timedelta) else 1
-                yield from (value + step * unit for step in (1, -1, number))
+        candidates = [None, self._make_value(field, number)]
+        is_automatic = getattr(field, "auto_now_add", False)
+        if not isinstance(field, ForeignKey) and not is_automatic:
+            candidates += [value for value, _ in field.flatchoices]
+            for seed in seeds:
+                candidates += _vary(field, seed, number)
+        if field.null:
+            return candidates
+        return [value for value in candidates if value is not None]
 
-    def _obeys(self, row: Model, model: type[Model], constraint: BaseConstraint) -> bool:
-        unknown = {f.name for f in model._meta.concrete_fields if not hasattr(row, f.attname)}
+    def _find_violated(
+        self, row: Model, constraints: Sequence[_ModelConstraint]
+    ) -> BaseConstraint | None:
+        for model, constraint in constraints:
+            if not self._satisfies(row, model, constraint):
+                return constraint
+        return None
+
+    def _satisfies(self, row: Model, model: type[Model], constraint: BaseConstraint) -> bool:
+        # The other release's model may have fields that the row doesn't have.
+        unknown_fields = {
+            field.name for field in model._meta.concrete_fields if not hasattr(row, field.attname)
+        }
         try:
             with transaction.atomic(using=self.alias):
-                constraint.validate(model, row, exclude=unknown, using=self.alias)
+                constraint.validate(model, row, exclude=unknown_fields, using=self.alias)
         except ValidationError:
             return False
         except (DatabaseError, FieldError):
-            # Django can't evaluate the constraint without the row. The INSERT is going to tell.
+            # Django can't evaluate this constraint for an unsaved row. The INSERT will check it.
             return True
         return True
 
 
-def written_fields(model: type[Model]) -> list[Any]:
-    """Return the fields that neither the database nor Django fills in."""
-    fields: list[Any] = [*model._meta.concrete_fields]
-    links = {*model._meta.parents.values()}
-    filled = AutoField | OrderWrt
-    return [f for f in fields if not (f.generated or isinstance(f, filled) or f in links)]
+def get_written_fields(model: type[Model]) -> list[Field]:
+    """Return the fields whose values come from the application, not Django or the database."""
+    parent_links = set(model._meta.parents.values())
+    fields = []
+    for field in model._meta.concrete_fields:
+        is_automatic = field.generated or isinstance(field, AutoField | OrderWrt)
+        if not is_automatic and field not in parent_links:
+            fields.append(field)
+    return fields
 
 
-def is_needed(field: Any) -> bool:
-    """Whether a row can't do without a value of its own. A default may refer to no row."""
-    has_default = field.has_default() or field.has_db_default()
-    return not field.null and (field.is_relation or not has_default)
+def _needs_value(field: Field) -> bool:
+    if field.null:
+        return False
+    if field.is_relation:
+        return True  # Its default may refer to a row that the scratch database doesn't have.
+    return not field.has_default() and not field.has_db_default()
 
 
-def constraints_of(model: type[Model]) -> list[BaseConstraint]:
-    """Return what rows of a model have to obey, ``unique`` and ``unique_together`` as well."""
-    options: Any = model._meta
-    fields = [f for f in options.local_concrete_fields if f.unique and not isinstance(f, AutoField)]
-    sets = [*([field.name] for field in fields), *options.unique_together]
-    unique = [UniqueConstraint(fields=each, name=f"unique {', '.join(each)}") for each in sets]
-    return [*options.constraints, *unique]
+def _collect_constraints(
+    model: type[Model], other_model: type[Model] | None
+) -> list[_ModelConstraint]:
+    owners = [model, *model._meta.all_parents]
+    if other_model is not None:
+        owners.append(other_model)
+    constraints = []
+    for owner in owners:
+        constraints += [
+            _ModelConstraint(owner, constraint) for constraint in get_constraints(owner)
+        ]
+    return constraints
 
 
-def fields_of(constraint: Any) -> set[str]:
-    """Return the names of the fields that a constraint is about."""
-    parts = [constraint.condition] if getattr(constraint, "condition", None) else []
-    for expression in getattr(constraint, "expressions", ()):
-        part = expression[0] if isinstance(expression, tuple | list) else expression
-        parts.append(F(part) if isinstance(part, str) else part)
-    return {*getattr(constraint, "fields", ()), *Q(*parts).referenced_base_fields}
+def _collect_seeds(
+    row: Model, fields: Sequence[Field], constraints: Sequence[_ModelConstraint]
+) -> list[object]:
+    """Return the values that a constraint is likely to compare a field with."""
+    seeds: list[object] = []
+    for _, constraint in constraints:
+        seeds += get_literals(constraint)
+    seeds += [getattr(row, field.attname) for field in fields]
+    return [*seeds, 0, ""]
 
 
-def literals(constraint: Any) -> Iterator[Any]:
-    """Yield the values that the condition of a constraint mentions."""
-    for part in Q(getattr(constraint, "condition", None) or Q()).flatten():
-        if isinstance(part, list | tuple | set):
-            yield from part
-        elif not hasattr(part, "resolve_expression"):
-            yield part
+def _vary(field: Field, seed: object, number: int) -> Iterator[object]:
+    """Yield the seed as a value of the field, followed by similar values."""
+    # A seed may have any type, and a date next to it may be out of range.
+    with suppress(ValidationError, TypeError, ValueError, OverflowError):
+        value = field.to_python(seed)
+        yield value
+        if isinstance(value, str):
+            length = min(field.max_length or MAX_PADDED_LENGTH, MAX_PADDED_LENGTH)
+            if len(value) <= length:
+                yield value + str(number).zfill(length - len(value))
+            return
+        for step in (1, -1, number):
+            if isinstance(value, date | timedelta):
+                yield value + timedelta(days=step)
+            else:
+                yield value + step
+
+
+def _unsatisfiable(constraint: BaseConstraint, field_label: str) -> CannotMakeRow:
+    return CannotMakeRow(
+        f"no generated row satisfies the constraint {constraint.name}; "
+        f"use register_values({field_label!r})"
+    )

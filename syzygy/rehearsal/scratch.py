@@ -1,4 +1,4 @@
-"""The scratch database."""
+"""Create and drop the scratch database of a rehearsal."""
 
 import secrets
 from collections.abc import Iterator
@@ -14,40 +14,45 @@ from syzygy.backends import get_backend
 
 @contextmanager
 def scratch_database(alias: str) -> Iterator[None]:
-    """Point an alias at an empty database of the same kind, and remove it at the end.
+    """Point an alias at a new, empty database on the same server, and drop it at the end.
 
-    Django's code for test databases makes and removes it. Meanwhile, the configured databases are
-    out of reach. Raises ``CommandError`` where no database can be made.
+    Django's code for test databases creates and drops it. Inside the block, any attempt to use a
+    configured database fails. Raises ``CommandError`` if the database can't be created.
     """
-    name = get_backend(connections[alias]).scratch_database.format(secrets.token_hex(5))
-    scratch = {**connections.settings[alias], "NAME": name}
-    scratch["TEST"] = {**scratch["TEST"], "NAME": name}
-    # Connections of a pool would lead to the configured database.
-    scratch["OPTIONS"] = {k: v for k, v in scratch["OPTIONS"].items() if k != "pool"}
-    with internals.only_database(alias, scratch, _refuse):
+    name_template = get_backend(connections[alias]).scratch_database
+    name = name_template.format(secrets.token_hex(5))
+    settings_dict = connections.settings[alias].copy()
+    settings_dict["NAME"] = name
+    settings_dict["TEST"] = {**settings_dict["TEST"], "NAME": name}
+    # Django shares one pool for each alias, whose connections lead to the configured database.
+    settings_dict["OPTIONS"] = settings_dict["OPTIONS"].copy()
+    settings_dict["OPTIONS"].pop("pool", None)
+
+    with internals.only_database(alias, settings_dict, _refuse_connection):
         connection = connections[alias]
-        # If it is interrupted while it creates the database, there may be none to remove.
-        expected: tuple[type[Exception], ...] = (DatabaseError, OSError)
+        # Until the database has been created, dropping it is expected to fail.
+        ignored_errors: tuple[type[Exception], ...] = (DatabaseError, OSError)
         try:
-            _create(connection)
-            expected = ()
+            _create_database(connection)
+            ignored_errors = ()
             yield
         finally:
-            with suppress(*expected):
+            with suppress(*ignored_errors):
                 connection.creation.destroy_test_db(verbosity=0)
-            # Django leaves connections to SQLite's databases in memory open.
+            # SQLite's own close() leaves the connection to an in-memory database open.
             BaseDatabaseWrapper.close(connection)
 
 
-def _refuse(connection: BaseDatabaseWrapper, *_: object) -> None:
+def _refuse_connection(connection: BaseDatabaseWrapper, *_: object) -> None:
     raise CommandError(f'A rehearsal can\'t use the database "{connection.alias}".')
 
 
-def _create(connection: BaseDatabaseWrapper) -> None:
+def _create_database(connection: BaseDatabaseWrapper) -> None:
     try:
         internals.create_empty_test_database(connection)
-    except SystemExit as error:  # Django's code prints the reason, and exits.
-        what = "Can't create a scratch database. The database user may lack the right to do that."
-        raise CommandError(what) from error
+    except SystemExit as error:  # Django prints the reason, and exits.
+        raise CommandError(
+            "Can't create a scratch database. Check that the database user may create databases."
+        ) from error
     if "django_migrations" in connection.introspection.table_names():
         raise CommandError("The scratch database isn't empty. Check ENGINE, OPTIONS and TEST.")

@@ -1,106 +1,155 @@
-"""Values for the fields of the rows that a rehearsal writes."""
+"""Generate the field values of the rows that a rehearsal writes."""
 
 import datetime as dt
 import json
+import math
 import uuid
 from collections.abc import Callable
 from decimal import Decimal
-from math import fmod
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from django.conf import settings
-from django.db.models import Field
+from django.db import connection
+from django.db.models import DateField, DecimalField, Field, JSONField, Value
 
-Maker = Callable[[Any, int], Any]
+if TYPE_CHECKING:
+    from django.contrib.postgres.fields import ArrayField, RangeField
+
+# Takes a field and a number. Each function expects its own subclass of Field.
+ValueMaker: TypeAlias = Callable[[Any, int], object]
+
+# The length of text and the digits of decimals if the field has no limit.
+DEFAULT_SIZE = 9
 
 
 class CannotMakeRow(ValueError):
-    """No row of a model can be made up. The message says why, and what helps."""
+    """No valid row of a model can be generated. The message gives the reason and the fix."""
 
 
-def register_values(key: "str | type[Field[Any, Any]]") -> Callable[[Maker], Maker]:
-    """Decorate a function that makes up legal values, for ``rehearse`` to write.
+def register_values(key: str | type[Field]) -> Callable[[ValueMaker], ValueMaker]:
+    """Register a function that generates valid values of a field for ``rehearse``.
 
-    ``key`` is a field's label, such as ``"shop.Book.isbn"``, or a class of fields; the label goes
-    first, then the nearest class. The function takes the field and a number, 1 or more, and
-    returns another value for each number.
+    ``key`` is the label of a field, such as ``"shop.Book.isbn"``, or a field class. A label takes
+    precedence over a class, and a subclass over its base class. The function receives the field and
+    a positive integer, and must return a different value for each integer.
     """
+    if isinstance(key, str):
+        key = key.lower()
 
-    def decorator(make: Maker) -> Maker:
-        _MAKERS[key.lower() if isinstance(key, str) else key] = lambda f, n: make(f, abs(n))
-        return make
+    def register(make_value: ValueMaker) -> ValueMaker:
+        _MAKERS[key] = lambda field, number: make_value(field, abs(number))
+        return make_value
 
-    return decorator
+    return register
 
 
-def value_for(field: Any, number: int) -> Any:
-    """Return a value of the field: another one for each number, as far as its type has room.
+def value_for(field: Field, number: int) -> object:
+    """Return a valid value of a field. Different numbers give different values where possible.
 
-    That of a negative number is negative, too, if the field takes it. Raises ``CannotMakeRow`` for
-    unknown fields.
+    A negative number gives a negative value if the field accepts one. Raises ``CannotMakeRow`` if
+    the type of the field is unknown.
     """
-    label = f"{field.model._meta.label}.{field.name}" if hasattr(field, "model") else ""
+    label = _get_label(field)
+    if label.lower() in _MAKERS:
+        return _MAKERS[label.lower()](field, number)
     choices = [value for value, _ in field.flatchoices if value not in {None, ""}]
-    if choices and label.lower() not in _MAKERS:
+    if choices:
         return choices[number % len(choices)]
-    classes = [key for each in type(field).__mro__ for key in (each, each.__name__)]
-    for key in (label.lower(), *classes):
-        if make := _MAKERS.get(key):
-            return make(field, number)
+    for field_class in type(field).__mro__:
+        make_value = _MAKERS.get(field_class) or _MAKERS.get(field_class.__name__)
+        if make_value is not None:
+            return make_value(field, number)
     raise CannotMakeRow(
-        f"no values are known for a {type(field).__name__}; register_values({label!r}) helps"
+        f"can't generate values for a {type(field).__name__}; use register_values({label!r})"
     )
 
 
-def _text(field: Any, number: int) -> str:
-    # Digits, because migrations may turn it into numbers or JSON.
-    return str(number)[-(field.max_length or 9) :]
+def _get_label(field: Field) -> str:
+    if not hasattr(field, "model"):
+        return ""  # The base field of a range.
+    return f"{field.model._meta.label}.{field.name}"
 
 
-def _decimal(field: Any, number: int) -> Decimal:
-    top = 10 ** min(field.max_digits or 9, 9)
-    return Decimal(int(fmod(number, top))).scaleb(-(field.decimal_places or 0))
+def _make_text(field: Field, number: int) -> str:
+    # Use digits, because a migration may convert the text to a number or to JSON.
+    length = field.max_length or DEFAULT_SIZE
+    return str(number)[-length:]
 
 
-def _moment(field: Any, number: int) -> dt.datetime:
-    zone = dt.UTC if settings.USE_TZ else None
-    # Django writes the current time, which constraints may compare with other fields.
-    is_now = field.auto_now or field.auto_now_add
-    start = dt.datetime.now(zone) if is_now else dt.datetime(2001, 1, 1, tzinfo=zone)
+def _make_integer(field: Field, number: int) -> int:
+    if "Positive" in field.get_internal_type():
+        return abs(number)
+    return number
+
+
+def _make_decimal(field: DecimalField, number: int) -> Decimal:
+    max_digits = min(field.max_digits or DEFAULT_SIZE, DEFAULT_SIZE)
+    # Unlike the % operator, fmod() keeps the sign.
+    digits = int(math.fmod(number, 10**max_digits))
+    decimal_places = field.decimal_places or 0
+    return Decimal(digits).scaleb(-decimal_places)
+
+
+def _make_datetime(field: DateField, number: int) -> dt.datetime:
+    timezone = dt.UTC if settings.USE_TZ else None
+    if field.auto_now or field.auto_now_add:
+        # Django saves the current time instead, and a constraint may compare other fields with it.
+        start = dt.datetime.now(timezone)
+    else:
+        start = dt.datetime(2001, 1, 1, tzinfo=timezone)
     return start + dt.timedelta(days=number)
 
 
-def _json(field: Any, number: int) -> Any:
+def _make_time(field: Field, number: int) -> dt.time:
+    hours, minutes = divmod(number, 60)
+    return dt.time(hours % 24, minutes)
+
+
+def _make_ip_address(field: Field, number: int) -> str:
+    high, low = divmod(number, 256)
+    return f"10.0.{high % 256}.{low}"
+
+
+def _make_json(field: JSONField, number: int) -> object:
     if field.has_default():
         return field.get_default()
-    # A class that derives from JSONField may take no other values than those that it reads.
-    return field.from_db_value(json.dumps({"n": number}), None, None)
+    # A subclass of JSONField may accept only the kind of object that it returns itself.
+    text = json.dumps({"n": number})
+    return field.from_db_value(text, Value(text), connection)
 
 
-def _range(field: Any, number: int) -> Any:
-    ends = (value_for(field.base_field, 10 * number + end) for end in (0, 5))
-    return field.range_type(*ends, "[)")
+def _make_array(field: "ArrayField", number: int) -> list[object]:
+    item = value_for(field.base_field, number)
+    return [item] * (field.size or 1)
 
 
-# By label, class, or its name: those of PostgreSQL can't be imported without its driver.
-_MAKERS: dict[Any, Maker] = {
-    "ArrayField": lambda f, n: [value_for(f.base_field, n)] * (f.size or 1),
-    "BinaryField": lambda f, n: b"%d" % n,
-    "BooleanField": lambda f, n: n % 2 == 0,
-    "CharField": _text,
-    "DateField": lambda f, n: _moment(f, n).date(),
-    "DateTimeField": _moment,
-    "DecimalField": _decimal,
-    "DurationField": lambda f, n: dt.timedelta(minutes=n),
-    "FileField": _text,
-    "FloatField": lambda f, n: n + 0.5,
-    "GenericIPAddressField": lambda f, n: f"10.0.{n // 256 % 256}.{n % 256}",
-    "HStoreField": lambda f, n: {"n": str(n)},
-    "IntegerField": lambda f, n: abs(n) if "Positive" in f.get_internal_type() else n,
-    "JSONField": _json,
-    "RangeField": _range,
-    "SearchVectorField": lambda f, n: f"'t{n}'",
-    "TextField": _text,
-    "TimeField": lambda f, n: dt.time(n // 60 % 24, n % 60),
-    "UUIDField": lambda f, n: uuid.UUID(int=abs(n)),
+def _make_range(field: "RangeField[Any]", number: int) -> object:
+    base_field = cast("Field", field.base_field)  # RangeField.__init__() instantiates the class.
+    lower = value_for(base_field, 10 * number)
+    upper = value_for(base_field, 10 * number + 5)
+    return field.range_type(lower, upper, "[)")
+
+
+# A key is a lowercase field label, a field class, or the name of a class. Django's fields are
+# listed by name, because those for PostgreSQL can't be imported without its driver.
+_MAKERS: dict[str | type, ValueMaker] = {
+    "ArrayField": _make_array,
+    "BinaryField": lambda field, number: str(number).encode(),
+    "BooleanField": lambda field, number: number % 2 == 0,
+    "CharField": _make_text,
+    "DateField": lambda field, number: _make_datetime(field, number).date(),
+    "DateTimeField": _make_datetime,
+    "DecimalField": _make_decimal,
+    "DurationField": lambda field, number: dt.timedelta(minutes=number),
+    "FileField": _make_text,
+    "FloatField": lambda field, number: number + 0.5,
+    "GenericIPAddressField": _make_ip_address,
+    "HStoreField": lambda field, number: {"n": str(number)},
+    "IntegerField": _make_integer,
+    "JSONField": _make_json,
+    "RangeField": _make_range,
+    "SearchVectorField": lambda field, number: f"'t{number}'",
+    "TextField": _make_text,
+    "TimeField": _make_time,
+    "UUIDField": lambda field, number: uuid.UUID(int=abs(number)),
 }

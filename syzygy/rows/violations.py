@@ -1,15 +1,26 @@
-"""Finds the existing rows that violate what a pending migration demands."""
+"""Find the existing rows that violate a constraint which a pending migration adds."""
 
-from collections.abc import Iterable, Iterator
-from typing import Any, TypeAlias
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import TypeAlias, cast
 
 from django.core.exceptions import FieldDoesNotExist, FieldError
 from django.db import DatabaseError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.migrations import operations as ops
+from django.db.migrations import AddConstraint, AlterField, AlterUniqueTogether
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
-from django.db.models import CheckConstraint, Count, Q, QuerySet, UniqueConstraint
+from django.db.models import (
+    BaseConstraint,
+    CheckConstraint,
+    Count,
+    DecimalField,
+    Field,
+    Model,
+    Q,
+    QuerySet,
+    UniqueConstraint,
+)
 from django.db.models.functions import Length, Round
 
 from syzygy.backends import get_backend
@@ -18,88 +29,139 @@ from syzygy.stages.fields import get_kind, has_room
 from syzygy.stages.ordering import flatten
 from syzygy.stages.rules import model_key
 
-# The rows, or sets of rows, that lack what an operation demands, after a text that says so.
-Wrong: TypeAlias = Iterator[tuple[str, QuerySet[Any]]]
-# Seconds that a count may take on a server, so that no rollout waits for a table of many rows.
+# The statement timeout of a count, in seconds, so that a large table doesn't delay the rollout.
 COUNT_TIMEOUT = 3
+
+Rows: TypeAlias = QuerySet[Model, object]
+
+
+@dataclass(frozen=True)
+class Violation:
+    """A query for the rows, or the groups of duplicates, that would make a migration fail."""
+
+    description: str
+    rows: Rows
 
 
 def describe_violations(
-    app_label: str, operations: Iterable[Operation], state: ProjectState, connection: Any
+    app_label: str,
+    operations: Iterable[Operation],
+    state: ProjectState,
+    connection: BaseDatabaseWrapper,
 ) -> Iterator[str]:
-    """Name the rows that break what operations demand. ``state`` is as the database is."""
+    """Yield a line for each new constraint that existing rows violate, with a count and a query.
+
+    ``state`` describes the current schema of the database.
+    """
     for operation in flatten(operations):
         key = model_key(operation, app_label)
-        model: Any = state.apps.get_model(*key) if key in state.models else None
-        if model and operation.allow_migrate_model(connection.alias, model):
-            try:
-                checks = list(_find_wrong(operation, model))
-            except (FieldDoesNotExist, FieldError) as error:
-                # Another postponed operation adds the field, or gives it this name.
-                yield f"Rows that would stop this migration can't be counted yet: {error}"
-                continue
-            for wrong, rows in checks:
-                count, query = _count(rows.using(connection.alias).order_by(), connection)
-                if count:
-                    found = f"{wrong} in {model._meta.db_table}: {count}."
-                    yield f"{found} This query finds them: {query}"
+        if key is None or key not in state.models:
+            continue
+        model = state.apps.get_model(*key)
+        if not operation.allow_migrate_model(connection.alias, model):
+            continue
+        try:
+            violations = list(_get_violations(operation, model))
+        except (FieldDoesNotExist, FieldError) as error:
+            # Another postponed operation adds the field, or gives it this name.
+            yield f"Rows that would stop this migration can't be counted yet: {error}"
+            continue
+        for violation in violations:
+            yield from _describe(violation, model._meta.db_table, connection)
 
 
-def _find_wrong(operation: Any, model: Any) -> Wrong:
-    rows = model._base_manager.all()
-    if isinstance(operation, ops.AlterField):
-        yield from _find_wrong_values(model._meta.get_field(operation.name), operation.field, rows)
-    elif isinstance(operation, ops.AlterUniqueTogether):
-        for names in set(operation.unique_together or ()) - set(model._meta.unique_together):
-            yield f"Duplicates of {', '.join(names)}", _find_duplicates(rows, names)
-    elif isinstance(operation, ops.AddConstraint):
-        constraint = operation.constraint
-        if isinstance(constraint, CheckConstraint):
-            wrong = rows.annotate(holds=constraint.condition).filter(holds=False)
-            yield f"Rows violating {constraint.name}", wrong.values("pk")
-        elif isinstance(constraint, UniqueConstraint) and constraint.fields:
-            found = _find_duplicates(rows.filter(constraint.condition or Q()), constraint.fields)
-            yield f"Duplicates violating {constraint.name}", found
+def find_rounded(old_field: Field, new_field: Field, rows: Rows) -> Rows | None:
+    """Return the rows that fewer decimal places would round. Databases do that without an error.
 
-
-def _find_wrong_values(old: Any, new: Any, rows: QuerySet[Any]) -> Wrong:
-    """Do the same for a field that takes the place of an old one."""
-    has_value = new.has_db_default() or (new.has_default() and not new.unique)
-    if old.null and not new.null and not has_value:
-        empty = rows.filter(**{f"{old.name}__isnull": True})
-        yield f"Rows with NULL for {old.column}", empty.values("pk")
-    if new.unique and not old.unique:
-        yield f"Duplicates of {old.column}", _find_duplicates(rows, [old.name])
-    if (rounded := find_rounded(old, new, rows)) is not None:
-        wrong = f"Values of {old.column} with more than {new.decimal_places} decimal places"
-        yield wrong, rounded
-    if get_kind(new) == "text" and not has_room(new, old):
-        long = rows.annotate(length=Length(old.name)).filter(length__gt=new.max_length)
-        yield f"Values too long for {old.column}", long.values("pk")
-
-
-def find_rounded(old: Any, new: Any, rows: QuerySet[Any]) -> QuerySet[Any] | None:
-    """Return the rows that lose decimal places if the column has fewer: no database objects."""
-    is_decimal = get_kind(old) == get_kind(new) == "decimal"
-    if not is_decimal or new.decimal_places >= old.decimal_places:
+    Return ``None`` if the change doesn't reduce the decimal places.
+    """
+    if get_kind(old_field) != "decimal" or get_kind(new_field) != "decimal":
         return None
-    rounded = {old.name: Round(old.name, precision=new.decimal_places)}
-    return rows.exclude(**{old.name: None}).exclude(**rounded).values("pk")
+    new_places = _get_decimal_places(new_field)
+    if new_places >= _get_decimal_places(old_field):
+        return None
+    name = old_field.name
+    is_null = Q((name, None))
+    is_exact = Q((name, Round(name, precision=new_places)))
+    return rows.exclude(is_null).exclude(is_exact).values("pk")
 
 
-def _find_duplicates(rows: QuerySet[Any], names: Any) -> QuerySet[Any]:
-    filled = Q(*((f"{name}__isnull", False) for name in names))
-    return rows.filter(filled).values(*names).annotate(count=Count("pk")).filter(count__gt=1)
+def _get_decimal_places(field: Field) -> int:
+    return cast("DecimalField", field).decimal_places
 
 
-def _count(rows: QuerySet[Any], connection: BaseDatabaseWrapper) -> tuple[int | str, str]:
-    """Return the number of rows, or why it isn't known, and the query that finds them."""
+def _get_violations(operation: Operation, model: type[Model]) -> Iterator[Violation]:
+    rows = model._base_manager.all()
+    if isinstance(operation, AlterField):
+        old_field = cast("Field", model._meta.get_field(operation.name))
+        yield from _get_field_violations(old_field, operation.field, rows)
+    elif isinstance(operation, AlterUniqueTogether):
+        new_sets = set(operation.option_value or ())
+        for names in new_sets.difference(model._meta.unique_together):
+            yield Violation(f"Duplicates of {', '.join(names)}", _find_duplicates(rows, names))
+    elif isinstance(operation, AddConstraint):
+        yield from _get_constraint_violations(operation.constraint, rows)
+
+
+def _get_constraint_violations(constraint: BaseConstraint, rows: Rows) -> Iterator[Violation]:
+    if isinstance(constraint, CheckConstraint):
+        # A check passes if its condition is NULL, so exclude() would find too many rows.
+        failing_rows = rows.annotate(holds=constraint.condition).filter(holds=False)
+        yield Violation(f"Rows violating {constraint.name}", failing_rows.values("pk"))
+    elif isinstance(constraint, UniqueConstraint) and constraint.fields:
+        covered_rows = rows.filter(constraint.condition or Q())
+        duplicates = _find_duplicates(covered_rows, constraint.fields)
+        yield Violation(f"Duplicates violating {constraint.name}", duplicates)
+
+
+def _get_field_violations(old_field: Field, new_field: Field, rows: Rows) -> Iterator[Violation]:
+    name = old_field.name
+    column = old_field.column
+    if old_field.null and not new_field.null and not _can_replace_nulls(new_field):
+        null_rows = rows.filter(Q((f"{name}__isnull", True)))
+        yield Violation(f"Rows with NULL for {column}", null_rows.values("pk"))
+    if new_field.unique and not old_field.unique:
+        yield Violation(f"Duplicates of {column}", _find_duplicates(rows, [name]))
+    rounded_rows = find_rounded(old_field, new_field, rows)
+    if rounded_rows is not None:
+        places = _get_decimal_places(new_field)
+        yield Violation(f"Values of {column} with more than {places} decimal places", rounded_rows)
+    if get_kind(new_field) == "text" and not has_room(new_field, old_field):
+        long_rows = rows.annotate(length=Length(name)).filter(length__gt=new_field.max_length)
+        yield Violation(f"Values too long for {column}", long_rows.values("pk"))
+
+
+def _can_replace_nulls(field: Field) -> bool:
+    if field.has_db_default():
+        return True
+    # Django evaluates a default once for all rows, which would be duplicates.
+    return field.has_default() and not field.unique
+
+
+def _find_duplicates(rows: Rows, names: Sequence[str]) -> Rows:
+    # A unique constraint treats NULLs as distinct.
+    not_null = {f"{name}__isnull": False for name in names}
+    groups = rows.filter(**not_null).values(*names)
+    duplicates: Rows = groups.annotate(count=Count("pk")).filter(count__gt=1)
+    return duplicates
+
+
+def _describe(violation: Violation, table: str, connection: BaseDatabaseWrapper) -> Iterator[str]:
+    """Count the rows of a violation. Yield a line unless there are none."""
     backend = get_backend(connection)
-    query = backend.interpolate(*rows.query.get_compiler(connection=connection).as_sql())
+    rows = violation.rows.using(connection.alias).order_by()
+    sql, params = rows.query.get_compiler(connection=connection).as_sql()
+    query = backend.interpolate(sql, params)
     try:
         with transaction.atomic(using=connection.alias):
-            return backend.count_rows(query, COUNT_TIMEOUT), query
+            count = backend.count_rows(query, COUNT_TIMEOUT)
     except DatabaseError as error:
         if get_code(error) in STATEMENT_TIMEOUT:
-            return "not counted, as the table is big", query
-        return f"not counted ({get_reason(error)})", query
+            result = "not counted, because the table is large"
+        else:
+            result = f"not counted ({get_reason(error)})"
+    else:
+        if count == 0:
+            return
+        result = str(count)
+    yield f"{violation.description} in {table}: {result}. This query finds them: {query}"

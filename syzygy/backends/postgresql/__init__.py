@@ -161,6 +161,21 @@ class PostgreSQLBackend(Backend):
     backfills_online = True
     builds_online = True
     has_unique_constraints_as_indexes = False
+    online_changes = frozenset(
+        {
+            "add-constraint",
+            "add-index",
+            "add-unique",
+            "alter-key",
+            "code",
+            "leaves-null",
+            "narrow",
+            "not-null",
+            "set-not-null",
+            "widen",
+        }
+    )
+    blocking_changes = online_changes | {"compute", "exclude"}
     sql_assign = "NEW.{} := {}"
     sql_assignment_separator = "; "
     sql_random_uuid = {"uuid": "gen_random_uuid()"}

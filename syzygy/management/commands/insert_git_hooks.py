@@ -3,6 +3,7 @@
 import os
 import re
 import shlex
+import stat
 import sys
 from pathlib import Path
 from typing import Any
@@ -13,52 +14,64 @@ from syzygy.git import run_git, top_level
 
 BEGIN = "# >>> syzygy: written by insert_git_hooks. You can delete these lines.\n"
 END = "# <<< syzygy\n"
-# Git runs the hook at the top of the work tree, with the file of the message. Before the first
-# commit nothing is deployed, and a merge brings only what was checked before.
-BLOCK = """\
+# Git runs the hook in the root of the work tree, and passes the file with the commit message.
+# The first commit is skipped because nothing is deployed yet, and a merge because its migrations
+# were checked when they were committed.
+SCRIPT = """\
 if git rev-parse --quiet --verify HEAD >/dev/null &&
     ! git rev-parse --quiet --verify MERGE_HEAD >/dev/null &&
     ! grep --quiet --fixed-strings '[allow-unsafe-migrations]' "$1"
 then
     {command} || {{
-        echo 'To commit anyway, write "[allow-unsafe-migrations]" in the message.' >&2
+        echo 'To commit anyway, add "[allow-unsafe-migrations]" to the commit message.' >&2
         exit 1
     }}
 fi
 """
+EXECUTABLE = stat.S_IXUSR | stat.S_IXGRP | stat.S_IXOTH
 
 
 class Command(BaseCommand):
-    """Adds ``check_migrations --since HEAD`` to the commit-msg hook."""
+    """Adds ``check_migrations --since HEAD`` to the repository's commit-msg hook."""
 
-    help = "Run check_migrations on new migrations when they are committed."
+    help = "Install a git hook that runs check_migrations on each commit."
     requires_system_checks = ()
 
     def handle(self, **options: Any) -> None:
-        """Write the hook. What else is in it stays."""
-        try:
-            top = top_level()
-            hook = Path(run_git("rev-parse", "--git-path", "hooks/commit-msg").rstrip("\n"))
-            old = hook.read_text(encoding="utf-8") if hook.exists() else ""
-        except (OSError, ValueError) as error:
-            raise CommandError(str(error), returncode=2) from error
-        text = re.sub(f"{BEGIN}.*?{END}", "", old, flags=re.DOTALL)
-        shebang, _, rest = (text or "#!/bin/sh\n").partition("\n")
+        """Write the hook, and preserve any other commands in it."""
+        hook = Path(run_git("rev-parse", "--git-path", "hooks/commit-msg").rstrip("\n"))
+        command = _get_check_command()
+        shebang, _, other_commands = _read_hook(hook).partition("\n")
         if not re.match(r"#!.*sh\b", shebang):
-            raise CommandError(f"{hook} isn't a shell script. Add to it: {_command(top)}")
-        # It comes first, as hooks may end early.
-        text = f"{shebang}\n{BEGIN}{BLOCK.format(command=_command(top))}{END}{rest}"
+            raise CommandError(f"{hook} isn't a shell script. Add this command to it: {command}")
+        # The check comes first, because the other commands may end with "exit" or "exec".
+        script = SCRIPT.format(command=command)
         hook.parent.mkdir(parents=True, exist_ok=True)
+        text = f"{shebang}\n{BEGIN}{script}{END}{other_commands}"
         hook.write_text(text, encoding="utf-8")
-        hook.chmod(hook.stat().st_mode | 0o111)
-        self.stdout.write(f"{hook} checks migrations.")
+        hook.chmod(hook.stat().st_mode | EXECUTABLE)
+        self.stdout.write(f"Added check_migrations to {hook}.")
 
 
-def _command(top: Path) -> str:
-    """Return the command line that checks what a commit brings, as the hook runs it."""
-    program = os.path.relpath(os.path.realpath(sys.argv[0]), os.path.realpath(top))
-    command = [program, "check_migrations", "--since", "HEAD"]
-    if os.path.basename(program) != "manage.py":
-        settings = os.environ["DJANGO_SETTINGS_MODULE"]
-        command = ["-m", "django", *command[1:], f"--settings={settings}"]
-    return shlex.join([sys.executable, *command])
+def _read_hook(hook: Path) -> str:
+    """Return the hook without the lines from an earlier run, or an empty shell script."""
+    try:
+        text = hook.read_text(encoding="utf-8")
+    except FileNotFoundError:
+        text = ""
+    except (OSError, UnicodeDecodeError) as error:
+        raise CommandError(f"Can't read {hook}: {error}", returncode=2) from error
+    text = re.sub(f"{BEGIN}.*?{END}", "", text, flags=re.DOTALL)
+    return text or "#!/bin/sh\n"
+
+
+def _get_check_command() -> str:
+    """Return the shell command that checks a commit from the root of the work tree."""
+    arguments = ["check_migrations", "--since", "HEAD"]
+    program = Path(sys.argv[0]).resolve()
+    if program.name == "manage.py":
+        relative_path = os.path.relpath(program, top_level().resolve())
+        return shlex.join([sys.executable, relative_path, *arguments])
+    settings_module = os.environ["DJANGO_SETTINGS_MODULE"]
+    arguments.append(f"--settings={settings_module}")
+    return shlex.join([sys.executable, "-m", "django", *arguments])

@@ -1,4 +1,4 @@
-"""``rehearse``: go through the next deployment in a scratch database."""
+"""``rehearse``: run the next deployment in a scratch database."""
 
 import sys
 from contextlib import redirect_stdout
@@ -9,67 +9,62 @@ from django.db import connections
 
 from syzygy.diagnosis import explained
 from syzygy.executor import find_refusal
-from syzygy.lint import reporters
 from syzygy.lint.missing import find_missing_migrations
 from syzygy.management import Interruptible
 from syzygy.rehearsal.releases import find_deployed
-from syzygy.rehearsal.run import Rehearsal, rehearse
-
-
-def as_text(report: Rehearsal) -> str:
-    """Return the report for people."""
-    if not report.steps and not report.findings:
-        return "There is nothing to rehearse: no migration is pending."
-    count = len(report.findings)
-    is_partial = any(note.startswith("Not tested: ") for note in report.notes)
-    lines = ["Rehearsal:", *(f"  {step}" for step in report.steps), ""]
-    lines += [f"{reporters.describe(each)}\n" for each in report.findings]
-    lines += report.notes
-    noun = "problem" if count == 1 else "problems"
-    scope = " in the rest" if is_partial else ""
-    lines.append(f"{count or 'No'} {noun} found{scope}.")
-    return "\n".join(lines)
-
-
-def as_github(report: Rehearsal) -> str:
-    """Return GitHub's workflow commands, which annotate the lines of a pull request."""
-    notices = [f"::notice::{line}" for line in report.notes]
-    return "\n".join([reporters.github(report.findings, []), *notices]).strip()
-
-
-FORMATS = {"text": as_text, "github": as_github}
+from syzygy.rehearsal.reports import FORMATS
+from syzygy.rehearsal.run import rehearse
 
 
 class Command(Interruptible):
-    """Reports what breaks for the running release, and for the new one."""
+    """Rehearses the next deployment.
 
-    help = "Try the next deployment in a scratch database, and report what breaks."
-    requires_system_checks: list[str] = []
+    Exits with status 1 if it finds a problem, or 2 if the ``--since`` commit doesn't exist.
+    """
+
+    help = "Run the next deployment in a scratch database, and report what breaks either release."
+    requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add where the deployment starts, and how to report."""
+        """Add the options that select the old release and the output format."""
         parser.add_argument(
             "--since",
             metavar="REF",
-            help="Start from the migrations that a git commit has. "
-            "Default: start from what is applied in the database.",
+            help="Use the migrations in a git commit as the old release. "
+            "By default, use the migrations that are applied to the database.",
         )
-        parser.add_argument("--revert", action="store_true", help="Roll back, too.")
         parser.add_argument(
-            "--database", choices=connections, default="default", help="The database to deploy to."
+            "--revert",
+            action="store_true",
+            help="Also rehearse rolling the deployment back.",
         )
-        parser.add_argument("--format", choices=FORMATS, default="text", help="Default: text.")
+        parser.add_argument(
+            "--database",
+            choices=connections,
+            default="default",
+            help='The database whose deployment to rehearse (default: "default").',
+        )
+        parser.add_argument(
+            "--format",
+            choices=FORMATS,
+            default="text",
+            help="The output format (default: text).",
+        )
 
     @explained()
     def handle(self, *args: Any, **options: Any) -> None:
-        """Rehearse. Exits with 1 if anything breaks, and with 2 for a start that isn't there."""
-        # What the code of migrations prints is no part of the report.
+        """Run the rehearsal, and print its report."""
+        alias = options["database"]
+        # Keep the output of data migrations out of the report.
         with redirect_stdout(sys.stderr):
-            deployed = find_deployed(options["database"], options["since"])
-            report = rehearse(options["database"], deployed, revert=options["revert"])
-            if options["since"] is None:  # Only the real database has its triggers and policies.
-                report.add_refusal(find_refusal(connections[options["database"]]))
-            report.findings += find_missing_migrations()
-        self.stdout.write(FORMATS[options["format"]](report))
-        if report.findings:
+            deployed = find_deployed(alias, options["since"])
+            rehearsal = rehearse(alias, deployed, revert=options["revert"])
+            if options["since"] is None:
+                # The real database may have triggers or policies that no migration creates.
+                rehearsal.add_refusal(find_refusal(connections[alias]))
+            rehearsal.findings += find_missing_migrations()
+
+        format_report = FORMATS[options["format"]]
+        self.stdout.write(format_report(rehearsal))
+        if rehearsal.findings:
             sys.exit(1)

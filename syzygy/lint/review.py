@@ -1,0 +1,163 @@
+"""Select the migrations that ``check_migrations`` examines, and build its report."""
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import Migration
+from django.db.migrations.graph import MigrationGraph
+from django.db.migrations.loader import MigrationLoader
+
+from syzygy import conf
+from syzygy.backends import get_backend
+from syzygy.constants import Stage
+from syzygy.exceptions import StageError
+from syzygy.git import find_new
+from syzygy.lint import locks
+from syzygy.lint.edited import find_edited_migrations
+from syzygy.lint.linter import as_findings, lint
+from syzygy.lint.reporters import Finding, Report, Summary
+from syzygy.planning.plan import PlannedStep
+from syzygy.stages.decision import JudgedMigration
+from syzygy.stages.ordering import Key
+from syzygy.stages.rules import SPLIT, Verdict
+from syzygy.stages.schedule import (
+    find_history,
+    judge_selected,
+    make_schedule,
+    refuse_destructive_sql,
+)
+
+
+def review_pending(connection: BaseDatabaseWrapper) -> Report:
+    """Check the migrations that the database hasn't applied, as one rollout.
+
+    Raises ``DatabaseError`` if the database can't be reached.
+    """
+    loader = MigrationLoader(connection)
+    selected = _select_migrations(loader) - loader.applied_migrations.keys()
+    # No release is using a database without any applied migration.
+    has_old_release = bool(loader.applied_migrations)
+    review = _Review(connection, loader.graph, has_old_release=has_old_release)
+    review.existing_tables = connection.introspection.table_names()
+    if has_old_release and selected:
+        review.planned_steps = locks.read_steps(connection)
+    return review.run(selected, each_alone=False)
+
+
+def review_since(connection: BaseDatabaseWrapper, ref: str) -> Report:
+    """Check the migrations that the git commit ``ref`` doesn't have, as one rollout.
+
+    Also report the migrations that were edited since then. Sends no query. Raises
+    ``CommandError`` if the commit doesn't exist.
+    """
+    loader = MigrationLoader(None)
+    own_migrations = _get_own_migrations(loader)
+    selected = _select_migrations(loader) & find_new(own_migrations, ref)
+    review = _Review(connection, loader.graph, has_old_release=True)
+    report = review.run(selected, each_alone=False)
+    report.findings.extend(find_edited_migrations(own_migrations, ref))
+    return report
+
+
+def review_all(connection: BaseDatabaseWrapper) -> Report:
+    """Check every migration after the baseline, as if each had its own rollout. Sends no query."""
+    loader = MigrationLoader(None)
+    review = _Review(connection, loader.graph, has_old_release=False)
+    return review.run(_select_migrations(loader), each_alone=True)
+
+
+def _get_own_migrations(loader: MigrationLoader) -> dict[Key, Migration]:
+    return {
+        key: migration
+        for key, migration in loader.disk_migrations.items()
+        if not conf.is_third_party(migration.app_label)
+    }
+
+
+def _select_migrations(loader: MigrationLoader) -> set[Key]:
+    """Return the project's own migrations that come after the baseline."""
+    own_keys = {key for key in _get_own_migrations(loader) if key in loader.graph.nodes}
+    return own_keys - find_history(loader.graph)
+
+
+class _Review:
+    """Collects the findings and the summaries of migrations."""
+
+    def __init__(
+        self, connection: BaseDatabaseWrapper, graph: MigrationGraph, *, has_old_release: bool
+    ) -> None:
+        self.connection = connection
+        self.graph = graph
+        # The order of the migrations matters only if an old release runs during the rollout.
+        self.has_old_release = has_old_release
+        # These stay empty without a database. Locks are then estimated from the operations.
+        self.existing_tables: Collection[str] = ()
+        self.planned_steps: Mapping[Key, list[PlannedStep]] = {}
+        self.report = Report(findings=[], summaries=[])
+
+    def run(self, selected: Collection[Key], *, each_alone: bool) -> Report:
+        for rollout in judge_selected(self.graph, selected, each_alone=each_alone):
+            self._add_rollout(rollout)
+        return self.report
+
+    def _add_rollout(self, rollout: Sequence[JudgedMigration]) -> None:
+        findings = [
+            finding
+            for finding in lint(rollout, self.connection)
+            if not self._is_small(finding.locked_table)
+        ]
+        # The schedule may move a migration to another stage than it has by itself.
+        scheduled_verdicts: Mapping[Key, Verdict] = {}
+        try:
+            schedule = make_schedule(self.graph, rollout)
+            scheduled_verdicts = schedule.verdicts
+            refuse_destructive_sql(schedule)
+        except StageError as error:
+            # If there already is an error, this one is usually its consequence.
+            has_errors = any(finding.is_error for finding in findings)
+            if self.has_old_release and not has_errors:
+                findings += as_findings(error)
+
+        findings_by_migration: dict[str, list[Finding]] = defaultdict(list)
+        for finding in findings:
+            findings_by_migration[finding.migration].append(finding)
+        for judged in rollout:
+            verdict = scheduled_verdicts.get(judged.key, judged.verdict)
+            own_findings = findings_by_migration.pop(str(judged.migration), [])
+            self._add_migration(judged, verdict, own_findings)
+        # The schedule's error may name a migration that isn't among the selected ones.
+        for other_findings in findings_by_migration.values():
+            self.report.findings.extend(other_findings)
+
+    def _add_migration(
+        self, judged: JudgedMigration, verdict: Verdict, findings: Sequence[Finding]
+    ) -> None:
+        if judged.key in self.planned_steps:
+            steps = self.planned_steps[judged.key]
+            self.report.findings.extend(locks.revise_findings(judged, findings, steps))
+            lock_lines = locks.describe_planned_locks(steps)
+        else:
+            self.report.findings.extend(findings)
+            lock_lines = locks.describe_estimated_locks(judged, findings)
+        summary = Summary(
+            migration=str(judged.migration),
+            stage=_describe_stage(verdict),
+            operations=[operation.describe() for operation, _ in judged.operations],
+            locks=lock_lines,
+        )
+        self.report.summaries.append(summary)
+
+    def _is_small(self, table: str) -> bool:
+        """Return whether the table is known to be so small that locking it doesn't matter."""
+        if table not in self.existing_tables:
+            return False
+        return not get_backend(self.connection).is_large(table)
+
+
+def _describe_stage(verdict: Verdict) -> str:
+    if verdict.code == SPLIT.code:
+        return "split: pre-deploy and post-deploy"
+    if not verdict.safe:
+        return "no stage is safe"
+    return str(verdict.stage or Stage.PRE_DEPLOY)

@@ -1,0 +1,85 @@
+"""What a check knows about the operation that it examines."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from django.db.migrations import Migration, RunSQL
+from django.db.migrations.operations.base import Operation
+
+from syzygy.backends.base import Backend
+from syzygy.constants import Stage
+from syzygy.sql import SchemaChange, schema_changes
+from syzygy.stages.decision import JudgedMigration
+from syzygy.stages.fields import get_table
+from syzygy.stages.ordering import find_code
+from syzygy.stages.rules import NO_EFFECT, Verdict, model_key
+
+
+@dataclass(frozen=True)
+class Subject:
+    """An operation in the context of its migration and its rollout."""
+
+    operation: Operation
+    # The verdict on the operation. The verdict on its migration is judged.verdict.
+    verdict: Verdict
+    judged: JudgedMigration
+    backend: Backend
+    # The operations that precede this one in the same rollout.
+    earlier: "Sequence[Subject]"
+
+    @property
+    def migration(self) -> Migration:
+        """The migration that contains the operation."""
+        return self.judged.migration
+
+    @property
+    def earlier_in_migration(self) -> "list[Subject]":
+        """The operations that precede this one in the same migration."""
+        return [other for other in self.earlier if other.migration is self.migration]
+
+    @property
+    def table(self) -> str:
+        """The table that the operation alters, or "" if the old release doesn't use it."""
+        return find_table(self.operation, self.judged)
+
+    @property
+    def sql_changes(self) -> list[SchemaChange]:
+        """The schema changes of a ``RunSQL``, except those to tables that this rollout creates."""
+        if not isinstance(self.operation, RunSQL):
+            return []
+        judged = self.judged
+        new_tables = {get_table(model, judged.models) for model in judged.new.models}
+        changes = schema_changes(self.operation.sql)
+        return [change for change in changes if change.table not in new_tables]
+
+    @property
+    def has_effect(self) -> bool:
+        """Whether the operation does anything in the database."""
+        return self.verdict.code != NO_EFFECT.code
+
+    @property
+    def runs_custom_code(self) -> bool:
+        """Whether the operation runs Python code or SQL whose effects Syzygy can't know."""
+        return self.has_effect and is_custom_code(self.operation, self.migration.app_label)
+
+    @property
+    def follows_post_deploy_data_migration(self) -> bool:
+        """Whether an earlier operation may update all rows after the old release has stopped."""
+        for other in self.earlier:
+            stages = {other.verdict.stage, other.judged.verdict.stage}
+            if other.runs_custom_code and Stage.POST_DEPLOY in stages:
+                return True
+        return False
+
+
+def is_custom_code(operation: Operation, app_label: str) -> bool:
+    """Return whether an operation is a ``RunPython``, a ``RunSQL`` or a third-party operation."""
+    return bool(find_code(operation, app_label))
+
+
+def find_table(operation: Operation, judged: JudgedMigration) -> str:
+    """Return the table that an operation alters, or "" if the old release doesn't use it."""
+    model = model_key(operation, judged.migration.app_label)
+    if model is None or model not in judged.models or model in judged.new.models:
+        return ""
+    return get_table(model, judged.models)

@@ -1,0 +1,53 @@
+"""Inspect the constraints that a generated row has to satisfy."""
+
+from collections.abc import Iterator
+
+from django.db.models import AutoField, BaseConstraint, F, Model, Q, UniqueConstraint
+
+
+def get_constraints(model: type[Model]) -> list[BaseConstraint]:
+    """Return the constraints of a model, including ``unique=True`` and ``unique_together``."""
+    unique_sets = [
+        [field.name]
+        for field in model._meta.local_concrete_fields
+        if field.unique and not isinstance(field, AutoField)
+    ]
+    unique_sets += [list(names) for names in model._meta.unique_together]
+    constraints = list(model._meta.constraints)
+    for names in unique_sets:
+        name = f"unique {', '.join(names)}"
+        constraints.append(UniqueConstraint(fields=names, name=name))
+    return constraints
+
+
+def get_field_names(constraint: BaseConstraint) -> set[str]:
+    """Return the names of the fields that a constraint refers to."""
+    expressions = []
+    condition = getattr(constraint, "condition", None)
+    if condition:
+        expressions.append(condition)
+    for item in getattr(constraint, "expressions", ()):
+        # ExclusionConstraint has pairs of an expression and an operator.
+        expression = item[0] if isinstance(item, tuple | list) else item
+        if isinstance(expression, str):
+            expression = F(expression)
+        expressions.append(expression)
+    names = set(getattr(constraint, "fields", ()))
+    return names | Q(*expressions).referenced_base_fields
+
+
+def get_literals(constraint: BaseConstraint) -> Iterator[object]:
+    """Yield the literal values in the condition of a constraint."""
+    condition = getattr(constraint, "condition", None)
+    if not condition:
+        return
+    for node in Q(condition).flatten():
+        if isinstance(node, list | tuple | set):
+            yield from node  # The argument of "in" or "range".
+        elif not hasattr(node, "resolve_expression"):
+            yield node
+
+
+def is_constrained(model: type[Model], field_name: str) -> bool:
+    """Return whether any constraint of a model refers to a field."""
+    return any(field_name in get_field_names(constraint) for constraint in get_constraints(model))

@@ -1,0 +1,34 @@
+"""The formats in which ``rehearse`` reports its result."""
+
+from syzygy.lint import reporters
+from syzygy.rehearsal.releases import NOT_TESTED
+from syzygy.rehearsal.run import Rehearsal, count_problems
+
+
+def as_text(rehearsal: Rehearsal) -> str:
+    """Return the steps, the findings, the notes and the number of problems."""
+    if not rehearsal.steps and not rehearsal.findings:
+        return "There is nothing to rehearse: no migration is pending."
+    lines = []
+    if rehearsal.steps:
+        lines.append("Rehearsal:")
+        lines += [f"  {step}" for step in rehearsal.steps]
+        lines.append("")
+    for finding in rehearsal.findings:
+        lines += [reporters.describe(finding), ""]
+    lines += rehearsal.notes
+    problems = count_problems(len(rehearsal.findings)).capitalize()
+    if any(note.startswith(NOT_TESTED) for note in rehearsal.notes):
+        lines.append(f"{problems} found in the models that were tested.")
+    else:
+        lines.append(f"{problems} found.")
+    return "\n".join(lines)
+
+
+def as_github(rehearsal: Rehearsal) -> str:
+    """Return GitHub workflow commands that annotate the lines of a pull request."""
+    commands = reporters.annotate_for_github(rehearsal.findings, rehearsal.notes)
+    return "\n".join(commands)
+
+
+FORMATS = {"text": as_text, "github": as_github}
