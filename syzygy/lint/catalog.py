@@ -356,6 +356,10 @@ def check_long_lock(subject: Subject) -> Iterator[Finding]:
     ``atomic = False``. A ``RunPython`` also holds the locks of earlier operations in its
     transaction until it has finished.
 
+    This finding is only a warning, but ``migrate`` refuses the lock if the table is larger than
+    ``MIGRATION_LONG_LOCK_LIMIT``. To accept the lock, run ``migrate --allow-long-locks``, or set
+    ``allow_long_locks = True`` in the migration.
+
     On MySQL you can alter the column with gh-ost, and record the migration with ``migrate --fake``.
     MariaDB 11.2 and later needs that only for keys.
 

@@ -11,7 +11,7 @@ from syzygy.lint.reporters import Finding
 from syzygy.lint.source import locate
 from syzygy.lint.subject import find_table, is_custom_code
 from syzygy.operations import ConvertFields
-from syzygy.planning.plan import PlannedStep, make_plan
+from syzygy.planning.plan import LongLock, PlannedStep, make_plan
 from syzygy.planning.planner import Planner, Request
 from syzygy.planning.pre_deploy import PreDeployPlanner
 from syzygy.planning.reports import describe_effect
@@ -49,9 +49,9 @@ def revise_findings(
     judged: JudgedMigration, findings: Sequence[Finding], steps: Sequence[PlannedStep]
 ) -> Iterator[Finding]:
     """Yield the findings of a migration, with the plan's long locks instead of estimated ones."""
-    long_locks: dict[str, str] = {}
+    long_locks: dict[str, LongLock] = {}
     for planned in steps:
-        long_locks.update(planned.describe_long_locks())
+        long_locks.update((lock.table, lock) for lock in planned.long_locks)
     # The tables about which the plan knows better than the estimate.
     planned_tables = set(long_locks)
     if not any(planned.caveats for planned in steps):
@@ -61,13 +61,11 @@ def revise_findings(
     for finding in findings:
         if finding.locked_table not in planned_tables:
             yield finding
-    for table, reason in long_locks.items():
-        finding = Finding(
-            reason=reason,
-            fix='Remove the cause, or migrate when traffic is low. See "migrate --plan".',
-            locked_table=table,
-            code="long-lock",
-        )
+    for table, lock in long_locks.items():
+        fix = 'Remove the cause, or migrate when traffic is low. See "migrate --plan".'
+        if lock.is_refused:
+            fix += '\nAt the current size of the table, migrate requires "--allow-long-locks".'
+        finding = Finding(lock.sentence, fix, locked_table=table, code="long-lock")
         yield from locate([finding], judged.migration, _find_position(judged, table))
 
 

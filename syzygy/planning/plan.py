@@ -99,11 +99,6 @@ class PlannedStep:
     long_locks: Sequence[LongLock] = ()
     slow_work: SlowWork | None = None
 
-    def describe_long_locks(self) -> Iterator[tuple[str, str]]:
-        """Yield the table and the sentence of each long lock."""
-        for lock in self.long_locks:
-            yield lock.table, lock.sentence
-
 
 def make_plan(planner: Planner, *, validates: bool = True) -> list[PlannedStep]:
     """Return the steps that a command would run. Changes nothing, and needs no write privilege.
