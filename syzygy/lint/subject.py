@@ -11,7 +11,7 @@ from syzygy.constants import Stage
 from syzygy.sql import SchemaChange, schema_changes
 from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.fields import get_table
-from syzygy.stages.ordering import find_code
+from syzygy.stages.ordering import Effect, find_code
 from syzygy.stages.rules import NO_EFFECT, Verdict, model_key
 
 
@@ -74,7 +74,7 @@ class Subject:
 
 def is_custom_code(operation: Operation, app_label: str) -> bool:
     """Return whether an operation is a ``RunPython``, a ``RunSQL`` or a third-party operation."""
-    return bool(find_code(operation, app_label))
+    return find_code(operation, app_label) is not Effect.KNOWN
 
 
 def find_table(operation: Operation, judged: JudgedMigration) -> str:
