@@ -1,7 +1,8 @@
 """How much faster four workers are than one process: python -m tests.benchmark_workers
 
 The function of the ``Backfill`` waits for I/O. SYZYGY_TEST_DB has to be the URL of a running server
-of PostgreSQL, MySQL or MariaDB. The times include starting the processes.
+of PostgreSQL, MySQL or MariaDB. As in production, the workers are running already. Both times
+include starting the ``backfill`` command.
 """
 
 import os
@@ -14,7 +15,7 @@ from tempfile import TemporaryDirectory
 import django
 from django.db import connection
 
-ROWS, SECONDS_PER_ROW, WORKERS = 4000, 0.025, 4
+ROWS, SECONDS_PER_ROW, WORKERS = 3200, 0.05, 4
 ROOT = Path(__file__).parent.parent
 INITIAL = """
 from django.db import migrations, models
@@ -43,43 +44,49 @@ class Migration(migrations.Migration):
 """
 
 
-def run(folder: Path, *commands: str) -> float:
-    """Run commands at the same time, and return the seconds until the last one has ended."""
+def start(folder: Path, command: str) -> subprocess.Popen[bytes]:
     environment = {
         **os.environ,
         "PYTHONPATH": f"{ROOT}{os.pathsep}{folder}",
         "SYZYGY_TEST_APPS": "syzygy django_tasks_db tests.shop",
         "SYZYGY_TEST_MIGRATIONS": '{"shop": "history"}',
     }
-    start = time.monotonic()
-    processes = [
-        subprocess.Popen(
-            [sys.executable, "-m", "django", *command.split(), "--verbosity=0"],
-            env=environment,
-            stdout=subprocess.DEVNULL,
-        )
-        for command in commands
-    ]
-    assert [process.wait() for process in processes] == [0] * len(commands)
-    return time.monotonic() - start
+    arguments = [sys.executable, "-m", "django", *command.split(), "--verbosity=0"]
+    return subprocess.Popen(arguments, env=environment, stdout=subprocess.DEVNULL)
+
+
+def fill(folder: Path, command: str) -> float:
+    """Empty the field, run a command, and return the seconds until all rows are filled."""
+    from tests.books import execute, query
+
+    execute("UPDATE shop_book SET n = NULL")
+    beginning = time.monotonic()
+    assert start(folder, command).wait() == 0
+    while query("SELECT count(*) FROM shop_book WHERE n = id") != [(ROWS,)]:
+        assert time.monotonic() < beginning + 2 * ROWS * SECONDS_PER_ROW, "It took too long."
+        time.sleep(0.2)
+    return time.monotonic() - beginning
 
 
 def measure(folder: Path) -> None:
-    from tests.books import execute, query
+    from tests.books import execute
 
     history = folder / "history"
     history.mkdir()
     (history / "__init__.py").touch()
     (history / "0001_initial.py").write_text(INITIAL)
-    run(folder, "migrate")
+    assert start(folder, "migrate").wait() == 0
     execute(f"INSERT INTO shop_book (n) VALUES {', '.join(['(NULL)'] * ROWS)}")
     (history / "0002_fill.py").write_text(FILL)
-    run(folder, "migrate --pre-deploy")
-    alone = run(folder, "backfill")
-    execute("UPDATE shop_book SET n = NULL")
-    together = run(folder, "backfill --enqueue")
-    together += run(folder, *["db_worker --batch --no-startup-delay --interval=0.1"] * WORKERS)
-    assert query("SELECT count(*) FROM shop_book WHERE n = id") == [(ROWS,)]
+    assert start(folder, "migrate --pre-deploy").wait() == 0
+    workers = [start(folder, "db_worker") for _ in range(WORKERS)]
+    try:
+        alone = fill(folder, "backfill")
+        together = fill(folder, "backfill --enqueue")
+    finally:
+        for worker in workers:
+            worker.terminate()
+            worker.wait()
     sys.stdout.write(
         f"One process: {alone:.1f} s. {WORKERS} workers: {together:.1f} s, which is "
         f"{alone / together:.2f} times as fast.\n"
