@@ -64,14 +64,16 @@ SETTINGS = {
         {},
         _is_stage,
         '{"blog": Stage.POST_DEPLOY, "shop.0042_name": Stage.PRE_DEPLOY}',
-        "The stage of all migrations of an app, or of one migration, whatever it declares itself.",
+        "The stage of all migrations of an app, or of one migration. It overrides the stage that "
+        "the migration declares.",
     ),
     "MIGRATION_STAGES_FALLBACK": _Setting(
         {},
         _is_stage,
         '{"blog": Stage.POST_DEPLOY}',
-        "The stage of migrations for which no stage is safe. The keys are the same. Use it only if "
-        "the running release doesn't use what these migrations change.",
+        "The stage of migrations for which no stage is safe. The keys are app labels or "
+        "migrations, as in ``MIGRATION_STAGES_OVERRIDE``. Use it only if the old release doesn't "
+        "use the tables and columns that these migrations change.",
     ),
     "MIGRATION_STAGES_BASELINE": _Setting(
         {},
@@ -99,9 +101,10 @@ SETTINGS = {
         None,
         _is_timeout,
         "0.5  # seconds",
-        "How long a migration waits for the lock of a table before it gives way and tries again. "
-        "The default is 0.2 seconds on PostgreSQL, and 1 on MySQL and MariaDB. With ``None`` it "
-        "waits as long as the database allows, and all later queries of the table wait behind it.",
+        "How long a statement of a migration waits for a table lock before it times out and is "
+        "retried. The default is 0.2 seconds on PostgreSQL, and 1 second on MySQL and MariaDB. "
+        "With ``None`` the statement waits as long as the database allows, and all later queries "
+        "of the table queue behind it.",
     ),
     "MIGRATION_ONLINE_DDL": _Setting(
         True,
@@ -122,16 +125,17 @@ SETTINGS = {
         None,
         _is_delay,
         "datetime.timedelta(days=7)",
-        "For how long after a rollout ``migrate`` :doc:`keeps the columns and tables <drop-delay>` "
-        "that it has removed. By default, they are dropped at once.",
+        "How long after a rollout ``migrate`` :doc:`keeps the columns and tables <drop-delay>` "
+        "that the rollout has removed. By default, they are dropped immediately.",
     ),
     "MIGRATION_BACKFILL_PAUSE": _Setting(
         None,
         _is_function,
         '"shop.database.get_pause"',
-        "A function that slows down :doc:`back-fills <backfill>`. It gets the connection before "
-        "each batch, and returns how many seconds to wait; 0 to go on. By default, backfills slow "
-        "down while a :doc:`replica <replicas>` lags. With ``None`` they never pause.",
+        "The dotted path of a function that throttles :doc:`backfills <backfill>`. It is called "
+        "with the connection before each batch, and returns how many seconds to wait, or 0 to "
+        "continue. By default, backfills slow down while a :doc:`replica <replicas>` lags. With "
+        "``None`` they never pause.",
     ),
     # Building it shows whether it is right. The second name is that of older documentation.
     "MIGRATION_QUORUM_BACKEND": _Setting(
@@ -139,7 +143,7 @@ SETTINGS = {
         lambda _: True,
         '{"backend": "syzygy.quorum.backends.cache.CacheQuorum", "alias": "shared"}',
         "How the clusters of ``migrate --quorum`` find each other: here in the cache ``shared``. "
-        "Whoever can write to that cache can run code in ``migrate``.",
+        "Any client that can write to that cache can run code in ``migrate``.",
     ),
     "MIGRATE_QUORUM_BACKEND": _Setting(
         None, lambda _: True, "None", "The older name of ``MIGRATION_QUORUM_BACKEND``."

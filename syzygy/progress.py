@@ -49,7 +49,7 @@ class _Watcher:
                     self._report(get_backend(connection))
                     self.has_ended.wait(POLL_SECONDS)
         except Error as error:
-            say(f"The step goes on, but its progress can't be read: {get_reason(error)}")
+            say(f"The step continues, but its progress can't be read: {get_reason(error)}")
 
     def _report(self, observer: Backend) -> None:
         progress = observer.read_progress(self.work_id)

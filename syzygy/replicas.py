@@ -194,8 +194,8 @@ def _wait_while(is_behind: Callable[[Backend], bool], aliases: list[str], limit:
                 f"Gave up waiting for {format_aliases(aliases)} after {limit:g} seconds. The "
                 "changes are complete on the primary, but queries of the next release may fail on "
                 "a replica until it has replayed them.\n"
-                "Let replication catch up, and run the command again before the rollout. To go on "
-                'all the same, add "--wait 0".'
+                "Let replication catch up, and run the command again before the rollout. To "
+                'continue anyway, add "--wait 0".'
             )
         time.sleep(POLL_SECONDS)
 

@@ -115,7 +115,7 @@ def backfill_range(database: str, migration: str, position: int, code: str, keys
         return "Nothing to do: the migration was applied, withdrawn or enqueued again."
     is_filled = worker.fill(entry, entry.ranges.index(KeyRange(*keys)), LOCK_SECONDS)
     worker.take_over()
-    return "Filled." if is_filled else "Nothing to do: another process fills or has filled it."
+    return "Filled." if is_filled else "Nothing to do: another process has taken this range."
 
 
 class _Worker:
@@ -172,9 +172,9 @@ class _Worker:
         operation = self._find_operation(loader)
         if operation is None:
             raise OtherCode(
-                f"This worker lacks {'.'.join(key)}, or has other code for it than the release "
-                "that enqueued it. No row was changed. When all workers run that release, run "
-                '"backfill --enqueue" again.'
+                f"This worker doesn't have {'.'.join(key)}, or its code differs from that of the "
+                "release that enqueued the task. No row was changed. When all workers run that "
+                'release, run "backfill --enqueue" again.'
             )
         state = loader.project_state(key, at_end=False)
         with lock_timeouts(get_backend(self.connection)):

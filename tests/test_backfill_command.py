@@ -341,10 +341,10 @@ def test_backfill_operation_runs_only_once_it_is_postponed(large: Books) -> None
     migrate("--pre-deploy")
     assert backfill().splitlines()[:5] == [
         "shop.0002_step:",
-        "  Fill field n on Book... OK",
+        "  Backfill field n on Book... OK",
         "shop.0003_step:",
-        "  Fill field title on Book... OK",
-        '  Left to migrate: Fill field k on Book: with "where", it may not be safe to repeat.',
+        "  Backfill field title on Book... OK",
+        '  Left to migrate: Backfill field k on Book: with "where", it may not be safe to repeat.',
     ]
     assert (column("n"), column("k")) == ([1, 6], [5, 6])
 

@@ -87,7 +87,7 @@ def test_each_step_prints_the_command_that_undoes_it(books: Books) -> None:
 def test_undo_reverts_the_last_rollout_and_never_goes_further(two_rollouts: Books) -> None:
     roll_back()
     assert applied() == ["0001", "0002"]
-    assert "An earlier rollout needs its id. Rollout 1 began at" in roll_back()
+    assert "To undo an earlier rollout, specify its id. Rollout 1 began at" in roll_back()
     assert applied() == ["0001", "0002"]
 
 

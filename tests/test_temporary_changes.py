@@ -155,7 +155,7 @@ def test_withdrawn_conversion_loses_its_triggers(books: Books, command: list[str
     migrate(PRE)
     withdraw(books, 2, 3)
     output = migrate(*command)
-    assert "this release lacks their files" in output
+    assert "this release doesn't have their files" in output
     assert "  shop.0002_step\n  shop.0003_step\n" in output
     execute("INSERT INTO shop_book (title, n) VALUES ('old', 2)")
     assert column("label") == ["1", None]
@@ -202,7 +202,7 @@ def test_name_of_a_renamed_column_is_taken_until_its_rollout_is_complete(books: 
     books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
     migrate(PRE)
     books.add(m.AddField("Book", "n", char(null=True)))
-    with pytest.raises(CommandError, match=r"still called n, too.*\nRollout 1 isn't complete"):
+    with pytest.raises(CommandError, match=r"shadow column n\..*\nRollout 1 isn't complete"):
         migrate(PRE)
     migrate()
     books.assert_same_as_django()
@@ -335,7 +335,7 @@ def test_squash_of_a_migration_that_is_applied_in_part_is_refused(books: Books) 
         dependencies=[("shop", "0001_step")],
         replaces=[("shop", "0002_step")],
     )
-    with pytest.raises(CommandError, match="0002_step is applied in part"):
+    with pytest.raises(CommandError, match="0002_step is partially applied"):
         migrate()
 
 

@@ -182,7 +182,7 @@ def test_conversion_to_a_field_of_the_old_release_needs_downtime(books: Books, f
     books.add(m.AddField("Book", "n", field))
     migrate(PRE)
     books.add(CONVERT, REMOVE)
-    with pytest.raises(CommandError, match="the old release has n, too"):
+    with pytest.raises(CommandError, match="the old release also has n"):
         migrate(PRE)
     migrate()
     assert column("n") == [12]

@@ -165,7 +165,7 @@ def test_worker_with_other_code_fails_and_changes_nothing(queue: Queue) -> None:
     queue.work()
     results = query("SELECT status, traceback FROM django_tasks_database_dbtaskresult")
     assert [status for status, _ in results] == ["FAILED"] * 3
-    assert all("This worker lacks shop.0002_fill, or has other code" in text for _, text in results)
+    assert all("doesn't have shop.0002_fill, or its code differs" in text for _, text in results)
     assert set(column("n")) == {None}
 
 

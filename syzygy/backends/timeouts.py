@@ -68,7 +68,7 @@ class LockTimeouts:
     @contextmanager
     def _reporting_delay(self, sql: str) -> Iterator[None]:
         beginning = " ".join(sql.split())[:150]
-        message = f"This statement takes long, and may block other queries: {beginning}"
+        message = f"This statement is slow, and may block other queries: {beginning}"
         timer = Timer(self.timeout + 0.3, copy_context().run, [say, message])
         timer.start()
         try:
@@ -117,7 +117,7 @@ class LockTimeouts:
         try:
             description = self.backend.describe_blocker(self.statement)
         except DatabaseError as error:
-            return f"The session that has it is unknown: {errors.get_reason(error)}"
+            return f"The session that holds the lock is unknown: {errors.get_reason(error)}"
         return " ".join(description.split()) if description else "The table is constantly in use."
 
 

@@ -58,8 +58,8 @@ class AddFieldChange(Change):
             has_same_column = row.key.column == get_column(name, self.operation.field)
             if has_same_column or row.definition["field"] == name:
                 raise CommandError(
-                    f"{self.operation.describe()}: a renamed column of the model is still called "
-                    f"{row.key.column}, too. Nothing was applied."
+                    f"{self.operation.describe()}: a renamed field of the model still has the "
+                    f"shadow column {row.key.column}. Nothing was applied."
                 )
 
     def relax(self, relaxation: Relaxation) -> Parts:

@@ -31,8 +31,8 @@ class ConvertFieldsChange(Change):
         if self.has_old_release_both_sides(rollout):
             names = ", ".join(self.operation.forwards)
             raise CommandError(
-                f"{self.operation.describe()}: the old release has {names}, too, so no trigger can "
-                "tell which side a release means to write. Nothing was applied.\n"
+                f"{self.operation.describe()}: the old release also has {names}, so a sync trigger "
+                "can't tell which side a release means to write. Nothing was applied.\n"
                 "Convert to a field that the same rollout adds. Or stop the old release, and "
                 'run "migrate" without --pre-deploy.'
             )

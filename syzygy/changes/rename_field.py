@@ -112,7 +112,7 @@ def check_shadow_column(rollout: Rollout, renamed: Renamed) -> None:
     if obstacle:
         raise CommandError(
             f"{options.db_table}.{field.column} can't have two names during the rollout: "
-            f'{obstacle}.\nStop the previous release, and run "migrate" without --pre-deploy.'
+            f'{obstacle}.\nStop the old release, and run "migrate" without --pre-deploy.'
         )
 
 
@@ -121,7 +121,7 @@ def _find_obstacle_in_rollout(rollout: Rollout, renamed: Renamed, field: Any) ->
     for model, name, shadow_name in rollout.schema.shadows:
         is_same_field = (model, name) == (renamed.model, renamed.name)
         if is_same_field and renamed not in rollout.schema.shadows:
-            return f"it is still called {shadow_name}, too"
+            return f"it still has the shadow column {shadow_name}"
     operations = rollout.get_operations(renamed.model)
     own = [operation for operation in operations if getattr(operation, "name", None) in names]
     alterations: list[Any] = [each for each in own if isinstance(each, ops.AlterField)]

@@ -384,7 +384,7 @@ class Preparation:
         def run() -> None:
             self._count_filled(backfill, self.backend.execute(backfill.sql))
 
-        description = f"Replace the NULLs that {table}.{column} has got meanwhile"
+        description = f"Replace the NULLs written to {table}.{column} since the backfill"
         retried = partial(timeouts.retry, self.database.connection, run)
         yield make_backfill_step(description, retried, self.owner, table, backfill.sql)
 
@@ -685,7 +685,7 @@ def clean_up(
     if tables and not database.is_preview:
         say(
             f"An interrupted migration has left temporary objects on {', '.join(sorted(tables))}. "
-            'To finish the migration, run it again. To give it up, run "migrate APP NAME'
+            'To finish the migration, run it again. To abandon it, run "migrate APP NAME'
             f'{name_database(database.connection.alias)}" with the last migration that you keep.'
         )
 

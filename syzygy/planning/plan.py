@@ -184,7 +184,8 @@ def _list_remaining_migrations(planner: Planner, reason: str) -> Iterator[Step]:
             caveats=caveats,
             migration_run=MigrationRun(migration, is_backward),
         )
-    yield Step(StepKind.SCHEMA, "Make or end the temporary changes", _do_nothing, caveats=caveats)
+    description = "Create or remove the temporary changes"
+    yield Step(StepKind.SCHEMA, description, _do_nothing, caveats=caveats)
 
 
 def _do_nothing() -> None:

@@ -257,7 +257,7 @@ class Planner:
         squashed_away = self.loader.get_known() - self.loader.graph.nodes.keys()
         for key in squashed_away.intersection(self.database.journal.get_first_parts()):
             raise CommandError(
-                f"{'.'.join(key)} is applied in part, and this release has squashed it. Nothing "
+                f"{'.'.join(key)} is partially applied, and this release has squashed it. Nothing "
                 'was applied. Run "migrate" with a release from before the squash first.'
             )
         self._validate_holds(squashed_away)
@@ -291,7 +291,7 @@ class Planner:
             if not operation.reversible and not self._was_faked(migration)
         ]
         if irreversible:
-            fix = " To leave what they did, and undo the rest, add --fake." if self.undo else ""
+            fix = " To keep their effects, and undo the rest, add --fake." if self.undo else ""
             raise IrreversibleError("\n".join([*irreversible, f"Nothing was undone.{fix}"]))
 
     def _check(self, schema: TransitionalSchema) -> Steps:

@@ -114,7 +114,7 @@ def _try_part(
     for alteration in schema.compare({key: part}):
         kinds = {row.key.kind for changed, row in schema.changes if changed == key}
         if kinds != {Kind.TEMPORARY_DEFAULT}:
-            database.forecast.add_caveat("if rows violate it, as much as they allow is restored")
+            database.forecast.add_caveat("constraints that existing rows violate are not restored")
         try:
             yield from _check_rounding(database, schema, alteration, owner)
             yield from alter(database, schema, alteration, owner, only_ends_changes=True)
@@ -178,5 +178,5 @@ def fill_unique_field(
     quoted = database.backend.quote(column)
     run = partial(batches.fill_defaults, database.connection, model, name, field)
     sql = f"UPDATE {database.backend.quote(table)} SET {quoted} = %s WHERE {quoted} IS NULL"
-    description = f"Give each row a value of its own in {table}.{column}"
+    description = f"Give each row a distinct value in {table}.{column}"
     yield make_backfill_step(description, run, owner, table, sql)

@@ -113,12 +113,15 @@ def plan_undo(undo: Undo, loader: MigrationLoader, full_plan: Plan) -> Plan:
                 reverted.add(replacement)
             elif not undo.is_withdrawn(key):
                 name = ".".join(key)
-                raise CommandError(f"This release lacks {name}. Use the one that has applied it.")
+                raise CommandError(
+                    f"This release doesn't have the migration {name}. Nothing was undone. "
+                    "Run the command with the release that applied the migration."
+                )
     for key in reverted:
         for other in applied.intersection(loader.graph.backwards_plan(key)) - reverted:
             if not may_overtake(nodes[other], nodes[key]):
                 raise CommandError(
-                    f"{nodes[other]} needs {nodes[key]}, but isn't part of {undo.describe()}. "
+                    f"{nodes[other]} depends on {nodes[key]}, but isn't part of {undo.describe()}. "
                     "Nothing was undone."
                 )
     return [
@@ -134,8 +137,8 @@ def _find_replacement(key: Key, entries: dict[Key, Entry], loader: MigrationLoad
         if not entries.keys() >= set(squashed.replaces):
             command = f"migrate APP NAME{name_database(loader.connection.alias)}"  # type: ignore[union-attr]
             raise CommandError(
-                f"{squashed} stands for older migrations, which would be reverted too. "
-                f'Revert each app by itself: "{command}".'
+                f"{squashed} is a squashed migration. Reverting it would also revert migrations "
+                f'of earlier rollouts. Nothing was undone. Revert each app separately: "{command}".'
             )
         if squashed_key in loader.graph.nodes:
             return squashed_key
@@ -162,9 +165,11 @@ def check_columns(loader: MigrationLoader, models: ProjectState) -> None:
             # Triggers fill a column that has its old name, too.
             if wrong := gone or (options.db_table not in with_copies and strict - own):
                 raise CommandError(
-                    f"This code can't write to {options.db_table}, as {min(wrong)} "
-                    f"{'is gone' if gone else 'is required'}: the database has "
-                    f"{newer[options.app_label]}, which this code lacks. To roll back, undo it "
-                    "with the newer code first: migrate --pre-deploy --undo\n"
-                    f"If other migrations have replaced it: migrate {options.app_label} --prune"
+                    f"This release can't write to {options.db_table}, because the column "
+                    f"{min(wrong)} {'was dropped' if gone else 'is required'}. The database has "
+                    f"applied {newer[options.app_label]}, which this release doesn't have.\n"
+                    "To roll back, first run this with the newer release: "
+                    "migrate --pre-deploy --undo\n"
+                    "If other migrations have replaced that migration: "
+                    f"migrate {options.app_label} --prune"
                 )

@@ -197,7 +197,7 @@ class _Watcher:
             if time.monotonic() > start + limit:
                 raise CommandError(
                     f"{uses[0]}\nNothing was applied. Stop the program that runs this query, and "
-                    'run the command again. To apply it all the same, add "--wait 0".'
+                    'run the command again. To apply it anyway, add "--wait 0".'
                 )
             if not is_announced:
                 say(f"{uses[0]}\nWaiting until no client runs this query any more.")
@@ -270,7 +270,8 @@ class _Watcher:
             advice = self.backend.advise_on_truncated_query(query)
             if advice and not self._describe_use(query):
                 say(
-                    "The server lists only a part of this query, which may use what is dropped: "
+                    "The server truncated this query, so Syzygy can't tell whether it uses a "
+                    "column or table that is about to be dropped: "
                     f"{_get_excerpt(query)}\n{advice}"
                 )
                 return

@@ -107,7 +107,7 @@ class MySQLBackend(Backend):
         return bool(getattr(self.connection, "mysql_is_mariadb", False))
 
     @property
-    def can_rename_checked_column(self) -> bool:
+    def can_rename_checked_column(self) -> bool:  # type: ignore[override]  # It is never assigned.
         return self.is_mariadb
 
     def interpolate(self, sql: str, params: Sequence[Any]) -> str:

@@ -101,14 +101,14 @@ class MySQLEditor(Editor):
 
     def _add_timestamp(self, model: Any, field: Any) -> None:
         # Existing rows get Django's value, and so do those inserted before the second statement.
-        now = self.quote_value(self.effective_default(field))
-        super().add_field(model, _with_default(field, now, null=field.null))
+        timestamp = self.quote_value(self.effective_default(field))
+        super().add_field(model, _with_default(field, timestamp, null=field.null))
         default, params = self.db_default_sql(field)
         change = f"ALTER COLUMN {self.quote_name(field.column)} SET DEFAULT {default}"
         self._alter_table(model, change, params)
 
     def _add_empty_text(self, model: Any, field: Any) -> None:
-        if self.connection.mysql_is_mariadb:
+        if getattr(self.connection, "mysql_is_mariadb", False):
             super().add_field(model, _with_default(field, "''", null=field.null))
             return
         # Outside of strict mode, MySQL discards DEFAULT '' with a warning, but notes that an INSERT

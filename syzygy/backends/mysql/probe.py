@@ -146,7 +146,7 @@ def _read_definition(backend: Backend, quoted_table: str) -> str:
         definition = definition.decode(errors="replace")
     definition, count = _CREATED_TABLE.subn(f"CREATE TABLE {COPY} (", definition)
     if not count:
-        raise CannotProbe("it is no ordinary table")
+        raise CannotProbe("it isn't an ordinary table")
     definition = re.sub(r" AUTO_INCREMENT=\d+", "", definition)
     return _FOREIGN_KEY_OR_CHECK.sub("", definition)
 

@@ -26,7 +26,7 @@ class Command(Interruptible):
     It applies no migration. ``migrate`` adopts the result, and does what is left.
     """
 
-    help = "Build indexes and backfill rows for pending migrations, while others can migrate."
+    help = "Build indexes and backfill rows for pending migrations, without blocking migrate."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options."""
@@ -97,7 +97,7 @@ class Command(Interruptible):
         count = workers.enqueue(journal, job.migration, position, state, self.queue)
         title = f"  {job.backfills[position].describe()}"
         if not count:
-            self.stdout.write(f"{title}: no range is left to fill.")
+            self.stdout.write(f"{title}: all ranges are already backfilled.")
             return 0
         self.stdout.write(f"{title}: enqueued {count} {'task' if count == 1 else 'tasks'}.")
         self.stdout.write(
