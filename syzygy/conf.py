@@ -7,7 +7,6 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from datetime import timedelta
 from functools import cache
 from importlib.metadata import distributions
@@ -26,13 +25,13 @@ _INSTALLED = re.compile(r"(.*[/\\](?:site|dist)-packages)[/\\]([^/\\]+).*")
 
 
 class _Setting(NamedTuple):
-    """A setting; if its default is a dictionary, ``accepts`` is about the values in it.
+    """A setting. ``accepts`` validates its value or, for a dictionary, each value in it.
 
     The documentation shows the ``text`` and the ``example``.
     """
 
-    default: Any
-    accepts: Callable[[Any], bool]
+    default: object
+    accepts: Callable[[object], bool]
     example: str
     text: str
 
@@ -42,7 +41,11 @@ def _is_stage(value: object) -> bool:
 
 
 def _is_timeout(value: object) -> bool:
-    return value is None or (isinstance(value, int | float) and value is not True and value > 0)
+    if value is None:
+        return True
+    if isinstance(value, bool):  # It is a subclass of int.
+        return False
+    return isinstance(value, int | float) and value > 0
 
 
 def _is_delay(value: object) -> bool:
@@ -54,9 +57,12 @@ def _is_size(value: object) -> bool:
 
 
 def _is_function(path: object) -> bool:
-    with suppress(ImportError):
-        return path is None or (isinstance(path, str) and callable(import_string(path)))
-    return False
+    if not isinstance(path, str):
+        return path is None
+    try:
+        return callable(import_string(path))
+    except ImportError:
+        return False
 
 
 SETTINGS = {
@@ -137,7 +143,7 @@ SETTINGS = {
         "continue. By default, backfills slow down while a :doc:`replica <replicas>` lags. With "
         "``None`` they never pause.",
     ),
-    # Building it shows whether it is right. The second name is that of older documentation.
+    # get_quorum_backend() validates these two, by instantiating the backend.
     "MIGRATION_QUORUM_BACKEND": _Setting(
         None,
         lambda _: True,
@@ -153,16 +159,29 @@ SETTINGS = {
 
 def get(name: str) -> Any:
     """Return the value of a setting, or its default."""
-    default, accepts, example, _ = SETTINGS[name]
-    value = getattr(settings, name, default)
-    if isinstance(default, dict) and isinstance(value, Mapping):
-        wrong = {k: v for k, v in value.items() if not (isinstance(k, str) and accepts(v))}
-        if not wrong:
-            return value
-        value = wrong
-    elif not isinstance(default, dict) and accepts(value):
+    setting = SETTINGS[name]
+    value = getattr(settings, name, setting.default)
+    if not isinstance(setting.default, dict):
+        if not setting.accepts(value):
+            raise _make_error(name, value)
         return value
-    raise ImproperlyConfigured(f"{name} can't be {value!r}. Write, for example: {name} = {example}")
+    if not isinstance(value, Mapping):
+        raise _make_error(name, value)
+    invalid_items = {
+        key: item
+        for key, item in value.items()
+        if not isinstance(key, str) or not setting.accepts(item)
+    }
+    if invalid_items:
+        raise _make_error(name, invalid_items)
+    return value
+
+
+def _make_error(name: str, value: object) -> ImproperlyConfigured:
+    example = SETTINGS[name].example
+    return ImproperlyConfigured(
+        f"{name} can't be {value!r}. Write, for example: {name} = {example}"
+    )
 
 
 def is_set(name: str) -> bool:
@@ -171,7 +190,7 @@ def is_set(name: str) -> bool:
 
 
 def find_malformed() -> Iterator[str]:
-    """Say what is wrong with the values of the settings, and how to write them."""
+    """Yield an error message for each setting whose value is malformed."""
     for name in SETTINGS:
         try:
             get(name)
@@ -181,11 +200,13 @@ def find_malformed() -> Iterator[str]:
 
 def _find_stage(setting: str, app_label: str, name: str) -> Stage | None:
     stages = get(setting)
-    return _STAGES.get(stages.get(f"{app_label}.{name}", stages.get(app_label)))
+    stage_of_app = stages.get(app_label)
+    stage = stages.get(f"{app_label}.{name}", stage_of_app)
+    return _STAGES.get(stage)
 
 
 def get_override(app_label: str, name: str) -> Stage | None:
-    """Return the stage that the settings give to a migration, whatever it says itself."""
+    """Return the stage that the settings give to a migration in place of its own."""
     return _find_stage("MIGRATION_STAGES_OVERRIDE", app_label, name)
 
 
@@ -198,7 +219,7 @@ def get_fallback(app_label: str, name: str) -> Stage | None:
 
 
 def get_named_migrations() -> Iterator[tuple[str, str, str]]:
-    """Return what the settings name: the setting, the app label, and the migration or ""."""
+    """Yield each app or migration in the settings: the setting, the app label, the name or ""."""
     for setting in ("MIGRATION_STAGES_OVERRIDE", "MIGRATION_STAGES_FALLBACK"):
         for key in get(setting):
             app_label, _, name = key.partition(".")
@@ -209,25 +230,34 @@ def get_named_migrations() -> Iterator[tuple[str, str, str]]:
 
 def is_third_party(app_label: str) -> bool:
     """Whether the app was installed from another distribution than the settings module."""
-    config = apps.app_configs.get(app_label)
-    app = _INSTALLED.fullmatch(config.path if config else "")
-    module = sys.modules.get(os.environ.get(ENVIRONMENT_VARIABLE, ""))
-    project = _INSTALLED.fullmatch(getattr(module, "__file__", None) or "")
-    if not (app and project):
-        return bool(app)
-    owners = _find_owners(app[1])
-    return app[1] != project[1] or owners.get(app[2]) != owners.get(project[2])
+    app_config = apps.app_configs.get(app_label)
+    app_match = _INSTALLED.fullmatch(app_config.path if app_config else "")
+    if app_match is None:
+        return False
+    settings_module = sys.modules.get(os.environ.get(ENVIRONMENT_VARIABLE, ""))
+    settings_path = getattr(settings_module, "__file__", None) or ""
+    project_match = _INSTALLED.fullmatch(settings_path)
+    if project_match is None:
+        return True
+    app_folder, app_package = app_match.groups()
+    project_folder, project_package = project_match.groups()
+    if app_folder != project_folder:
+        return True
+    owners = _find_owners(app_folder)
+    return owners.get(app_package) != owners.get(project_package)
 
 
 @cache
 def _find_owners(folder: str) -> dict[str, int]:
-    """Return a number of the distribution that installed each package or module in a folder."""
+    """Map each package or module in a folder to a number that identifies its distribution."""
     # importlib.metadata.packages_distributions() takes ten times as long.
-    return {
-        re.split("[/,]", line, maxsplit=1)[0]: number
-        for number, each in enumerate(distributions(path=[folder]))
-        for line in (each.read_text("RECORD") or "").splitlines()
-    }
+    owners = {}
+    for number, distribution in enumerate(distributions(path=[folder])):
+        installed_files = distribution.read_text("RECORD") or ""
+        for line in installed_files.splitlines():
+            package = re.split("[/,]", line, maxsplit=1)[0]
+            owners[package] = number
+    return owners
 
 
 def get_quorum_backend() -> Any:

@@ -124,7 +124,8 @@ def _explain_database_error(error: DatabaseError) -> list[str]:
 def _explain_known_error(error: Exception) -> str | None:
     """Return the message for an exception that itself says where the problem is."""
     if isinstance(error, SyntaxError):
-        return f"{error.filename}:{error.lineno}: {type(error).__name__}: {error.msg}"
+        location = f"{error.filename}:{error.lineno}"
+        return f"{location}: {type(error).__name__}: {error.msg}"
     if isinstance(error, exceptions.CircularDependencyError):
         return f"These migrations depend on each other: {error}"
     is_migration_error = type(error).__module__ == exceptions.__name__

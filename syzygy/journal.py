@@ -273,11 +273,11 @@ class Journal:
     def add(self, status: Status, migrations: Mapping[MigrationKey, Entry]) -> Rollout:
         """Record a rollout that begins now."""
         self.ensure_tables()
-        now = timezone.now()
+        began = timezone.now()
         row = self._rows.create(
             status=status.value,
-            began=now,
-            ended=now if status.is_closed else None,
+            began=began,
+            ended=began if status.is_closed else None,
             migrations=_to_json(migrations),
         )
         return _to_rollout(row)
@@ -364,7 +364,7 @@ class Journal:
         self._changes.filter(id=change.id).delete()
 
     def _get_details(self, change: TemporaryChange) -> dict[str, Any]:
-        rollouts = [each.id for each in self.get_open() if change.owner in each.migrations]
+        rollouts = [rollout.id for rollout in self.get_open() if change.owner in rollout.migrations]
         return {
             "rollout": rollouts[-1] if rollouts else None,
             "app": change.owner[0],
@@ -478,5 +478,6 @@ def _to_rollout(row: Any) -> Rollout:
     migrations = {}
     for item in row.migrations:
         stage = Stage(item["stage"]) if item["stage"] else None
-        migrations[item["app"], item["name"]] = Entry(stage, item["faked"], item["first_part"])
+        key = item["app"], item["name"]
+        migrations[key] = Entry(stage, item["faked"], item["first_part"])
     return Rollout(row.id, Status(row.status), row.began, row.ended, migrations)

@@ -113,7 +113,8 @@ def try_work_locks(
             _held_work[holder] = before | missing
         return is_taken
 
-    digests = sorted(sha256(name.encode()).hexdigest()[:24] for name in missing)
+    hashes = [sha256(name.encode()).hexdigest() for name in missing]
+    digests = sorted(full_hash[:24] for full_hash in hashes)
     try:
         with closing(get_backend(connection).attempt_work_locks(digests, check)) as lock:
             yield attempt

@@ -15,6 +15,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 # Seconds between two reports of a step's progress: at a terminal, and in a log.
 SHOW_PROGRESS_EVERY = 0.5
 LOG_PROGRESS_EVERY = 10
+_BYTES_PER_UNIT = {"TB": 10**12, "GB": 10**9, "MB": 10**6}
 _ERASE_LINE = "\r\x1b[K"
 
 
@@ -129,7 +130,7 @@ def format_duration(seconds: float) -> str:
 
 def format_bytes(size: int) -> str:
     """Return a size in its largest unit, such as "1.5 GB"."""
-    for unit, factor in (("TB", 10**12), ("GB", 10**9), ("MB", 10**6)):
+    for unit, factor in _BYTES_PER_UNIT.items():
         if size >= factor:
             return f"{size / factor:.1f} {unit}"
     return f"{round(size / 1000)} kB"

@@ -132,7 +132,7 @@ class _Checkpoint:
 def _take_checkpoint(connection: BaseDatabaseWrapper) -> _Checkpoint:
     primary = get_backend(connection)
     primary_id = primary.read_server_id()
-    # Another address may lead to the primary all the same.
+    # Another address may still lead to the primary.
     aliases = _select(find_replicas(connection), lambda other: other.read_server_id() != primary_id)
     if not aliases:
         return _Checkpoint([])
@@ -204,7 +204,7 @@ def _wait_while(is_behind: Callable[[Backend], bool], aliases: list[str], limit:
 
 
 class _Throttle:
-    """Tells a backfill to pause while a replica lacks a checkpoint that is too old."""
+    """Tells a backfill to pause while a replica hasn't reached a checkpoint that is too old."""
 
     def __init__(self, checkpoint: _Checkpoint) -> None:
         self.checkpoint = checkpoint
@@ -229,7 +229,7 @@ class _Throttle:
         return PAUSE_SECONDS
 
 
-# By the alias of the primary. They hold no connection, so a forked process can use them, too.
+# By the alias of the primary. They hold no connection, so a forked process can also use them.
 _throttles: dict[str, _Throttle] = {}
 
 

@@ -1,4 +1,4 @@
-"""What ``migrate --status`` tells: where a rollout stands, and which command comes next.
+"""The report of ``migrate --status``: where a rollout stands, and which command comes next.
 
 It reads the journal and ``django_migrations``, but no migration files. So the code of either
 release gives the same answer, and it takes no lock.
@@ -56,10 +56,14 @@ class Report:
         option = name_database(self.alias)
         if self.lock_holder:
             return "Wait for the process that is migrating."
-        unfinished = [rollout for rollout in self.rollouts if not rollout.status.is_closed]
-        unfinished = [rollout for rollout in unfinished if rollout.status is not Status.HOLDING]
-        # "--undo ID" reverts all later rollouts too, so it is no advice once another has begun.
-        undoing = list(takewhile(lambda each: each.status is Status.UNDOING, self.rollouts[::-1]))
+        unfinished = [
+            rollout
+            for rollout in self.rollouts
+            if not rollout.status.is_closed and rollout.status is not Status.HOLDING
+        ]
+        # "--undo ID" also reverts all later rollouts, so suggest it only if none has begun since.
+        newest_first = reversed(self.rollouts)
+        undoing = list(takewhile(lambda rollout: rollout.status is Status.UNDOING, newest_first))
         if undoing:
             return f"When only the old release is running: migrate --undo {undoing[-1].id}{option}"
         if unfinished and unfinished[-1].status is Status.EXPANDING:
@@ -100,7 +104,8 @@ def read_status(connection: BaseDatabaseWrapper) -> Report:
     holder = get_backend(connection).describe_migration_lock_holder()
     listed_apart = {Kind.HELD_DROP, Kind.ENQUEUED_BACKFILL}
     temporary = [row for row in journal.get_changes() if row.key.kind not in listed_apart]
-    held, warnings = journal.get_held_drops(), list(holds.find_recent_uses(journal))
+    held = journal.get_held_drops()
+    warnings = list(holds.find_recent_uses(journal))
     enqueued = find_enqueued(journal)
     return Report(
         connection.alias, rollouts, postponed, temporary, enqueued, holder, held, warnings
@@ -121,27 +126,35 @@ def as_text(report: Report) -> str:
         lines += [f"  {'.'.join(key)}" for key in report.postponed]
     if report.temporary:
         lines.append("Temporary changes:")
-        lines += [
-            f"  {each.describe()}, for {'.'.join(each.owner)}, {_format_age(each.since)} old"
-            for each in report.temporary
-        ]
+        lines += [f"  {_describe_temporary_change(change)}" for change in report.temporary]
     if report.enqueued:
         lines.append("Enqueued backfills:")
-        lines += [
-            f"  {entry.row.key.table}.{entry.row.key.column}, for {'.'.join(entry.row.owner)}: "
-            f"{entry.describe()}"
-            for entry in report.enqueued
-        ]
+        lines += [f"  {_describe_enqueued_backfill(backfill)}" for backfill in report.enqueued]
     if report.held:
         lines.append("Held back by MIGRATION_DROP_DELAY:")
-    for row in report.held:
-        name = format_name((row.key.table, row.key.column))
-        until = format_time(holds.get_due_time(row.since))
-        lines.append(f"  {name}, for {'.'.join(row.owner)}, until {until}")
+        lines += [f"  {_describe_held_drop(change)}" for change in report.held]
     lines += [f"WARNING: {warning}" for warning in report.warnings]
     lines.append(f"Migration lock: {report.lock_holder or 'free'}")
     lines.append(f"Next: {report.next_step}")
     return "\n".join(lines)
+
+
+def _describe_temporary_change(change: TemporaryChange) -> str:
+    migration = ".".join(change.owner)
+    return f"{change.describe()}, for {migration}, {_format_age(change.since)} old"
+
+
+def _describe_enqueued_backfill(backfill: EnqueuedBackfill) -> str:
+    _, table, column = backfill.row.key
+    migration = ".".join(backfill.row.owner)
+    return f"{table}.{column}, for {migration}: {backfill.describe()}"
+
+
+def _describe_held_drop(change: TemporaryChange) -> str:
+    name = format_name((change.key.table, change.key.column))
+    migration = ".".join(change.owner)
+    until = format_time(holds.get_due_time(change.since))
+    return f"{name}, for {migration}, until {until}"
 
 
 def as_json(report: Report) -> dict[str, Any]:
@@ -158,13 +171,13 @@ def as_json(report: Report) -> dict[str, Any]:
     ]
     temporary = [
         {
-            "kind": each.key.kind.value,
-            "table": each.key.table,
-            "column": each.key.column,
-            "migration": ".".join(each.owner),
-            "since": each.since.isoformat(),
+            "kind": change.key.kind.value,
+            "table": change.key.table,
+            "column": change.key.column,
+            "migration": ".".join(change.owner),
+            "since": change.since.isoformat(),
         }
-        for each in report.temporary
+        for change in report.temporary
     ]
     held = [
         {

@@ -340,7 +340,7 @@ class Backend:
         return [Access(statement.table, unknown, Work.REWRITE, assumption)]
 
     def get_online_sql(self, statement: Statement, forecast: Forecast) -> str:
-        """Return a statement as it is sent for a guarded table, which it must not lock for long."""
+        """Return a statement as it is sent for a guarded table, on which a long lock is refused."""
         return statement.sql
 
     # Slow statements.
@@ -365,7 +365,7 @@ class Backend:
         return Progress()
 
     def get_analyze_sql(self, table: str) -> list[str]:
-        """Return what collects the statistics that a new index on an expression lacks."""
+        """Return the SQL that collects statistics for a new index on an expression."""
         return []
 
     # Backfills.

@@ -74,7 +74,7 @@ class Editor(EditorHooks):
     syzygy_options: EditorOptions
 
     def execute(self, sql: Any, params: Any = ()) -> None:
-        """Collect a statement, or run it, or run what is left to do of it."""
+        """Collect a statement, or run it, or run its remaining part."""
         if self.collect_sql:
             self._collect(sql, params)
             return

@@ -24,7 +24,7 @@ READ_ONLY = {"25006", 1290, 1792, 1836}
 # What MySQL says if a statement runs a second time: its object exists already, or no longer.
 ALREADY_DONE = {1050, 1051, 1060, 1061, 1091}
 DUPLICATE_FOREIGN_KEY = 1826
-# The user lacks a privilege on a table, a column, a database or the server.
+# The user is missing a privilege on a table, a column, a database or the server.
 ACCESS_DENIED = {"42501", 1142, 1143, 1044, 1227}
 
 

@@ -78,7 +78,7 @@ def parse_query(text: str) -> Query:
     return Query(
         main_table,
         frozenset(tables),
-        # The Performance Schema writes an unquoted name in capitals if it is a keyword, too.
+        # The Performance Schema also writes an unquoted name in capitals if it is a keyword.
         frozenset((table, column.lower()) for table, column in columns),
         reads_all_columns=bool(_INTROSPECTION.fullmatch(text)),
         is_insert_with_columns=bool(_INSERT_WITH_COLUMNS.match(text)),

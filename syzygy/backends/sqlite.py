@@ -12,8 +12,9 @@ from typing import Any, Self
 
 from django.core.files import locks
 from django.db import OperationalError, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
-from django.db.models import Field
+from django.db.models import Field, Model
 
 from syzygy import internals
 from syzygy.backends.base import SHADOW_INDEX_PREFIX, Backend, Column, SyncedSide
@@ -37,11 +38,11 @@ _TOKEN = re.compile(r"""'[^']*'|"[^"]*"|`[^`]*`|\[[^\]]*\]|--[^\n]*|/\*.*?\*/|\w
 
 
 class _UnknownColumn(Field):
-    """A column that the model lacks. ``definition`` is its SQL, without the name."""
+    """A column without a field in the model. ``definition`` is its SQL, without the name."""
 
     definition = ""
 
-    def db_type(self, connection: Any) -> str:
+    def db_type(self, connection: BaseDatabaseWrapper) -> str:
         return self.definition
 
 
@@ -51,7 +52,7 @@ class SQLiteEditor(Editor):
     SQLite alters most columns by creating the table again from the model, and Django loses
     everything else in the process. A rollout must not lose its sync triggers that way. A temporary
     change, for which Django wouldn't have copied the table at all, also keeps the columns and
-    indexes that the model lacks: SQL or a newer release has added them.
+    indexes that the model doesn't declare: SQL or a newer release has added them.
     """
 
     def __enter__(self) -> Self:
@@ -73,7 +74,9 @@ class SQLiteEditor(Editor):
             return field.definition, []
         return super().column_sql(model, field, include_default)
 
-    def copy_table(self, run: Callable[[], None], model: Any, new_field: Field | None) -> None:
+    def copy_table(
+        self, run: Callable[[], None], model: type[Model], new_field: Field | None
+    ) -> None:
         """Copy a table, and restore its triggers and the indexes that Django doesn't know."""
         table = model._meta.db_table
         unknown = self._find_unknown_columns(model) if self.syzygy_options.is_temporary else []
@@ -99,29 +102,31 @@ class SQLiteEditor(Editor):
     ) -> dict[str, str]:
         """Return the objects that outlast the planned statements, and note what is uncertain."""
         forecast = self.syzygy_options.forecast
-        kept = {name: sql for name, sql in kept.items() if forecast.triggers.get(name, True)}
+        dropped_triggers = {name for name, exists in forecast.triggers.items() if not exists}
+        kept = {name: sql for name, sql in kept.items() if name not in dropped_triggers}
         planned = forecast.statements.get(table, ())
         adds_objects = any(
             statement.matches("^CREATE TRIGGER") or SHADOW_INDEX_PREFIX in statement.sql
             for statement in planned
         )
-        if adds_objects or (planned and (kept or has_unknown_columns)):
+        has_extras = kept or has_unknown_columns
+        if adds_objects or (planned and has_extras):
             forecast.add_caveat(f"the triggers and indexes of {table} are looked up later")
         return kept
 
-    def _query_rows(self, sql: str, *params: Any) -> list[Any]:
+    def _query_rows(self, sql: str, *params: object) -> list[Any]:
         return SQLiteBackend(self.connection).query_rows(sql, *params)
 
     @contextmanager
     def _ignoring_views(self) -> Iterator[None]:
-        """Let SQLite rename the copy, although a view lacks the original table for a moment."""
+        """Let SQLite rename the copy, although a view refers to the dropped original."""
         self.connection.connection.execute("PRAGMA legacy_alter_table = ON")
         try:
             yield
         finally:
             self.connection.connection.execute("PRAGMA legacy_alter_table = OFF")
 
-    def _keeps_index(self, model: Any, name: str, unknown: list[_UnknownColumn]) -> bool:
+    def _keeps_index(self, model: type[Model], name: str, unknown: list[_UnknownColumn]) -> bool:
         if name.startswith(SHADOW_INDEX_PREFIX):
             return True
         declared = {index.name for index in (*model._meta.indexes, *model._meta.constraints)}
@@ -178,7 +183,7 @@ class SQLiteBackend(Backend):
             return Column(bool(is_nullable), None if default == "NULL" else default, is_sql=True)
         return None
 
-    def read_default(self, table: str, name: str, field: Any) -> Column | None:
+    def read_default(self, table: str, name: str, field: Field) -> Column | None:
         column = self.read_column(table, name)
         if column and column.default is not None and _LITERAL.fullmatch(column.default):
             # As an expression, it would come back in parentheses.
@@ -259,13 +264,17 @@ class SQLiteBackend(Backend):
         table = self.quote(table)
         set_new = f"UPDATE {table} SET {new.assignments} WHERE rowid = NEW.rowid"
         set_old = f"UPDATE {table} SET {old.assignments} WHERE rowid = NEW.rowid"
-        return [
-            f"CREATE TRIGGER {name}_0 AFTER INSERT ON {table} BEGIN "
+        on_insert = (
             f"{set_new} AND {new.is_missing}; "
-            f"{set_old} AND NOT ({new.is_missing}) AND {old.is_missing}; END",
-            f"CREATE TRIGGER {name} AFTER UPDATE ON {table} BEGIN "
+            f"{set_old} AND NOT ({new.is_missing}) AND {old.is_missing};"
+        )
+        on_update = (
             f"{set_new} AND {old.was_written}; "
-            f"{set_old} AND NOT {old.was_written} AND {new.was_written}; END",
+            f"{set_old} AND NOT {old.was_written} AND {new.was_written};"
+        )
+        return [
+            f"CREATE TRIGGER {name}_0 AFTER INSERT ON {table} BEGIN {on_insert} END",
+            f"CREATE TRIGGER {name} AFTER UPDATE ON {table} BEGIN {on_update} END",
         ]
 
     def attempt_migration_lock(self, check: Callable[[], None]) -> Generator[bool, None, None]:
@@ -293,8 +302,9 @@ class SQLiteBackend(Backend):
 
     def _get_lock_path(self, name: str) -> Path:
         _, _, database = self.query_rows("PRAGMA database_list")[0]
-        # Only threads of this process see a database in memory.
-        database = database or f"{tempfile.gettempdir()}/{os.getpid()}-{self.connection.alias}"
+        if not database:  # It is in memory, so only the threads of this process can use it.
+            name_in_process = f"{os.getpid()}-{self.connection.alias}"
+            database = f"{tempfile.gettempdir()}/{name_in_process}"
         return Path(f"{database}-{name}-lock")
 
 
@@ -315,7 +325,7 @@ def _try_to_lock(path: Path) -> Iterator[bool]:
 
 
 @contextmanager
-def _with_fields(model: Any, fields: list[_UnknownColumn]) -> Iterator[None]:
+def _with_fields(model: type[Model], fields: list[_UnknownColumn]) -> Iterator[None]:
     """Add fields to a model until the end of the block."""
     names = [f"syzygy_unknown_{number}" for number in range(len(fields))]
     for name, field in zip(names, fields, strict=True):
@@ -332,10 +342,12 @@ def _split_columns(create_table: str) -> Iterator[str]:
     depth = 0
     words: list[str] = []
     for word in _TOKEN.findall(create_table):
+        is_comment = word.startswith(("--", "/*"))
+        is_leading_space = not words and not word.strip()
         if depth == 1 and word in {",", ")"}:
             yield "".join(words[1:]).strip()
             words = []
-        elif depth >= 1 and not word.startswith(("--", "/*")) and (words or word.strip()):
+        elif depth >= 1 and not is_comment and not is_leading_space:
             words.append(word)
         if word == "(":
             depth += 1

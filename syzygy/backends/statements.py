@@ -57,8 +57,10 @@ class Statement:
 
 def unquote(name: str) -> str:
     """Return the name of a table or a column such that ``quote_name`` gives its SQL again."""
-    is_quoted = len(name) > 1 and name[0] == name[-1] and name[0] in '"`'
-    return name[1:-1] if is_quoted else name
+    for quote in '"`':
+        if len(name) > 1 and name.startswith(quote) and name.endswith(quote):
+            return name[1:-1]
+    return name
 
 
 class Blocks(IntEnum):

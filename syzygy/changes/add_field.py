@@ -3,9 +3,11 @@
 from typing import Any
 
 from django.core.management import CommandError
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations import AddField, AlterField, RunPython
 from django.db.migrations.operations.base import Operation
-from django.db.models import NOT_PROVIDED
+from django.db.migrations.state import StateApps
+from django.db.models import NOT_PROVIDED, Field
 
 from syzygy.changes.base import Change, Context, Relaxation, Rollout, with_field
 from syzygy.journal import Kind
@@ -29,10 +31,12 @@ class AddFieldChange(Change):
         self._refuse_name_of_shadow_column(rollout)
 
     def _refuse_name_of_removed_field(self, rollout: Rollout) -> None:
-        """The order of migrations goes by the names of fields, which ``db_column`` hides."""
+        """Refuse a shared column. Migrations are ordered by field name, not by ``db_column``."""
         model = rollout.state.models.get(self.model)
         # Inside SeparateDatabaseAndState, two fields may share a column on purpose.
-        adds_column = any(self.operation in each.operations for each in rollout.migrations)
+        adds_column = any(
+            self.operation in migration.operations for migration in rollout.migrations
+        )
         if rollout.is_backward or not adds_column or model is None:
             return
         added = model.fields.get(self.operation.name)
@@ -64,7 +68,7 @@ class AddFieldChange(Change):
 
     def relax(self, relaxation: Relaxation) -> Parts:
         """Let an INSERT omit the column if it exists already, as it does during a rollback."""
-        added: Any = self.operation.field
+        added = self.operation.field
         field = relaxation.get_field(self.model, self.operation.name)
         if field is None or field.db_column != added.db_column:
             return {}
@@ -142,12 +146,12 @@ class AddFieldChange(Change):
             operations.append(RunPython(self._fill))
         return operations
 
-    def _fill(self, apps: Any, editor: Any) -> None:
+    def _fill(self, apps: StateApps, editor: BaseDatabaseSchemaEditor) -> None:
         model = apps.get_model(*self.model)
         batches.fill_defaults(editor.connection, model, self.operation.name, self.operation.field)
 
 
-def _needs_distinct_values(field: Any) -> bool:
+def _needs_distinct_values(field: Field) -> bool:
     """Return whether a new field is unique, and has a function as its only default."""
     has_function = field.has_default() and callable(field.default)
     return bool(field.unique and has_function and not field.has_db_default())

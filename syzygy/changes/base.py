@@ -66,7 +66,7 @@ class Context:
     ``declared`` is the state as the files have it, and ``actual`` as the database has it.
     ``following`` are the later operations of the same migration. ``conversions`` are those that
     have yet to end, each with the label of its app. ``dropped`` has the constraints that the
-    transitional schema lacks when the migration is reverted.
+    transitional schema omits when the migration is reverted.
     """
 
     connection: BaseDatabaseWrapper

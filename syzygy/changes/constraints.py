@@ -17,7 +17,7 @@ class AddConstraintChange(Change):
     operation: ops.AddConstraint
 
     def abort(self, context: Context) -> list[Operation]:
-        """Drop the constraint, unless the transitional schema lacks it already."""
+        """Drop the constraint, unless a temporary change has already dropped it."""
         if (*self.model, (self.operation.constraint.name,)) in context.dropped:
             return [_in_state_only(self.operation)]
         return [self.operation]
@@ -33,7 +33,7 @@ class RemoveConstraintChange(Change):
         return {(*self.model, (self.operation.name,)): None}
 
     def contract(self, context: Context) -> list[Operation]:
-        """Drop the constraint, unless the transitional schema lacks it already."""
+        """Drop the constraint, unless a temporary change has already dropped it."""
         key = (*self.model, (self.operation.name,))
         if get_part(context.declared, key) and not get_part(context.actual, key):
             return [_in_state_only(self.operation)]
@@ -58,13 +58,18 @@ class AlterUniqueTogetherChange(Change):
         }
 
     def contract(self, context: Context) -> list[Operation]:
-        """Alter the sets, but for those that the transitional schema lacks."""
+        """Alter the sets, except for those that a temporary change has dropped."""
         declared = get_together(context.declared, self.model)
         return [self._without(declared - get_together(context.actual, self.model))]
 
     def abort(self, context: Context) -> list[Operation]:
-        """Revert it, but for the sets that the transitional schema lacks."""
-        return [self._without({key[2] for key in context.dropped if key[:2] == self.model})]
+        """Revert the operation, except for the sets that a temporary change has dropped."""
+        dropped = {
+            name
+            for app_label, model_name, name in context.dropped
+            if (app_label, model_name) == self.model
+        }
+        return [self._without(dropped)]
 
     def _without(self, dropped: Set[Any]) -> Operation:
         declared = get_unique_sets(self.operation.option_value)

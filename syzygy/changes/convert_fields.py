@@ -27,7 +27,7 @@ class ConvertFieldsChange(Change):
     operation: ConvertFields
 
     def validate(self, rollout: Rollout) -> None:
-        """Refuse it if the old release has the new fields, too."""
+        """Refuse it if the old release already has the new fields."""
         if self.has_old_release_both_sides(rollout):
             names = ", ".join(self.operation.forwards)
             raise CommandError(

@@ -53,7 +53,8 @@ class RunSQLChange(Change):
     def destroys_data(self, context: Context, *, is_backward: bool) -> bool:
         """Return whether the SQL drops a table or a column, or deletes rows."""
         sql = (self.operation.reverse_sql if is_backward else self.operation.sql) or ""
-        if any(found.kind in {"drop_table", "drop_column"} for found in schema_changes(sql)):
+        kinds = (schema_change.kind for schema_change in schema_changes(sql))
+        if any(kind in {"drop_table", "drop_column"} for kind in kinds):
             return True
         return any(text.upper().startswith(("DELETE", "TRUNCATE")) for text in statements(sql))
 
@@ -61,7 +62,9 @@ class RunSQLChange(Change):
         """Return the tables and columns in lower case."""
         sql = self.operation.sql
         parts = sql if isinstance(sql, (list, tuple)) else [sql]
-        text = ";".join(part if isinstance(part, str) else part[0] for part in parts)
+        # A part is a statement, or a pair of a statement and its parameters.
+        texts = [part if isinstance(part, str) else part[0] for part in parts]
+        text = ";".join(texts)
         return {
             (table.lower(), column.lower())
             for table, actions in _ALTER_TABLE.findall(text)

@@ -15,7 +15,7 @@ from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
-from django.db.models import F, Index
+from django.db.models import F, Field, Index
 
 from syzygy.backends import get_backend
 from syzygy.backends.base import SHADOW_INDEX_PREFIX
@@ -43,7 +43,8 @@ class RenameFieldChange(Change):
         """Exchange the names of the column and its shadow column, if it has one."""
         names = self.operation.old_name, self.operation.new_name
         fields = context.actual.models[self.model].fields
-        if any(get_purpose(fields[name]) is Purpose.COPY for name in names if name in fields):
+        purposes = [get_purpose(fields[name]) for name in names if name in fields]
+        if Purpose.COPY in purposes:
             return [ExchangeNames(self.operation.model_name, *names)]
         return [self.operation]
 
@@ -116,21 +117,23 @@ def check_shadow_column(rollout: Rollout, renamed: Renamed) -> None:
         )
 
 
-def _find_obstacle_in_rollout(rollout: Rollout, renamed: Renamed, field: Any) -> str | None:
+def _find_obstacle_in_rollout(rollout: Rollout, renamed: Renamed, field: Field) -> str | None:
     names = {renamed.name, renamed.shadow_name}
     for model, name, shadow_name in rollout.schema.shadows:
         is_same_field = (model, name) == (renamed.model, renamed.name)
         if is_same_field and renamed not in rollout.schema.shadows:
             return f"it still has the shadow column {shadow_name}"
     operations = rollout.get_operations(renamed.model)
-    own = [operation for operation in operations if getattr(operation, "name", None) in names]
-    alterations: list[Any] = [each for each in own if isinstance(each, ops.AlterField)]
-    is_removed = any(isinstance(operation, ops.RemoveField) for operation in own)
+    on_field = [operation for operation in operations if getattr(operation, "name", None) in names]
+    alterations = [operation for operation in on_field if isinstance(operation, ops.AlterField)]
+    is_removed = any(isinstance(operation, ops.RemoveField) for operation in on_field)
     if is_removed or any(alteration.field.has_db_default() for alteration in alterations):
         # The sync triggers would take the default for a value that a release has written.
         return "it is removed or gets a db_default in the same rollout"
     renames = [operation for operation in operations if isinstance(operation, ops.RenameField)]
-    if names & {each.old_name for each in renames} & {each.new_name for each in renames}:
+    old_names = {rename.old_name for rename in renames}
+    new_names = {rename.new_name for rename in renames}
+    if names & old_names & new_names:
         return "it is renamed twice, or another column gets its name"
     nullable = {alteration.name: alteration.field.null for alteration in alterations}
     becomes_required = field.null and not nullable.get(renamed.name, True)
@@ -179,9 +182,15 @@ def get_shadow_indexes(options: Any, shadow_names: Mapping[str, str]) -> Iterato
     """
     fields = [options.get_field(name) for name in shadow_names]
     unique_sets = [*options.unique_together, *([field.name] for field in fields if field.unique)]
-    unique_sets += [each.fields for each in options.total_unique_constraints if not each.deferrable]
+    unique_sets += [
+        constraint.fields
+        for constraint in options.total_unique_constraints
+        if not constraint.deferrable
+    ]
     indexes = [*options.indexes, *(UniqueIndex(fields=names) for names in unique_sets)]
-    indexes += [Index(fields=[each.name]) for each in fields if each.db_index and not each.unique]
+    indexes += [
+        Index(fields=[field.name]) for field in fields if field.db_index and not field.unique
+    ]
     for index in indexes:
         moved = move_index(index, shadow_names)
         if moved.fields != index.fields:
@@ -191,22 +200,23 @@ def get_shadow_indexes(options: Any, shadow_names: Mapping[str, str]) -> Iterato
 
 
 class UniqueIndex(Index):
-    """A unique index, which is no constraint."""
+    """A unique index without a constraint."""
 
     def create_sql(self, model: Any, schema_editor: Any, using: str = "", **options: Any) -> Any:
-        """Return the statement that makes it."""
+        """Return the statement that creates the index."""
         sql = schema_editor.sql_create_index.replace("CREATE ", "CREATE UNIQUE ", 1)
         return super().create_sql(model, schema_editor, using, sql=sql, **options)
 
 
 class ExchangeNames(ops.RenameField):
-    """Renames a field whose new name a shadow field has, which gets the old one."""
+    """Renames a field by exchanging its name with that of its shadow field."""
 
     def state_forwards(self, app_label: str, state: ProjectState) -> None:
         """Exchange the names of both fields."""
         old, new, model = self.old_name, self.new_name, self.model_name_lower
-        for one, other in ((new, "syzygy_name"), (old, new), ("syzygy_name", old)):
-            state.rename_field(app_label, model, one, other)
+        state.rename_field(app_label, model, new, "syzygy_name")
+        state.rename_field(app_label, model, old, new)
+        state.rename_field(app_label, model, "syzygy_name", old)
         move_indexes(state, (app_label, model), old, new)
 
     def database_forwards(self, app_label: str, schema_editor: Any, *states: Any) -> None:
@@ -237,7 +247,7 @@ class RemoveShadowField(ops.RemoveField):
         self.renamed = renamed
 
     def database_forwards(self, app_label: str, schema_editor: Any, *states: Any) -> None:
-        """Drop them."""
+        """Drop the sync triggers, the indexes and the column."""
         conversion = get_conversion(schema_editor.connection, self.renamed, states[0])
         backend = conversion.backend
         for statement in backend.get_drop_triggers_sql(conversion.find_trigger_name()):

@@ -76,7 +76,11 @@ class AheadPlanner:
             return
         # Another deployment may be halfway through its temporary changes.
         plan = make_plan(self.planner, validates=False)
-        runs = [(n, run) for n, each in enumerate(plan) if (run := each.step.migration_run)]
+        runs = [
+            (position, planned.step.migration_run)
+            for position, planned in enumerate(plan)
+            if planned.step.migration_run
+        ]
         filled: list[Migration] = []
         for position, run in runs:
             migration = run.migration
@@ -102,15 +106,15 @@ class AheadPlanner:
     ) -> Job:
         job, planned = Job(migration), plan[position]
         job.remarks += [f"Left to migrate: {lock.sentence}" for lock in planned.long_locks]
-        preceding = takewhile(lambda each: not each.step.source, reversed(plan[:position]))
-        is_slow = any(each.step.owner == job.key and each.slow_work for each in preceding)
+        preceding = takewhile(lambda earlier: not earlier.step.source, reversed(plan[:position]))
+        is_slow = any(earlier.step.owner == job.key and earlier.slow_work for earlier in preceding)
         source = planned.step.source
         if not (is_slow and source):
             return job
         if filled:
             job.remarks.append(f"Left to migrate: it follows the data migration {filled[-1]}.")
             return job
-        later = [each for each in plan[position + 1 :] if each.step.migration_run]
+        later = [following for following in plan[position + 1 :] if following.step.migration_run]
         selection = _Selection(
             self.database,
             _get_statements(plan[:position]),
@@ -162,9 +166,10 @@ class AheadPlanner:
             return
         fields = select_renamed(rollout)
         owners = {renames.find_owner(rollout, renamed) for renamed in fields}
-        last = [key for key in map(get_key, self.planner.order) if key in owners][-1:]
+        owners_in_order = [key for key in map(get_key, self.planner.order) if key in owners]
+        is_last_owner = owners_in_order[-1:] == [job.key]
         tables = {get_table(renamed.model, rollout.schema.models.models) for renamed in fields}
-        if last == [job.key] and any(map(self.database.is_large, tables)):
+        if is_last_owner and any(map(self.database.is_large, tables)):
             job.preparation = partial(
                 renames.add_shadow_columns, planner.database, rollout, is_ahead=True
             )
@@ -215,7 +220,8 @@ class AheadPlanner:
 
 
 def _is_data_migration(migration: Migration) -> bool:
-    return any(find_code(each, migration.app_label) for each in flatten(migration.operations))
+    operations = flatten(migration.operations)
+    return any(find_code(operation, migration.app_label) for operation in operations)
 
 
 def _get_statements(plan: Sequence[PlannedStep]) -> list[Statement]:
@@ -312,4 +318,7 @@ class _Selection:
         columns = [unquote(foreign_key.get("column"))]
         target = unquote(foreign_key.get("to_table")), unquote(foreign_key.get("to_column"))
         constraints = self.database.backend.read_table(foreign_key.table).constraints.values()
-        return any((c["columns"], c["foreign_key"]) == (columns, target) for c in constraints)
+        return any(
+            constraint["columns"] == columns and constraint["foreign_key"] == target
+            for constraint in constraints
+        )

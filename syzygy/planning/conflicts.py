@@ -32,7 +32,8 @@ def redefines_table(editor: Any, statement: Statement, table: str) -> bool:
     That has to be assumed of DDL that Django hasn't built from a template, such as ``RunSQL``.
     """
     if not statement.template:
-        is_named = re.search(rf"\b{re.escape(table)}\b", statement.sql, re.IGNORECASE) is not None
+        pattern = rf"\b{re.escape(table)}\b"
+        is_named = re.search(pattern, statement.sql, re.IGNORECASE) is not None
         return is_named and statement.matches(r"\b(CREATE|ALTER|DROP) TABLE\b")
     templates = {editor.sql_rename_column, editor.sql_rename_table, editor.sql_delete_table}
     tables = {statement.table, unquote(statement.get("new_table"))}

@@ -109,7 +109,7 @@ class Synchronizer:
         self._tried: set[ConvertFields] = set()  # Those that can convert every row.
 
     def select(self, rollout: Rollout) -> None:
-        """Choose the conversions that get sync triggers: the old release lacks their new fields."""
+        """Choose the conversions that get sync triggers: the old release has only one side."""
         migrations = [*self.loader.get_unapplied(), *self.schedule.planned]
         for app_label, operation in find_conversions(migrations):
             if not _get_change(app_label, operation).has_old_release_both_sides(rollout):
@@ -188,7 +188,7 @@ class Synchronizer:
         """Return whether a migration follows one that this command has yet to apply."""
         if self.schedule.is_backward:
             return False
-        running = {(each.app_label, each.name) for each in self.schedule.running}
+        running = {(other.app_label, other.name) for other in self.schedule.running}
         pending = running - self.loader.applied_migrations.keys()
         ancestors = self.loader.graph.forwards_plan((migration.app_label, migration.name))
         return not pending.isdisjoint(ancestors)

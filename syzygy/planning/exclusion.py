@@ -36,7 +36,11 @@ def name_migration_lock(key: MigrationKey) -> str:
 
 def find_table_locks(migration: Migration, state: ProjectState) -> set[str]:
     """Return the locks of the tables in ``state`` that a migration alters or builds objects on."""
-    operations = [each for each in flatten(migration.operations) if not _adds_plain_column(each)]
+    operations = [
+        operation
+        for operation in flatten(migration.operations)
+        if not _adds_plain_column(operation)
+    ]
     models = {model_key(operation, migration.app_label) for operation in operations}
     return {
         name_table_lock(get_table(key, state.models))

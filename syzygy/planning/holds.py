@@ -1,6 +1,6 @@
 """Holds back the migrations that drop columns and tables, for ``MIGRATION_DROP_DELAY``.
 
-A held migration is a postponed migration that ``migrate`` postpones, too. So its columns keep their
+A held migration is a postponed migration that ``migrate`` also postpones. So its columns keep their
 temporary defaults, and later migrations overtake it. The journal has an entry for each column and
 table that it is going to drop, whose age is the time since the rollout ended.
 """
@@ -86,13 +86,16 @@ class HoldPolicy:
         since = {row.owner: row.since for row in self.database.journal.get_held_drops()}
         holds: dict[Key, Hold] = {}
         for migration in migrations:
-            key, now = get_key(migration), timezone.now()
-            until = get_due_time(since.get(key, now))
-            if drops[key] and until > now:
+            key = get_key(migration)
+            current_time = timezone.now()
+            until = get_due_time(since.get(key, current_time))
+            if drops[key] and until > current_time:
                 holds[key] = Hold(migration, drops[key], until, is_new=key not in since)
             elif blockers := find_blockers(self.loader.graph, key, holds):
-                holds[key] = Hold(migration, follows=holds[blockers[-1]].follows or blockers[-1])
-        self._refuse_reused_names(migrations, {key: hold.names for key, hold in holds.items()})
+                blocker = blockers[-1]
+                holds[key] = Hold(migration, follows=holds[blocker].follows or blocker)
+        held_names: dict[Key, Collection[Name]] = {key: hold.names for key, hold in holds.items()}
+        self._refuse_reused_names(migrations, held_names)
         self._refuse_needed(migrations, holds)
         return list(holds.values())
 
@@ -114,7 +117,8 @@ class HoldPolicy:
     def _refuse_reused_names(
         self, migrations: Sequence[Migration], held_names: dict[Key, Collection[Name]]
     ) -> None:
-        if not any(held_names.values()) or held_names.keys() >= set(map(get_key, migrations)):
+        are_all_held = all(get_key(migration) in held_names for migration in migrations)
+        if are_all_held or not any(held_names.values()):
             return
         state = copy_models(self.state)
         for migration in migrations:
@@ -221,7 +225,9 @@ class _DropFinder:
 
 def may_drop(migrations: Iterable[Migration]) -> bool:
     """Return whether any operation removes a field or a model. That is quick to tell."""
-    operations = flatten(operation for each in migrations for operation in each.operations)
+    operations = flatten(
+        operation for migration in migrations for operation in migration.operations
+    )
     return any(isinstance(operation, DeleteModel | RemoveField) for operation in operations)
 
 

@@ -1,4 +1,4 @@
-"""Warns of the steps that block a large table for long, and refuses those above the size limit."""
+"""Warns of long locks on large tables, and refuses those above the size limit."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -47,7 +47,8 @@ class LongLockGuard:
                 'To accept the lock, run the command with "--allow-long-locks" while few clients '
                 'use the table, or add "allow_long_locks = True" to the class of the migration.'
             )
-            raise CommandError("\n".join([heading, *refused, f"{outcome} {advice}", acceptance]))
+            lines = [heading, *refused, f"{outcome} {advice}", acceptance]
+            raise CommandError("\n".join(lines))
         for planned in plan:
             for lock in planned.long_locks:
                 if (planned.step.owner, lock.table) not in self._announced:
@@ -63,7 +64,7 @@ def describe_postponed_locks(pre_deploy: Planner) -> Iterator[str]:
     database, schedule = pre_deploy.database, pre_deploy.schedule
     if not (schedule.waiting and database.backend.has_large_table()):
         return
-    # A held migration takes its lock, too, only later.
+    # A held migration also takes its lock, only later.
     planner = Planner(database.connection, replace(pre_deploy.request, ignores_drop_delay=True))
     try:
         planner.select(pre_deploy.targets)

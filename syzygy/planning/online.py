@@ -1,7 +1,7 @@
 """The steps that do the slow part of a migration on a large table ahead, without a long lock.
 
 They replace NULLs in batches, and on PostgreSQL build indexes, validate constraints, and fill
-shadow columns for new types. What is left then takes the place of Django's statements. Each object
+shadow columns for new types. The remaining SQL then replaces Django's statements. Each object
 is in the journal until the migration adopts it, so that the next run goes on after an interruption.
 
 The names of tables and columns are quoted here, as they come from Django's statements.
@@ -86,7 +86,8 @@ class Preparation:
 
     def steps(self, collected: CollectedSQL, state: ProjectState) -> Steps:
         """Yield the steps for the SQL of a migration, which leaves the database in ``state``."""
-        statements = self._statements = [each for each in collected.statements if each.template]
+        statements = [statement for statement in collected.statements if statement.template]
+        self._statements = statements
         # In a preview, the earlier steps that the failed operation needs haven't run.
         if collected.failure and not self.database.forecast.statements:
             self.obstacle = f"its SQL isn't known in advance: {collected.failure}"
@@ -106,7 +107,7 @@ class Preparation:
         for type_change in type_changes:
             yield from self._verify_shadow_columns(type_change)
 
-    # What is left for the migration.
+    # The statements that the migration itself still runs.
 
     def get_replacements(self) -> dict[str, Callable[[], Iterable[str] | None]]:
         """Return the ``replacements`` for the migration's schema editor."""
@@ -124,7 +125,7 @@ class Preparation:
     def get_lock_sql(self, statements: Sequence[Statement]) -> list[str]:
         """Return what locks the altered tables before their columns or partitions are altered.
 
-        Tables that others refer to come first. Releases write to them in that order, too, and in
+        Tables that others refer to come first. Releases also write to them in that order, and in
         another order each would wait for the other.
         """
         if not (self._shadow_columns or self._locked_first):
@@ -192,7 +193,9 @@ class Preparation:
                 self.obstacle = f"the new type can't be tried on a temporary table: {error}"
             else:
                 name = unquote(table)
-                is_changed = any(forecast.mentions(name, each.column) for each in change.columns)
+                is_changed = any(
+                    forecast.mentions(name, shadow.column) for shadow in change.columns
+                )
                 if is_changed or (change.columns and forecast.changes_constraints(name)):
                     self.caveats.append(f"what depends on the columns of {name} is looked up later")
                 if change.columns:
@@ -242,7 +245,7 @@ class Preparation:
                 f"Add a shadow column for the new type of {table}.{column} "
                 f"(this may need {disk} of disk for a while)"
             )
-            statements = [*(found.drop_sql for found in stale), *shadow.create_sql]
+            statements = [*(leftover.drop_sql for leftover in stale), *shadow.create_sql]
             yield self.database.make_sql_step(description, statements, self.owner, table)
         yield self._record_done(row)
 
@@ -290,7 +293,8 @@ class Preparation:
             else:
                 yield from self._check_backfill(table, values)
             if table not in self._blocked:
-                self._backfills.update({(table, each.get("column")): each for each in backfills})
+                for backfill in backfills:
+                    self._backfills[table, backfill.get("column")] = backfill
 
     def _find_backfill_values(
         self, table: str, backfills: list[Statement], state: ProjectState
@@ -379,7 +383,8 @@ class Preparation:
 
     def _backfill_latest(self, backfill: Statement) -> Steps:
         """Replace the few NULLs that were written before the NOT NULL check was added."""
-        table, column = unquote(backfill.get("table")), unquote(backfill.get("column"))
+        table = unquote(backfill.get("table"))
+        column = unquote(backfill.get("column"))
 
         def run() -> None:
             self._count_filled(backfill, self.backend.execute(backfill.sql))
@@ -442,7 +447,7 @@ class Preparation:
             self._replacements[backfill.key] = _Replacement([], skip)
 
     def _finish(self, recipe: Recipe) -> list[str] | None:
-        """Return what is left of a recipe, or ``None`` if its objects no longer exist."""
+        """Return the remaining part of a recipe, or ``None`` if its objects no longer exist."""
         # An earlier statement of the migration may have dropped them with a column.
         for build in recipe.builds:
             if not online.find_objects(self.backend, build.table, build.temporary_name):
@@ -478,7 +483,8 @@ class Preparation:
     def _add_column(self, addition: Statement) -> Steps:
         """Add a new column ahead, so that its index or its constraint can be built."""
         journal = self.database.journal
-        table, column = unquote(addition.get("table")), unquote(addition.get("column"))
+        table = unquote(addition.get("table"))
+        column = unquote(addition.get("column"))
         digest = online.get_temporary_name(addition.key)
         row = self._note(Kind.PREBUILT_COLUMN, table, column, {"statement": digest})
         self._harmless.add(row.key)
@@ -532,7 +538,7 @@ class Preparation:
             statements = [build.validation]
             if build.is_index:
                 description = f"Build the index {name} on {_for_people(table)} concurrently"
-                statements = [*(found.drop_sql for found in existing), build.validation]
+                statements = [*(leftover.drop_sql for leftover in existing), build.validation]
             step = make_step(description, statements)
             if build.partitions:  # All rows have been read by now.
                 step = replace(step, statements=[replace(step.statements[0], is_prepared=True)])
@@ -543,8 +549,10 @@ class Preparation:
     def _validate(self, build: Build) -> None:
         def attempt() -> None:
             if build.is_index:  # A build that has failed leaves an invalid index.
-                for found in online.find_objects(self.backend, build.table, build.temporary_name):
-                    self.backend.execute_ddl(found.drop_sql)
+                for leftover in online.find_objects(
+                    self.backend, build.table, build.temporary_name
+                ):
+                    self.backend.execute_ddl(leftover.drop_sql)
             with self.backend.without_time_limits(is_atomic=not build.is_index):
                 self.backend.execute_ddl(build.validation)
 
@@ -660,8 +668,9 @@ def drop_prebuilt(database: Database, rows: Sequence[TemporaryChange]) -> Steps:
     """Drop prebuilt objects, the newest first, and delete their entries in the journal."""
     for row in reversed(rows):
         if statements := _get_drop_sql(database, row):
-            description = f"Drop the {row.key.kind.value} {row.key.table}.{row.key.column}"
-            yield database.make_sql_step(description, statements, row.owner, row.key.table)
+            kind, table, name = row.key
+            description = f"Drop the {kind.value} {table}.{name}"
+            yield database.make_sql_step(description, statements, row.owner, table)
         yield Record(partial(database.journal.delete_change, row))
 
 
@@ -701,9 +710,8 @@ def _get_drop_sql(database: Database, row: TemporaryChange) -> list[str]:
     backend = database.backend
     kind, table, name = row.key
     if kind is not Kind.PREBUILT_COLUMN:
-        return [
-            found.drop_sql for found in online.find_objects(backend, backend.quote(table), name)
-        ]
+        objects = online.find_objects(backend, backend.quote(table), name)
+        return [prebuilt.drop_sql for prebuilt in objects]
     # A column of that name with another number isn't the one that Syzygy has added.
     if online.find_column_number(backend, table, name) != row.definition["number"]:
         return []

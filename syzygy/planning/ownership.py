@@ -70,12 +70,12 @@ def for_app(loader: Loader, schedule: Schedule, targets: Iterable[Key]) -> Owner
 def for_target(
     loader: Loader, schedule: Schedule, targets: Collection[Key], *, moves_forward: bool
 ) -> Ownership:
-    """Return what ``migrate APP NAME`` owns. It abandons the app's later migrations, too."""
-    own = for_app(loader, schedule, targets)
+    """Return what ``migrate APP NAME`` owns. It also abandons the app's later migrations."""
+    of_app = for_app(loader, schedule, targets)
     abandoned_apps = {app_label for app_label, _ in targets}
-    kept = set(own.kept)
+    kept = set(of_app.kept)
     if schedule.is_backward:
         abandoned_apps.update(migration.app_label for migration, _ in schedule.now)
     elif moves_forward:  # It goes forward step by step, and the later migrations may follow.
-        kept.update(loader.get_known().difference(own.migrations))
-    return Ownership(own.migrations, abandoned_apps, kept)
+        kept.update(loader.get_known().difference(of_app.migrations))
+    return Ownership(of_app.migrations, abandoned_apps, kept)

@@ -131,7 +131,7 @@ def _preview(planner: Planner, *, validates: bool) -> Any:
     """Yield the steps of a planner, and let it go on as if each had run."""
     database = planner.database
     forecast = database.forecast
-    is_behind = False  # Whether the database lacks what a step so far would have changed.
+    is_behind = False  # Whether an earlier step would have changed the database.
     with ExitStack() as stack:
         for connection in connections.all():
             stack.enter_context(connection.execute_wrapper(_refuse_writes))
@@ -172,14 +172,15 @@ def _list_remaining_migrations(planner: Planner, reason: str) -> Iterator[Step]:
         is_applied = (migration.app_label, migration.name) in planner.loader.applied_migrations
         if is_applied != is_backward:
             continue
-        changes = [get_change(each, migration.app_label) for each in flatten(migration.operations)]
+        operations = flatten(migration.operations)
+        changes = [get_change(operation, migration.app_label) for operation in operations]
         yield Step(
             StepKind.MIGRATION,
             "; ".join(operation.describe() for operation in migration.operations),
             _do_nothing,
             get_key(migration),
             is_destructive=any(
-                each.destroys_data(context, is_backward=is_backward) for each in changes
+                change.destroys_data(context, is_backward=is_backward) for change in changes
             ),
             caveats=caveats,
             migration_run=MigrationRun(migration, is_backward),

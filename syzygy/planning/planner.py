@@ -67,7 +67,7 @@ class Request:
 
 
 class Planner:
-    """Plans what is left after the rollout, and makes all columns as strict as they are declared.
+    """Plans the post-deploy stage, and makes all columns as strict as they are declared.
 
     :meth:`select` makes the ``schedule``, and :meth:`steps` follows it. After the last step,
     ``state`` has the models as their tables are, and ``violated`` what existing rows don't allow.
@@ -339,8 +339,8 @@ class Planner:
         if self.schedule.is_backward:
             return
         # No release uses the old names any more, or inserts rows without the new fields.
-        own = self._find_own_shadows(schema)
-        yield from renames.drop_shadow_columns(self.database, schema, own, is_contract=True)
+        shadows = self._find_own_shadows(schema)
+        yield from renames.drop_shadow_columns(self.database, schema, shadows, is_contract=True)
         if self.schedule.now:
             keys = schema.changed_keys
             yield from temporary.fill_unique_fields(self.database, schema, keys, is_optional=False)
@@ -356,8 +356,8 @@ class Planner:
         yield from temporary.fill_unique_fields(database, schema, parts, is_optional=False)
         self.violated = yield from temporary.restore(database, schema, parts)
         # On the way back, these are the names of the newer release.
-        own = self._find_own_shadows(schema)
-        yield from renames.drop_shadow_columns(database, schema, own, is_contract=False)
+        shadows = self._find_own_shadows(schema)
+        yield from renames.drop_shadow_columns(database, schema, shadows, is_contract=False)
         yield Record(partial(schema.forget_ended, is_own))
 
         obsolete = self.find_obsolete_prebuilt()
@@ -376,7 +376,8 @@ class Planner:
             return key in self.undo.entries
         if not self.is_final or (self.schedule.planned and not self.schedule.is_backward):
             return False
-        return key[0] in {self.request.app_label, *(m.app_label for m in self.schedule.planned)}
+        planned_apps = {migration.app_label for migration in self.schedule.planned}
+        return key[0] == self.request.app_label or key[0] in planned_apps
 
     def find_obsolete_prebuilt(self) -> list[TemporaryChange]:
         """Return the objects that ``backfill`` has built, and that this command drops."""
@@ -393,7 +394,9 @@ class Planner:
         if not schema.shadows:
             return []
         in_use = {*self.loader.applied_migrations, *map(get_key, self.order)}
-        in_use.update(key for each in self.database.journal.get_open() for key in each.migrations)
+        in_use.update(
+            key for rollout in self.database.journal.get_open() for key in rollout.migrations
+        )
         rows = schema.shadows.items()
         unused = [renamed for renamed, row in rows if row.ahead and row.owner not in in_use]
         if self.schedule.is_backward:
@@ -460,7 +463,11 @@ class Planner:
         staying = {key for key in held if not owned.owns_migration(key)}
         pending = set(self.loader.get_unapplied())
         in_order = [migration for migration, _ in self.history.get_full_plan()]
-        return [each for each in in_order if each in pending and get_key(each) in staying]
+        return [
+            migration
+            for migration in in_order
+            if migration in pending and get_key(migration) in staying
+        ]
 
     def _find_own_shadows(self, schema: TransitionalSchema) -> list[Renamed]:
         """Return the renamed fields whose shadow columns this command may drop."""
@@ -477,9 +484,8 @@ class Planner:
         ``declared`` is the state before them as the files have it, ``actual`` as the database has.
         """
         running = set(self.schedule.running)
-        in_order = (
-            [each for each, _ in self.history.get_full_plan() if each in running] if running else []
-        )
+        full_plan = self.history.get_full_plan() if running else []
+        in_order = [migration for migration, _ in full_plan if migration in running]
         if self.schedule.is_backward:
             yield from self._revert_all(in_order)
             return self.get_state()
@@ -576,8 +582,8 @@ class Planner:
     def _get_historical_state(self, migration: Migration) -> ProjectState:
         """Return the state before a migration as if no migration had overtaken another."""
         graph, key = self.loader.graph, (migration.app_label, migration.name)
-        predecessors = [(self.loader.get_node(each), False) for each in graph.forwards_plan(key)]
-        successors = [(self.loader.get_node(each), True) for each in graph.backwards_plan(key)]
+        predecessors = [(self.loader.get_node(node), False) for node in graph.forwards_plan(key)]
+        successors = [(self.loader.get_node(node), True) for node in graph.backwards_plan(key)]
         return self.get_state([*predecessors, *successors])
 
     def _precede_migration(self, migration: Migration, state: ProjectState) -> StepsToState:
@@ -591,7 +597,9 @@ class Planner:
             if not (isinstance(operation, AddField) and has_own_values(operation.field)):
                 continue
             model, name = (migration.app_label, operation.model_name_lower), operation.name
-            is_converted = any(name in each.forwards for _, each in find_conversions(self.order))
+            is_converted = any(
+                name in conversion.forwards for _, conversion in find_conversions(self.order)
+            )
             if find_field(state, *model, name) and not is_converted:
                 yield from temporary.fill_unique_field(
                     self.database,
@@ -673,7 +681,7 @@ class Planner:
             if isinstance(operation, RemoveField)
         }
         earlier = self.order[: self.order.index(migration)]
-        converting = [each for each in earlier if find_conversions([each])]
+        converting = [other for other in earlier if find_conversions([other])]
         relaxed = changes.relax(converting, state, self.connection)
         return {key: field for key, field in relaxed.items() if key in removed}
 

@@ -87,7 +87,7 @@ class PreDeployPlanner(Planner):
         if not aliases or not self.request.wait or self.database.is_test:
             return
         # Without any pending migration, lag alone mustn't hold up a deployment. But an earlier run
-        # may have applied migrations that a replica still lacks.
+        # may have applied migrations that a replica hasn't replayed.
         has_rollout = self.schedule.planned or self.loader.get_unapplied()
         wait = replicas.wait_until_replayed if has_rollout else replicas.wait_until_migrated
         run = partial(wait, self.connection, self.request.wait)
@@ -186,7 +186,7 @@ class PreDeployPlanner(Planner):
         yield from self.synchronizer.begin()
 
     def _get_postponed(self) -> list[Migration]:
-        """Return the migrations that one of the two releases has, and the other one lacks."""
+        """Return the migrations that only one of the two releases has."""
         if self.schedule.is_backward:  # They are in the order in which they are reverted.
             return [*reversed(self.schedule.waiting), *self.loader.get_unapplied()]
         return self.schedule.waiting

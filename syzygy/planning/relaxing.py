@@ -37,14 +37,14 @@ def _find_owner(
     part: Any,
 ) -> Key:
     """Return the postponed migration from which on a part has to be this relaxed."""
-    own = [migration for migration in postponed if migration.app_label == key[0]]
+    of_app = [migration for migration in postponed if migration.app_label == key[0]]
     final = TransitionalSchema(database.journal, models, {})
     final.assume({key: part})
-    for count, migration in enumerate(own, start=1):
-        relaxed = changes.relax(own[:count], models, database.connection)
+    for count, migration in enumerate(of_app, start=1):
+        relaxed = changes.relax(of_app[:count], models, database.connection)
         if key in relaxed and not any(final.compare({key: relaxed[key]})):
             return get_key(migration)
-    return get_key(own[-1])
+    return get_key(of_app[-1])
 
 
 def _add_current_relaxations(schema: TransitionalSchema, relaxed_parts: Parts) -> Parts:

@@ -64,19 +64,22 @@ def describe_effect(effect: TableEffect) -> str:
         is_brief = lock.blocks >= Blocks.WRITES and not effect.long_lock
         duration = " for a moment" if is_brief else ""
         clauses.append(f"blocks {_BLOCKS[lock.blocks]}{duration} ({lock.name})")
-    return f"{effect.table} ({_describe_size(effect)}): {', '.join(clauses)}"
+    size = _describe_size(effect)
+    return f"{effect.table} ({size}): {', '.join(clauses)}"
 
 
 def _describe_size(effect: TableEffect) -> str:
     if effect.size is None:
         return "new"
-    rows = "1 row" if effect.size.rows == 1 else f"{effect.size.rows:,} rows"
-    total_bytes = effect.size.total_bytes
-    return rows if total_bytes is None else f"{rows}, {format_bytes(total_bytes)}"
+    count = effect.size.rows
+    rows = "1 row" if count == 1 else f"{count:,} rows"
+    if effect.size.total_bytes is None:
+        return rows
+    return f"{rows}, {format_bytes(effect.size.total_bytes)}"
 
 
 def as_json(plan: Sequence[PlannedStep]) -> list[dict[str, Any]]:
-    """Return the steps of a plan. Each has the keys of its most affected table, too."""
+    """Return the steps of a plan. Each also has the keys of its most affected table."""
     steps = []
     for planned in plan:
         step = planned.step

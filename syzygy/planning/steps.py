@@ -138,7 +138,7 @@ class Database:
         return self.is_large(table) and is_above_lock_limit(self.backend.read_size(name))
 
     def is_guarded(self, table: str, *, allows_long_locks: bool) -> bool:
-        """Return whether the server is told to refuse a statement that locks a table for long.
+        """Return whether the server is told to refuse a statement that takes a long lock.
 
         ``allows_long_locks`` is that of the statement's step.
         """
@@ -174,7 +174,7 @@ def is_above_lock_limit(size: TableSize | None) -> bool:
 def make_backfill_step(
     description: str, run: Callable[[], object], owner: MigrationKey | None, table: str, sql: str
 ) -> Step:
-    """Return a step that updates rows in batches. ``sql`` lacks the range of keys of a batch."""
+    """Return a step that updates rows in batches. ``sql`` omits the range of keys of a batch."""
     statement = Statement(sql, parts={"table": table})
     accesses = [Access(table, ROW_LOCKS, Work.SCAN)]
     return Step(StepKind.BACKFILL, description, run, owner, table, [statement], accesses)

@@ -1,4 +1,4 @@
-"""The steps that make and end temporary changes of columns and constraints."""
+"""The steps that create and remove temporary changes of columns and constraints."""
 
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import replace
@@ -8,6 +8,7 @@ from typing import Any
 from django.db import DatabaseError, DataError
 from django.db.migrations import AlterField, Migration
 from django.db.migrations.operations.base import Operation
+from django.db.models import Field
 
 from syzygy.backends.errors import is_caused_by_rows
 from syzygy.journal import Kind, MigrationKey
@@ -32,7 +33,7 @@ from syzygy.transitional.schema import TransitionalSchema
 # An operation that alters the transitional schema, with the label of its app.
 Alter = tuple[str, Operation]
 
-# How a step is described that makes a temporary change, and one that ends it.
+# The descriptions of the step that creates a temporary change, and of the step that removes it.
 _DESCRIPTIONS = {
     Kind.TEMPORARY_DEFAULT: ("give {} a temporary default", "drop the temporary default of {}"),
     Kind.DROPPED_NOT_NULL: ("allow NULL in {}", "restore NOT NULL on {}"),
@@ -75,8 +76,9 @@ def _describe(before: Differences, after: Differences) -> str:
     clauses = []
     for key in {**before, **after}:
         if before.get(key) != after.get(key):
-            making, ending = _DESCRIPTIONS[key.kind]
-            clauses.append((making if key in after else ending).format(f"{key.table}.{key.column}"))
+            creation, removal = _DESCRIPTIONS[key.kind]
+            template = creation if key in after else removal
+            clauses.append(template.format(f"{key.table}.{key.column}"))
     text = "; ".join(clauses)
     return text[:1].upper() + text[1:]
 
@@ -92,10 +94,9 @@ def restore(
         failed = yield from attempt(part)
         rejected += failed
         if failed and isinstance(key[2], str) and not part.many_to_many:
-            # Come as close to the field as the rows allow.
-            failed_with_null = yield from attempt(
-                change(part, null=find_field(schema.state, *key).null)
-            )
+            # Restore the field except for NOT NULL. If that also fails, restore only its default.
+            current = find_field(schema.state, *key)
+            failed_with_null = yield from attempt(change(part, null=current.null))
             if failed_with_null:
                 current = find_field(schema.state, *key)
                 yield from attempt(change(current, db_default=part.db_default))
@@ -158,7 +159,7 @@ def _check_rounding(
 def fill_unique_fields(
     database: Database, schema: TransitionalSchema, keys: Iterable[PartKey], *, is_optional: bool
 ) -> Steps:
-    """Yield the steps that give each row a value of its own in these fields, if they need one."""
+    """Yield the steps that give each row a distinct value in these fields, if they need one."""
     owners = {key: row.owner for key, row in schema.changes}
     for key in keys:
         field = find_field(schema.models, *key)
@@ -169,7 +170,7 @@ def fill_unique_fields(
 
 
 def fill_unique_field(
-    database: Database, model: Any, name: str, field: Any, owner: MigrationKey | None
+    database: Database, model: Any, name: str, field: Field, owner: MigrationKey | None
 ) -> Iterator[Step]:
     """Yield the step that replaces each NULL in a model's field with a new default of ``field``."""
     if not Operation().allow_migrate_model(database.connection.alias, model):
@@ -177,6 +178,7 @@ def fill_unique_field(
     table, column = model._meta.db_table, model._meta.get_field(name).column
     quoted = database.backend.quote(column)
     run = partial(batches.fill_defaults, database.connection, model, name, field)
-    sql = f"UPDATE {database.backend.quote(table)} SET {quoted} = %s WHERE {quoted} IS NULL"
+    quoted_table = database.backend.quote(table)
+    sql = f"UPDATE {quoted_table} SET {quoted} = %s WHERE {quoted} IS NULL"
     description = f"Give each row a distinct value in {table}.{column}"
     yield make_backfill_step(description, run, owner, table, sql)

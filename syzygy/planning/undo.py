@@ -1,4 +1,4 @@
-"""Finds what ``migrate --undo`` reverts, and refuses code that came back without that."""
+"""Selects the migrations that ``migrate --undo`` reverts, and detects a rollback without it."""
 
 from dataclasses import dataclass
 from datetime import datetime
@@ -6,6 +6,7 @@ from typing import Any
 
 from django.conf import settings
 from django.core.management import CommandError
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.operations.base import Operation
@@ -33,7 +34,7 @@ class Undo:
 
     @property
     def entries(self) -> dict[Key, Entry]:
-        """The migrations of these rollouts. Those of an undone one may have gone out again."""
+        """The migrations of these rollouts. Those of an undone rollout may have been redeployed."""
         return {
             key: entry
             for rollout in self.rollouts
@@ -90,8 +91,8 @@ def _read_time(text: str) -> datetime:
     if not settings.USE_TZ:
         time = time.replace(tzinfo=None)
     if time > timezone.now():
-        now = format_time(timezone.now())
-        raise CommandError(f'--undo "{text}" is in the future: it is {now}.', returncode=2)
+        current_time = format_time(timezone.now())
+        raise CommandError(f'--undo "{text}" is in the future: it is {current_time}.', returncode=2)
     return time
 
 
@@ -99,7 +100,7 @@ def plan_undo(undo: Undo, loader: MigrationLoader, full_plan: Plan) -> Plan:
     """Return the plan that reverts these rollouts. ``full_plan`` is that of all migrations.
 
     Raises ``CommandError`` if that would also revert a migration of an earlier rollout, or if this
-    release lacks a file of a rollout that is complete, and whose undo hasn't begun.
+    release is missing a migration of a rollout that is complete, and whose undo hasn't begun.
     """
     nodes: dict[Any, Any] = loader.graph.nodes
     entries = undo.entries
@@ -118,14 +119,19 @@ def plan_undo(undo: Undo, loader: MigrationLoader, full_plan: Plan) -> Plan:
                     "Run the command with the release that applied the migration."
                 )
     for key in reverted:
-        for other in applied.intersection(loader.graph.backwards_plan(key)) - reverted:
-            if not may_overtake(nodes[other], nodes[key]):
+        migration = nodes[key]
+        dependents = applied.intersection(loader.graph.backwards_plan(key))
+        for dependent_key in dependents - reverted:
+            dependent = nodes[dependent_key]
+            if not may_overtake(dependent, migration):
                 raise CommandError(
-                    f"{nodes[other]} depends on {nodes[key]}, but isn't part of {undo.describe()}. "
+                    f"{dependent} depends on {migration}, but isn't part of {undo.describe()}. "
                     "Nothing was undone."
                 )
     return [
-        (each, True) for each, _ in reversed(full_plan) if (each.app_label, each.name) in reverted
+        (migration, True)
+        for migration, _ in reversed(full_plan)
+        if (migration.app_label, migration.name) in reverted
     ]
 
 
@@ -148,28 +154,63 @@ def _find_replacement(key: Key, entries: dict[Key, Entry], loader: MigrationLoad
 def check_columns(loader: MigrationLoader, models: ProjectState) -> None:
     """Raise ``CommandError`` if a newer release has left tables that these models can't use."""
     connection: Any = loader.connection
-    applied: dict[Key, Any] = MigrationRecorder(connection).applied_migrations()
+    newer_migrations = _find_newer_migrations(loader, connection)
+    if not newer_migrations:
+        return
+    tables_with_shadow_columns = {
+        change.key.table
+        for change in Journal(connection).get_changes()
+        if change.key.kind is Kind.SHADOW_COLUMN
+    }
+    for model in models.apps.get_models():
+        app_label = model._meta.app_label
+        table = model._meta.db_table
+        if app_label not in newer_migrations:
+            continue
+        if not Operation().allow_migrate_model(connection.alias, model):
+            continue
+        problem = _find_column_problem(
+            connection, model, has_shadow_columns=table in tables_with_shadow_columns
+        )
+        if problem:
+            raise CommandError(
+                f"This release can't write to {table}, because {problem}. The database has "
+                f"applied {newer_migrations[app_label]}, which this release doesn't have.\n"
+                "To roll back, first run this with the newer release: migrate --pre-deploy --undo\n"
+                f"If other migrations have replaced that migration: migrate {app_label} --prune"
+            )
+
+
+def _find_newer_migrations(
+    loader: MigrationLoader, connection: BaseDatabaseWrapper
+) -> dict[str, str]:
+    """Return the last applied migration of each app, if this release doesn't have its file."""
+    records: dict[Key, Any] = MigrationRecorder(connection).applied_migrations()
     known = loader.graph.nodes.keys() | loader.disk_migrations.keys()
-    # The last one of each app.
-    newest = {key[0]: key for key in sorted(applied, key=lambda key: applied[key].pk)}
-    newer = {key[0]: ".".join(key) for key in newest.values() if key not in known}
-    changes = Journal(connection).get_changes() if newer else []
-    with_copies = {each.key.table for each in changes if each.key.kind is Kind.SHADOW_COLUMN}
-    for model in models.apps.get_models() if newer else ():
-        options: Any = model._meta
-        if options.app_label in newer and Operation().allow_migrate_model(connection.alias, model):
-            columns, _ = get_backend(connection).read_table(options.db_table)
-            own = {field.column for field in options.local_concrete_fields}
-            gone = own - columns.keys() if columns else set()
-            strict = {n for n, each in columns.items() if not each.null_ok and each.default is None}
-            # Triggers fill a column that has its old name, too.
-            if wrong := gone or (options.db_table not in with_copies and strict - own):
-                raise CommandError(
-                    f"This release can't write to {options.db_table}, because the column "
-                    f"{min(wrong)} {'was dropped' if gone else 'is required'}. The database has "
-                    f"applied {newer[options.app_label]}, which this release doesn't have.\n"
-                    "To roll back, first run this with the newer release: "
-                    "migrate --pre-deploy --undo\n"
-                    "If other migrations have replaced that migration: "
-                    f"migrate {options.app_label} --prune"
-                )
+    in_applied_order = sorted(records, key=lambda key: records[key].pk)
+    last_names = dict(in_applied_order)  # A later migration of an app replaces an earlier one.
+    return {
+        app_label: f"{app_label}.{name}"
+        for app_label, name in last_names.items()
+        if (app_label, name) not in known
+    }
+
+
+def _find_column_problem(
+    connection: BaseDatabaseWrapper, model: Any, *, has_shadow_columns: bool
+) -> str | None:
+    """Return why an INSERT with the columns of a model would fail, or ``None``."""
+    columns = get_backend(connection).read_table(model._meta.db_table).columns
+    if not columns:  # The table doesn't exist.
+        return None
+    declared = {field.column for field in model._meta.local_concrete_fields}
+    if dropped := declared - columns.keys():
+        return f"the column {min(dropped)} was dropped"
+    if has_shadow_columns:  # Sync triggers fill a renamed column from its shadow column.
+        return None
+    required = {
+        name for name, column in columns.items() if not column.null_ok and column.default is None
+    }
+    if omitted := required - declared:
+        return f"the column {min(omitted)} is required"
+    return None

@@ -51,7 +51,7 @@ def find_losses(schema: TransitionalSchema, parts: Parts, after: ProjectState) -
     """Return what clients lose when the models become as in ``after``.
 
     ``parts`` has the columns that become as strict as they are declared. A column that no longer
-    allows NULL loses its default, too. This changes ``schema``, so pass a copy.
+    allows NULL also loses its default. This changes ``schema``, so pass a copy.
     """
     columns_before = _find_columns(schema.state)
     required_before = _find_required_columns(schema.state)
@@ -131,7 +131,8 @@ def read_uses(backend: Backend, name: Name) -> list[Use]:
         for query, calls in calls_by_query.items():
             parsed = parse_query(query)
             if parsed.uses(*name) and not parsed.reads_all_columns:  # That is "migrate" itself.
-                digest = sha256(f"{alias} {query}".encode()).hexdigest()[:12]
+                identity = f"{alias} {query}".encode()
+                digest = sha256(identity).hexdigest()[:12]
                 uses.append(Use(digest, int(calls), _get_excerpt(query, column or table)))
     return uses
 
@@ -293,4 +294,5 @@ def _get_excerpt(query: str, word: str = "") -> str:
         return f"{text[:EXCERPT_LENGTH]} ..."
     half = EXCERPT_LENGTH // 2
     end = match.end() + 1  # With the closing quote.
-    return f"{text[:half]} ... {text[end - half : end]} ..."
+    around_match = text[end - half : end]
+    return f"{text[:half]} ... {around_match} ..."

@@ -1,11 +1,12 @@
-"""Fills rows, a few at a time, so that nobody who uses their table has to wait for long.
+"""Updates rows in batches, so that no client has to wait long for a row lock.
 
-Each batch has a transaction of its own. After an interruption, call the same function again: it
-goes on with the rows that are left.
+Each batch has its own transaction. After an interruption, call the same function again: it
+continues with the remaining rows.
 """
 
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 from uuid import UUID
@@ -15,7 +16,7 @@ from django.core.management import CommandError
 from django.db import DatabaseError, connections, models, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.operations.base import Operation
-from django.db.models import ExpressionWrapper, QuerySet
+from django.db.models import ExpressionWrapper, Field, Model, QuerySet
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Random
 from django.db.models.sql import UpdateQuery
@@ -31,23 +32,50 @@ from syzygy.rows.verification import format_key, require_visible_rows
 
 Rows: TypeAlias = "QuerySet[Any]"
 
-# Seconds that a batch may take: for so long somebody may have to wait for one of its rows.
+# The seconds that a batch should take. A client may have to wait that long for one of its rows.
 BATCH_SECONDS = 0.1
 SMALLEST_BATCH = 100
-# How fast batches grow. After one that was quick by chance, a much bigger one takes too long.
+# The most by which a batch exceeds the previous one, which may have been quick only by chance.
 GROWTH = 1.2
-# Rows that are searched at a time for those to fill, so that no query takes long.
+# The most rows that one query searches for the next batch, so that no query is slow.
 STRETCH = 50_000
 
 
 class KeyRange(NamedTuple):
-    """The primary keys ``after`` one, up to and with the ``last``. ``None`` is no limit."""
+    """A range of primary keys. It excludes ``after``, includes ``last``; ``None`` is no limit."""
 
     after: Any = None
     last: Any = None
 
 
 ALL_KEYS = KeyRange()
+
+
+class _Assignment(NamedTuple):
+    """The primary key of a row, the value that it had, and the value that an UPDATE assigns."""
+
+    key: object
+    old_value: object
+    new_value: object
+
+
+@dataclass
+class _BatchSize:
+    """The number of rows in the next batch."""
+
+    rows: int
+    minimum: int
+
+    def adapt(self, seconds: float) -> None:
+        """Move toward ``BATCH_SECONDS``, given how long the last batch took."""
+        factor = min(GROWTH, BATCH_SECONDS / seconds)
+        rows = max(self.minimum, round(self.rows * factor))
+        self.rows = min(rows, STRETCH)
+
+    def bisect(self, rejected_rows: int) -> None:
+        """Halve a batch that the database has rejected, to narrow down the row at fault."""
+        self.rows = rejected_rows // 2
+        self.minimum = 1
 
 
 def fill(
@@ -57,65 +85,83 @@ def fill(
     on_commit: Callable[[int], None] = lambda count: None,
     within: KeyRange = ALL_KEYS,
 ) -> None:
-    """Call ``change`` with one batch of the rows after the other, in the order of their keys.
+    """Call ``change`` with each batch of ``rows``, in the order of their primary keys.
 
-    A batch has as many rows as change in 0.1 seconds. If somebody else has locked one of them, it
-    is rolled back and tried again. ``on_commit`` is called with the number of rows in each batch.
+    A batch has as many rows as change in ``BATCH_SECONDS``. ``smallest`` is its minimum size; 0
+    means ``SMALLEST_BATCH``. If a client has locked one of its rows, the batch is rolled back and
+    retried. ``on_commit`` is called with the number of rows in each batch.
+
     Raises ``CommandError`` with the first row that the database rejects.
     """
     rows = _between(rows, *within)
-    if not (total := rows.count()):
+    total = rows.count()
+    if not total:
         return
     connection = connections[rows.db]
     get_backend(connection).prepare_backfill()
-    table = _between(rows.model._base_manager.using(rows.db), *within)
-    name = table.model._meta.db_table.strip('"`')
-    number = smallest = smallest or SMALLEST_BATCH
-    last = _get_keys(table).last()  # Else it might never catch up with a release.
-    after = end = None
-    start = time.monotonic()
+    all_rows = _between(rows.model._base_manager.using(rows.db), *within)
+    table = rows.model._meta.db_table.strip('"`')
+    minimum = smallest or SMALLEST_BATCH
+    size = _BatchSize(minimum, minimum)
+    # The end is fixed now. Otherwise the loop might never catch up with a release that inserts.
+    last_key = _get_keys(all_rows).last()
+    position = None  # All rows up to this key are done.
+    stretch_end = None  # The search for the next batch stops at this key.
+    started = time.monotonic()
     done = 0
-    while after != last:
+    while position != last_key:
         pause = get_pause(connection)
-        show_progress(_describe_progress(name, done, total, time.monotonic() - start, pause))
+        elapsed = time.monotonic() - started
+        show_progress(_describe_progress(table, done, total, elapsed, pause))
         if pause:
             time.sleep(pause)
             continue
-        # Without the conditions of the rows, the index of the primary key has the answer.
-        stretch = _get_keys(_between(table, after, last))[STRETCH - 1 : STRETCH]
-        end = next(iter(stretch), last) if after == end else end
-        keys = [*_get_keys(_between(rows, after, end))[:number]]
-        until = keys[-1] if len(keys) == number else end
+        if position == stretch_end:
+            stretch_end = _find_stretch_end(all_rows, position, last_key)
+        candidates = _between(rows, position, stretch_end)
+        keys = list(_get_keys(candidates)[: size.rows])
         if not keys:
-            after = until
+            position = stretch_end
             continue
-        begin = time.perf_counter()
+        # A batch that isn't full has all remaining rows of the stretch.
+        batch_end = keys[-1] if len(keys) == size.rows else stretch_end
+        batch_started = time.perf_counter()
         try:
-            _run(change, _between(rows, after, until))
+            _run(change, _between(rows, position, batch_end))
         except DatabaseError as error:
             if connection.needs_rollback or not is_caused_by_rows(error):
                 raise
             if len(keys) == 1:
                 key = format_key(keys[0])
-                raise CommandError(f"Row {key} of {name} can't be changed: {error}") from error
-            number, smallest = len(keys) // 2, 1  # Halves lead to the row that is wrong.
+                raise CommandError(f"Row {key} of {table} can't be changed: {error}") from error
+            size.bisect(len(keys))
             continue
         on_commit(len(keys))
-        after, done = until, done + len(keys)
-        growth = min(GROWTH, BATCH_SECONDS / (time.perf_counter() - begin))
-        number = min(max(smallest, round(number * growth)), STRETCH)
+        position = batch_end
+        done += len(keys)
+        size.adapt(time.perf_counter() - batch_started)
+
+
+def _find_stretch_end(all_rows: Rows, position: object, last_key: object) -> object:
+    """Return the key that is ``STRETCH`` rows after ``position``, but at most ``last_key``.
+
+    ``all_rows`` has no other conditions, so the query reads only the index of the primary key.
+    """
+    keys = _get_keys(_between(all_rows, position, last_key))
+    return next(iter(keys[STRETCH - 1 : STRETCH]), last_key)
 
 
 def _describe_progress(table: str, done: int, total: int, elapsed: float, pause: float) -> str:
     text = f"{table}: {done:,} of {total:,} rows"
     if done:
-        text += f", {format_duration(elapsed * max(0, total / done - 1))} left"
+        remaining_seconds = elapsed * max(0, total / done - 1)
+        text += f", {format_duration(remaining_seconds)} left"
     if pause:
         text += f"; pausing for {pause:g} seconds"
     return text
 
 
-def backfill(rows: Rows, name: str, value: Any, within: KeyRange = ALL_KEYS) -> None:
+def backfill(rows: Rows, name: str, value: object, within: KeyRange = ALL_KEYS) -> None:
     """Set the field ``name`` to a constant or an expression, in batches.
 
     Raises ``CommandError`` if the session can't see all rows, or if a row stays as it was.
@@ -125,21 +171,23 @@ def backfill(rows: Rows, name: str, value: Any, within: KeyRange = ALL_KEYS) -> 
 
 
 def backfill_each(
-    rows: Rows, name: str, compute: Callable[[Any], Any], within: KeyRange = ALL_KEYS
+    rows: Rows, name: str, compute: Callable[[Model], object], within: KeyRange = ALL_KEYS
 ) -> None:
     """Set the field ``name`` to what ``compute`` returns for each row, as :func:`backfill` does."""
     _require_visible_rows(rows, name)
     fill(rows, partial(_set_computed_values, name=name, compute=compute), within=within)
 
 
-def fill_defaults(connection: BaseDatabaseWrapper, model: Any, name: str, field: Any) -> None:
+def fill_defaults(
+    connection: BaseDatabaseWrapper, model: type[Model], name: str, field: Field
+) -> None:
     """Replace each NULL in the model's field ``name`` with a new default value of ``field``."""
     if Operation().allow_migrate_model(connection.alias, model):
         rows = model._base_manager.using(connection.alias).filter(**{f"{name}__isnull": True})
         backfill_each(rows, name, lambda row: field.get_default())
 
 
-def update(batch: Rows, values: Mapping[str, Any]) -> int:
+def update(batch: Rows, values: Mapping[str, object]) -> int:
     """Do what ``batch.update(**values)`` does, but leave MySQL's automatic timestamps alone."""
     timestamps = _find_timestamps(batch, batch.model, values)
     if not timestamps:
@@ -147,7 +195,7 @@ def update(batch: Rows, values: Mapping[str, Any]) -> int:
     query: Any = batch.query.chain(UpdateQuery)
     query.add_update_values(values)
     for column in timestamps:
-        field: Any = models.Field()  # The model may have none for this column.
+        field: Field = Field()  # The model may have no field for this column.
         field.set_attributes_from_name(column)
         itself = RawSQL(connections[batch.db].ops.quote_name(column), ())
         query.add_update_fields([(field, None, itself)])
@@ -162,8 +210,8 @@ def _find_timestamps(batch: Rows, model: Any, assigned: Collection[str]) -> list
     columns = get_backend(connections[batch.db]).find_automatic_timestamps(model._meta.db_table)
     if not columns:
         return []
-    own = {model._meta.get_field(name).column for name in assigned}
-    return [column for column in columns if column not in own]
+    assigned_columns = {model._meta.get_field(name).column for name in assigned}
+    return [column for column in columns if column not in assigned_columns]
 
 
 def _require_visible_rows(rows: Rows, name: str) -> None:
@@ -184,63 +232,94 @@ def _set_value(batch: Rows, name: str, value: Any) -> None:
     locked = _lock(batch)
     # The field comes first, as Django can't lock rows whose first column is a composite key.
     if hasattr(value, "resolve_expression"):
-        result = ExpressionWrapper(value, output_field=models.Field())
-        before = [(key, old, new) for old, key, new in locked.values_list(name, "pk", result)]
-        if any(isinstance(part, Random) for part in result.flatten()):
-            before = [(key, old, old) for key, old, _ in before]  # The UPDATE draws again.
+        expression = ExpressionWrapper(value, output_field=Field())
+        # The UPDATE evaluates Random() again, so its result is unknown and can't be verified.
+        is_random = any(isinstance(part, Random) for part in expression.flatten())
+        assignments = [
+            _Assignment(key, old_value, old_value if is_random else new_value)
+            for old_value, key, new_value in locked.values_list(name, "pk", expression)
+        ]
     else:
-        before = [(key, old, value) for old, key in locked.values_list(name, "pk")]
+        assignments = [
+            _Assignment(key, old_value, value) for old_value, key in locked.values_list(name, "pk")
+        ]
     changed = update(batch, {name: value})
-    _require_changed(batch, name, changed, before)
+    _require_changed(batch, name, changed, assignments)
 
 
-def _set_computed_values(batch: Rows, name: str, compute: Callable[[Any], Any]) -> None:
-    connection, field = connections[batch.db], batch.model._meta.get_field(name)
-    # Locked, so that nothing is lost that a release writes between reading and writing.
+def _set_computed_values(batch: Rows, name: str, compute: Callable[[Model], object]) -> None:
+    field = batch.model._meta.get_field(name)
+    # The rows are locked, so that no write of a release is lost between reading and updating.
     links = batch.model._meta.get_path_to_parent(field.model)
     parent = "__".join(link.join_field.name for link in links)
     rows = list(_lock(batch, parent) if parent else _lock(batch))
+    if not rows:
+        return
     old_values = [getattr(row, field.attname) for row in rows]
     for row in rows:
         value = compute(row)
-        setattr(row, field.name if isinstance(value, models.Model) else field.attname, value)
-        if row is rows[0]:  # What it refers to is fetched for all the others in one query.
+        attribute = field.name if isinstance(value, Model) else field.attname
+        setattr(row, attribute, value)
+        if row is rows[0]:
+            # Fetch the relations that the function has followed for all other rows at once.
             models.prefetch_related_objects(rows[1:], *internals.get_fetched_relations(row))
-    if not rows:
-        return
-    meta, quote = field.model._meta, connection.ops.quote_name
-    fields = [field, *meta.pk_fields]
-    values = [
-        [each.get_db_prep_save(getattr(row, each.attname), connection) for each in fields]
+    changed = _save_field(batch, name, rows)
+    assignments = [
+        _Assignment(row.pk, old_value, getattr(row, field.attname))
+        for row, old_value in zip(rows, old_values, strict=True)
+    ]
+    _require_changed(batch, name, changed, assignments)
+
+
+def _save_field(batch: Rows, name: str, rows: Sequence[Model]) -> int:
+    """Write one field of the rows of a batch. Return the server's count of changed rows.
+
+    This takes a tenth of the time of ``bulk_update()``.
+    """
+    connection = connections[batch.db]
+    quote = connection.ops.quote_name
+    field = batch.model._meta.get_field(name)
+    options = field.model._meta
+    params = [
+        [
+            parameter.get_db_prep_save(getattr(row, parameter.attname), connection)
+            for parameter in (field, *options.pk_fields)
+        ]
         for row in rows
     ]
-    timestamps = map(quote, _find_timestamps(batch, field.model, [name]))
-    assignments = [f"{quote(field.column)} = %s"]
-    assignments += [f"{column} = {column}" for column in timestamps]
-    where = " AND ".join(f"{quote(key.column)} = %s" for key in meta.pk_fields)
-    with connection.cursor() as cursor:  # In a tenth of the time that bulk_update takes.
-        statement = f"UPDATE {quote(meta.db_table)} SET {', '.join(assignments)} WHERE {where}"
-        cursor.executemany(statement, values)
-        changed = cursor.rowcount
-    new_values = [getattr(row, field.attname) for row in rows]
-    before = list(zip([row.pk for row in rows], old_values, new_values, strict=True))
-    _require_changed(batch, name, changed, before)
+    clauses = [f"{quote(field.column)} = %s"]
+    timestamps = _find_timestamps(batch, field.model, [name])
+    clauses += [f"{column} = {column}" for column in map(quote, timestamps)]
+    table = quote(options.db_table)
+    key_columns = [quote(key.column) for key in options.pk_fields]
+    where = " AND ".join(f"{column} = %s" for column in key_columns)
+    with connection.cursor() as cursor:
+        cursor.executemany(f"UPDATE {table} SET {', '.join(clauses)} WHERE {where}", params)
+        return int(cursor.rowcount)
 
 
-def _require_changed(batch: Rows, name: str, changed: int, before: list[Any]) -> None:
+def _require_changed(
+    batch: Rows, name: str, changed: int, assignments: Sequence[_Assignment]
+) -> None:
     """Raise ``CommandError`` if an UPDATE of a field has had no effect on a locked row.
 
-    ``changed`` is the server's count of rows. ``before`` has a tuple for each row: its key, the
-    value that it had, and the value that it was given.
+    ``changed`` is the server's count of changed rows.
     """
-    table, field = batch.model._meta.db_table, batch.model._meta.get_field(name)
-    expected = {key: old for key, old, new in before if _is_different(field, old, new)}
+    table = batch.model._meta.db_table
+    field = batch.model._meta.get_field(name)
+    # Only of the rows whose value must have changed.
+    old_values = {
+        key: old_value
+        for key, old_value, new_value in assignments
+        if _is_different(field, old_value, new_value)
+    }
     unchanged = []
-    if expected:
+    if old_values:
         # A row that hasn't changed still matches the conditions of the batch.
-        stored = batch.values_list("pk", name)
-        unchanged = [key for key, value in stored if key in expected and value == expected[key]]
-    count = len({key for key, _, _ in before})
+        for key, value in batch.values_list("pk", name):
+            if key in old_values and value == old_values[key]:
+                unchanged.append(key)
+    count = len({assignment.key for assignment in assignments})
     if unchanged:
         problem = f"Row {format_key(unchanged[0])} of {table} is unchanged after the backfill."
     elif changed < count:
@@ -253,19 +332,20 @@ def _require_changed(batch: Rows, name: str, changed: int, before: list[Any]) ->
     )
 
 
-def _is_different(field: Any, old: Any, new: Any) -> bool:
+def _is_different(field: Field, old: object, new: object) -> bool:
     """Return whether storing a new value is certain to change the old one.
 
     A column may round other types than these, and a field may normalize what it stores.
     """
-    # JSON's null is read as None, too.
+    # Django reads both JSON's null and SQL's NULL as None.
     if new is None or (isinstance(field, models.JSONField) and new == "null"):
         return False
     if old is None:
         # Some fields store an empty string as NULL.
         return new != "" or field.get_prep_value(new) is not None
-    is_exact = type(old) is type(new) and isinstance(new, (int, str, UUID))
-    return is_exact and old != new and old != field.get_prep_value(new)
+    if type(old) is not type(new) or not isinstance(new, (int, str, UUID)):
+        return False
+    return old != new and old != field.get_prep_value(new)
 
 
 def fill_table(
@@ -277,19 +357,10 @@ def fill_table(
 ) -> None:
     """Run ``UPDATE table SET values WHERE where`` in batches. The last two are SQL.
 
-    It is for the caller to verify the result.
+    The caller has to verify the result.
     """
     backend = get_backend(connection)
-    keys = backend.find_key_columns(table)
-    is_composite = len(keys) > 1
-    fields: dict[str, Any] = {
-        f"key{n}": models.Field(db_column=key, primary_key=not is_composite)
-        for n, key in enumerate(keys)
-    }
-    if is_composite:
-        fields["pk"] = models.CompositePrimaryKey(*fields)
-    fields["Meta"] = type("Meta", (), {"app_label": "", "apps": Apps(), "db_table": table})
-    model: Any = type("Row", (models.Model,), {**fields, "__module__": __name__})
+    model = _make_model(table, backend.find_key_columns(table))
     change = f"UPDATE {backend.quote(table)} SET {values} WHERE ".replace("%", "%%")
 
     def update_batch(batch: Rows) -> None:
@@ -297,11 +368,25 @@ def fill_table(
         backend.execute(change + condition, *params)
 
     rows = model._base_manager.using(connection.alias)
-    fill(rows.extra(where=[where.replace("%", "%%")]), update_batch, on_commit=on_commit)  # noqa: S610
+    rows = rows.extra(where=[where.replace("%", "%%")])  # noqa: S610
+    fill(rows, update_batch, on_commit=on_commit)
+
+
+def _make_model(table: str, key_columns: Sequence[str]) -> type[Model]:
+    """Return a model that has only the primary key of a table."""
+    is_composite = len(key_columns) > 1
+    fields: dict[str, Field] = {
+        f"key{number}": Field(db_column=column, primary_key=not is_composite)
+        for number, column in enumerate(key_columns)
+    }
+    if is_composite:
+        fields["pk"] = models.CompositePrimaryKey(*fields)
+    meta = type("Meta", (), {"app_label": "", "apps": Apps(), "db_table": table})
+    return type("Row", (Model,), {**fields, "Meta": meta, "__module__": __name__})
 
 
 def _run(change: Callable[[Rows], object], batch: Rows) -> None:
-    """Change a batch in a transaction. Those who have locked a row go first."""
+    """Change a batch in a transaction. If a client has locked a row, time out and retry."""
     attempt = transaction.atomic(using=batch.db)(partial(change, batch))
     if timeouts := get_lock_timeouts(connections[batch.db]):
         timeouts.statement = f'"{batch.model._meta.db_table}"'
@@ -314,7 +399,7 @@ def _get_keys(rows: Rows) -> QuerySet[Any, Any]:
     return rows.order_by("pk").values_list("pk", flat=True)
 
 
-def _between(rows: Rows, after: Any, end: Any) -> Rows:
+def _between(rows: Rows, after: object, end: object) -> Rows:
     """Return those of the rows that come after one key, up to another; ``None`` is no limit."""
     limits = {"pk__gt": after, "pk__lte": end}
     return rows.filter(**{limit: key for limit, key in limits.items() if key is not None})

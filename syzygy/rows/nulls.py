@@ -16,6 +16,7 @@ from django.db.models import (
     Exists,
     F,
     JSONField,
+    Model,
     OrderBy,
     Q,
     UniqueConstraint,
@@ -141,8 +142,9 @@ def _as_expression(sql: str) -> RawSQL:
     return RawSQL(sql.replace("%", "%%"), ())
 
 
-def _violation(model: Any, values: Mapping[Any, str], constraint: str) -> IntegrityError:
-    columns = ", ".join(f"{model._meta.db_table}.{field.column}" for field in values)
+def _violation(model: type[Model], values: Mapping[Any, str], constraint: str) -> IntegrityError:
+    table = model._meta.db_table
+    columns = ", ".join(f"{table}.{field.column}" for field in values)
     return IntegrityError(
         f"Replacing the NULLs in {columns} with the default would violate {constraint}. "
         "The NULLs were left as they are."

@@ -81,15 +81,19 @@ class EnqueuedBackfill:
     def describe(self) -> str:
         """Return the progress, such as "3 of 8 ranges done, 1 failed"."""
         counts = self.count()
-        others = [f", {counts[name]} {name}" for name in ("started", "failed") if counts[name]]
-        return f"{counts['done']} of {len(self.statuses)} ranges done{''.join(others)}"
+        progress = f"{counts['done']} of {len(self.statuses)} ranges done"
+        for status in ("started", "failed"):
+            if counts[status]:
+                progress += f", {counts[status]} {status}"
+        return progress
 
     def name_lock(self, index: int) -> str:
         """Return the name of the work lock of a range."""
-        return f"range {index + 1} of {self.row.key.table}.{self.row.key.column}"
+        _, table, column = self.row.key
+        return f"range {index + 1} of {table}.{column}"
 
     def set_status(self, journal: Journal, index: int, status: RangeStatus) -> None:
-        """Record the status of a range, unless the entry is gone. Other workers do the same."""
+        """Record the status of a range, unless the entry was deleted. Other workers do the same."""
 
         def change(definition: dict[str, Any]) -> None:
             definition["ranges"][index] = status.value

@@ -19,7 +19,7 @@ def get_schema_command_class() -> type[schema.Command]:
 
 
 def find_own_options(*, is_command_line: bool) -> list[Action]:
-    """Return the options that Django's ``migrate`` lacks.
+    """Return the options that Django's ``migrate`` doesn't have.
 
     Some defaults depend on whether the command is called from the command line.
     """
@@ -39,7 +39,7 @@ def _list_options(command: BaseCommand, is_command_line: bool) -> list[Action]:
 
 
 def add_own_options(parser: ArgumentParser, *, is_command_line: bool) -> None:
-    """Add to a parser the options that Django's ``migrate`` lacks."""
+    """Add to a parser the options that Django's ``migrate`` doesn't have."""
     for option in find_own_options(is_command_line=is_command_line):
         internals.add_option(parser, option)
 

@@ -46,7 +46,8 @@ class Command(migrate.Command):
     def _make_planner(self, connection: BaseDatabaseWrapper, options: dict[str, Any]) -> Planner:
         planner = super()._make_planner(connection, options)
         if options.get("awaited"):
-            planner.awaited = Losses(*(set(map(tuple, names)) for names in options["awaited"]))
+            name_sets = [set(map(tuple, names)) for names in options["awaited"]]
+            planner.awaited = Losses(*name_sets)
         may_revert = planner.undo or planner.request.migration_name
         if not may_revert and can_share_models(planner.loader):
             planner.loader.state_class = SharedState

@@ -92,7 +92,8 @@ class _Models:
         self.models = state.models
 
     def __hash__(self) -> int:
-        return hash(tuple((key, *model.fields) for key, model in self.models.items()))
+        names = [(key, *model.fields) for key, model in self.models.items()]
+        return hash(tuple(names))
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, _Models) or list(self.models) != list(other.models):
@@ -103,7 +104,9 @@ class _Models:
 def _is_same_model(first: ModelState, second: ModelState) -> bool:
     """Compare as ``ModelState`` does, but with the order of the fields, and much faster."""
     return (
-        (first.name, first.options, first.bases) == (second.name, second.options, second.bases)
+        first.name == second.name
+        and first.options == second.options
+        and first.bases == second.bases
         and first.managers == second.managers
         and list(first.fields) == list(second.fields)
         and all(map(_is_same_field, first.fields.values(), second.fields.values()))

@@ -23,10 +23,12 @@ def as_text(survey: Survey) -> str:
     """Return a survey for people."""
     lines = [f"Schemas: {len(survey.records) + len(survey.unreadable)}"]
     for state, members in _group_by_state(survey).items():
-        lines.append(f"  {len(members)} {_DESCRIPTIONS[state]}: {abbreviate(members)}")
+        names = abbreviate(members)
+        lines.append(f"  {len(members)} {_DESCRIPTIONS[state]}: {names}")
     if survey.unreadable:
         lines.append(f"  {len(survey.unreadable)} unreadable:")
-        lines += [f"    {schema.name}: {reason}" for schema, reason in survey.unreadable.items()]
+    for schema, reason in survey.unreadable.items():
+        lines.append(f"    {schema.name}: {reason}")
     lines.append("For the rollouts and the next command of one: migrate --status --schema NAME")
     return "\n".join(lines)
 

@@ -28,8 +28,8 @@ class State(Enum):
     """How far a schema has come. The values are those of ``--status --format json``."""
 
     CURRENT = "current"  # A command without a target has nothing to do.
-    AHEAD = "ahead"  # It has migrations that this release lacks.
-    PENDING = "pending"  # It lacks migrations, and no rollout has begun to apply them.
+    AHEAD = "ahead"  # It has migrations that this release doesn't have.
+    PENDING = "pending"  # It is missing migrations, and no rollout has begun to apply them.
     EXPANDING = "expanding"
     EXPANDED = "expanded"
     APPLYING = "applying"

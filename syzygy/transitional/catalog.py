@@ -4,6 +4,7 @@ from typing import Any
 
 from django.core.management.commands import inspectdb
 from django.db import models
+from django.db.models import Field, Model
 
 from syzygy.backends.base import Backend, Column
 from syzygy.journal import Kind, TemporaryChange
@@ -12,7 +13,9 @@ from syzygy.transitional.defaults import NULL, Purpose, TemporaryExpression, Tem
 from syzygy.transitional.differences import build_type
 
 
-def read_default(backend: Backend, temporary: TemporaryChange, field: Any) -> Any:
+def read_default(
+    backend: Backend, temporary: TemporaryChange, field: Field
+) -> TemporaryValue | TemporaryExpression:
     """Return the temporary default of a field. SQLite and MySQL have to repeat it."""
     purpose = Purpose(temporary.definition["purpose"])
     column = backend.read_default(temporary.key.table, temporary.key.column, field)
@@ -42,7 +45,7 @@ def find_discrepancy(
     field = model._meta.get_field(part)
     if field.many_to_many:
         _, constraints = backend.read_table(field.remote_field.through._meta.db_table)
-        keys = [each for each in constraints.values() if each["foreign_key"]]
+        keys = [constraint for constraint in constraints.values() if constraint["foreign_key"]]
         return "the join table has both foreign keys" if len(keys) > 1 else None
     column = backend.read_column(temporary.key.table, temporary.key.column)
     if column is None:
@@ -68,7 +71,7 @@ def _compare_column(
     return None
 
 
-def _is_unique(backend: Backend, model: Any, columns: list[str]) -> bool:
+def _is_unique(backend: Backend, model: type[Model], columns: list[str]) -> bool:
     """Return whether a constraint that the model's ``Meta`` doesn't name makes columns unique."""
     _, constraints = backend.read_table(model._meta.db_table)
     named = {constraint.name for constraint in model._meta.constraints}
@@ -81,14 +84,15 @@ def _is_unique(backend: Backend, model: Any, columns: list[str]) -> bool:
     )
 
 
-def _has_foreign_key(backend: Backend, field: Any) -> bool:
+def _has_foreign_key(backend: Backend, field: Field) -> bool:
     _, constraints = backend.read_table(field.model._meta.db_table)
     return any(
-        each["foreign_key"] and each["columns"] == [field.column] for each in constraints.values()
+        constraint["foreign_key"] and constraint["columns"] == [field.column]
+        for constraint in constraints.values()
     )
 
 
-def _is_narrower(backend: Backend, field: Any, definition: dict[str, Any]) -> bool:
+def _is_narrower(backend: Backend, field: Field, definition: dict[str, Any]) -> bool:
     """Return whether a column is known not to have the widened type."""
     columns, _ = backend.read_table(field.model._meta.db_table)
     is_array = "base_field" in definition  # inspectdb doesn't know these.
@@ -99,7 +103,7 @@ def _is_narrower(backend: Backend, field: Any, definition: dict[str, Any]) -> bo
         backend.connection, table, columns[field.column]
     )
     options.pop("db_collation", None)
-    found = getattr(models, name)(**options)
-    expected = getattr(models, definition["type"])()
-    expected = build_type(expected, definition)
-    return get_kind(found) == get_kind(expected) and not has_room(found, expected)
+    actual = getattr(models, name)(**options)
+    expected_class = getattr(models, definition["type"])
+    expected = build_type(expected_class(), definition)
+    return get_kind(actual) == get_kind(expected) and not has_room(actual, expected)

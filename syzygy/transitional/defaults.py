@@ -7,7 +7,6 @@ declared ``db_default``, and the journal does so from one command to the next.
 import datetime as dt
 import uuid
 from enum import Enum
-from typing import Any
 
 from django.conf import settings
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -38,7 +37,7 @@ class TemporaryValue(Value):
 
     is_computed = False
 
-    def __init__(self, value: Any, purpose: Purpose) -> None:
+    def __init__(self, value: object, purpose: Purpose) -> None:
         # MariaDB can't read the "_binary" again that Django writes before bytes.
         output_field = Field() if isinstance(value, bytes) else None
         super().__init__(None if value is NULL else value, output_field)
@@ -50,7 +49,7 @@ class TemporaryExpression(Func):
 
     template = "%(expressions)s"
 
-    def __init__(self, expression: Any, purpose: Purpose) -> None:
+    def __init__(self, expression: Func, purpose: Purpose) -> None:
         # With a decimal field as its output, SQLite would cast it once more on each copy.
         super().__init__(expression, output_field=Field())
         self.purpose = purpose
@@ -75,54 +74,71 @@ EMPTY = {
 }
 
 
-def get_purpose(field: Any) -> Purpose | None:
+def get_purpose(field: Field) -> Purpose | None:
     """Return why a field has a temporary default, or ``None`` if it has none."""
     return getattr(field.db_default, "purpose", None)
 
 
-def is_null_default(field: Any) -> bool:
+def is_null_default(field: Field) -> bool:
     """Return whether a field has NULL as its temporary default."""
     return isinstance(field.db_default, TemporaryValue) and field.db_default.value is None
 
 
-def has_own_values(field: Any) -> bool:
-    """Return whether each row needs another value of a new field."""
+def has_own_values(field: Field) -> bool:
+    """Return whether each row needs a distinct value of a new field."""
     has_function = field.has_default() and callable(field.default)
     return has_function and field.unique and not field.null and not field.has_db_default()
 
 
 def with_default(
-    field: Any, connection: BaseDatabaseWrapper, purpose: Purpose = Purpose.NEW, empty: Any = None
-) -> Any:
+    field: Field,
+    connection: BaseDatabaseWrapper,
+    purpose: Purpose = Purpose.NEW,
+    empty: object = None,
+) -> Field:
     """Return the field with a temporary default: its own ``default``, or else the empty value.
 
     With ``NULL`` as the empty value, the field becomes nullable and gets that default instead. A
-    field for which no default suits all rows is returned as it is.
+    field for which no single default is valid in all rows is returned unchanged.
     """
     if field.many_to_many or field.generated or field.has_db_default():
         return field
-    default: Any
-    if empty is NULL or has_own_values(field):
-        # Each row gets its value from the database, where it can make one, or from a backfill.
-        sql = None
-        if empty is not NULL:
-            sql = get_backend(connection).sql_random_uuid.get(field.db_type(connection))
-        default = (
-            TemporaryExpression(Func(template=sql), purpose)
-            if sql
-            else TemporaryValue(NULL, purpose)
-        )
-        return change(field, db_default=default, null=True, default=NOT_PROVIDED)
+    if empty is NULL:
+        return _make_nullable(field, TemporaryValue(NULL, purpose))
+    if has_own_values(field):
+        return _make_nullable(field, _get_distinct_default(field, connection, purpose))
     if field.unique:
         return field
     is_automatic = getattr(field, "auto_now", False) or getattr(field, "auto_now_add", False)
     if is_automatic or field.default is timezone.now:
-        now = Cast(Now(), change(field, name=None))  # With a name, Django asks for its model.
-        return change(field, db_default=TemporaryExpression(now, purpose))
+        output_field = change(field, name=None)  # With a name, Django would look for its model.
+        current_time = Cast(Now(), output_field)
+        return change(field, db_default=TemporaryExpression(current_time, purpose))
+    return _with_constant_default(field, connection, purpose, empty)
+
+
+def _get_distinct_default(
+    field: Field, connection: BaseDatabaseWrapper, purpose: Purpose
+) -> TemporaryValue | TemporaryExpression:
+    """Return a random value if the database can generate one, or NULL, which is backfilled."""
+    sql = get_backend(connection).sql_random_uuid.get(field.db_type(connection) or "")
+    if sql:
+        return TemporaryExpression(Func(template=sql), purpose)
+    return TemporaryValue(NULL, purpose)
+
+
+def _make_nullable(field: Field, db_default: TemporaryValue | TemporaryExpression) -> Field:
+    return change(field, db_default=db_default, null=True, default=NOT_PROVIDED)
+
+
+def _with_constant_default(
+    field: Field, connection: BaseDatabaseWrapper, purpose: Purpose, empty: object
+) -> Field:
     value = _get_default_value(field, connection)
     if isinstance(empty, dt.datetime) and not settings.USE_TZ:
         empty = empty.replace(tzinfo=None)
-    value = empty if value is None else value
+    if value is None:
+        value = empty
     if value is None:
         return field
     default = TemporaryValue(value, purpose)
@@ -130,7 +146,7 @@ def with_default(
     return change(field, db_default=default)
 
 
-def _get_default_value(field: Any, connection: BaseDatabaseWrapper) -> Any:
+def _get_default_value(field: Field, connection: BaseDatabaseWrapper) -> object:
     """Return the value that Django gives to existing rows, as the database takes it."""
     if field.remote_field:
         return Field.get_default(field)

@@ -13,6 +13,7 @@ from django.db import connection, models
 from django.db.backends.utils import truncate_name
 from django.db.migrations import Migration, RenameField, RenameModel
 from django.db.migrations.state import ModelState, ProjectState
+from django.db.models import Field
 
 from syzygy.journal import ChangeKey, Kind, TemporaryChange
 from syzygy.stages.fields import ModelKey, change, get_column, has_constraint, has_room
@@ -72,7 +73,7 @@ def _compare_models(
         yield Kind.DROPPED_UNIQUE_TOGETHER, _join_columns(declared, names), {}
 
 
-def _compare_fields(declared: Any, actual: Any) -> Iterator[tuple[Kind, dict[str, Any]]]:
+def _compare_fields(declared: Field, actual: Field) -> Iterator[tuple[Kind, dict[str, Any]]]:
     if actual.has_db_default() and not declared.has_db_default():
         purpose = get_purpose(actual) or Purpose.EARLY
         yield Kind.TEMPORARY_DEFAULT, {"purpose": purpose.value, "is_null": is_null_default(actual)}
@@ -96,19 +97,22 @@ def _find_original(copy_name: str, copy: Any, model: ModelState) -> str:
 
 def _join_columns(model: ModelState, names: Iterable[str]) -> str:
     # Django's state keeps the name of a removed field in unique_together.
-    fields = {name: model.fields.get(name) for name in names}
-    return ", ".join(get_column(name, field) if field else name for name, field in fields.items())
+    columns = []
+    for name in dict.fromkeys(names):
+        field = model.fields.get(name)
+        columns.append(get_column(name, field) if field else name)
+    return ", ".join(columns)
 
 
-def _describe_type(field: Any) -> dict[str, Any]:
-    definition = {"type": field.get_internal_type()}
+def _describe_type(field: Field) -> dict[str, Any]:
+    definition: dict[str, Any] = {"type": field.get_internal_type()}
     definition |= {name: getattr(field, name) for name in _SIZES if hasattr(field, name)}
     if hasattr(field, "base_field"):
         definition["base_field"] = _describe_type(field.base_field)
     return definition
 
 
-def build_type(declared: Any, definition: Mapping[str, Any]) -> Any:
+def build_type(declared: Any, definition: Mapping[str, Any]) -> Field:
     """Return a field with the type that the journal has recorded for a widened column."""
     sizes = {name: definition[name] for name in _SIZES if name in definition}
     if "base_field" in definition:
@@ -121,7 +125,7 @@ def build_type(declared: Any, definition: Mapping[str, Any]) -> Any:
 
 
 def locate(declared: ProjectState, key: ChangeKey) -> PartKey | None:
-    """Return the field or constraint that a change is about, or ``None`` if the models lack it."""
+    """Return the field or constraint of a change, or ``None`` if no model declares it."""
     for model_key, model in declared.models.items():
         is_managed = model.options.get("managed", True) and not model.options.get("proxy")
         if not is_managed or get_table_name(model) != key.table:
@@ -136,8 +140,16 @@ def find_earlier_place(
 ) -> ChangeKey:
     """Return the key of a change with the names of its table and column before a migration."""
     part = locate(after, key)
-    owners = [each for each, model in after.models.items() if get_table_name(model) == key.table]
-    app_label, model_name, name = part or (*owners[0], "")  # A copy has no field in the models.
+    if part is not None:
+        app_label, model_name, name = part
+    else:  # A shadow column has no field in the models.
+        owners = [
+            model_key
+            for model_key, model_state in after.models.items()
+            if get_table_name(model_state) == key.table
+        ]
+        app_label, model_name = owners[0]
+        name = ""
     for operation in reversed(list(flatten(migration.operations))):
         if app_label != migration.app_label:
             break
@@ -156,7 +168,7 @@ def find_earlier_place(
 def _locate_in_model(model: ModelState, key: ChangeKey) -> Any:
     parts: dict[str, Any]
     if key.kind is Kind.DROPPED_CONSTRAINT:
-        parts = {each.name: (each.name,) for each in model.options["constraints"]}
+        parts = {constraint.name: (constraint.name,) for constraint in model.options["constraints"]}
     elif key.kind is Kind.DROPPED_UNIQUE_TOGETHER:
         unique_sets = get_unique_sets(model.options.get("unique_together"))
         parts = {_join_columns(model, names): names for names in unique_sets}
@@ -168,7 +180,7 @@ def _locate_in_model(model: ModelState, key: ChangeKey) -> Any:
 def build_parts(
     declared: ProjectState,
     changes: Iterable[tuple[PartKey, TemporaryChange]],
-    get_default: Callable[[TemporaryChange, Any], Any],
+    get_default: Callable[[TemporaryChange, Field], object],
 ) -> Parts:
     """Return the fields and constraints as these changes leave them. Each comes with its part.
 
@@ -180,7 +192,9 @@ def build_parts(
         if kind in {Kind.DROPPED_CONSTRAINT, Kind.DROPPED_UNIQUE_TOGETHER}:
             parts[key] = None
             continue
-        field = parts.get(key, declared.models[key[:2]].fields[key[2]])
+        app_label, model_name, name = key
+        declared_field = declared.models[app_label, model_name].fields[name]
+        field = parts.get(key, declared_field)
         if kind is Kind.TEMPORARY_DEFAULT and not field.has_db_default():
             field = change(field, db_default=get_default(temporary, field))
         elif kind is Kind.DROPPED_NOT_NULL:

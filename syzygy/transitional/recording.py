@@ -44,7 +44,9 @@ def select_staying(differences: Differences, migration: Migration) -> Difference
         for operation in separate.state_operations
         if isinstance(operation, DeleteModel)
     }
-    return {key: each for key, each in differences.items() if each.model not in moved}
+    return {
+        key: difference for key, difference in differences.items() if difference.model not in moved
+    }
 
 
 @contextmanager
@@ -64,7 +66,8 @@ def recorded(
         yield
         return
     rows = {row.key: row for row in journal.get_changes()}
-    ending = [rows[key] for key in before.keys() - after.keys() if key in rows]
+    ending_keys = before.keys() - after.keys()
+    ending = [rows[key] for key in ending_keys if key in rows]
     changed = []
     for key, difference in after.items():
         if key in rows:
@@ -90,6 +93,7 @@ def recorded(
 def _inherit(row: TemporaryChange, ending: Sequence[TemporaryChange]) -> TemporaryChange:
     """Let a change keep its owner and its age if a step only renames its table."""
     for old in ending:
-        if old.key._replace(table=row.key.table) == row.key and old.definition == row.definition:
+        moved_key = old.key._replace(table=row.key.table)
+        if moved_key == row.key and old.definition == row.definition:
             return replace(row, owner=old.owner, since=old.since)
     return row

@@ -10,7 +10,7 @@ from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
-from django.db.models import NOT_PROVIDED, Index
+from django.db.models import NOT_PROVIDED, Field, Index
 
 from syzygy.backends import get_backend
 from syzygy.journal import CHANGES_TABLE, ChangeKey, ChangeStatus, Journal, Kind, TemporaryChange
@@ -70,10 +70,15 @@ class TransitionalSchema:
         ``models`` is the state before the migration.
         """
         earlier = type(self)(self.journal, models, self.known_defaults)
-        rows = [*(row for _, row in self.changes), *self.shadows.values()]
+        rows = self._get_included_rows()
         places = [find_earlier_place(row.key, migration, models, self.models) for row in rows]
         earlier._include(zip(places, rows, strict=True), exchanged=self.shadows)  # noqa: SLF001
         return earlier
+
+    def _get_included_rows(self) -> list[TemporaryChange]:
+        """Return the temporary changes that ``state`` includes."""
+        rows = [row for _, row in self.changes]
+        return [*rows, *self.shadows.values()]
 
     def _get_rows(self) -> list[TemporaryChange]:
         return [row for row in self.journal.get_changes() if row.key.kind.is_transitional]
@@ -113,7 +118,7 @@ class TransitionalSchema:
     def _build_parts(self, changes: Iterable[tuple[PartKey, TemporaryChange]]) -> Parts:
         return build_parts(self.models, changes, self._get_default)
 
-    def _get_default(self, row: TemporaryChange, field: Any) -> Any:
+    def _get_default(self, row: TemporaryChange, field: Field) -> object:
         known = self.known_defaults.get((row.key.table, row.key.column))
         return known or catalog.read_default(self.backend, row, field)
 
@@ -138,9 +143,12 @@ class TransitionalSchema:
     def check_journal(self) -> None:
         """Raise ``CommandError`` if the catalog disagrees with the journal. Changes nothing."""
         problems = {}
-        for row in [*(row for _, row in self.changes), *self.shadows.values()]:
-            if row.status is ChangeStatus.DONE and (found := self._find_discrepancy(row)):
-                problems[str(row.id)] = f"{row.describe()}, for {'.'.join(row.owner)}, but {found}"
+        for row in self._get_included_rows():
+            if row.status is not ChangeStatus.DONE:
+                continue
+            if discrepancy := self._find_discrepancy(row):
+                migration = ".".join(row.owner)
+                problems[str(row.id)] = f"{row.describe()}, for {migration}, but {discrepancy}"
         if problems:
             lines = "".join(f"\n  {problem}" for problem in problems.values())
             raise CommandError(
@@ -193,8 +201,9 @@ class TransitionalSchema:
         return list(dict.fromkeys(key for key, _ in self.changes))
 
     def without(self, is_ending: Callable[[TemporaryChange], bool]) -> Parts:
-        """Return the parts that have changes which are to end, as they are without these."""
-        remaining = self._build_parts((key, row) for key, row in self.changes if not is_ending(row))
+        """Return each part that has an ending change, as it is once those changes have ended."""
+        staying = [(key, row) for key, row in self.changes if not is_ending(row)]
+        remaining = self._build_parts(staying)
         keys = sorted({key for key, row in self.changes if is_ending(row)}, key=str)
         return {key: remaining.get(key, get_part(self.models, key)) for key in keys}
 
@@ -206,33 +215,36 @@ class TransitionalSchema:
         return state
 
     def assume(self, parts: Parts) -> None:
-        """Take these parts for those of the database."""
+        """Update ``state`` as if the database had these parts."""
         if any(self.compare(parts)):
             self.state = self.state.clone()
         for app_label, operation in self.compare(parts):
             operation.state_forwards(app_label, self.state)
 
     def compare(self, parts: Parts) -> Iterator[tuple[str, Operation]]:
-        """Yield what alters the database to match these parts, each with the label of its app."""
-        for (app, model, name), part in parts.items():
-            now = get_part(self.state, (app, model, name))
-            if isinstance(name, str):
-                if part.null and not now.null and part.has_db_default():  # MySQL needs this order.
-                    yield app, ops.AlterField(model, name, change(now, null=True))
-                if _get_definition(now) != _get_definition(part):
-                    yield app, ops.AlterField(model, name, part)
-            elif isinstance(now or part, tuple) and now != part:
-                together = get_together(self.state, (app, model))
-                yield app, ops.AlterUniqueTogether(model, together ^ {name})
-            elif part and not now:
-                yield app, ops.AddConstraint(model, part)
-            elif now and not part:
-                yield app, ops.RemoveConstraint(model, now.name)
+        """Yield the operations that make the database match these parts, with their app labels."""
+        for key, target in parts.items():
+            app_label, model_name, name = key
+            current = get_part(self.state, key)
+            if isinstance(name, str):  # A field.
+                # MySQL needs the column to be nullable before it gets the default.
+                if target.null and not current.null and target.has_db_default():
+                    yield app_label, ops.AlterField(model_name, name, change(current, null=True))
+                if _get_definition(current) != _get_definition(target):
+                    yield app_label, ops.AlterField(model_name, name, target)
+            elif isinstance(current or target, tuple) and current != target:
+                # Add the entry to unique_together, or remove it.
+                together = get_together(self.state, (app_label, model_name))
+                yield app_label, ops.AlterUniqueTogether(model_name, together ^ {name})
+            elif target and not current:
+                yield app_label, ops.AddConstraint(model_name, target)
+            elif current and not target:
+                yield app_label, ops.RemoveConstraint(model_name, current.name)
 
 
 def make_shadow_field(
-    field: Any, name: str, shadow_name: str, connection: BaseDatabaseWrapper
-) -> Any:
+    field: Field, name: str, shadow_name: str, connection: BaseDatabaseWrapper
+) -> Field:
     """Return a field for a second column with the same values, given the names of both."""
     shadow = change(
         field,
@@ -250,21 +262,23 @@ def make_shadow_field(
 
 def move_index(index: Index, names: Mapping[str, str]) -> Index:
     """Return an index of the fields with these other names."""
-    signed = {**names, **{f"-{name}": f"-{other}" for name, other in names.items()}}
-    fields = [signed.get(each, each) for each in index.fields]
+    descending = {f"-{name}": f"-{other_name}" for name, other_name in names.items()}
+    replacements = {**names, **descending}
+    fields = [replacements.get(name, name) for name in index.fields]
     if fields == index.fields:
         return index
-    return type(index)(**{**index.deconstruct()[2], "name": index.name, "fields": fields})
+    _, _, options = index.deconstruct()
+    return type(index)(**{**options, "name": index.name, "fields": fields})
 
 
 def move_indexes(state: ProjectState, model: ModelKey, name: str, other: str) -> None:
     """Let the indexes of a model follow a field with another name, which Django forgets."""
     options = state.models[model].options
-    options["indexes"] = [move_index(each, {name: other}) for each in options["indexes"]]
+    options["indexes"] = [move_index(index, {name: other}) for index in options["indexes"]]
 
 
-def _get_definition(field: Any) -> tuple[Any, ...]:
-    """Return what makes the column of a field. The value of a temporary default doesn't count."""
+def _get_definition(field: Field) -> tuple[object, ...]:
+    """Return the definition of a field's column, without the value of a temporary default."""
     _, kind, args, options = field.deconstruct()
     default = options.get("db_default")
     if purpose := get_purpose(field):

@@ -184,7 +184,8 @@ class MySQLBackend(Backend):
                 continue
             aliases = re.findall(rf"{re.escape(qualified)} (`[^`]+`)", definition)
             prefixes = [f"`{table}`", *aliases]
-            if column is None or any(f"{prefix}.`{column}`" in definition for prefix in prefixes):
+            references = [f"{prefix}.`{column}`" for prefix in prefixes]
+            if column is None or any(reference in definition for reference in references):
                 views.append(name)
         return sorted(views)
 

@@ -116,7 +116,8 @@ class MySQLEditor(Editor):
         # NOT NULL gives the existing rows ''. If the field is nullable, the second statement
         # rebuilds the table without blocking it, where Django would update all rows at once.
         super().add_field(model, _with_default(field, f"'' {online.NOT_STRICT}", null=False))
-        definition, params = self.column_sql(model, _with_default(field, "('')", null=field.null))
+        final_field = _with_default(field, "('')", null=field.null)
+        definition, params = self.column_sql(model, final_field)
         self._alter_table(model, f"MODIFY {self.quote_name(field.column)} {definition}", params)
 
     def _alter_table(self, model: Any, changes: str, params: Any) -> None:
@@ -156,7 +157,7 @@ class MySQLEditor(Editor):
         return build()
 
     def amend_column_type(self, field: Any, definition: str) -> str:
-        """Correct a temporary default, which Django writes as it suits the column's old type."""
+        """Correct a temporary default, which Django writes for the column's old type."""
         if not _has_temporary_default(field):
             return definition
         # MySQL accepts the default of a text column only as an expression.

@@ -53,7 +53,7 @@ class CannotProbe(Exception):
 class Result:
     """How the server runs a statement, and the ``definition`` that the table has afterwards.
 
-    ``is_rebuilt`` is ``None`` if the user lacks the PROCESS privilege, which it takes to find out.
+    ``is_rebuilt`` is ``None`` if the user doesn't have the PROCESS privilege to find out.
     """
 
     answer: Algorithm | Refusal

@@ -84,7 +84,7 @@ class Build:
 
 
 class Recipe(NamedTuple):
-    """What to build in place of a statement, and what is left for the migration to ``finish``."""
+    """What to build in place of a statement, and the SQL that the migration runs to ``finish``."""
 
     builds: list[Build]
     finish: list[str]
@@ -145,7 +145,9 @@ def get_recipe(
     """
     parts = _use_shadow_columns(parts, shadow_columns)
     sql = template % parts
-    table, name, temporary_name = parts["table"], parts.get("name", ""), get_temporary_name(sql)
+    table = parts["table"]
+    name = parts.get("name", "")
+    temporary_name = get_temporary_name(sql)
     renamed = {**parts, "name": temporary_name}
     alter = f"ALTER TABLE {table}"
     validation = get_validation_sql(table, temporary_name)

@@ -101,7 +101,8 @@ def read_rows(backend: Backend, schema: str, tables: set[str]) -> Rows:
         sql = subquery.format(table=f"{backend.quote(schema)}.{table}")
         columns.append(f"({sql})" if table in tables else "NULL")
     [(migrations, rollouts, changes)] = backend.query_rows(f"SELECT {', '.join(columns)}")
-    return Rows(migrations or [], [RolloutRow(*row) for row in rollouts or []], changes or [])
+    rollout_rows = [RolloutRow(*row) for row in rollouts or []]
+    return Rows(migrations or [], rollout_rows, changes or [])
 
 
 def try_migration_lock(backend: Backend) -> bool:

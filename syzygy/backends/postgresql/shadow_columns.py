@@ -146,7 +146,9 @@ def is_lossless(backend: Backend, statement: Statement) -> bool:
     match = re.match(r"ALTER COLUMN (.+?) TYPE (\w+)", statement.get("changes"))
     if match is None:
         return False
-    return (_read_definition(backend, statement.get("table"), match[1]).type, match[2]) in _LOSSLESS
+    column, new_type = match.groups()
+    old_type = _read_definition(backend, statement.get("table"), column).type
+    return (old_type, new_type) in _LOSSLESS
 
 
 def plan_type_change(
@@ -210,7 +212,8 @@ def _try_statement(
     if obstacle := allowlist.find_obstacle_to_replacement(backend, current_table, column, dropped):
         raise CannotReplace(obstacle)
     new = _read_definition(backend, probe.COPY, column)
-    cast = f"::{new.type}" if f" USING {column}::" in statement.sql else ""
+    has_cast = f" USING {column}::" in statement.sql
+    cast = f"::{new.type}" if has_cast else ""
     if statement.matches(r"\bUSING\b") and not cast:  # Such as ST_Force3D() of PostGIS.
         raise CannotReplace(f"the database backend converts {column} with an expression of its own")
     name = online.get_temporary_name(statement.key)
@@ -226,8 +229,9 @@ def fits_current_type(backend: Backend, backfill: Statement, value: str, new_typ
     """Return whether a column can store a value unchanged before it gets its new type."""
     old_type = _read_definition(backend, backfill.get("table"), backfill.get("column")).type
     stored = f"(({value})::{old_type})::{new_type}::text"
+    expected = f"({value})::{new_type}::text"
     try:
-        return bool(backend.query_value(f"SELECT {stored} = ({value})::{new_type}::text"))
+        return bool(backend.query_value(f"SELECT {stored} = {expected}"))
     except (DataError, ProgrammingError):  # It is out of range, or there is no such cast.
         return False
 
@@ -235,7 +239,7 @@ def fits_current_type(backend: Backend, backfill: Statement, value: str, new_typ
 def is_in_sync(backend: Backend, shadow: ShadowColumn) -> bool:
     """Return whether a shadow column exists, and its trigger is enabled."""
     trigger_and_column = online.find_objects(backend, shadow.table, shadow.name)
-    return len(trigger_and_column) == 2 and all(found.is_valid for found in trigger_and_column)
+    return len(trigger_and_column) == 2 and all(part.is_valid for part in trigger_and_column)
 
 
 def get_backfill_sql(change: TypeChange) -> tuple[str, str]:
@@ -282,11 +286,12 @@ def _restore_constraint(backend: Backend, recipe: Recipe, name: str) -> Recipe:
     constraint = backend.query_value(_FIND_CONSTRAINT, using_index, build.table, name)
     if constraint is None:
         return recipe
-    return Recipe([build], [f'ALTER TABLE {build.table} ADD CONSTRAINT "{name}" {constraint}'])
+    addition = f'ALTER TABLE {build.table} ADD CONSTRAINT "{name}" {constraint}'
+    return Recipe([build], [addition])
 
 
 def get_late_drop_sql(statement: Statement) -> str:
-    """Return one of the ``late_drops`` such that it succeeds if its constraint is gone."""
+    """Return one of the ``late_drops`` such that it succeeds if its constraint was dropped."""
     return statement.sql.replace(" DROP CONSTRAINT ", " DROP CONSTRAINT IF EXISTS ", 1)
 
 

@@ -5,7 +5,7 @@ FIND_ANYWHERE = """
     SELECT 1 FROM pg_proc p JOIN pg_trigger ON tgfoid = p.oid
     WHERE proname = %s AND pg_function_is_visible(p.oid)
 """
-# An open connection expects the old types of columns in a function until that is altered, too.
+# An open connection expects the old types of columns in a function until the function is altered.
 REFRESH = (
     "DO $$ DECLARE name regproc; BEGIN FOR name IN "
     "SELECT oid FROM pg_proc WHERE proname ~ '^syzygy_' AND pg_function_is_visible(oid) "

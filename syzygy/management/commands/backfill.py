@@ -23,7 +23,7 @@ from syzygy.planning.ahead import AheadPlanner, Job
 class Command(Interruptible):
     """Runs the steps of the plan that are slow and repeatable, without the migration lock.
 
-    It applies no migration. ``migrate`` adopts the result, and does what is left.
+    It applies no migration. ``migrate`` adopts the result, and does the remaining work.
     """
 
     help = "Build indexes and backfill rows for pending migrations, without blocking migrate."
@@ -99,7 +99,8 @@ class Command(Interruptible):
         if not count:
             self.stdout.write(f"{title}: all ranges are already backfilled.")
             return 0
-        self.stdout.write(f"{title}: enqueued {count} {'task' if count == 1 else 'tasks'}.")
+        noun = "task" if count == 1 else "tasks"
+        self.stdout.write(f"{title}: enqueued {count} {noun}.")
         self.stdout.write(
             f'"migrate --status{name_database(journal.connection.alias)}" shows the progress. Run '
             "this command again for the ranges that fail, and for what follows."

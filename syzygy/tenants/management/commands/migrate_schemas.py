@@ -242,7 +242,8 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
         if options["quorum"] == 1:
             return
         names = "stage", "app_label", "migration_name", "fake", "undo", "drop_now", "tenant"
-        quorum = Quorum(options["quorum"], options["quorum_timeout"], [*map(options.get, names)])
+        goal = [options.get(name) for name in names]
+        quorum = Quorum(options["quorum"], options["quorum_timeout"], goal)
 
         def is_done() -> bool:
             return not self._has_pending_changes(self._survey())
