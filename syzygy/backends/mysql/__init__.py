@@ -107,7 +107,7 @@ class MySQLBackend(Backend):
         return bool(getattr(self.connection, "mysql_is_mariadb", False))
 
     @property
-    def can_rename_checked_column(self) -> bool:
+    def can_rename_checked_column(self) -> bool:  # type: ignore[override]  # It is never assigned.
         return self.is_mariadb
 
     def interpolate(self, sql: str, params: Sequence[Any]) -> str:
@@ -184,7 +184,8 @@ class MySQLBackend(Backend):
                 continue
             aliases = re.findall(rf"{re.escape(qualified)} (`[^`]+`)", definition)
             prefixes = [f"`{table}`", *aliases]
-            if column is None or any(f"{prefix}.`{column}`" in definition for prefix in prefixes):
+            references = [f"{prefix}.`{column}`" for prefix in prefixes]
+            if column is None or any(reference in definition for reference in references):
                 views.append(name)
         return sorted(views)
 

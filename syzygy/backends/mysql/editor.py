@@ -101,14 +101,14 @@ class MySQLEditor(Editor):
 
     def _add_timestamp(self, model: Any, field: Any) -> None:
         # Existing rows get Django's value, and so do those inserted before the second statement.
-        now = self.quote_value(self.effective_default(field))
-        super().add_field(model, _with_default(field, now, null=field.null))
+        timestamp = self.quote_value(self.effective_default(field))
+        super().add_field(model, _with_default(field, timestamp, null=field.null))
         default, params = self.db_default_sql(field)
         change = f"ALTER COLUMN {self.quote_name(field.column)} SET DEFAULT {default}"
         self._alter_table(model, change, params)
 
     def _add_empty_text(self, model: Any, field: Any) -> None:
-        if self.connection.mysql_is_mariadb:
+        if getattr(self.connection, "mysql_is_mariadb", False):
             super().add_field(model, _with_default(field, "''", null=field.null))
             return
         # Outside of strict mode, MySQL discards DEFAULT '' with a warning, but notes that an INSERT
@@ -116,7 +116,8 @@ class MySQLEditor(Editor):
         # NOT NULL gives the existing rows ''. If the field is nullable, the second statement
         # rebuilds the table without blocking it, where Django would update all rows at once.
         super().add_field(model, _with_default(field, f"'' {online.NOT_STRICT}", null=False))
-        definition, params = self.column_sql(model, _with_default(field, "('')", null=field.null))
+        final_field = _with_default(field, "('')", null=field.null)
+        definition, params = self.column_sql(model, final_field)
         self._alter_table(model, f"MODIFY {self.quote_name(field.column)} {definition}", params)
 
     def _alter_table(self, model: Any, changes: str, params: Any) -> None:
@@ -156,7 +157,7 @@ class MySQLEditor(Editor):
         return build()
 
     def amend_column_type(self, field: Any, definition: str) -> str:
-        """Correct a temporary default, which Django writes as it suits the column's old type."""
+        """Correct a temporary default, which Django writes for the column's old type."""
         if not _has_temporary_default(field):
             return definition
         # MySQL accepts the default of a text column only as an expression.
