@@ -164,6 +164,9 @@ class AheadPlanner:
         except (CommandError, StageError):
             job.remarks.append('Left to migrate: "migrate --pre-deploy" would refuse this release.')
             return
+        renames.refuse_stale_shadows(
+            rollout.schema, planner.order, planner.loader.applied_migrations
+        )
         fields = select_renamed(rollout)
         owners = {renames.find_owner(rollout, renamed) for renamed in fields}
         owners_in_order = [key for key in map(get_key, self.planner.order) if key in owners]

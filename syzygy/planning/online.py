@@ -490,8 +490,10 @@ class Preparation:
         self._harmless.add(row.key)
         self._replacements[addition.key] = _Replacement([], list)
         earlier = journal.find_change(row.key)
+        # The column of another migration may have constraints that this one doesn't know.
+        is_own = earlier is not None and earlier.owner == row.owner
         is_same = earlier is not None and earlier.definition["statement"] == digest
-        if is_same and self.backend.read_column(table, column):
+        if is_own and is_same and self.backend.read_column(table, column):
             return
         if earlier:
             yield from drop_prebuilt(self.database, [earlier])

@@ -261,6 +261,7 @@ class Planner:
                 'was applied. Run "migrate" with a release from before the squash first.'
             )
         self._validate_holds(squashed_away)
+        renames.refuse_stale_shadows(schema, self.order, self.loader.applied_migrations)
         schema.check_journal()
         self._refuse_irreversible()
 

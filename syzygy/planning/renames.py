@@ -1,10 +1,11 @@
 """The steps that give a renamed column both names, and that drop the one which is left over."""
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from django.core.management import CommandError
 from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
@@ -61,6 +62,37 @@ def add_shadow_columns(
             owner = find_owner(rollout, renamed)
             yield from synchronize(
                 database, conversion, conversion.forwards, owner, only_empty=True
+            )
+
+
+def refuse_stale_shadows(
+    schema: TransitionalSchema, pending: Sequence[Migration], applied: Container[MigrationKey]
+) -> None:
+    """Raise ``CommandError`` if a rename was edited or replaced after it got its shadow column.
+
+    The sync triggers would go on copying between the two columns that it had named.
+    """
+    for renamed, row in schema.shadows.items():
+        operations = [
+            operation
+            for migration in pending
+            for operation in flatten(migration.operations)
+            if migration.app_label == renamed.model[0] and isinstance(operation, ops.RenameField)
+        ]
+        pairs = [{operation.old_name, operation.new_name} for operation in operations]
+        if row.owner in applied or {renamed.name, renamed.shadow_name} in pairs:
+            continue
+        is_name_taken = any(
+            renamed.shadow_name == operation.new_name
+            and operation.model_name_lower == renamed.model[1]
+            for operation in operations
+        )
+        if is_name_taken or row.owner in map(get_key, pending):
+            raise CommandError(
+                f"{row.key.table}.{row.key.column} was added as the shadow column of "
+                f"{renamed.name}, but this release has no such rename. Nothing was applied.\n"
+                f'To drop it, run "migrate {renamed.model[0]} NAME" with the last applied '
+                "migration. Then run this command again."
             )
 
 

@@ -150,6 +150,9 @@ class MySQLEditor(Editor):
             field.null = old_field.null
             definition, params = self.column_sql(model, field)
             definition = str(definition).replace(" UNIQUE", "")
+            if field.db_comment:  # Django formats the statement later.
+                comment = self.quote_value(field.db_comment)
+                definition = definition.replace(comment, comment.replace("%", "%%"))
             sql = f"MODIFY {self.quote_name(field.column)} {definition}"
             return self._keep_attributes(model, old_field, sql), list(params or ())
         if sets_null:

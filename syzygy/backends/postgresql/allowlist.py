@@ -120,6 +120,8 @@ _FIND_COLUMN_PROPERTIES = """
                  WHERE (classoid, objoid, objsubid) = (part.classid, part.objid, 0)),
          'has a comment'),
         (NOT ix.indisvalid AND rel.relname !~ '^syzygy_', 'is invalid'),
+        -- Until the end, its copy would be a unique index, which is never deferred.
+        (NOT ix.indimmediate, 'is deferrable'),
         (ix.indisclustered, 'clusters the table'),
         (rel.relkind = 'i' AND rel.reltablespace <> 0, 'has its own tablespace'),
         (seq.seqcycle OR seq.seqmin <> 1
