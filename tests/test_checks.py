@@ -18,7 +18,8 @@ from syzygy.backends.mysql import MySQLBackend
 from syzygy.backends.postgresql import PostgreSQLBackend
 from syzygy.checks import without_stages
 from syzygy.operations import ConvertFields
-from tests.conftest import ROOT, Project
+from tests.support import ROOT
+from tests.support.project import Project
 
 ID: tuple[str, Any] = ("id", models.BigAutoField(primary_key=True))
 ADD = migrations.AddField("Book", "isbn", models.CharField(max_length=13, null=True))

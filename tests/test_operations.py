@@ -23,9 +23,9 @@ from syzygy.legacy import operations as old
 from syzygy.legacy.plan import get_operation_stage
 from syzygy.operations import Backfill
 from syzygy.rows import batches
-from tests.conftest import Project
-from tests.processes import wait_until
 from tests.settings import VENDOR
+from tests.support.processes import wait_until
+from tests.support.project import Project
 
 PRE, POST = Stage.PRE_DEPLOY, Stage.POST_DEPLOY
 NAME = models.CharField(max_length=20, default="untitled")

@@ -15,12 +15,18 @@ from django.db.models import BigAutoField, IntegerField
 
 from syzygy import replicas
 from syzygy.operations import Backfill
-from tests.books import char, only_mysql, only_postgresql, only_servers
-from tests.conftest import Project
-from tests.plugin import leave_out
-from tests.processes import Process, wait_until
-from tests.servers import HOST, Replication, ServerUnavailable, free_port, replicated_servers
 from tests.settings import VENDOR
+from tests.support.books import char, only_mysql, only_postgresql, only_servers
+from tests.support.plugin import leave_out
+from tests.support.processes import Process, wait_until
+from tests.support.project import Project
+from tests.support.servers import (
+    HOST,
+    Replication,
+    ServerUnavailable,
+    free_port,
+    replicated_servers,
+)
 
 pytestmark = only_servers
 

@@ -13,7 +13,16 @@ from django.utils import timezone
 
 from syzygy import Stage
 from syzygy.operations import ConvertFields, RenameField
-from tests.books import Books, applied, char, column, execute, migrate, only_postgresql, query
+from tests.support.books import (
+    Books,
+    applied,
+    char,
+    column,
+    execute,
+    migrate,
+    only_postgresql,
+    query,
+)
 
 PRE = "--pre-deploy"
 CONVERSION = (

@@ -14,9 +14,9 @@ from django.db.migrations import CreateModel
 from django.db.models import CompositePrimaryKey, IntegerField, UUIDField
 
 from syzygy.operations import Backfill
-from tests.books import Books, applied, column, execute, migrate, only_servers, query
-from tests.processes import Process, wait_until
 from tests.settings import VENDOR
+from tests.support.books import Books, applied, column, execute, migrate, only_servers, query
+from tests.support.processes import Process, wait_until
 
 APPS = "syzygy django_tasks_db tests.shop tests.press"
 ROWS = 250  # Three ranges.

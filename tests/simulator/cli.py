@@ -23,7 +23,6 @@ from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS
 
 from tests import settings as test_settings
-from tests.servers import database_server
 from tests.simulator.commands import preload
 from tests.simulator.databases import Database
 from tests.simulator.generate import generate_history
@@ -31,6 +30,7 @@ from tests.simulator.history import History, Pipeline, dump_history, load_histor
 from tests.simulator.results import Outcome, Result
 from tests.simulator.shrink import Shrinker
 from tests.simulator.simulation import Simulation
+from tests.support.servers import database_server
 
 
 def parse_seeds(text: str) -> list[int]:

@@ -31,10 +31,10 @@ from django.db.migrations.questioner import MigrationQuestioner
 from django.test import override_settings
 
 from syzygy.exceptions import AmbiguousPlan, AmbiguousStage
-from tests.planned import migrate_as_planned
 from tests.simulator import plain_operations
 from tests.simulator.databases import Database
 from tests.simulator.design import APPS
+from tests.support.planned import migrate_as_planned
 
 TIMEOUT_SECONDS = 120
 # The exit code of makemigrations --noinput if a new required field has no default.

@@ -1,0 +1,243 @@
+"""Database backends with a schema editor of their own: django-postgres-extra and PostGIS.
+
+The database "default" is migrated by Syzygy, and "other" by Django's own command.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import dataclass
+
+import pytest
+from django.db import connection
+
+from tests.support.books import execute, only_postgresql, query
+from tests.support.plugin import leave_out, require_module
+from tests.support.processes import Process, wait_until
+from tests.support.project import Project
+from tests.support.schema import schema
+
+pytestmark = only_postgresql
+
+SETTINGS = """
+from tests.settings import *
+
+INSTALLED_APPS = [*{apps!r}, "django.contrib.postgres", "tests.shop"]
+for database in DATABASES.values():
+    database["ENGINE"] = {engine!r}
+"""
+MIGRATION = """
+from django.db import migrations, models
+{imports}
+
+class Migration(migrations.Migration):
+    dependencies = {dependencies!r}
+    operations = [{operations}]
+"""
+CREATE_BOOK = """
+    migrations.CreateModel("Book", [
+        ("id", models.BigAutoField(primary_key=True)),
+        ("title", models.CharField(max_length=20)),
+        ("pages", models.IntegerField(null=True)),
+    ])
+"""
+ADD_INDEX = 'migrations.AddIndex("Book", models.Index(fields=["title"], name="by_title"))'
+RECORD_DDL = """
+    CREATE SCHEMA IF NOT EXISTS spy;
+    CREATE TABLE spy.statements (sql text);
+    CREATE FUNCTION spy.record() RETURNS event_trigger LANGUAGE plpgsql
+        AS $$BEGIN INSERT INTO spy.statements VALUES (current_query()); END$$;
+    CREATE EVENT TRIGGER record ON ddl_command_end EXECUTE FUNCTION spy.record()
+"""
+
+
+@dataclass(frozen=True)
+class Engine:
+    """A backend, and a field for which its schema editor builds an index.
+
+    With ``has_own_sql`` it doesn't use Django's statement for that, so it can't be done online.
+    """
+
+    path: str
+    imports: str
+    field: str
+    has_own_sql: bool = False
+
+
+ENGINES = {
+    "django-postgres-extra": Engine(
+        "psqlextra.backend",
+        "from psqlextra.fields import HStoreField",
+        'HStoreField(null=True, uniqueness=["en"])',
+        has_own_sql=True,
+    ),
+    "postgis": Engine(
+        "django.contrib.gis.db.backends.postgis",
+        "from django.contrib.gis.db.models import PointField",
+        "PointField(null=True)",
+    ),
+}
+
+
+class Site:
+    """A project that uses a backend."""
+
+    def __init__(self, project: Project, engine: Engine) -> None:
+        self.project = project
+        self.engine = engine
+        self.log = project.folder / "log"
+        self.dependencies: list[tuple[str, str]] = []
+        for module, apps in {"with_syzygy": ["syzygy"], "without_syzygy": []}.items():
+            source = SETTINGS.format(apps=apps, engine=engine.path)
+            (project.folder / f"{module}.py").write_text(source)
+
+    def add(self, *operations: str) -> None:
+        """Write the next migration."""
+        name = f"{len(self.dependencies) + 1:04}_step"
+        source = MIGRATION.format(
+            imports=self.engine.imports,
+            dependencies=self.dependencies[-1:],
+            operations=", ".join(operations),
+        )
+        self.project.write("shop", name, source)
+        self.dependencies.append(("shop", name))
+
+    def create_large_table(self) -> None:
+        self.add(CREATE_BOOK)
+        self.migrate()
+        execute("INSERT INTO shop_book (title, pages) SELECT n, n FROM generate_series(1, 30000) n")
+
+    def start(self, *arguments: str, settings: str = "with_syzygy") -> Process:
+        self.log.write_text("")
+        environment = self.project.environment(DJANGO_SETTINGS_MODULE=settings)
+        return self.project.processes.start(
+            "migrate", *arguments, environment=environment, outputs=(self.log, self.log)
+        )
+
+    def migrate(self, *arguments: str, settings: str = "with_syzygy") -> str:
+        assert self.start(*arguments, settings=settings).end() == 0, self.log.read_text()
+        return self.log.read_text()
+
+
+@pytest.fixture(params=ENGINES)
+def site(request: pytest.FixtureRequest, project: Project, database: None) -> Site:
+    """A site with a large table of books."""
+    if request.param == "django-postgres-extra":
+        require_module("psqlextra")
+    elif not query("SELECT 1 FROM pg_available_extensions WHERE name = 'postgis'"):
+        leave_out("PostGIS")
+    site = Site(project, ENGINES[request.param])
+    site.create_large_table()
+    return site
+
+
+def test_writers_do_not_queue_behind_a_migration(site: Site) -> None:
+    site.add(f'migrations.AddField("Book", "extra", {site.engine.field})')
+    with closing(connection.copy()) as report, report.cursor() as cursor:
+        cursor.execute("BEGIN; SELECT count(*) FROM shop_book")
+        process = site.start("--pre-deploy")
+        wait_until(lambda: "Waiting for a lock" in site.log.read_text() or process.is_over())
+        execute("SET lock_timeout = '30s'; INSERT INTO shop_book (title) VALUES ('new')")
+        assert not process.is_over(), site.log.read_text()
+    assert process.end() == 0, site.log.read_text()
+
+
+def test_large_table_changes_online_and_ends_as_with_django(site: Site) -> None:
+    site.add(ADD_INDEX)
+    site.add(f'migrations.AddField("Book", "extra", {site.engine.field})')
+    site.add('migrations.AlterField("Book", "pages", models.BigIntegerField(null=True))')
+    find_file = "SELECT pg_relation_filenode('shop_book')"
+    file = query(find_file)
+    before = schema()
+    plan = site.migrate("--plan", "--verbosity", "2")
+    assert schema() == before
+
+    execute(RECORD_DDL)
+    try:
+        site.migrate("--pre-deploy")
+        site.migrate("--wait", "0")
+        indexes = query("SELECT sql FROM spy.statements WHERE sql ~ '^CREATE.* INDEX .*shop_book'")
+    finally:
+        execute("DROP SCHEMA spy CASCADE")
+
+    title_index, extra_index = (sql for (sql,) in indexes)
+    assert " CONCURRENTLY " in title_index
+    assert (" CONCURRENTLY " not in extra_index) == site.engine.has_own_sql
+    assert ("shop_book is locked while it is scanned" in plan) == site.engine.has_own_sql
+    assert query(find_file) == file  # It wasn't rewritten.
+    site.migrate("--database", "other", "--skip-checks", settings="without_syzygy")
+    assert schema() == schema("other")
+
+
+@pytest.mark.parametrize("site", ["postgis"], indirect=True)
+def test_conversion_of_the_backend_is_not_replaced_by_a_cast(site: Site) -> None:
+    site.add('migrations.AddField("Book", "place", PointField(null=True, spatial_index=False))')
+    site.migrate()
+    execute("UPDATE shop_book SET place = 'SRID=4326;POINT(1 2)' WHERE id = 1")
+    field = "PointField(null=True, spatial_index=False, dim=3)"
+    site.add(f'migrations.AlterField("Book", "place", {field})')
+    assert "with an expression of its own" in site.migrate()
+    assert query("SELECT ST_AsText(place) FROM shop_book WHERE id = 1") == [("POINT Z (1 2 0)",)]
+
+
+def test_wait_sees_the_old_release(site: Site) -> None:
+    execute("CREATE EXTENSION pg_stat_statements")
+    site.add('migrations.RemoveField("Book", "pages")')
+    process = site.start("--wait", "2")
+    wait_until(lambda: query("SELECT pages FROM shop_book LIMIT 1") and process.is_over())
+    assert process.end() == 1
+    assert "shop_book.pages is still in use" in site.log.read_text()
+
+
+# Two ways in which a backend gets out of the transaction of a migration.
+WITHOUT_TRANSACTION = """
+    def __init__(self, connection, collect_sql=False, atomic=True):
+        super().__init__(connection, collect_sql, atomic=False)
+
+    def add_index(self, model, index):
+        super().add_index(model, index, concurrently=True)
+"""
+BETWEEN_TRANSACTIONS = """
+    def add_index(self, model, index):
+        if self.atomic_migration:
+            self.atomic.__exit__(None, None, None)
+        super().add_index(model, index, concurrently=True)
+        if self.atomic_migration:
+            self.atomic.__enter__()
+"""
+OWN_BACKEND = """
+from django.db.backends.postgresql import base, schema
+
+class Editor(schema.DatabaseSchemaEditor):
+{methods}
+
+class DatabaseWrapper(base.DatabaseWrapper):
+    SchemaEditorClass = Editor
+"""
+
+
+@pytest.mark.parametrize(
+    ("methods", "more_settings"),
+    [(WITHOUT_TRANSACTION, ""), (BETWEEN_TRANSACTIONS, "MIGRATION_LOCK_TIMEOUT = None")],
+    ids=["without-transaction", "between-transactions"],
+)
+def test_backend_with_its_own_online_ddl_opts_out(
+    project: Project, database: None, methods: str, more_settings: str
+) -> None:
+    (project.folder / "own_backend").mkdir()
+    (project.folder / "own_backend" / "base.py").write_text(OWN_BACKEND.format(methods=methods))
+    site = Site(project, Engine("own_backend", imports="", field=""))
+    with (project.folder / "with_syzygy.py").open("a") as settings:
+        settings.write(f"MIGRATION_ONLINE_DDL = False\n{more_settings}")
+    site.create_large_table()
+    site.add(ADD_INDEX, 'migrations.AddField("Book", "stock", models.IntegerField(default=1))')
+
+    plan = site.migrate("--pre-deploy", "--plan", "--verbosity", "2")
+    assert 'CREATE INDEX CONCURRENTLY "by_title"' in plan
+    assert "WARNING" not in plan
+    site.migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('by the old release')")
+    site.migrate("--wait", "0")
+
+    site.migrate("--database", "other", "--skip-checks", settings="without_syzygy")
+    assert schema() == schema("other")

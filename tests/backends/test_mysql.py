@@ -1,0 +1,292 @@
+"""Online DDL on MySQL and MariaDB: the probe, the clauses that enforce it, and instant defaults."""
+
+from __future__ import annotations
+
+import datetime as dt
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from typing import Any
+
+import pytest
+from django.core.management import CommandError
+from django.db import connection
+from django.db import migrations as m
+from django.db.backends.signals import connection_created
+from django.db.models import (
+    CASCADE,
+    BigIntegerField,
+    BinaryField,
+    DateTimeField,
+    ForeignKey,
+    Index,
+    IntegerField,
+    TextField,
+)
+
+from tests.support.books import Books, applied, char, column, execute, migrate, only_mysql, query
+from tests.support.planned import Step, migrate_as_planned, read_plan, recording_ddl
+
+pytestmark = only_mysql
+
+PRE = "--pre-deploy"
+ADD_STOCK = m.AddField("Book", "stock", IntegerField(null=True))
+WIDEN = m.AlterField("Book", "n", BigIntegerField(null=True))
+COPY = "syzygy_probe_copy"
+
+
+@pytest.fixture
+def large(books: Books) -> Books:
+    """Books whose table counts as large, and is below the limit for long locks."""
+    books.deploy("'a', 1", n=IntegerField(null=True))
+    books.count_as_large()
+    return books
+
+
+@pytest.fixture
+def guarded(large: Books, settings: Any) -> Books:
+    """Books whose table is above the limit for long locks."""
+    settings.MIGRATION_LONG_LOCK_LIMIT = 1
+    return large
+
+
+def plan_migrations(*arguments: str) -> list[Step]:
+    return [step for step in read_plan(*arguments) if step["kind"] == "migration"]
+
+
+def summarize(step: Step) -> str:
+    work = "rewrite" if step["rewrites"] else "scan" if step["scans"] else "instant"
+    return f"locked {work}" if step["long_lock"] else work
+
+
+def read_table_id() -> int:
+    """Return the number that InnoDB has for the table of books. A copy gets another one."""
+    view = "innodb_sys_tables" if is_mariadb() else "innodb_tables"
+    name = "concat(database(), '/shop_book')"
+    [(table_id,)] = query(f"SELECT table_id FROM information_schema.{view} WHERE name = {name}")
+    return int(table_id)
+
+
+def is_mariadb() -> bool:
+    return bool(getattr(connection, "mysql_is_mariadb", False))
+
+
+@contextmanager
+def as_user(books: Books, privileges: str) -> Iterator[None]:
+    """Connect as a user who has only these privileges, and only on the database of the test."""
+    database = connection.settings_dict["NAME"]
+    user = f"user_{database}"[-32:]
+    execute(f"CREATE USER '{user}' IDENTIFIED BY 'secret'")
+    try:
+        execute(f"GRANT {privileges} ON {database}.* TO '{user}'")
+        with books.monkeypatch.context() as patch, closing(connection):
+            patch.setitem(connection.settings_dict, "USER", user)
+            patch.setitem(connection.settings_dict, "PASSWORD", "secret")
+            connection.close()
+            yield
+    finally:
+        execute(f"DROP USER '{user}'")
+
+
+def test_server_tells_what_each_statement_does_after_the_earlier_ones(large: Books) -> None:
+    large.add(m.AddField("Book", "code", char(null=True)))
+    large.add(m.AlterField("Book", "code", char(30, null=True)))
+    large.add(m.AddIndex("Book", Index(fields=["code"], name="by_code")))
+    large.add(m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)))
+    large.add(m.AlterField("Book", "title", char(null=True)))
+    large.add(WIDEN)
+    tables = connection.introspection.table_names()
+    steps = plan_migrations()
+    assert [summarize(step) for step in steps] == [
+        "instant",
+        "instant",
+        "scan",
+        "rewrite",
+        "rewrite",
+        "locked rewrite",
+    ]
+    assert not any(step["assumption"] for step in steps)
+    [warning] = steps[-1]["warnings"]
+    assert "Cannot change column type" in warning
+    assert "pt-online-schema-change" in warning
+    assert connection.introspection.table_names() == tables
+
+
+def test_probe_waits_for_no_client_and_runs_no_sql_on_other_tables(large: Books) -> None:
+    large.add(m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)))
+    large.add(m.RunSQL("ALTER TABLE shop_book ADD x int, RENAME TO renamed"))
+    large.add(m.RunSQL(["ALTER TABLE shop_book ADD y char(2) DEFAULT '\\''; DROP TABLE shop_book"]))
+    tables = connection.introspection.table_names()
+    with closing(connection.copy()) as client, client.cursor() as cursor:
+        cursor.execute("BEGIN")
+        cursor.execute("UPDATE shop_book SET n = 2")
+        relation, rename, _ = plan_migrations()
+    assert not relation["assumption"]
+    assert "may affect more than the copy" in rename["assumption"]
+    assert connection.introspection.table_names() == tables
+
+
+def test_two_processes_plan_at_once_and_drop_a_leftover_copy(large: Books) -> None:
+    large.add(ADD_STOCK, WIDEN)
+    execute(f"CREATE TABLE {COPY} (left_by_a_killed_process int)")
+    start = threading.Barrier(2)
+
+    def plan() -> str:
+        start.wait()
+        return large.project.run("migrate", "shop", "--plan").stdout
+
+    # Another process doesn't see count_as_large().
+    execute("ALTER TABLE shop_book ADD padding longtext")
+    execute("UPDATE shop_book SET padding = repeat('x', 2000000)")
+    execute("ANALYZE TABLE shop_book")
+    with ThreadPoolExecutor() as pool:
+        outputs = [future.result() for future in [pool.submit(plan), pool.submit(plan)]]
+    for output in outputs:
+        assert "Cannot change column type" in output
+        assert "Assumes the worst" not in output
+    assert COPY not in connection.introspection.table_names()
+
+
+def test_copy_stays_out_of_the_binary_log(large: Books) -> None:
+    large.add(ADD_STOCK)
+    is_logged = []
+
+    def watch(run: Callable[..., Any], sql: str, params: Any, many: bool, context: Any) -> Any:
+        if f"TABLE {COPY}" in sql:
+            context["cursor"].execute("SELECT @@sql_log_bin")
+            is_logged.append(context["cursor"].fetchone()[0])
+        return run(sql, params, many, context)
+
+    def install(connection: Any, **arguments: Any) -> None:
+        connection.execute_wrappers.append(watch)
+
+    connection_created.connect(install)
+    try:
+        read_plan()
+    finally:
+        connection_created.disconnect(install)
+    assert set(is_logged) == {0}
+
+
+def test_read_only_user_gets_a_plan_that_assumes_the_worst(large: Books) -> None:
+    large.add(ADD_STOCK)
+    with as_user(large, "SELECT"):
+        [step] = plan_migrations()
+    assert summarize(step) == "locked rewrite"
+    assert "can't be tried on an empty copy: DROP command denied" in step["assumption"]
+
+
+def test_read_only_session_creates_no_copy(large: Books) -> None:
+    large.add(ADD_STOCK)
+    execute("SET SESSION TRANSACTION READ ONLY")
+    [step] = plan_migrations()
+    assert "read-only" in step["assumption"]
+
+
+def test_user_without_global_privileges_can_probe(large: Books) -> None:
+    large.add(ADD_STOCK)
+    large.add(m.AddIndex("Book", Index(fields=["stock"], name="by_stock")))
+    with as_user(large, "ALL"):
+        assert [summarize(step) for step in plan_migrations()] == ["instant", "scan"]
+
+
+def test_statements_above_the_limit_are_sent_with_the_planned_algorithm(guarded: Books) -> None:
+    guarded.add(ADD_STOCK, m.AddIndex("Book", Index(fields=["stock"], name="by_stock")))
+    guarded.add(m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)))
+    steps = migrate_as_planned(verbosity=0)
+    addition, index, relation = (sql for step in steps for sql in step["sql"] if "ALGORITHM" in sql)
+    assert addition.endswith("NULL, ALGORITHM=INSTANT")
+    assert index.endswith("(`stock`) ALGORITHM=INPLACE LOCK=NONE")
+    assert relation.endswith(", ALGORITHM=INPLACE, LOCK=NONE")
+    guarded.assert_same_as_django()
+
+
+def test_statements_below_the_limit_are_those_of_django(large: Books) -> None:
+    large.add(ADD_STOCK)
+    with recording_ddl() as sent:
+        migrate()
+    assert "ALTER TABLE `shop_book` ADD COLUMN `stock` integer NULL" in sent
+
+
+def test_server_refuses_a_copy_that_the_plan_could_not_know(guarded: Books) -> None:
+    guarded.add(m.RunPython(widen_by_code, atomic=False))
+    table_id = read_table_id()
+    with pytest.raises(
+        CommandError, match=r"(?s)would block writes to shop_book.*--allow-long-locks"
+    ):
+        migrate()
+    assert (read_table_id(), applied()) == (table_id, ["0001"])
+    migrate("--allow-long-locks")
+    assert applied() == ["0001", "0002"]
+
+
+def widen_by_code(apps: Any, editor: Any) -> None:
+    editor.execute("ALTER TABLE shop_book MODIFY id bigint unsigned NOT NULL AUTO_INCREMENT")
+
+
+def test_temporary_defaults_are_added_instantly_while_the_old_release_inserts(
+    guarded: Books,
+) -> None:
+    guarded.add(
+        m.AddField("Book", "note", TextField(blank=True, db_comment="It's empty.")),
+        m.AddField("Book", "cover", BinaryField(default=b"")),
+        m.AddField("Book", "changed", DateTimeField(auto_now=True)),
+    )
+    execute("SET SESSION time_zone = '+10:00', sql_mode = 'TRADITIONAL'")
+    sql_mode = query("SELECT @@sql_mode")
+    table_id = read_table_id()
+
+    def insert_afterwards(run: Callable[..., Any], sql: str, *args: Any) -> Any:
+        result = run(sql, *args)
+        if sql.startswith("ALTER TABLE `shop_book`"):
+            with closing(connection.copy()) as old_release, old_release.cursor() as cursor:
+                cursor.execute("INSERT INTO shop_book (title) VALUES ('old')")
+        return result
+
+    start = dt.datetime.now(dt.UTC).replace(tzinfo=None)
+    with connection.execute_wrapper(insert_afterwards):
+        migrate_as_planned(PRE, verbosity=0)
+    assert query("SELECT @@sql_mode") == sql_mode
+    assert len(column("title")) >= 4
+    assert {*column("note"), *column("cover")} == {"", b""}
+    assert start < column("changed")[0] < start + dt.timedelta(hours=1)
+    migrate_as_planned(verbosity=0)
+    assert read_table_id() == table_id
+
+
+@contextmanager
+def interrupted_after(fragment: str) -> Iterator[None]:
+    """End the command without any cleanup once the server has run a statement with this text."""
+
+    def interrupt(run: Callable[..., Any], sql: str, *args: Any) -> Any:
+        result = run(sql, *args)
+        if sql.startswith("ALTER") and fragment in sql:
+            raise SystemExit
+        return result
+
+    with connection.execute_wrapper(interrupt), pytest.raises(SystemExit):
+        yield
+    connection.close()
+
+
+def test_interrupted_between_a_column_and_its_default(guarded: Books) -> None:
+    guarded.add_pre_deploy(
+        m.AddField("Book", "note", TextField(blank=True)),
+        m.AddField("Book", "remark", TextField(null=True, default="")),
+    )
+    with interrupted_after("ADD COLUMN `remark`"):
+        migrate(PRE)
+    guarded.execute_in_both("INSERT INTO shop_book (title) VALUES ('old')")
+    steps = migrate_as_planned(PRE, verbosity=0)
+    assert not any("ADD COLUMN" in sql for step in steps for sql in step["sql"])
+    migrate()
+    guarded.assert_same_as_django()
+
+
+def test_migration_that_allows_long_locks_is_resumed_without_the_option(guarded: Books) -> None:
+    guarded.add(m.AlterField("Book", "n", ForeignKey("shop.Book", CASCADE)), allow_long_locks=True)
+    with interrupted_after("`n_id`"):
+        migrate()
+    migrate()
+    guarded.assert_same_as_django()

@@ -1,0 +1,281 @@
+"""A table gets a shadow column only if it has nothing that this could harm."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+from django.core.management import CommandError
+from django.db import OperationalError, connection
+from django.db import migrations as m
+from django.db.models import (
+    AutoField,
+    BigAutoField,
+    BigIntegerField,
+    CheckConstraint,
+    F,
+    FloatField,
+    GeneratedField,
+    IntegerField,
+    Q,
+    SmallIntegerField,
+    UniqueConstraint,
+)
+
+from syzygy import Stage
+from syzygy.operations import RenameField
+from tests.support.books import (
+    FREEZING_RULE,
+    FREEZING_TRIGGER,
+    HIDING_POLICY,
+    ORDINARY_ROLE,
+    Books,
+    char,
+    column,
+    execute,
+    migrate,
+    only_postgresql,
+    query,
+)
+from tests.support.schema import schema
+
+PRE = "--pre-deploy"
+WIDEN = m.AlterField("Book", "n", BigIntegerField(null=True))
+USES_SHADOW_COLUMN = "Add a shadow column for the new type of shop_book.n"
+
+# SQL that gives the table something that Django doesn't know of, and how the output names it.
+OBSTACLES = {
+    "policy": (HIDING_POLICY, "it has row-level security"),
+    "rule": (FREEZING_RULE, "rule frozen on table shop_book"),
+    "trigger": (FREEZING_TRIGGER, "trigger frozen on table shop_book"),
+    "not-valid": (
+        "ALTER TABLE shop_book ADD CONSTRAINT titled CHECK (title <> 'a') NOT VALID",
+        "constraint titled on table shop_book (NOT VALID)",
+    ),
+    "child-table": ("CREATE TABLE novel () INHERITS (shop_book)", "it has partitions or inherits"),
+    "function-of-the-row": (
+        "CREATE FUNCTION label(shop_book) RETURNS text LANGUAGE sql AS 'SELECT $1.title'",
+        "function label(shop_book)",
+    ),
+    "function-that-inserts": (
+        "CREATE FUNCTION seed() RETURNS void LANGUAGE plpgsql AS "
+        "$$BEGIN INSERT INTO shop_book VALUES (9, 'c', 3); END$$",
+        "the function seed() may rely on the order of its columns",
+    ),
+    "no-inherit": ("ALTER TABLE shop_book ADD CONSTRAINT own CHECK (n > 0) NO INHERIT", "own"),
+    "column-privilege": ("GRANT SELECT (n) ON shop_book TO PUBLIC", "privileges are granted on n"),
+    "statistics": ("CREATE STATISTICS pairs ON title, n FROM shop_book", "statistics object pairs"),
+    "statistics-target": ("ALTER TABLE shop_book ALTER n SET STATISTICS 7", "statistics target"),
+    "exclusion": ("ALTER TABLE shop_book ADD CONSTRAINT apart EXCLUDE (n WITH =)", "apart"),
+    "index-comment": (
+        "CREATE INDEX by_n ON shop_book (n); COMMENT ON INDEX by_n IS 'for the report'",
+        "by_n has a comment",
+    ),
+    "cluster": (
+        "CREATE INDEX by_n ON shop_book (n); CLUSTER shop_book USING by_n",
+        "by_n clusters the table",
+    ),
+}
+
+
+@pytest.fixture
+def large(books: Books) -> Books:
+    books.deploy("'a', 1", "'b', 2", n=IntegerField(null=True))
+    books.count_as_large()
+    return books
+
+
+@contextmanager
+def before_statement(start: str, action: Callable[[], None]) -> Iterator[None]:
+    """Do something once, just before the first statement that begins with this text."""
+    actions = [action]
+
+    def wrap(run: Any, sql: str, *args: Any) -> Any:
+        if actions and sql.startswith(start):
+            actions.pop()()
+        return run(sql, *args)
+
+    with connection.execute_wrapper(wrap):
+        yield
+    assert not actions
+
+
+@only_postgresql
+@pytest.mark.parametrize(("sql", "reason"), OBSTACLES.values(), ids=OBSTACLES)
+def test_table_with_an_obstacle_is_altered_as_django_does_it(
+    large: Books, sql: str, reason: str
+) -> None:
+    large.add(WIDEN)
+    with large.as_owner():
+        large.execute_in_both(sql)
+        output = migrate(PRE)
+    assert "shop_book is locked while it is rewritten" in output
+    assert reason in output
+    assert column("n") == [1, 2]
+    large.assert_same_as_django()
+
+
+@only_postgresql
+def test_objects_that_are_unaffected_or_carried_over_allow_a_shadow_column(large: Books) -> None:
+    large.execute_in_both("""
+        CREATE VIEW titles AS SELECT title FROM shop_book;
+        CREATE STATISTICS pairs ON id, title FROM shop_book;
+        CREATE INDEX by_n ON shop_book (n DESC) INCLUDE (title) WHERE n > 0;
+        ALTER TABLE shop_book ADD CONSTRAINT small CHECK (n < 9), ALTER n SET DEFAULT 3;
+        COMMENT ON COLUMN shop_book.n IS 'pages';
+        GRANT SELECT ON shop_book TO PUBLIC
+    """)
+    large.add(WIDEN)
+    assert USES_SHADOW_COLUMN in migrate(PRE)
+    large.assert_same_as_django()
+
+
+@only_postgresql
+def test_sequence_keeps_its_privileges(books: Books) -> None:
+    books.deploy("'a'", id=AutoField(primary_key=True))
+    books.count_as_large()
+    execute(f"GRANT SELECT ON shop_book_id_seq TO {ORDINARY_ROLE} WITH GRANT OPTION")
+    execute("ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT UPDATE ON SEQUENCES TO PUBLIC")
+    find_privileges = "SELECT relacl::text FROM pg_class WHERE relname = 'shop_book_id_seq'"
+    before = query(find_privileges)
+    books.add(m.AlterField("Book", "id", BigAutoField(primary_key=True)))
+    assert "Add a shadow column for the new type" in migrate(PRE)
+    assert query(find_privileges) == before
+
+
+@only_postgresql
+def test_role_without_temporary_tables_is_told_about_the_lock(large: Books) -> None:
+    name = connection.settings_dict["NAME"]
+    large.add(WIDEN)
+    execute(f"REVOKE TEMPORARY ON DATABASE {name} FROM PUBLIC")
+    try:
+        with large.as_owner():
+            output = migrate(PRE)
+    finally:
+        execute(f"GRANT TEMPORARY ON DATABASE {name} TO PUBLIC")
+    assert "permission denied to create temporary tables" in output
+    large.assert_same_as_django()
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    ("start", "sql", "complaint"),
+    [
+        ("UPDATE", FREEZING_RULE, 'In row 1 of "shop_book", the shadow column of "n"'),
+        ("LOCK TABLE", "ALTER TABLE shop_book DISABLE TRIGGER USER", "was disabled or dropped"),
+    ],
+    ids=["backfill", "swap"],
+)
+def test_shadow_column_that_may_lack_values_does_not_replace_its_column(
+    large: Books, start: str, sql: str, complaint: str
+) -> None:
+    """The table changes after it has passed the allow-list."""
+    before = schema()
+    large.add(WIDEN)
+    interference = before_statement(start, lambda: execute(sql))
+    with interference, pytest.raises(CommandError, match=complaint):
+        migrate(PRE)
+    assert column("n") == [1, 2]
+    assert schema() == before
+
+
+def fill_the_disk() -> None:
+    raise OperationalError("No space left on device")
+
+
+def press_ctrl_c() -> None:
+    raise KeyboardInterrupt
+
+
+def end_the_session() -> None:
+    execute("SELECT pg_terminate_backend(pg_backend_pid())")
+
+
+@only_postgresql
+@pytest.mark.parametrize("failure", [fill_the_disk, press_ctrl_c, end_the_session])
+def test_old_release_can_write_after_a_failure(large: Books, failure: Callable[[], None]) -> None:
+    unique = UniqueConstraint(fields=["title"], name="one")
+    large.add(m.AlterField("Book", "n", SmallIntegerField()), m.AddConstraint("Book", unique))
+    with before_statement("LOCK TABLE", failure), pytest.raises((CommandError, KeyboardInterrupt)):
+        migrate()
+    execute("INSERT INTO shop_book (title, n) VALUES ('a', NULL), ('a', 1000000)")
+
+
+@only_postgresql
+def test_old_release_can_write_after_a_row_was_rejected(large: Books) -> None:
+    execute("UPDATE shop_book SET n = 1000000 WHERE id = 2")
+    before = schema()
+    large.add(m.AlterField("Book", "n", SmallIntegerField(null=True)))
+    with pytest.raises(CommandError, match="Row 2 of shop_book"):
+        migrate()
+    assert schema() == before
+    execute("INSERT INTO shop_book (title, n) VALUES ('old', 1000000)")
+
+
+@only_postgresql
+def test_column_is_kept_whose_migration_was_completed_by_hand(large: Books) -> None:
+    large.add(m.AddField("Book", "code", char(null=True, db_index=True)))
+    with before_statement("CREATE INDEX", fill_the_disk), pytest.raises(CommandError):
+        migrate()
+    migrate("--fake")
+    execute("UPDATE shop_book SET code = title")
+    large.add(m.AddField("Book", "note", char(null=True)))
+    migrate("shop", "0003")
+    assert column("code") == ["a", "b"]
+
+
+def test_column_of_a_table_with_a_trigger_is_not_renamed_online(books: Books) -> None:
+    books.deploy("'a', 1", n=IntegerField())
+    execute(FREEZING_TRIGGER)
+    before = schema()
+    books.add(RenameField("Book", "title", "name", Stage.PRE_DEPLOY))
+    with pytest.raises(CommandError, match=r"can't have two names .* trigger frozen"):
+        migrate(PRE)
+    assert schema() == before
+    migrate()
+    assert column("name") == ["a"]
+
+
+@only_postgresql
+def test_generated_column_gets_no_shadow_column(large: Books) -> None:
+    def twice(output_field: Any) -> Any:
+        return GeneratedField(expression=F("n") * 2, output_field=output_field, db_persist=True)
+
+    large.add(m.AddField("Book", "twice", twice(IntegerField())))
+    large.add(m.AlterField("Book", "twice", twice(BigIntegerField())))
+    assert "twice is a generated column" in migrate()
+    large.assert_same_as_django()
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "operations",
+    [
+        [m.RemoveField("Book", "n"), m.AddField("Book", "n", IntegerField(null=True)), WIDEN],
+        [
+            m.DeleteModel("Book"),
+            m.CreateModel("Book", [("id", BigAutoField(primary_key=True)), ("n", IntegerField())]),
+            m.AddConstraint("Book", CheckConstraint(condition=Q(n=7), name="seven")),
+        ],
+    ],
+    ids=["column", "table"],
+)
+def test_nothing_is_built_from_rows_that_the_migration_drops(
+    large: Books, operations: list[Any]
+) -> None:
+    large.add(*operations)
+    migrate()
+    large.assert_same_as_django()
+
+
+@only_postgresql
+def test_constraint_is_checked_after_a_rewrite_has_rounded_the_values(books: Books) -> None:
+    books.deploy("'a', -0.2", n=FloatField())
+    books.execute_in_both(OBSTACLES["statistics"][0])
+    books.count_as_large()
+    positive = CheckConstraint(condition=Q(n__gte=0), name="positive")
+    books.add(m.AlterField("Book", "n", IntegerField()), m.AddConstraint("Book", positive))
+    migrate()
+    books.assert_same_as_django()

@@ -1,0 +1,186 @@
+"""How long a deployment to many tenants takes, beside django-tenants alone.
+
+    SYZYGY_TEST_DB=postgresql python -m tests.benchmarks.tenants --tenants 100
+
+Syzygy's two commands are compared with one plain ``migrate_schemas``, on copies of one database.
+The exit code is 1 if a deployment exceeds its limit. Elapsed time includes the server's work. CPU
+time doesn't, but a busy machine has less effect on it.
+"""
+
+import argparse
+import os
+import resource
+import shutil
+import subprocess
+import sys
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from uuid import uuid4
+
+from tests import settings
+from tests.support import ROOT
+from tests.support.postgresql import connect, temporary_database
+from tests.support.servers import database_server
+
+MIGRATIONS = 100
+# The release that is deployed, and how many times as long as django-tenants alone that may take.
+# The second deployment without migrations differs: by then each tenant has a journal.
+DEPLOYMENTS = [
+    ("Nothing to do", "old", 0.2),
+    ("A field is added, and one removed", "new", 1.5),
+    ("Nothing to do after that", "new", 0.2),
+]
+PLAIN_SETTINGS = """
+DATABASES = {{"default": {database!r}}}
+DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+INSTALLED_APPS = ["shop", "django_tenants", "django.contrib.auth", "django.contrib.contenttypes"]
+SHARED_APPS = TENANT_APPS = INSTALLED_APPS
+TENANT_MODEL = "shop.Client"
+TENANT_DOMAIN_MODEL = "shop.Domain"
+"""
+STAGED_SETTINGS = """
+INSTALLED_APPS = ["syzygy.tenants", "syzygy", *INSTALLED_APPS]
+TENANT_BASE_MIGRATE_COMMAND = "syzygy.tenants.schema.Command"
+"""
+MODELS = """
+from django.db import models
+from django_tenants.models import DomainMixin, TenantMixin
+
+class Client(TenantMixin):
+    pass
+
+class Domain(DomainMixin):
+    pass
+
+class Book(models.Model):
+    title = models.CharField(max_length=50)
+    code = models.CharField(max_length=9)
+"""
+OLD_FIELD = "code = models.CharField(max_length=9)"
+NEW_FIELD = 'language = models.CharField(max_length=5, default="en")'
+THING = """
+class Thing{number}(models.Model):
+    name = models.CharField(max_length=9)
+    book = models.ForeignKey(Book, models.CASCADE)
+"""
+MIGRATION = """
+from django.db import migrations, models
+
+class Migration(migrations.Migration):
+    dependencies = [("shop", "{previous}")]
+    operations = [migrations.AlterField("thing{thing}", "name", models.CharField(max_length=9))]
+"""
+CREATE_TENANTS = """
+from shop.models import Client
+Client.objects.create(schema_name="tenant_0")
+Client.objects.bulk_create(Client(schema_name=f"tenant_{{n}}") for n in range(1, {count}))
+"""
+
+
+@dataclass(frozen=True)
+class Duration:
+    """Seconds on the clock, and seconds of CPU in the commands' own processes."""
+
+    elapsed: float
+    cpu: float
+
+
+def manage(release: Path, settings_module: str, *arguments: str) -> None:
+    environment = {"DJANGO_SETTINGS_MODULE": settings_module, "PYTHONPATH": f"{release}:{ROOT}"}
+    subprocess.run(
+        [sys.executable, "-m", "django", *arguments],
+        cwd=release,
+        env={**os.environ, **environment},
+        stdout=subprocess.DEVNULL,
+        check=True,
+    )
+
+
+def write_releases(folder: Path, databases: dict[str, str]) -> None:
+    """Write the releases "old" and "new". ``databases`` has a name for each settings module."""
+    old, new = folder / "old", folder / "new"
+    (old / "shop/migrations").mkdir(parents=True)
+    (old / "shop/__init__.py").touch()
+    (old / "shop/migrations/__init__.py").touch()
+    server = {**settings.DATABASES["default"], "ENGINE": "django_tenants.postgresql_backend"}
+    for module, name in databases.items():
+        text = PLAIN_SETTINGS.format(database={**server, "NAME": name})
+        (old / f"{module}.py").write_text(text + STAGED_SETTINGS if module == "staged" else text)
+    models = MODELS + "".join(THING.format(number=number) for number in range(10))
+    (old / "shop/models.py").write_text(models)
+    manage(old, "plain", "makemigrations", "shop")
+    previous = "0001_initial"
+    for number in range(2, MIGRATIONS + 2):
+        text = MIGRATION.format(previous=previous, thing=number % 10)
+        previous = f"{number:04}_step"
+        (old / f"shop/migrations/{previous}.py").write_text(text)
+    shutil.copytree(old, new)
+    (new / "shop/models.py").write_text(models.replace(OLD_FIELD, NEW_FIELD))
+
+
+def create_tenants(release: Path, database: str, count: int) -> None:
+    """Migrate one tenant, and copy its schema. That is much faster than django-tenants' clones."""
+    manage(release, "plain", "migrate")
+    manage(release, "plain", "shell", "-c", CREATE_TENANTS.format(count=count))
+    server = settings.DATABASES["default"]
+    options = [f"--host={server['HOST']}", f"--port={server['PORT']}", f"--user={server['USER']}"]
+    dump = subprocess.check_output(
+        ["pg_dump", *options, "--schema=tenant_0", "--rows-per-insert=1000", database],
+        env={**os.environ, "PGPASSWORD": server["PASSWORD"]},
+        text=True,
+    )
+    # Lines with a backslash are commands of psql.
+    script = "\n".join(line for line in dump.splitlines() if not line.startswith("\\"))
+    with connect(database) as connection:
+        for number in range(1, count):
+            connection.execute(script.replace("tenant_0", f"tenant_{number}"))
+        connection.execute("ANALYZE pg_class, pg_attribute, pg_namespace, pg_constraint")
+
+
+def measure(release: Path, settings_module: str, *commands: str) -> Duration:
+    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    start = time.monotonic()
+    for command in commands:
+        manage(release, settings_module, *command.split())
+    elapsed = time.monotonic() - start
+    after = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return Duration(elapsed, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime)
+
+
+def compare(folder: Path) -> bool:
+    """Print how long each deployment takes. Return whether all are within their limits."""
+    is_within_limits = True
+    for title, release, limit in DEPLOYMENTS:
+        plain = measure(folder / release, "plain", "migrate_schemas")
+        staged = measure(folder / release, "staged", "migrate --pre-deploy", "migrate")
+        ratio = staged.elapsed / plain.elapsed
+        is_within_limits = is_within_limits and ratio <= limit
+        sys.stdout.write(
+            f"{title}: {staged.elapsed:.1f} s / {plain.elapsed:.1f} s = {ratio:.2f} (limit {limit})"
+            f"; CPU {staged.cpu:.1f} s / {plain.cpu:.1f} s = {staged.cpu / plain.cpu:.2f}\n"
+        )
+        sys.stdout.flush()
+    return is_within_limits
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--tenants", type=int, default=100)
+    count = parser.parse_args().tenants
+    if settings.VENDOR != "postgresql":
+        parser.error("django-tenants needs PostgreSQL. Set SYZYGY_TEST_DB=postgresql.")
+    databases = {module: f"tenants_{module}_{uuid4().hex[:8]}" for module in ("plain", "staged")}
+    with database_server(), TemporaryDirectory() as name, temporary_database(databases["plain"]):
+        folder = Path(name)
+        write_releases(folder, databases)
+        create_tenants(folder / "old", databases["plain"], count)
+        with temporary_database(databases["staged"], template=databases["plain"]):
+            manage(folder / "new", "staged", "makemigrations", "shop", "--noinput")
+            sys.exit(0 if compare(folder) else 1)
+
+
+if __name__ == "__main__":
+    main()

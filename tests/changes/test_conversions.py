@@ -1,0 +1,535 @@
+"""Fields change their shape while both releases run. SYZYGY_TEST_DB names the database."""
+
+from __future__ import annotations
+
+from datetime import date
+from decimal import Decimal
+from typing import Any
+
+import pytest
+from django.core.management import CommandError
+from django.db import connection, connections
+from django.db import migrations as m
+from django.db.models import (
+    CASCADE,
+    BooleanField,
+    Case,
+    CharField,
+    CompositePrimaryKey,
+    DateField,
+    DecimalField,
+    F,
+    Field,
+    ForeignKey,
+    IntegerField,
+    UniqueConstraint,
+    Value,
+    When,
+)
+from django.db.models.functions import Cast, Coalesce, Concat, Left, NullIf, Round, StrIndex, Substr
+
+from syzygy.operations import ConvertFields
+from tests.support.changes import Amount, Unit, develop
+from tests.support.kills import run_killed
+from tests.support.project import Project
+from tests.support.rollout import Rollout, values
+from tests.support.schema import snapshot
+
+
+def char(**options: Any) -> Field:
+    return CharField(max_length=100, **options)
+
+
+def money(**options: Any) -> Field:
+    return DecimalField(max_digits=8, decimal_places=2, **options)
+
+
+@pytest.fixture(autouse=True)
+def _few_apps(settings: Any, database: None) -> None:
+    settings.INSTALLED_APPS = ["syzygy", "tests.shop", "tests.press"]
+
+
+def expect_amounts(apps: Any, editor: Any) -> None:
+    """Code that runs after the conversion finds all rows converted."""
+    assert None not in values(apps.get_model("shop", "Product").objects, "amount")
+
+
+CENTS = [
+    m.AddField("product", "amount", money()),
+    ConvertFields("product", forwards={"amount": F("price")}, backwards={"price": Round("amount")}),
+    m.RemoveField("product", "price"),
+]
+
+
+def test_cents(project: Project) -> None:
+    both = Rollout(project, {"price": IntegerField()}, [{"price": 3}, {"price": 5}])
+    both.develop(*CENTS)
+    both.begin()
+    assert values(both.new, "amount") == [3, 5]
+    both.old.create(price=7)
+    both.new.create(amount="1.10")
+    assert values(both.new, "amount") == [3, 5, 7, Decimal("1.10")]
+    assert values(both.old, "price") == [3, 5, 7, 1]
+    both.old.filter(pk=1).update(price=4)
+    both.new.filter(pk=2).update(amount="5.60")
+    for row in both.old.all():  # Saves all fields, though none has changed.
+        row.save()
+    assert values(both.new, "amount") == [4, Decimal("5.60"), 7, Decimal("1.10")]
+    assert values(both.old, "price") == [4, 6, 7, 1]
+    both.begin()  # Run it again: nothing changes.
+    assert values(both.new, "amount") == [4, Decimal("5.60"), 7, Decimal("1.10")]
+    both.end()
+    both.new.create(amount="2.60")
+    assert values(both.new, "amount") == [4, Decimal("5.60"), 7, Decimal("1.10"), Decimal("2.60")]
+    both.begin_undo()
+    assert values(both.old, "price") == [4, 6, 7, 1, 3]
+    both.old.create(price=8)
+    both.new.create(amount="8.80")
+    assert values(both.new, "amount") == [
+        4,
+        Decimal("5.60"),
+        7,
+        Decimal("1.10"),
+        Decimal("2.60"),
+        8,
+        Decimal("8.80"),
+    ]
+    assert values(both.old, "price") == [4, 6, 7, 1, 3, 8, 9]
+    both.end_undo()
+    both.old.create(price=1)
+    assert values(both.old, "price") == [4, 6, 7, 1, 3, 8, 9, 1]
+
+
+def test_split_and_merge(project: Project) -> None:
+    space = Value(" ")
+    words = {
+        "first": Left("name", StrIndex("name", space) - 1),
+        "last": Substr("name", StrIndex("name", space) + 1),
+    }
+    rows = [{"name": "Ada Lovelace"}, {"name": "Alan Mathison Turing"}]
+    both = Rollout(project, {"name": char()}, rows)
+    both.develop(
+        m.AddField("product", "first", char()),
+        m.AddField("product", "last", char()),
+        ConvertFields("product", words, {"name": Concat("first", space, "last")}),
+        m.RemoveField("product", "name"),
+    )
+    both.begin()
+    both.old.create(name="Grace Hopper")
+    both.new.create(first="Edsger", last="Dijkstra")
+    both.new.filter(pk=1).update(last="lovelace")  # Another case is another name.
+    both.old.filter(pk=3).update(name="Grace M. Hopper")
+    names = [
+        ("Ada", "lovelace"),
+        ("Alan", "Mathison Turing"),
+        ("Grace", "M. Hopper"),
+        ("Edsger", "Dijkstra"),
+    ]
+    assert values(both.new, "first", "last") == names
+    assert values(both.old, "name") == list(map(" ".join, names))
+    both.end()
+    both.begin_undo()  # The old release merges the names.
+    both.old.create(name="Barbara Liskov")
+    assert values(both.new, "first", "last") == [*names, ("Barbara", "Liskov")]
+    assert values(both.old, "name") == [*map(" ".join, names), "Barbara Liskov"]
+    both.end_undo()
+
+
+STATES = {1: "new", 2: "100% paid", 3: "it's \\ gone"}
+
+
+def test_case(project: Project) -> None:
+    both = Rollout(project, {"status": IntegerField()}, [{"status": each} for each in STATES])
+    texts = [When(status=number, then=Value(text)) for number, text in STATES.items()]
+    numbers = [When(state=text, then=Value(number)) for number, text in STATES.items()]
+    both.develop(
+        m.AddField("product", "state", char(db_index=True)),
+        ConvertFields(
+            "product",
+            {"state": Case(*texts, default=Value("?"))},
+            {"status": Case(*numbers, default=Value(0))},
+        ),
+        m.RemoveField("product", "status"),
+    )
+    both.begin()
+    both.old.bulk_create([both.old.model(status=n) for n in (3, 2)])
+    both.new.bulk_create([both.new.model(state=text) for text in STATES.values()])
+    assert values(both.new, "state") == [*STATES.values(), STATES[3], STATES[2], *STATES.values()]
+    assert values(both.old, "status") == [1, 2, 3, 3, 2, 1, 2, 3]
+    both.end()
+    both.begin_undo()
+    assert values(both.old, "status") == [1, 2, 3, 3, 2, 1, 2, 3]
+    both.end_undo()
+
+
+def test_unique_and_upserts(project: Project) -> None:
+    """A unique field gets another unique one, by which both releases find their rows."""
+    old = {"number": IntegerField(unique=True), "stock": IntegerField()}
+    both = Rollout(project, old, [{"number": 1, "stock": 10}, {"number": 2, "stock": 20}])
+    both.develop(
+        m.AddField("product", "code", char(unique=True)),
+        ConvertFields(
+            "product",
+            {"code": Concat(Value("P"), "number", output_field=CharField())},
+            {"number": Cast(Substr("code", 2), IntegerField())},
+        ),
+        m.RemoveField("product", "number"),
+    )
+    both.begin()
+    my = connection.vendor == "mysql"
+
+    def upsert(rows: Any, name: str, *found: dict[str, Any]) -> None:
+        rows.bulk_create(
+            [rows.model(**each) for each in found],
+            update_conflicts=True,
+            update_fields=["stock"],
+            unique_fields=None if my else [name],
+        )
+
+    upsert(both.old, "number", {"number": 1, "stock": 11}, {"number": 3, "stock": 30})
+    upsert(both.new, "code", {"code": "P2", "stock": 22}, {"code": "P4", "stock": 40})
+    assert sorted(both.new.values_list("code", "stock")) == [
+        ("P1", 11),
+        ("P2", 22),
+        ("P3", 30),
+        ("P4", 40),
+    ]
+    assert sorted(both.old.values_list("number", "stock")) == [(1, 11), (2, 22), (3, 30), (4, 40)]
+    both.end()
+    both.begin_undo()
+    both.end_undo()
+    assert sorted(both.old.values_list("number", "stock")) == [(1, 11), (2, 22), (3, 30), (4, 40)]
+
+
+@pytest.mark.parametrize("is_old_null", [False, True])
+@pytest.mark.parametrize("is_new_null", [False, True])
+def test_nulls(project: Project, is_old_null: bool, is_new_null: bool) -> None:
+    """No release reads a NULL from a column that it declares as required."""
+    old_rows = [{"price": 0}, {"price": 3}, *([{"price": None}] if is_old_null else [])]
+    both = Rollout(project, {"price": IntegerField(null=is_old_null)}, old_rows)
+    up, down = F("price"), Round("amount")
+    both.develop(
+        m.AddField("product", "amount", money(null=is_new_null)),
+        ConvertFields(
+            "product",
+            {"amount": up if is_new_null else Coalesce(up, 0)},
+            {"price": down if is_old_null else Coalesce(down, 0)},
+        ),
+        m.RemoveField("product", "price"),
+    )
+    both.begin()
+    third = {(True, True): None, (True, False): 0}
+    if is_old_null:
+        both.old.create(price=None)
+        assert values(both.new, "amount") == [0, 3, *[third[True, is_new_null]] * 2]
+        both.old.all().delete()
+    else:
+        assert values(both.new, "amount") == [0, 3]
+        both.old.all().delete()
+    both.new.create(amount=4)
+    both.old.create(price=5)
+    if is_new_null:
+        both.new.create(amount=None)
+        both.new.filter(amount=4).update(amount=None)
+        both.begin()  # A NULL stays.
+        for row in [*both.old.all(), *both.new.all()]:
+            row.save()
+        assert values(both.new, "amount") == [None, 5, None]
+        assert values(both.old, "price") == ([None, 5, None] if is_old_null else [0, 5, 0])
+    both.end()
+    if is_new_null:
+        assert values(both.new, "amount") == [None, 5, None]
+    both.begin_undo()
+    assert is_old_null or None not in values(both.old, "price")
+    both.end_undo()
+
+
+OTHERS: dict[str, list[list[m.operations.base.Operation]]] = {
+    "unique": [[m.AddConstraint("product", UniqueConstraint(fields=["amount"], name="only"))]],
+    "code": [[m.RunPython(expect_amounts, m.RunPython.noop)]],
+    "other-fields": [
+        [m.RemoveField("product", "size")],
+        [m.AddField("product", "more", IntegerField(default=3))],
+    ],
+    "larger": [[m.AlterField("product", "amount", DecimalField(max_digits=12, decimal_places=2))]],
+    "model": [[m.AlterModelTable("product", "shop_product"), m.RenameModel("Product", "Item")]],
+}
+
+
+@pytest.mark.parametrize("name", OTHERS)
+def test_with_other_pull_requests(project: Project, name: str) -> None:
+    """They are deployed in the same rollout."""
+    fields = {"price": IntegerField(), "size": IntegerField(default=2)}
+    both = Rollout(project, fields, [{"price": 3}, {"price": 5}])
+    both.develop(*CENTS)
+    new = both.new
+    for step in OTHERS[name]:
+        both.state = develop(project, both.state, step)
+    both.begin()
+    both.old.create(price=7)
+    assert values(new, "amount") == [3, 5, 7]
+    both.end()
+    both.begin_undo()
+    both.old.create(price=8)
+    both.end_undo()
+    assert values(both.old, "price") == [3, 5, 7, 8]
+
+
+def test_key_of_two_columns(project: Project) -> None:
+    key = {"pk": CompositePrimaryKey("a", "b"), "a": IntegerField(), "b": IntegerField()}
+    both = Rollout(project, key | {"price": IntegerField()}, [{"a": 1, "b": 2, "price": 3}])
+    both.develop(*CENTS)
+    both.begin()
+    both.old.create(a=2, b=1, price=7)
+    both.new.create(a=2, b=2, amount="7.60")
+    assert values(both.new, "amount") == [3, 7, Decimal("7.60")]
+    assert values(both.old, "price") == [3, 7, 8]
+    both.end()
+
+
+OWN_TRIGGER = {
+    "postgresql": "CREATE FUNCTION own() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN "
+    "NEW.price := abs(NEW.price); RETURN NEW; END$$; CREATE TRIGGER z_own "
+    "BEFORE INSERT ON shop_product FOR EACH ROW EXECUTE FUNCTION own()",
+    "mysql": "CREATE TRIGGER own BEFORE INSERT ON shop_product FOR EACH ROW "
+    "SET NEW.price = abs(NEW.price)",
+    "sqlite": "CREATE TRIGGER own AFTER INSERT ON shop_product WHEN NEW.price < 0 BEGIN "
+    "UPDATE shop_product SET price = -NEW.price WHERE id = NEW.id; END",
+}
+
+
+def test_trigger_of_the_project(project: Project) -> None:
+    """Its result is converted."""
+    both = Rollout(project, {"price": IntegerField()}, [])
+    with connection.cursor() as cursor:
+        cursor.execute(OWN_TRIGGER[connection.vendor])
+    both.develop(*CENTS)
+    both.begin()
+    both.old.create(price=-7)
+    assert values(both.new, "amount") == values(both.old, "price") == [7]
+
+
+def test_at_once(project: Project) -> None:
+    """Without --pre-deploy, one command does all of it, there and back."""
+    both = Rollout(project, {"price": IntegerField()}, [{"price": 3}, {"price": 5}])
+    both.develop(*CENTS)
+    both.end()
+    both.new.create(amount="1.60")
+    assert values(both.new, "amount") == [3, 5, Decimal("1.60")]
+    both.end_undo()
+    assert values(both.old, "price") == [3, 5, 2]
+
+
+def test_killed_at_every_statement(project: Project) -> None:
+    """The next run goes on, and no row is computed twice."""
+    rows = [{"price": number} for number in range(250)]
+    both = Rollout(project, {"price": IntegerField()}, rows)
+    both.develop(*CENTS)
+
+    run_killed(project, "shop", "--pre-deploy")
+    assert values(both.new, "amount") == [*range(250)]
+    both.new.filter(pk__lte=100).update(amount=F("amount") + Decimal("0.60"))
+    amounts = values(both.new, "amount")
+    assert values(both.old, "price") == [*range(1, 101), *range(100, 250)]
+    run_killed(project, "shop")
+    assert values(both.new, "amount") == amounts
+    both.end()
+    both.new.filter(pk__gt=200).update(amount=F("amount") - Decimal("0.60"))
+    undo = "--undo", both.time.isoformat()
+    run_killed(project, *undo, "--pre-deploy")
+    prices = [*range(1, 101), *range(100, 200), *range(199, 249)]
+    assert values(both.old, "price") == prices
+    run_killed(project, *undo)
+    both.end_undo()
+    assert values(both.old, "price") == prices
+
+
+def test_other_migrations_of_the_table(project: Project) -> None:
+    """On SQLite, Django copies the table for these, and would drop its triggers."""
+    both = Rollout(project, {"price": IntegerField(), "size": IntegerField()}, [])
+    both.old.create(price=3, size=1)
+    both.develop(*CENTS)
+    both.begin()
+    both.develop(
+        m.AddField("product", "note", char(default="x")),
+        m.AlterField("product", "size", IntegerField(null=True)),
+    )
+    both.begin()
+    both.old.create(price=7, size=1)
+    both.old.filter(pk=1).update(price=4)
+    assert values(both.new, "amount") == [4, 7]
+    both.end()
+
+
+@pytest.mark.parametrize(
+    ("up", "why"),
+    [
+        (F("cost"), "Cannot resolve keyword 'cost'"),
+        (F("id"), "Cannot resolve keyword 'brand'"),
+        (F("name"), "no field name without db_default"),
+        (F("price") * F("size"), "amount depends on size"),
+        (
+            OPERATIONS := [m.AddField("product", "cost", money())],
+            "no field amount|keyword 'amount'",
+        ),
+    ],
+)
+def test_refused(project: Project, up: Any, why: str) -> None:
+    old = {"price": IntegerField(), "brand": ForeignKey("self", CASCADE, null=True)}
+    old |= {"name": char(db_default="x"), "size": IntegerField(default=1)}
+    both = Rollout(project, old, [])
+    add, _, remove = CENTS
+    if up is OPERATIONS:
+        add, up = *up, F("price")
+    if up == "new":  # Another pull request adds it.
+        both.develop(m.AddField("product", "cost", IntegerField(default=1)))
+        up, remove = F("cost"), m.RemoveField("product", "cost")
+    down = {"price": F("brand__price") if "brand" in why else F("id")}
+    if remove.references_field("product", "cost", "shop"):
+        down = {"cost": F("amount")}
+    if "default" in why:
+        down["name"] = F("amount")
+    both.develop(add, ConvertFields("product", {"amount": up}, down), remove)
+    with pytest.raises(CommandError, match=why):
+        both.begin()
+    assert snapshot() == both.before
+
+
+def test_row_that_cannot_be_converted(project: Project) -> None:
+    both = Rollout(project, {"size": char()}, [{"size": "12"}, {"size": "XL"}, {"size": "7"}])
+    number = Cast(NullIf("size", Value("XL")), IntegerField())
+    both.develop(
+        m.AddField("product", "width", IntegerField()),
+        ConvertFields("product", {"width": number}, {"size": Cast("width", char())}),
+        m.RemoveField("product", "size"),
+    )
+    with pytest.raises(CommandError, match=r"Row 2 of shop_product .*width"):
+        both.begin()
+    both.old.create(size="XL")  # The old release goes on.
+    assert both.old.filter(size="XL").update(size="14") == 2
+    both.begin()
+    assert values(both.new, "width") == [12, 14, 7, 14]
+
+
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="It stores any value in any column.")
+def test_row_that_the_database_refuses(project: Project) -> None:
+    both = Rollout(project, {"price": IntegerField()}, [{"price": 7}, {"price": 1_234_567}])
+    both.develop(*CENTS)
+    with pytest.raises(CommandError, match=r"Row 2 of shop_product .*(overflow|range)"):
+        both.begin()
+    both.old.create(price=2_345_678)
+    both.old.filter(price__gt=1_000_000).update(price=4)
+    both.begin()
+    assert values(both.new, "amount") == [7, 4, 4]
+
+
+@pytest.mark.skipif(connection.vendor != "postgresql", reason="Others have neither.")
+def test_copy_and_schema(project: Project) -> None:
+    for alias in connections:
+        with connections[alias].cursor() as cursor:
+            cursor.execute('DROP SCHEMA IF EXISTS "My store" CASCADE; CREATE SCHEMA "My store"')
+    table = {"db_table": 'My store"."the products'}
+    both = Rollout(project, {"price": IntegerField()}, [], options=table)
+    both.develop(*CENTS)
+    both.old.create(price=3)
+    both.begin()
+    with connection.cursor() as cursor:
+        for column in ("price", "amount"):
+            with cursor.copy(f'COPY "My store"."the products" ({column}) FROM STDIN') as copy:
+                copy.write("5\n7\n")
+    assert values(both.new, "amount") == values(both.old, "price") == [3, 5, 7, 5, 7]
+    both.end()
+    assert values(both.new, "amount") == [3, 5, 7, 5, 7]
+    both.begin_undo()
+    both.old.create(price=8)
+    assert values(both.old, "price") == values(both.new, "amount") == [3, 5, 7, 5, 7, 8]
+    both.end_undo()
+
+
+def test_same_name(project: Project) -> None:
+    """The field keeps its name, and gets another column."""
+    both = Rollout(project, {"price": IntegerField()}, [{"price": 3}])
+    both.develop(
+        m.AlterField("product", "price", IntegerField(db_column="price")),
+        m.RenameField("product", "price", "price_old"),
+        m.AddField("product", "price", money(db_column="price_decimal")),
+        ConvertFields(
+            "product",
+            {"price": Cast("price_old", money())},
+            {"price_old": Cast("price", IntegerField())},
+        ),
+        m.RemoveField("product", "price_old"),
+    )
+    both.begin()
+    both.old.create(price=5)
+    both.new.create(price="7.60")
+    assert values(both.new, "price") == [3, 5, Decimal("7.60")]
+    assert values(both.old, "price") == [3, 5, 7 if connection.vendor == "sqlite" else 8]
+    both.end()
+    assert values(both.new, "price") == [3, 5, Decimal("7.60")]
+    both.begin_undo()
+    both.new.create(price="9.20")
+    assert values(both.old, "price") == [3, 5, 7 if connection.vendor == "sqlite" else 8, 9]
+    both.end_undo()
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "rows", "converted"),
+    [
+        (IntegerField(), money(default=1), [3, 5, 7], [3, 5, Decimal("7.00")]),
+        (IntegerField(unique=True), char(unique=True), [3, 5, 7], ["3", "5", "7"]),
+        (char(null=True), IntegerField(null=True), ["3", None, "7"], [3, None, 7]),
+    ],
+)
+def test_makemigrations_writes_it(
+    project: Project, old: Field, new: Field, rows: list[Any], converted: list[Any]
+) -> None:
+    """The field keeps its name, and gets another column for its new type."""
+    both = Rollout(project, {"price": old}, [{"price": value} for value in rows[:2]])
+    change = {"Product.price": new.clone()}
+    change["Product.price"].db_column = "new"
+    both.state = develop(project, both.state, change, disable_syzygy=False)
+    both.new = both.state.apps.get_model("shop", "Product")._base_manager
+    for begin, end in ((both.begin, both.end), (both.begin_undo, both.end_undo)):
+        begin()
+        both.new.create(price=converted[2])
+        assert values(both.old, "price") == rows
+        both.new.last().delete()
+        both.old.create(price=rows[2])
+        assert values(both.new, "price") == converted
+        both.old.last().delete()
+        end()
+
+
+def test_field_that_adds_another(project: Project) -> None:
+    both = Rollout(project, {"size": IntegerField()}, [{"size": 1}])
+    unit = Unit(max_length=20, default="EUR")
+    both.develop(
+        m.AddField("product", "price", Amount(null=True)),  # type: ignore[misc]
+        m.AddField("product", "price_unit", unit),
+    )
+    both.begin()
+    both.old.create(size=2)
+    both.new.create(size=3, price=4)
+    assert values(both.new, "price_unit") == ["EUR"] * 3
+    both.end()
+
+
+def test_values_that_are_written_into_triggers(project: Project) -> None:
+    day, other = date(2000, 1, 1), date(2020, 2, 3)
+    old = {"day": DateField(null=True), "fine": BooleanField(null=True)}
+    both = Rollout(project, old, [{"day": None, "fine": None}, {"day": other, "fine": False}])
+    up = {"start": Coalesce("day", Value(day)), "good": Coalesce("fine", Value(True))}
+    both.develop(
+        m.AddField("product", "start", DateField(default=day)),
+        m.AddField("product", "good", BooleanField(default=True)),
+        ConvertFields("product", up, {"day": F("start"), "fine": F("good")}),
+        m.RemoveField("product", "day"),
+        m.RemoveField("product", "fine"),
+    )
+    both.begin()
+    both.old.create(day=None, fine=True)
+    both.new.create(start=other, good=False)
+    assert values(both.new, "start") == [day, other, day, other]
+    assert values(both.new, "good") == [True, False, True, False]
+    both.end()

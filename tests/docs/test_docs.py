@@ -1,0 +1,89 @@
+"""The documentation is run: its examples are written to files, its commands give its outputs.
+
+Each page starts from the shop in ``docs/examples/shop``, with its database and a git repository.
+So does what follows a comment ``.. A fresh shop.`` in a page. There,
+
+- a Python block is the file that its caption names, or a part of it: then its classes replace
+  those of the same name;
+- the lines of a ``console`` block that begin with ``$`` are run. What they print has to be what
+  the block shows, in which ``...`` stands for anything;
+- of other blocks, such as YAML, the commands of ``manage.py`` are run.
+"""
+
+from __future__ import annotations
+
+import doctest
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from syzygy import conf
+from tests.settings import VENDOR
+from tests.support import ROOT
+from tests.support.example_shop import Shop, find_blocks
+from tests.support.plugin import require_program
+from tests.support.processes import ForkServer
+
+PAGES = [*sorted((ROOT / "docs").glob("*.rst")), ROOT / "README.rst", ROOT / "CONTRIBUTING.rst"]
+# The commands of these pages need servers. Other tests run them.
+WITH_SERVERS = {"clusters", "traffic"}
+STORIES = {
+    f"{page.stem}-{number}": story
+    for page in PAGES
+    if page.stem not in WITH_SERVERS
+    for number, story in enumerate(page.read_text().split("\n.. A fresh shop.\n"))
+    if "python manage.py" in story
+}
+
+
+@pytest.fixture(scope="session")
+def deployed(tmp_path_factory: pytest.TempPathFactory, processes: ForkServer) -> Path:
+    """The shop as it is deployed, with some orders."""
+    require_program("git")
+    shop = Shop(ROOT / "docs" / "examples" / "shop", tmp_path_factory.mktemp("docs"), processes)
+    for command in ("migrate", "loaddata orders"):
+        output, code = shop.run(f"python manage.py {command}")
+        assert code == 0, output
+    (shop.folder / ".gitignore").write_text("db.sqlite3\n__pycache__/\n")
+    for git in (
+        "init",
+        "add .",
+        "-c user.name=x -c user.email=x commit -m 1",
+        "update-ref refs/remotes/origin/main HEAD",
+    ):
+        subprocess.run(["git", *git.split()], cwd=shop.folder, check=True, capture_output=True)
+    return shop.folder
+
+
+@pytest.mark.skipif(VENDOR != "sqlite", reason="The shop uses SQLite.")
+@pytest.mark.parametrize("name", STORIES)
+def test_page(name: str, deployed: Path, tmp_path: Path, processes: ForkServer) -> None:
+    shop = Shop(deployed, tmp_path, processes)
+    for language, caption, text in find_blocks(STORIES[name]):
+        if language == "python":
+            if caption:  # PyPI, which shows the README, knows no captions.
+                shop.write(caption, text)
+        elif language == "console":
+            for part in text.removeprefix("$ ").split("\n$ "):
+                command, _, expected = part.partition("\n")
+                output, _ = shop.run(command)
+                is_same = doctest.OutputChecker().check_output(
+                    f"{expected.strip()}\n", f"{output}\n", doctest.ELLIPSIS
+                )
+                assert is_same, f"$ {command}\n{output}"
+        else:
+            for command in re.findall(r"python manage\.py [^>\n]*", text):
+                output, code = shop.run(command)
+                assert code == 0, f"$ {command}\n{output}"
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+def test_names(page: Path) -> None:
+    """Settings and files that a page names exist. Sphinx looks at the other links."""
+    text = page.read_text()
+    names = set(re.findall(r"\b(?:MIGRAT[A-Z]+|SYZYGY)_[A-Z_]+\b", text)) - {"SYZYGY_TEST_DB"}
+    assert names <= conf.SETTINGS.keys()
+    for link in re.findall(r"<([\w./-]+)>`__", text):
+        assert (page.parent / link).exists()

@@ -1,0 +1,164 @@
+"""Real packages, in a project that is set up as the documentation says.
+
+They are those of the dependency group ``packages``. A test whose package is missing is skipped, but
+in CI it fails.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from django.conf import settings
+from django.utils import timezone
+
+from tests.support import ROOT
+from tests.support.example_shop import Shop, follow_page, succeed
+from tests.support.plugin import require_module
+from tests.support.processes import ForkServer
+
+# Of the new release.
+CUSTOMER = """
+class Customer(models.Model):
+    name = models.CharField(max_length=100)
+    email = models.CharField(max_length=100, default="")
+"""
+
+
+def test_linear_migrations(tmp_path: Path, processes: ForkServer) -> None:
+    require_module("django_linear_migrations")
+    shop = Shop(ROOT / "docs" / "examples" / "shop", tmp_path, processes)
+    apps = "INSTALLED_APPS = ['shop', 'syzygy', 'django_linear_migrations']"
+    shop.write("config/settings.py", apps)
+    succeed(shop, "create_max_migration_files")
+    assert "syzygy.W001" in succeed(shop, "check")
+    follow_page(shop, 2)
+    shop.write("shop/models.py", CUSTOMER)
+    succeed(shop, "makemigrations")
+    succeed(shop, "check --fail-level WARNING")
+    last = shop.folder / "shop/migrations/max_migration.txt"
+    assert last.read_text() == "0003_remove_customer_phone\n"
+
+
+# Fields, triggers and models
+
+# In the new release, they have "fresh" for "old".
+MODELS = """
+import pghistory
+from django.db import models
+from djmoney.models.fields import MoneyField
+from model_utils.fields import MonitorField
+from mptt.models import MPTTModel, TreeForeignKey
+from simple_history.models import HistoricalRecords
+from taggit.managers import TaggableManager
+from taggit.models import GenericTaggedItemBase, TagBase
+
+class Encrypted(models.IntegerField):
+    validators = ()
+    def get_internal_type(self): return "TextField"
+    def get_db_prep_save(self, value, connection): return f"x{int(value)}"
+    def from_db_value(self, value, *rest): return value and int(value[1:])
+
+class Secret(models.Model):
+    old_code = Encrypted(default=5, help_text="old")
+    if "old" == "old":
+        pin = Encrypted()
+
+CURRENCY = {"old": "EUR", "fresh": "USD"}["old"]
+
+class Price(models.Model):
+    old_price = MoneyField(max_digits=8, decimal_places=2, default=1, default_currency=CURRENCY)
+
+class Page(models.Model):
+    name = models.TextField()
+    old_time = MonitorField(monitor="name", help_text="old")
+
+class Label(TagBase): pass
+
+class Link_old(GenericTaggedItemBase):
+    tag = models.ForeignKey(Label, models.CASCADE, related_name="+")
+    old = models.TextField(null=True)
+
+class Article(models.Model):
+    tags = TaggableManager(through=Link_old)
+
+@pghistory.track()
+class Event(models.Model):
+    old_text = models.TextField(default="old")
+
+class Draft(models.Model):
+    old_text = models.TextField(default="old")
+    history = HistoricalRecords()
+
+class Node(MPTTModel):
+    parent = TreeForeignKey("self", models.CASCADE, null=True)
+    old_text = models.TextField(default="old")
+"""
+# What each release does.
+USE = """
+from shop.models import *
+Secret.objects.create(**{"pin": 3} if "old" == "old" else {})
+assert {row.old_code for row in Secret.objects.all()} == {5}
+Price.objects.create()
+assert {str(row.old_price.currency) for row in Price.objects.all()} == {CURRENCY}
+Page.objects.create(name="a")
+assert all(row.old_time for row in Page.objects.all())
+article = Article.objects.create()
+article.tags.add("x")
+assert article.tags.count() == 1
+def count():
+    return Event.pgh_event_model.objects.count(), Draft.history.count()
+
+events, drafts = count()
+for row in (Event.objects.create(), Draft.objects.create()):
+    row.old_text = "y"
+    row.save()
+assert count() == (events + 2, drafts + 2)
+top = Node.objects.create()
+Node.objects.create(parent=top)
+assert Node.objects.get(pk=top.pk).get_descendant_count() == 1
+"""
+APPS = [
+    "djmoney",
+    "model_utils",
+    "mptt",
+    "pgtrigger",
+    "pghistory",
+    "simple_history",
+    "taggit",
+]
+
+
+def test_fields_and_triggers(tmp_path: Path, processes: ForkServer, database: None) -> None:
+    for app in APPS:
+        require_module(app)
+    shop = Shop(ROOT / "docs" / "examples" / "shop", tmp_path, processes)
+    apps = ["syzygy", "django.contrib.contenttypes", "django.contrib.auth", *APPS, "shop"]
+    server = settings.DATABASES["default"]
+    shop.write(
+        "config/settings.py", f"DATABASES = {{'default': {server!r}}}\nINSTALLED_APPS = {apps}"
+    )
+
+    def use(*releases: str) -> None:
+        for release in releases:
+            shop.write("shop/models.py", MODELS.replace("old", release))
+            (shop.folder / "use.py").write_text(USE.replace("old", release))
+            succeed(shop, "shell -c 'import use'")
+
+    def develop(release: str) -> None:
+        shop.write("shop/models.py", MODELS.replace("old", release))
+        succeed(shop, "makemigrations shop --noinput")
+
+    develop("old")
+    succeed(shop, "migrate")
+    use("old")
+    start = timezone.now().isoformat()
+    develop("fresh")
+    succeed(shop, "rehearse")
+    succeed(shop, "migrate --pre-deploy")
+    use("old", "fresh")
+    succeed(shop, "migrate")
+    use("fresh")
+    succeed(shop, f"migrate --pre-deploy --undo {start}")
+    use("fresh", "old")
+    succeed(shop, f"migrate --undo {start}")
+    use("old")

@@ -1,0 +1,188 @@
+"""The migrations of Wagtail and django-oscar give the same database with and without Syzygy.
+
+These tests need PostgreSQL and the dependency group ``real-projects``. To run them:
+``tox run -e real-projects``.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from django.db import connections
+
+from tests.settings import DATABASES, VENDOR
+from tests.support import ROOT
+from tests.support.plugin import require_module
+from tests.support.schema import JOURNAL, snapshot
+
+pytestmark = [
+    pytest.mark.skipif(VENDOR != "postgresql", reason="The rows are compared as jsonb."),
+    pytest.mark.usefixtures("database"),
+]
+
+COMMON_SETTINGS = """
+SECRET_KEY = "not a secret"
+DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
+STATIC_URL = "/static/"
+"""
+WAGTAIL_SETTINGS = """
+INSTALLED_APPS = [
+    "django.contrib.auth",
+    "django.contrib.contenttypes",
+    "django.contrib.postgres",
+    "taggit",
+    "wagtail",
+    "wagtail.admin",
+    "wagtail.contrib.forms",
+    "wagtail.contrib.redirects",
+    "wagtail.contrib.search_promotions",
+    "wagtail.contrib.simple_translation",
+    "wagtail.documents",
+    "wagtail.embeds",
+    "wagtail.images",
+    "wagtail.search",
+    "wagtail.users",
+]
+WAGTAILADMIN_BASE_URL = "http://localhost"
+"""
+OSCAR_SETTINGS = """
+import oscar
+from oscar.defaults import *
+
+INSTALLED_APPS = [*oscar.INSTALLED_APPS]
+HAYSTACK_CONNECTIONS = {"default": {"ENGINE": "haystack.backends.simple_backend.SimpleEngine"}}
+SITE_ID = 1
+# The project serves no requests, so it has no middleware and no templates for the admin.
+SILENCED_SYSTEM_CHECKS = ["admin.E403", "admin.E408", "admin.E409", "admin.E410"]
+"""
+
+# The last migration of each app in Wagtail 6.0.
+WAGTAIL_6_0 = [
+    "simple_translation.0001_initial",
+    "wagtailadmin.0003_admin_managed",
+    "wagtailcore.0091_remove_revision_submitted_for_moderation",
+    "wagtaildocs.0012_uploadeddocument",
+    "wagtailembeds.0009_embed_cache_until",
+    "wagtailforms.0005_alter_formsubmission_form_data",
+    "wagtailimages.0025_alter_image_file_alter_rendition_file",
+    "wagtailredirects.0008_add_verbose_name_plural",
+    "wagtailsearch.0008_remove_query_and_querydailyhits_models",
+    "wagtailsearchpromotions.0007_searchpromotion_external_link_text_and_more",
+    "wagtailusers.0012_userprofile_theme",
+]
+
+# Random UUIDs and the current time differ from run to run. The values that
+# tests.support.old_release writes match neither pattern.
+RANDOM_UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}")
+CURRENT_TIME = re.compile(r"20[2-9]\d-\d\d-\d\dT[\d:.+]+")
+
+
+class Installation:
+    """A project that uses one of the test databases as its default database."""
+
+    def __init__(self, directory: Path, alias: str, settings: str) -> None:
+        self.directory = directory
+        self.alias = alias
+        databases = {"default": DATABASES[alias]}
+        directory.mkdir()
+        (directory / "settings.py").write_text(
+            f"{COMMON_SETTINGS}{settings}\nDATABASES = {databases!r}\n"
+        )
+
+    def run(self, module: str, *arguments: str) -> None:
+        """Run a module in a new process, so that plain Django never imports Syzygy."""
+        environment = {**os.environ, "DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": str(ROOT)}
+        # If the test fails, pytest shows the output.
+        subprocess.run(
+            [sys.executable, "-m", module, *arguments],
+            cwd=self.directory,
+            env=environment,
+            check=True,
+        )
+
+    def migrate(self, *options: str) -> None:
+        self.run("django", "migrate", *options)
+
+    def schema(self) -> list[str]:
+        """Return the definitions of the tables, and the applied migrations."""
+        return snapshot(self.alias)
+
+    def rows(self) -> dict[str, list[str]]:
+        """Return the rows of each table as JSON, without the values that differ in each run."""
+        connection = connections[self.alias]
+        tables = [name for name in connection.introspection.table_names() if name not in JOURNAL]
+        # The migrations may be applied in another order. schema() has their names.
+        tables.remove("django_migrations")
+        rows_by_table = {}
+        with connection.cursor() as cursor:
+            for table in tables:
+                cursor.execute(f'SELECT to_jsonb(t)::text FROM "{table}" AS t')
+                rows_by_table[table] = sorted(mask(row) for (row,) in cursor.fetchall())
+        return rows_by_table
+
+
+def mask(row: str) -> str:
+    row = RANDOM_UUID.sub("<random UUID>", row)
+    return CURRENT_TIME.sub("<current time>", row)
+
+
+def install_twice(directory: Path, settings: str) -> tuple[Installation, Installation]:
+    """Return a project with plain Django, and the same project with Syzygy."""
+    plain = Installation(directory / "plain", "other", settings)
+    settings_with_syzygy = f'{settings}\nINSTALLED_APPS.insert(0, "syzygy")'
+    with_syzygy = Installation(directory / "with_syzygy", "default", settings_with_syzygy)
+    return plain, with_syzygy
+
+
+def copy_database(source: str, target: str) -> None:
+    """Replace the database of one alias with a copy of another."""
+    source_name = DATABASES[source]["NAME"]
+    target_name = DATABASES[target]["NAME"]
+    connections.close_all()
+    with connections[target]._nodb_cursor() as cursor:
+        cursor.execute(f"DROP DATABASE {target_name} WITH (FORCE)")
+        cursor.execute(f"CREATE DATABASE {target_name} TEMPLATE {source_name}")
+
+
+@pytest.mark.parametrize(
+    ("module", "settings_source"),
+    [
+        pytest.param("wagtail", WAGTAIL_SETTINGS, id="wagtail"),
+        pytest.param("oscar", OSCAR_SETTINGS, id="oscar"),
+    ],
+)
+def test_whole_history_on_a_new_database(module: str, settings_source: str, tmp_path: Path) -> None:
+    require_module(module)
+    plain, with_syzygy = install_twice(tmp_path, settings_source)
+
+    with_syzygy.migrate()
+    plain.migrate()
+
+    assert with_syzygy.schema() == plain.schema()
+    assert with_syzygy.rows() == plain.rows()
+
+
+def test_upgrade_from_wagtail_6_0_in_two_stages(tmp_path: Path) -> None:
+    require_module("wagtail")
+    plain, with_syzygy = install_twice(tmp_path, WAGTAIL_SETTINGS)
+    plain.run("tests.support.old_release", "install", *WAGTAIL_6_0)
+    plain.run("tests.support.old_release", "serve", *WAGTAIL_6_0)
+    copy_database(source=plain.alias, target=with_syzygy.alias)
+    old_schema = with_syzygy.schema()
+
+    with_syzygy.migrate("--pre-deploy")
+    assert with_syzygy.schema() != old_schema
+    with_syzygy.run("tests.support.old_release", "serve", *WAGTAIL_6_0)
+    with_syzygy.migrate()
+
+    # With plain Django, the old release has to write the same rows before the migrations.
+    plain.run("tests.support.old_release", "serve", *WAGTAIL_6_0)
+    plain.migrate()
+
+    assert with_syzygy.schema() == plain.schema()
+    assert with_syzygy.rows() == plain.rows()

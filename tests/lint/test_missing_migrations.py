@@ -1,0 +1,61 @@
+"""A model change without a migration fails ``check_migrations`` and ``rehearse``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.support import ROOT
+from tests.support.example_shop import Shop
+from tests.support.processes import ForkServer
+
+CUSTOMER = """\
+class Customer(models.Model):
+    name = models.CharField(max_length=100)
+    phone = models.CharField(max_length=20)
+    {}
+"""
+
+
+@pytest.fixture
+def shop(tmp_path: Path, processes: ForkServer) -> Shop:
+    return Shop(ROOT / "docs" / "examples" / "shop", tmp_path, processes)
+
+
+@pytest.mark.parametrize("command", ["check_migrations", "check_migrations --all", "rehearse"])
+def test_command_fails_until_the_migration_is_written(shop: Shop, command: str) -> None:
+    shop.run("python manage.py migrate")
+    shop.write("shop/models.py", CUSTOMER.format("age = models.IntegerField()"))
+    output, status = shop.run(f"python manage.py {command}")
+    assert "shop/models.py:6: error[missing-migration] Add field age to customer" in output
+    assert status == 1
+
+    shop.write("shop/models.py", CUSTOMER.format("age = models.IntegerField(null=True)"))
+    shop.run("python manage.py makemigrations")
+    output, status = shop.run(f"python manage.py {command}")
+    assert status == 0, output
+
+
+def test_deleted_model_is_reported(shop: Shop) -> None:
+    path = shop.folder / "shop" / "models.py"
+    path.write_text(path.read_text().partition("class Order")[0])
+    output, _ = shop.run("python manage.py check_migrations --all")
+    assert "shop/models.py:1: error[missing-migration] Delete model Order" in output
+
+
+def test_comment_in_the_model_ignores_the_finding(shop: Shop) -> None:
+    field = "age = models.IntegerField(  # syzygy: ignore[missing-migration]\n    )"
+    shop.write("shop/models.py", CUSTOMER.format(field))
+    output, status = shop.run("python manage.py check_migrations --all")
+    assert status == 0, output
+
+
+def test_translated_text_is_not_a_change(shop: Shop) -> None:
+    shop.write("config/settings.py", 'LANGUAGE_CODE = "de"')
+    shop.write("shop/models.py", "from django.utils.translation import gettext_lazy")
+    field = 'city = models.TextField(gettext_lazy("Email address"), null=True)'
+    shop.write("shop/models.py", CUSTOMER.format(field))
+    shop.run("python manage.py makemigrations")
+    output, status = shop.run("python manage.py check_migrations --all")
+    assert status == 0, output

@@ -1,0 +1,199 @@
+"""Errors are reported as what they are, and nothing is destroyed in silence."""
+
+from __future__ import annotations
+
+from io import StringIO
+from typing import Any
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import ProgrammingError, connection
+from django.db import migrations as m
+from django.db.models import BigAutoField, Func, IntegerField, UniqueConstraint
+
+from syzygy import Stage
+from syzygy.operations import Backfill, RenameField
+from syzygy.rows import batches
+from tests.support.books import (
+    FREEZING_TRIGGER,
+    Books,
+    applied,
+    char,
+    column,
+    execute,
+    migrate,
+    only_mysql,
+    only_servers,
+    query,
+)
+
+PRE = "--pre-deploy"
+
+
+def test_mistyped_constraint_name_fails(books: Books) -> None:
+    books.deploy(options={"constraints": [UniqueConstraint(fields=["title"], name="one")]})
+    books.add(m.RemoveConstraint("Book", "onee"))
+    with pytest.raises(CommandError, match="onee"):
+        migrate()
+    assert applied() == ["0001"]
+
+
+@only_mysql
+def test_sql_that_drops_a_missing_index_fails(books: Books) -> None:
+    books.deploy()
+    books.add(m.RunSQL("ALTER TABLE shop_book DROP INDEX typo, ADD UNIQUE (title)"))
+    with pytest.raises(CommandError, match="typo"):
+        migrate()
+    assert applied() == ["0001"]
+
+
+def test_backfill_with_wrong_sql_fails_without_blaming_a_row(
+    books: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batches, "STRETCH", 2)  # The first rows need no value.
+    books.deploy("'a', 1", "'b', 2", "'c', NULL", n=IntegerField(null=True))
+    books.add(Backfill("Book", "n", Func("id", function="no_such_function")), atomic=False)
+    with pytest.raises(CommandError, match="no_such_function") as caught:
+        migrate()
+    assert "Row " not in str(caught.value)
+
+
+def test_error_while_a_column_is_restored_is_not_blamed_on_the_rows(books: Books) -> None:
+    def deny(run: Any, sql: str, *args: Any) -> Any:
+        if sql.startswith("ALTER TABLE"):
+            raise ProgrammingError("permission denied")
+        return run(sql, *args)
+
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "n", IntegerField(default=3)))
+    migrate(PRE)
+    with connection.execute_wrapper(deny), pytest.raises(CommandError, match="permission denied"):
+        migrate()
+
+
+def test_rows_that_keep_a_column_relaxed_are_reported_at_any_verbosity(books: Books) -> None:
+    books.deploy(code=char(unique=True))
+    books.add(m.RemoveField("Book", "code"))
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title) VALUES ('new')")
+    assert "existing rows violate the models" in migrate("shop", "0001", "--verbosity=0")
+
+
+@pytest.mark.parametrize(
+    ("operation", "dropped"),
+    [
+        (m.RemoveField("Book", "code"), "column shop_book.code"),
+        (m.DeleteModel("Book"), "table shop_book"),
+    ],
+)
+def test_view_stops_a_drop(books: Books, operation: Any, dropped: str) -> None:
+    books.deploy("'a', 'x'", code=char(null=True))
+    execute("CREATE VIEW report AS SELECT b.code FROM shop_book b")
+    books.add(operation)
+    migrate(PRE)
+    with pytest.raises(CommandError, match=f"{dropped} wasn't dropped, .* uses it: report"):
+        migrate()
+    assert query("SELECT code FROM report") == [("x",)]
+    execute("DROP VIEW report")
+    migrate()
+
+
+def test_view_of_other_columns_stops_nothing(books: Books) -> None:
+    books.deploy("'a', 'x'", code=char(null=True))
+    execute("CREATE VIEW report AS SELECT title FROM shop_book")
+    books.add(m.RemoveField("Book", "code"))
+    migrate()
+    assert query("SELECT title FROM report") == [("a",)]
+
+
+def test_migration_may_drop_the_view_itself(books: Books) -> None:
+    books.deploy(code=char(null=True))
+    execute("CREATE VIEW report AS SELECT code FROM shop_book")
+    books.add(m.RunSQL("DROP VIEW report"), m.RemoveField("Book", "code"))
+    migrate()
+    assert applied() == ["0001", "0002"]
+
+
+@only_servers
+def test_view_stops_nothing_in_a_new_database(books: Books) -> None:
+    books.add(m.CreateModel("Book", [("id", BigAutoField(primary_key=True))]))
+    books.add(m.RunSQL("CREATE VIEW report AS SELECT id FROM shop_book"))
+    books.add(m.DeleteModel("Book"))
+    migrate()
+    assert applied() == ["0001", "0002", "0003"]
+
+
+DESTRUCTIVE_SQL = [
+    "DROP TABLE shop_book; CREATE TABLE shop_book (id bigint)",
+    'ALTER TABLE "shop-book" DROP COLUMN title',
+    "ALTER TABLE shop_book RENAME shop_novel",
+    "# a comment\ntruncate shop_book",
+    ["SELECT 1", ("DROP VIEW report", None)],
+]
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("sql", DESTRUCTIVE_SQL)
+def test_destructive_sql_needs_a_stage(books: Books, sql: Any, is_nested: bool) -> None:
+    books.deploy("'a'")
+    operation = m.RunSQL(sql, "")
+    books.add(m.SeparateDatabaseAndState([operation]) if is_nested else operation)
+    with pytest.raises(
+        CommandError, match=r"contains (DROP|RENAME|TRUNCATE), and would run before"
+    ):
+        migrate(PRE)
+    assert column("title") == ["a"]
+    with pytest.raises(SystemExit, match="1"):
+        call_command("check_migrations", stdout=StringIO())
+
+
+@pytest.mark.parametrize("reason", ["declared", "third-party", "postponed"])
+def test_destructive_sql_is_accepted(
+    books: Books, reason: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    books.deploy(code=char(null=True))
+    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: reason == "third-party")
+    if reason == "postponed":
+        books.add(m.RunSQL("ALTER TABLE shop_book DROP COLUMN code", ""))
+    else:
+        stage = {"stage": "pre_deploy"} if reason == "declared" else {}
+        books.add(m.RunSQL("DROP VIEW IF EXISTS report", ""), **stage)
+    migrate(PRE)
+    assert ("0002" in applied()) is (reason != "postponed")
+
+
+def assert_rehearsal_fails_as_migrate_does(complaint: str) -> None:
+    with pytest.raises(CommandError, match=complaint):
+        migrate(PRE)
+    output = StringIO()
+    with pytest.raises(SystemExit, match="1"):
+        call_command("rehearse", stdout=output)
+    assert complaint in output.getvalue()
+
+
+def test_rehearsal_fails_for_a_finding_of_the_checks(books: Books) -> None:
+    books.deploy(code=char())
+    books.project.write(
+        "shop",
+        "0002_copy",
+        """
+from django.db import migrations
+from django.db.models import F
+
+def copy(apps, schema_editor):
+    apps.get_model("shop", "Book").objects.update(title=F("code"))
+
+class Migration(migrations.Migration):  # syzygy: ignore[rehearsal]
+    dependencies = [("shop", "0001_step")]
+    operations = [migrations.RunPython(copy, migrations.RunPython.noop)]
+""",
+    )
+    books.project.add("shop", "0003_remove", [m.RemoveField("Book", "code")])
+    assert_rehearsal_fails_as_migrate_does("undeclared-stage")
+
+
+def test_rehearsal_fails_for_a_trigger_of_the_real_database(books: Books) -> None:
+    books.deploy(n=IntegerField())
+    execute(FREEZING_TRIGGER)
+    books.add(RenameField("Book", "title", "name", Stage.PRE_DEPLOY))
+    assert_rehearsal_fails_as_migrate_does("trigger frozen")

@@ -1,0 +1,110 @@
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import migrations, models
+
+from tests.support.plugin import require_program
+from tests.support.project import Project
+
+PRODUCT = migrations.CreateModel("Product", [("id", models.BigAutoField(primary_key=True))])
+IDENTITY = ("-c", "user.name=x", "-c", "user.email=x@example.com")
+UNSAFE = migrations.RenameModel("Product", "Article")
+
+
+@pytest.fixture
+def repository(project: Project, monkeypatch: pytest.MonkeyPatch) -> Project:
+    """A repository of its own, in which nothing is committed yet."""
+    require_program("git")
+    monkeypatch.chdir(project.folder)
+    for key in [key for key in os.environ if key.startswith("GIT_")]:
+        monkeypatch.delenv(key)
+    subprocess.run(["git", "init", "--quiet"], check=True)
+    project.add("shop", "0001_initial", [PRODUCT])
+    return project
+
+
+def commit(project: Project, message: str) -> subprocess.CompletedProcess[str]:
+    subprocess.run(["git", "add", "."], check=True)
+    return subprocess.run(
+        ["git", *IDENTITY, "commit", "--message", message],
+        check=False,
+        env=project.environment(),
+        capture_output=True,
+        text=True,
+    )
+
+
+def test_commits(repository: Project) -> None:
+    call_command("insert_git_hooks")
+    assert commit(repository, "The first commit").returncode == 0
+    repository.add("shop", "0002_rename", [UNSAFE])
+    refused = commit(repository, "Rename")
+    assert refused.returncode == 1
+    assert "error[rename-model] Rename model Product to Article" in refused.stderr
+    assert '"[allow-unsafe-migrations]"' in refused.stderr
+    assert commit(repository, "Rename\n\n[allow-unsafe-migrations]").returncode == 0
+    # What is committed isn't asked about again.
+    repository.add("shop", "0003_add", [migrations.AddField("Article", "n", models.IntegerField())])
+    assert commit(repository, "Add").returncode == 0
+
+
+def test_merge(repository: Project) -> None:
+    """It brings what was checked, or allowed, when it was committed."""
+    commit(repository, "The first commit")
+    subprocess.run(["git", "checkout", "--quiet", "-b", "branch"], check=True)
+    repository.add("shop", "0002_rename", [UNSAFE])
+    commit(repository, "Rename")
+    subprocess.run(["git", "checkout", "--quiet", "-"], check=True)
+    call_command("insert_git_hooks")
+    merge = ["git", *IDENTITY, "merge", "--quiet", "--no-ff", "--message", "Merge", "branch"]
+    subprocess.run(merge, check=True, env=repository.environment())
+
+
+def test_below_the_top(repository: Project) -> None:
+    """A project in a folder of its repository, and a work tree that shares the hooks."""
+    commit(repository, "The first commit")
+    call_command("insert_git_hooks")
+    subprocess.run(["git", "worktree", "add", "--quiet", "tree"], check=True)
+    repository.add("shop", "0002_rename", [UNSAFE])
+    os.chdir("tree")
+    Path("new.txt").touch()
+    assert commit(repository, "Another work tree").returncode == 0
+    os.chdir(repository.path("shop", "").parent)
+    assert commit(repository, "Rename").returncode == 1
+
+
+@pytest.mark.parametrize("before", [None, '#!/bin/bash -e\nexec other-hook "$@"\n'])
+def test_keeps_the_hook(repository: Project, before: str | None) -> None:
+    hook = Path(".git/hooks/commit-msg")
+    if before:
+        hook.write_text(before)
+    call_command("insert_git_hooks")
+    once = hook.read_text()
+    assert before is None or once.endswith(before.partition("\n")[2])
+    assert os.access(hook, os.X_OK)
+    call_command("insert_git_hooks")
+    assert hook.read_text() == once
+
+
+def test_not_possible(
+    repository: Project, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hook = Path(".git/hooks/commit-msg")
+    hook.write_text("#!/usr/bin/env python3\n")
+    with pytest.raises(
+        CommandError, match=r"isn't a shell script. Add this command to it: .*--since HEAD"
+    ):
+        call_command("insert_git_hooks")
+    assert hook.read_text() == "#!/usr/bin/env python3\n"
+    os.chdir(tmp_path_factory.mktemp("elsewhere"))
+    with pytest.raises(CommandError, match=r"^git rev-parse: fatal: not a git repository") as error:
+        call_command("insert_git_hooks")
+    assert error.value.returncode == 2
+    monkeypatch.setenv("PATH", "")
+    with pytest.raises(CommandError, match=r"^git isn't installed\.$"):
+        call_command("insert_git_hooks")

@@ -1,0 +1,168 @@
+"""``kill -9`` in the middle of each step, and then the same command again."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import django
+import pytest
+from django.core.management import CommandError
+from django.db import IntegrityError, connections
+from django.db import migrations as m
+from django.db.migrations import operations
+from django.db.migrations.executor import MigrationExecutor
+from django.db.migrations.state import ProjectState
+from django.db.models import (
+    AutoField,
+    BigAutoField,
+    BigIntegerField,
+    CheckConstraint,
+    Index,
+    IntegerField,
+    ManyToManyField,
+    Q,
+    UniqueConstraint,
+)
+from django.utils import timezone
+
+from tests.support.changes import BASE, Step, brand, char, develop, part, refer
+from tests.support.kills import run_killed
+from tests.support.project import Project
+from tests.support.rollout import migrate
+from tests.support.schema import snapshot
+
+OLD = BASE | {"Product.note": char(null=True), "Product.old": char(), "Product.brand": brand()}
+STEPS: list[Step] = [
+    {"Product.old": None},
+    {"Product.size": IntegerField(default=3)},
+    {"Product.brand": None},
+    {"Product.note": char(default="x")},
+    {"Offer.name": char()},
+]
+
+
+def add_row(apps: Any, editor: Any) -> None:
+    brands = apps.get_model("shop", "Brand").objects.using(editor.connection.alias)
+    brands.create(name="by code")
+
+
+KEY = ("id", BigAutoField(primary_key=True))
+CHECK = CheckConstraint(condition=Q(size__gte=0), name="positive")
+NOT_NEGATIVE = CheckConstraint(
+    condition=Q(size__gte=0), name="positive", violation_error_message="no"
+)
+BEFORE = [
+    m.CreateModel("Brand", [KEY, ("name", char())]),
+    m.CreateModel(
+        "Product",
+        [
+            KEY,
+            ("name", char()),
+            ("old", char(null=True, db_index=True)),
+            ("size", IntegerField(null=True)),
+            ("brand", brand(null=True)),
+            ("similar", refer("shop.Product", null=True)),
+        ],
+    ),
+    m.CreateModel("Note", [KEY, ("product", refer("shop.Product"))]),
+]
+# Each kind of operation.
+KINDS = [
+    m.CreateModel(
+        "Label",
+        [KEY, ("name", char(unique=True)), ("brand", brand())],
+        {"unique_together": {("brand", "name")}, "indexes": [Index(fields=["name"], name="n")]},
+    ),
+    m.AddField("Product", "label", refer("shop.Label", null=True)),
+    m.AddField("Product", "labels", ManyToManyField("shop.Label")),
+    m.AddField("Product", "half", part()),
+    m.RunPython(add_row, m.RunPython.noop),
+    m.RunSQL("INSERT INTO shop_brand (name) VALUES ('by SQL')", m.RunSQL.noop),
+    m.RunSQL(["CREATE VIEW names AS SELECT 1", "DROP VIEW names"], m.RunSQL.noop),
+    m.AlterField("Product", "brand", brand(default=1)),
+    m.AlterField("Product", "size", IntegerField(default=3)),
+    m.AlterUniqueTogether("Product", {("brand", "name")}),
+    m.AlterUniqueTogether("Product", set()),
+    m.AddIndex("Product", Index(fields=["brand", "name"], name="one")),
+    m.RenameIndex("Product", "two", "one"),
+    m.RemoveIndex("Product", "two"),
+    m.AddConstraint("Product", CHECK),
+    m.AlterConstraint("Product", "positive", NOT_NEGATIVE),
+    m.RemoveConstraint("Product", "positive"),
+    m.AddConstraint("Product", UniqueConstraint(fields=["label", "size"], name="only_one")),
+    m.AlterOrderWithRespectTo("Note", "product"),
+    m.SeparateDatabaseAndState(
+        [m.RemoveField("Product", "old")], [m.RemoveField("Product", "old")]
+    ),
+    m.RemoveField("Product", "similar"),
+    m.DeleteModel("Note"),
+]
+# In one migration with those above, plain Django would make a foreign key twice, and other names.
+RENAMES = [
+    m.AlterField("Brand", "id", AutoField(primary_key=True)),
+    m.RenameField("Product", "name", "title"),
+    m.RenameField("Product", "brand", "maker"),
+    m.RenameModel("Product", "Item"),
+    m.AlterModelTable("Item", "items"),
+    m.AlterModelTableComment("Item", "It's new."),
+    m.AlterModelOptions("Item", {"ordering": ["title"]}),
+    m.AlterModelManagers("Item", []),
+]
+OLD_KINDS = {"AlterIndexTogether"}  # Only files from before Django 5.1 have them.
+
+
+def test_each_kind_of_operation_is_completed(project: Project, database: None) -> None:
+    kinds = {type(each).__name__ for each in [*KINDS, *RENAMES]}
+    assert kinds >= {*operations.__all__} - OLD_KINDS
+    project.add("shop", "0001_initial", BEFORE)
+    for alias in connections:
+        migrate("--database", alias)
+        with connections[alias].cursor() as cursor:
+            cursor.execute("INSERT INTO shop_brand (name) VALUES ('first')")
+            cursor.execute("INSERT INTO shop_product (name) VALUES ('first')")
+    # Before 6.1, Django can't tell its statements for a renamed model with a join table.
+    known = (
+        KINDS
+        if django.VERSION >= (6, 1)
+        else [e for e in KINDS if getattr(e, "name", "") != "labels"]
+    )
+    project.add("shop", "0002_kinds", known)
+    project.add("shop", "0003_renames", RENAMES)
+    for target in ("0003_renames", "0001_initial"):
+        run_killed(project, "shop", target)
+        executor = MigrationExecutor(connections["other"])
+        executor.migrate([("shop", target)])
+        assert snapshot() == snapshot("other")
+
+
+@pytest.mark.parametrize("kind", [IntegerField, BigIntegerField])  # One statement, and two.
+def test_refused_and_then_changed(project: Project, database: None, kind: Any) -> None:
+    """What the server has refused isn't taken for done, though the table is another one by then."""
+    state = develop(project, ProjectState(), {"Product.number": IntegerField(), "Product": {}})
+    migrate()
+    rows = state.apps.get_model("shop", "Product")._base_manager
+    rows.bulk_create([rows.model(number=1), rows.model(number=1)])
+    develop(project, state, [m.AlterField("product", "number", kind(unique=True))])
+    with pytest.raises(CommandError):
+        migrate()
+    rows.all().delete()
+    with connections["default"].cursor() as cursor:
+        cursor.execute("ALTER TABLE shop_product ADD COLUMN more integer")
+    migrate()
+    rows.create(number=1)
+    with pytest.raises(IntegrityError):
+        rows.create(number=1)
+
+
+def test_killed_at_every_statement(project: Project, database: None) -> None:
+    state = develop(project, ProjectState(), OLD)
+    for alias in connections:
+        migrate("--database", alias)
+    start = timezone.now().isoformat()
+    for step in STEPS:
+        state = develop(project, state, step)
+    for goal in (["shop"], ["--undo", start]):
+        for stage in (["--pre-deploy"], []):
+            run_killed(project, *goal, *stage)
+            migrate(*goal, *stage, "--database", "other")
+            assert snapshot() == snapshot("other")

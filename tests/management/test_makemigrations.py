@@ -1,0 +1,416 @@
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from io import StringIO
+from typing import Any
+from unittest.mock import patch
+from uuid import uuid4
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import models
+from django.db.migrations import AddField, Migration
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.questioner import MigrationQuestioner
+from django.db.migrations.state import ProjectState
+from django.db.models import (
+    CharField,
+    ForeignKey,
+    Index,
+    IntegerField,
+    ManyToManyField,
+    UniqueConstraint,
+    UUIDField,
+)
+
+from syzygy import Stage
+from syzygy.autodetector import MigrationAutodetector
+from syzygy.legacy.plan import get_migration_stage
+from syzygy.management.commands import makemigrations
+from tests.support.changes import changed
+from tests.support.project import Project
+
+PRE, POST = Stage.PRE_DEPLOY, Stage.POST_DEPLOY
+Models = dict[str, Any]  # As in tests/support/changes.py.
+
+pytestmark = pytest.mark.usefixtures("database")
+
+
+def char(**options: Any) -> CharField:
+    return CharField(**{"max_length": 20, "default": "", **options})
+
+
+def make(project: Project, state: ProjectState, *options: str, **more: Any) -> str:
+    """Run the command for these models; return what it says."""
+    out = StringIO()
+    more = {"interactive": False, "no_color": True, "stdout": out, **more}
+    with patch.object(ProjectState, "from_apps", return_value=state):
+        call_command("makemigrations", "shop", "press", *options, **more)
+    return out.getvalue()
+
+
+def written(project: Project) -> dict[str, list[str]]:
+    """The operations of the migrations that are there, by file."""
+    migrations = MigrationLoader(None, ignore_no_migrations=True).disk_migrations
+    return {
+        str(migrations[key]): [each.describe() for each in migrations[key].operations]
+        for key in sorted(migrations)
+        if key[0] in project.packages
+    }
+
+
+@pytest.fixture
+def develop(project: Project) -> Callable[..., str]:
+    """Write the first migration of ``before``, then have the command find ``after``."""
+
+    def develop(before: Models, after: Models, *options: str, **more: Any) -> str:
+        old = changed(ProjectState(), before)
+        make(project, old)
+        return make(project, changed(old, after), *options, **more)
+
+    return develop
+
+
+SIZE = {"Product.size": IntegerField(null=True)}
+INDEX = {"Product": {"indexes": [Index(fields=["size"], name="by_size")]}}
+OTHER_INDEX = {"Product": {"indexes": [Index(fields=["-size"], name="by_size")]}}
+UNIQUE = {"constraints": [UniqueConstraint(fields=["size"], name="sizes")]}
+TOGETHER = {"Product": {"unique_together": {("size", "name")}}}
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "expected"),
+    [
+        pytest.param(
+            SIZE,
+            {"Product.name": char()},
+            {"shop.0002_product_name": ["Add field name to product"]},
+            id="addition",
+        ),
+        pytest.param(
+            SIZE,
+            {"Product.size": None},
+            {"shop.0002_remove_product_size": ["Remove field size from product"]},
+            id="removal",
+        ),
+        pytest.param(
+            SIZE,
+            {"Product.size": None, "Product.name": char(), "Offer.price": IntegerField()},
+            {
+                "shop.0002_offer_product_name": ["Create model Offer", "Add field name to product"],
+                "shop.0003_remove_product_size": ["Remove field size from product"],
+            },
+            id="both",
+        ),
+        pytest.param(
+            {**SIZE, "Product.name": char()},
+            {"Product.size": IntegerField(default=1), "Product.name": char(max_length=30)},
+            {
+                "shop.0002_alter_product_name": ["Alter field name on product"],
+                "shop.0003_alter_product_size": ["Alter field size on product"],
+            },
+            id="widened-and-tightened",
+        ),
+        pytest.param(
+            {**SIZE, "Product.name": char(), **TOGETHER},
+            {"Product.name": None, "Product": {"unique_together": {("size",)}}},
+            {
+                "shop.0002_alter_product_unique_together_remove_product_name": [
+                    "Alter unique_together for product (1 constraint(s))",
+                    "Remove field name from product",
+                ],
+            },
+            id="other-unique-set",
+        ),
+        pytest.param(
+            {**SIZE, "Product.name": char(), **INDEX},
+            {**OTHER_INDEX, "Product.name": None},
+            {
+                "shop.0002_remove_product_by_size_product_by_size": [
+                    "Remove index by_size from product",
+                    "Create index by_size on field(s) -size of model product",
+                ],
+                "shop.0003_remove_product_name": ["Remove field name from product"],
+            },
+            id="other-index-of-the-same-name",
+        ),
+        pytest.param(
+            SIZE,
+            {
+                "Offer.article": ForeignKey("press.Article", models.CASCADE),
+                "press.Article.offer": ForeignKey("shop.Offer", models.CASCADE),
+            },
+            {
+                "press.0002_initial": ["Add field offer to article"],
+                "shop.0002_offer": ["Create model Offer"],
+            },
+            id="models-that-refer-to-each-other",
+        ),
+    ],
+)
+def test_each_file_has_one_stage(
+    project: Project, develop: Callable[..., str], before: Models, after: Models, expected: Any
+) -> None:
+    develop(before, after)
+    found = {name: each for name, each in written(project).items() if "0001" not in name}
+    assert found == expected
+
+
+def test_no_app_waits_for_removals_of_another(
+    project: Project, develop: Callable[..., str]
+) -> None:
+    after: Models = {
+        "Product.size": None,
+        "press.Article.title": None,
+        "press.Article.product": ForeignKey("shop.Product", models.CASCADE, null=True),
+        "Product.articles": ManyToManyField("press.Article", related_name="products"),
+    }
+    develop({**SIZE, "press.Article.title": char()}, after)
+    graph = MigrationLoader(None).graph
+    assert {*graph.forwards_plan(("shop", "0002_product_articles"))} == {
+        ("press", "0001_initial"),
+        ("press", "0002_article_product"),
+        ("shop", "0001_initial"),
+        ("shop", "0002_product_articles"),
+    }
+    assert {name for _, name in graph.leaf_nodes()} >= {
+        "0003_remove_article_title",
+        "0003_remove_product_size",
+    }
+
+
+def test_a_model_and_its_constraints_go_together(
+    project: Project, develop: Callable[..., str]
+) -> None:
+    develop({**SIZE, "Brand.name": char(), "Product": UNIQUE}, {"Product": None})
+    _, operations = written(project).values()
+    assert operations[-1] == "Delete model Product"
+
+
+def test_the_files_are_plain_and_in_order(project: Project, develop: Callable[..., str]) -> None:
+    said = develop(SIZE, {"Product.size": None, "Product.name": char()})
+    assert "shop.0002_product_name  pre-deploy: before the rollout" in said
+    assert "shop.0003_remove_product_size  post-deploy: after the rollout" in said
+    later = project.path("shop", "0003_remove_product_size").read_text()
+    assert '("shop", "0002_product_name")' in later.replace("'", '"')
+    assert "syzygy" not in later + project.path("shop", "0002_product_name").read_text()
+
+
+TITLE = {"Product.title": char(), "Product.name": None}
+NUMBER = {"Product.name": IntegerField(default=1)}
+ITEM = {"Item.name": char(), "Product": None}
+
+
+@pytest.mark.parametrize(
+    ("after", "line"),
+    [
+        pytest.param(TITLE, 'db_column="name"', id="field"),
+        pytest.param(ITEM, 'db_table = "shop_product"', id="model"),
+        pytest.param({"Product": {"db_table": "items"}}, 'db_table = "shop_product"', id="table"),
+        pytest.param(NUMBER, 'db_column="name_integer"', id="type"),
+        pytest.param(
+            {"Product.name": ManyToManyField("shop.Brand")}, "another name", id="same-name"
+        ),
+        pytest.param(
+            {"Product.sku": char(unique=True), "Product.title": char()}, "null=True", id="unique"
+        ),
+    ],
+)
+def test_what_is_never_safe_is_refused_with_the_lines_to_write(
+    project: Project, develop: Callable[..., str], after: Models, line: str
+) -> None:
+    with pytest.raises(CommandError) as refused:
+        develop({"Product.name": char(), "Brand.name": char()}, after)
+    assert line in str(refused.value)
+    assert refused.value.returncode == 3
+    assert list(written(project)) == ["shop.0001_initial"]
+
+
+def test_a_constraint_keeps_a_field_from_getting_another_column(
+    project: Project, develop: Callable[..., str]
+) -> None:
+    """Django would leave it on the column that goes."""
+    for options in (INDEX, TOGETHER):
+        with pytest.raises(CommandError, match="an index, a constraint or a foreign key refers to"):
+            develop(
+                {**SIZE, "Product.name": char(), **options}, {"Product.size": char(db_column="x")}
+            )
+
+
+def test_another_app_may_be_left_for_later(project: Project, develop: Callable[..., str]) -> None:
+    old = changed(ProjectState(), {"Product.name": char(), "press.Article.name": char()})
+    make(project, old)
+    with patch.object(
+        ProjectState,
+        "from_apps",
+        return_value=changed(old, {**TITLE, "press.Article.size": NUMBER["Product.name"]}),
+    ):
+        call_command("makemigrations", "press", interactive=False, verbosity=0)
+    assert list(written(project))[1:] == ["press.0002_article_size", "shop.0001_initial"]
+
+
+@pytest.mark.parametrize(
+    "after",
+    [
+        pytest.param({"Product.name": None, "Product.title": char(db_column="name")}, id="field"),
+        pytest.param({**ITEM, "Item": {"db_table": "shop_product"}}, id="model"),
+    ],
+)
+def test_those_lines_leave_the_database_as_it_is(
+    project: Project, develop: Callable[..., str], after: Models
+) -> None:
+    develop({"Product.name": char()}, after)
+    (name,) = written(project).keys() - {"shop.0001_initial"}
+    sql = StringIO()
+    call_command("sqlmigrate", *name.split("."), stdout=sql)
+    statements = re.sub(r"--.*|BEGIN;|COMMIT;", "", sql.getvalue()).strip()
+    assert not statements
+
+
+@pytest.mark.parametrize(
+    ("after", "operation"),
+    [(TITLE, "RenameField"), (ITEM, "RenameModel"), (NUMBER, "AlterField")],
+)
+def test_at_a_terminal_the_developer_can_insist(
+    project: Project,
+    develop: Callable[..., str],
+    monkeypatch: pytest.MonkeyPatch,
+    after: Models,
+    operation: str,
+) -> None:
+    is_renamed = [] if after is NUMBER else ["y"]
+    answers = iter([*is_renamed, "1", *is_renamed, "2"])
+    monkeypatch.setattr("builtins.input", lambda *args: next(answers))
+    with pytest.raises(CommandError) as refused:
+        develop({"Product.name": char()}, after, interactive=True)
+    assert refused.value.returncode == 3
+    make(
+        project, changed(changed(ProjectState(), {"Product.name": char()}), after), interactive=True
+    )
+    graph = MigrationLoader(None).graph
+    migration = graph.nodes[graph.leaf_nodes("shop")[0]]
+    assert [type(each).__name__ for each in migration.operations] == [operation]
+    assert get_migration_stage(migration) is PRE
+
+
+def test_on_postgresql_the_column_may_be_renamed_too(
+    develop: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked: list[str] = []
+
+    def choose(self: object, text: str, choices: list[str]) -> int:
+        asked.extend(choices)
+        return 1
+
+    questioner = "django.db.migrations.questioner.InteractiveMigrationQuestioner"
+    monkeypatch.setattr(f"{questioner}._choice_input", choose)
+    monkeypatch.setattr("builtins.input", lambda *args: "y")
+    with pytest.raises(CommandError):
+        develop({"Product.name": char()}, TITLE, interactive=True)
+    assert asked[1].startswith("Rename the column as well.")
+
+
+def test_a_unique_field_with_a_function_needs_no_answer(develop: Callable[..., str]) -> None:
+    sku = UUIDField(unique=True, default=uuid4)
+    develop({"Product.name": char()}, {"Product.sku": sku}, interactive=True)
+
+
+def test_without_a_terminal_nobody_is_asked(project: Project, tmp_path: Any) -> None:
+    (tmp_path / "library").mkdir()
+    (tmp_path / "library" / "__init__.py").touch()
+    (tmp_path / "library_settings.py").write_text(
+        "from tests.settings import *\nINSTALLED_APPS = ['syzygy', 'library']\n"
+    )
+    source = (
+        "from django.db import models\n"
+        "class Book(models.Model):\n"
+        "    {} = models.IntegerField(default=1)\n"
+    )
+    settings = {"DJANGO_SETTINGS_MODULE": "library_settings"}
+    (tmp_path / "library" / "models.py").write_text(source.format("pages"))
+    first = project.run("makemigrations", "library", **settings)
+    assert first.returncode == 0, first.stderr
+    (tmp_path / "library" / "models.py").write_text(source.format("length"))
+    second = project.run("makemigrations", "library", **settings)
+    assert second.returncode == 3
+    assert 'db_column="pages"' in second.stderr
+    assert "Traceback" not in second.stderr
+    third = project.run("makemigrations", "library", "--check", **settings)
+    assert third.returncode == 1
+
+
+def test_disabled_it_is_django(
+    project: Project, develop: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    develop(SIZE, {"Product.name": char()})
+    monkeypatch.setattr(makemigrations, "MigrationAutodetector", None)
+    state = changed(ProjectState(), {"Product.title": char()})
+    make(project, state, "--disable-syzygy")
+    assert len(written(project)) == 3
+
+
+def test_update(project: Project, develop: Callable[..., str]) -> None:
+    develop(SIZE, {"Product.name": char()})
+    more = changed(ProjectState(), {**SIZE, "Product.name": char(), "Product.note": char()})
+    make(project, more, "--update")
+    assert list(written(project)) == ["shop.0001_initial", "shop.0002_product_name_product_note"]
+
+
+def test_branches_are_merged_as_django_does(
+    project: Project, develop: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    develop(SIZE, {"Product.name": char()})
+    project.add("shop", "0002_other", [AddField("product", "other", char())])
+    path = project.path("shop", "0002_other")
+    path.write_text(path.read_text().replace("0002_product_name", "0001_initial"))
+    state = ProjectState()
+    monkeypatch.setattr("sys.stdin", StringIO())
+    make(project, state, "--merge", interactive=True)
+    assert any("merge" in name for name in written(project))
+
+
+# Written for 1.x.
+
+
+def detect(before: Models, after: Models, **answers: Any) -> list[Migration]:
+    old = changed(ProjectState(), before)
+    questioner = MigrationQuestioner(answers)
+    detector = MigrationAutodetector(old, changed(old, after), questioner, style=object())
+    return detector._detect_changes()["shop"]
+
+
+def test_detected_changes_have_one_stage_each() -> None:
+    first, second = detect(SIZE, {"Product.size": None, "Product.name": char()})
+    assert [get_migration_stage(each) for each in (first, second)] == [PRE, POST]
+    assert second.dependencies == [("shop", first.name)]
+
+
+@pytest.mark.parametrize(
+    ("after", "question", "stage_question"),
+    [
+        (TITLE, "ask_rename", "ask_rename_field_stage"),
+        (ITEM, "ask_rename_model", "ask_rename_model_stage"),
+    ],
+)
+def test_the_questioner_answers_for_renames(
+    after: Models, question: str, stage_question: str
+) -> None:
+    for answers in ({}, {stage_question: 1}):
+        with pytest.raises(SystemExit) as refused:
+            detect({"Product.name": char()}, after, **{question: True, **answers})
+        assert refused.value.code == 3
+    for choice, stage in ((2, PRE), (3, POST)):
+        answers = {question: True, stage_question: choice}
+        (migration,) = detect({"Product.name": char()}, after, **answers)
+        assert get_migration_stage(migration) is stage
+
+
+def test_the_questioner_answers_for_what_is_ambiguous() -> None:
+    relation: Models = {"Product.name": ManyToManyField("shop.Product")}
+    (mixed,) = detect({"Product.name": char()}, relation, ask_ambiguous_abort=False)
+    assert [type(each).__name__ for each in mixed.operations] == ["RemoveField", "AddField"]
+    with pytest.raises(SystemExit):
+        detect({"Product.name": char()}, NUMBER, ask_ambiguous_abort=True)
+    (migration,) = detect({"Product.name": char()}, NUMBER, ask_ambiguous_abort=False)
+    assert get_migration_stage(migration) is POST

@@ -1,0 +1,712 @@
+"""``migrate``, with and without ``--pre-deploy``, as people call it."""
+
+from __future__ import annotations
+
+import re
+from contextlib import nullcontext
+from types import SimpleNamespace
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import connection, connections, transaction
+from django.db import migrations as m
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.migrations.recorder import MigrationRecorder
+from django.db.migrations.state import StateApps
+from django.db.models import (
+    CASCADE,
+    BigAutoField,
+    CharField,
+    CheckConstraint,
+    DecimalField,
+    ForeignKey,
+    IntegerField,
+    Q,
+    UniqueConstraint,
+    UUIDField,
+)
+from django.db.models.functions import Lower
+from django.utils import timezone
+
+from syzygy import Stage
+from tests.support.project import Project
+
+PRE = "--pre-deploy"
+
+
+def char(**options: Any) -> CharField[Any, Any]:
+    return CharField(**{"max_length": 20, **options})
+
+
+@pytest.fixture
+def shop(project: Project, database: None) -> Project:
+    """The old release is deployed; two pull requests are new: a removal and an addition."""
+    fields = [("id", BigAutoField(primary_key=True)), ("name", char(null=True)), ("old", char())]
+    project.add("shop", "0001_initial", [m.CreateModel("Product", fields)])
+    migrate("shop")
+    project.add("shop", "0002_remove", [m.RemoveField("Product", "old")])
+    project.add("shop", "0003_add", [m.AddField("Product", "size", IntegerField(default=3))])
+    return project
+
+
+def migrate(*arguments: Any, **options: Any) -> None:
+    call_command("migrate", *arguments, **{"verbosity": 0, **options})
+
+
+def applied(alias: str = "default") -> list[str]:
+    found = MigrationRecorder(connections[alias]).applied_migrations()
+    return sorted(name[:4] for app_label, name in found if app_label == "shop")
+
+
+def create_product(apps: StateApps, editor: BaseDatabaseSchemaEditor) -> None:
+    apps.get_model("shop", "Product").objects.using(editor.connection.alias).create(name="first")
+
+
+def remove_duplicates(apps: StateApps, editor: BaseDatabaseSchemaEditor) -> None:
+    products = apps.get_model("shop", "Product").objects
+    for product in products.order_by("pk"):
+        products.filter(name=product.name, pk__gt=product.pk).delete()
+
+
+def columns() -> dict[str, Any]:
+    with connection.cursor() as cursor:
+        found = connection.introspection.get_table_description(cursor, "shop_product")
+    return {column.name: column._replace(display_size=None) for column in found}
+
+
+def insert(**values: Any) -> None:
+    names, marks = ", ".join(values), ", ".join(["%s"] * len(values))
+    with connection.cursor() as cursor:
+        cursor.execute(
+            f"INSERT INTO shop_product ({names}) VALUES ({marks})", list(values.values())
+        )
+
+
+def without_steps(plan: str) -> list[str]:
+    """Return the lines of a plan that are about migrations. test_planning.py tests the others."""
+    return re.sub(r"Steps:\n(  .*\n)+", "", plan).splitlines()
+
+
+def test_plan(shop: Project, capsys: pytest.CaptureFixture[str]) -> None:
+    migrate("shop", PRE, plan=True, verbosity=1)
+    assert without_steps(capsys.readouterr().out) == [
+        "Planned operations:",
+        "shop.0003_add",
+        "    Add field size to Product",
+        "        pre-deploy: The new release uses the column.",
+        'After the rollout, "migrate" will apply:',
+        "  shop.0002_remove    Remove field old from Product",
+    ]
+    migrate("shop", plan=True, verbosity=1)
+    assert "post-deploy: The old release uses the column." in capsys.readouterr().out
+    assert applied() == ["0001"]
+    migrate("shop")
+    migrate("shop", "0001", PRE, plan=True, verbosity=1)
+    assert without_steps(capsys.readouterr().out) == [
+        "Planned operations:",
+        "shop.0002_remove",
+        "    Undo Remove field old from Product",
+        "        pre-deploy: The old release uses the column.",
+        "When only the previous release is left, undo the rest: migrate shop 0001",
+        "  shop.0003_add    Add field size to Product",
+    ]
+
+
+def test_rows_that_break_what_waits(shop: Project, capsys: pytest.CaptureFixture[str]) -> None:
+    for name in (None, None, "it's 1 %", "it's 1 %", "other"):
+        insert(name=name, old="")
+    check = CheckConstraint(condition=~Q(name="other"), name="no_other")
+    shop.add("shop", "0004_check", [m.AddConstraint("Product", check)])
+    unique = UniqueConstraint(fields=["name"], name="only_one")
+    shop.add("shop", "0005_unique", [m.AddConstraint("Product", unique)])
+    shop.add("shop", "0006_not_null", [m.AlterField("Product", "name", char())])
+    shop.add("shop", "0007_together", [m.AlterUniqueTogether("Product", {("name", "size")})])
+    any_case = UniqueConstraint(Lower("name"), name="any_case")  # Nobody looks for these.
+    shop.add("shop", "0008_any_case", [m.AddConstraint("Product", any_case)])
+    migrate("shop", PRE, verbosity=1)
+    found = re.findall(r"(.+: \d+)\. This query finds them: (.+)", capsys.readouterr().out)
+    assert [problem.strip() for problem, _ in found] == [
+        "Rows violating no_other in shop_product: 1",
+        "Duplicates violating only_one in shop_product: 1",
+        "Rows with NULL for name in shop_product: 2",
+        "Duplicates of name, size in shop_product: 1",
+    ]
+    for problem, query in found:
+        with connection.cursor() as cursor:
+            cursor.execute(query)
+            assert len(cursor.fetchall()) == int(problem.split()[-1])
+
+
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="It has no limit for a statement.")
+def test_a_table_that_is_too_big_to_look_for_such_rows(
+    shop: Project, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    insert(name="it's 1 %", old="")
+    with connection.cursor() as cursor:
+        for _ in range(15):
+            cursor.execute(
+                "INSERT INTO shop_product (name, old) SELECT name, old FROM shop_product"
+            )
+    check = CheckConstraint(condition=~Q(name="it's 1 %"), name="other")
+    shop.add("shop", "0004_check", [m.AddConstraint("Product", check)])
+    monkeypatch.setattr("syzygy.rows.violations.COUNT_TIMEOUT", 0.001)
+    migrate("shop", PRE, verbosity=1)
+    start = "not counted, because the table is large. This query finds them: SELECT"
+    _, _, query = capsys.readouterr().out.partition(start)
+    with connection.cursor() as cursor:
+        cursor.execute(f"SELECT{query.splitlines()[0]}")
+        assert cursor.fetchone()
+
+
+@pytest.mark.parametrize(
+    ("done", "is_pending"), [([], True), ([PRE], False), ([PRE, None], False)], ids=str
+)
+def test_check(shop: Project, done: list[str | None], is_pending: bool) -> None:
+    for stage in done:
+        migrate("shop", *filter(None, [stage]))
+    if is_pending:
+        with pytest.raises(SystemExit, match="1"):
+            migrate("shop", PRE, check_unapplied=True)
+    else:
+        migrate("shop", PRE, check_unapplied=True)
+
+
+def test_check_waits_for_columns_to_be_relaxed(project: Project, database: None) -> None:
+    fields = [("id", BigAutoField(primary_key=True)), ("old", char())]
+    project.add("shop", "0001_initial", [m.CreateModel("Product", fields)])
+    migrate("shop")
+    project.add("shop", "0002_remove", [m.RemoveField("Product", "old")])
+    with pytest.raises(SystemExit):
+        migrate("shop", PRE, check_unapplied=True)
+    migrate("shop", PRE)
+    migrate("shop", PRE, check_unapplied=True)
+    assert applied() == ["0001"]
+
+
+class OnlyDefault:
+    """A router that has the tables in the default database alone."""
+
+    def allow_migrate(self, db: str, app_label: str, **hints: Any) -> bool:
+        return db == "default"
+
+
+def test_tables_of_another_database(
+    shop: Project, settings: Any, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Nobody asks for them, and what is said about undoing it names the database."""
+    settings.DATABASE_ROUTERS = [OnlyDefault()]
+    twin = ForeignKey("shop.Product", CASCADE, null=True)
+    shop.add("shop", "0004_twin", [m.AddField("Product", "twin", twin)])
+    migrate("shop", database="other")
+    twin = ForeignKey("shop.Product", CASCADE, default=1)
+    alter = m.AlterField("Product", "twin", twin), m.AlterField("Product", "name", char())
+    shop.add("shop", "0005_required", alter)
+    shop.add("shop", "0006_note", [m.AddField("Product", "note", char())])
+    migrate("shop", PRE, database="other", verbosity=1)
+    assert applied("other") == ["0001", "0002", "0003", "0004", "0006"]
+    migrate("shop", PRE, database="other", check_unapplied=True)
+    said = capsys.readouterr().out
+    assert "not counted" not in said
+    undo = re.search(r"--undo (\d+) --database other", said)
+    assert undo
+    migrate(PRE, undo=undo[1], database="other", verbosity=1)
+    assert re.search("the rest: migrate --undo .* --database other", capsys.readouterr().out)
+
+
+def test_options_of_django(shop: Project) -> None:
+    migrate("shop", PRE, fake=True, verbosity=1)
+    assert applied() == ["0001", "0003"]
+    migrate("shop", "zero", fake=True)
+    migrate("shop", "0001", PRE, fake_initial=True)
+    assert applied() == ["0001"]
+    migrate(database="other", run_syncdb=True)
+    assert applied("other") == ["0001", "0002", "0003"]
+    shop.path("shop", "0003_add").unlink()
+    migrate("shop", database="other", prune=True)
+    assert applied("other") == ["0001", "0002"]
+
+
+def test_in_the_transaction_of_a_test(project: Project, database: None) -> None:
+    """Its rows go in the end, also on MySQL."""
+    fields = [("id", BigAutoField(primary_key=True)), ("name", char())]
+    project.add("shop", "0001_initial", [m.CreateModel("Product", fields)])
+    project.add("shop", "0002_code", [m.RunPython(m.RunPython.noop, m.RunPython.noop)])
+    migrate("shop")
+    with transaction.atomic():
+        insert(name="x")
+        if connection.vendor != "sqlite":  # Django refuses that there.
+            migrate("shop", "0001")
+        migrate("shop")
+        transaction.set_rollback(True)
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT * FROM shop_product")
+        assert not cursor.fetchall()
+
+
+def test_an_empty_database_gets_all_at_once(shop: Project) -> None:
+    migrate("shop", PRE, database="other")
+    assert applied("other") == ["0001", "0002", "0003"]
+
+
+def test_as_a_function(shop: Project) -> None:
+    migrate("shop", stage=Stage.PRE_DEPLOY, quorum=1, quorum_timeout=10)
+    assert applied() == ["0001", "0003"]
+    migrate("shop")
+    assert applied() == ["0001", "0002", "0003"]
+
+
+def test_other_commands_between_the_stages(
+    shop: Project, capsys: pytest.CaptureFixture[str]
+) -> None:
+    migrate("shop", PRE)
+    call_command("showmigrations", "shop")
+    assert "[ ] 0002_remove\n [X] 0003_add" in capsys.readouterr().out
+    call_command("sqlmigrate", "shop", "0002")
+    assert "DROP COLUMN" in capsys.readouterr().out
+    call_command("makemigrations", "press", dry_run=True)
+    migrate("press")
+    names = ("0001_initial", "0002_remove", "0003_add")
+    shop.write(
+        "shop",
+        "0001_squashed",
+        shop.path("shop", "0001_initial")
+        .read_text()
+        .replace(
+            "class Migration(migrations.Migration):",
+            "class Migration(migrations.Migration):\n"
+            f"    replaces = [('shop', name) for name in {names}]",
+        ),
+    )
+    migrate("shop")
+    assert "old" not in columns()
+
+
+def test_a_default_of_ones_own_stays(shop: Project) -> None:
+    own = m.AddField("Product", "own", IntegerField(db_default=7))
+    shop.add("shop", "0004_own", [own])
+    migrate("shop", PRE)
+    assert columns()["size"].default == "3"
+    migrate("shop")
+    assert columns()["size"].default is None
+    assert "7" in str(columns()["own"].default)
+
+
+def test_a_default_stays_until_the_quorum_is_there(
+    project: Project, database: None, settings: Any
+) -> None:
+    """Else the old release of another cluster could no longer insert rows."""
+    settings.MIGRATION_QUORUM_BACKEND = "syzygy.quorum.backends.cache.CacheQuorum"
+    fields = [("id", BigAutoField(primary_key=True)), ("name", char())]
+    project.add("shop", "0001_initial", [m.CreateModel("Product", fields)])
+    migrate("shop")
+    project.add("shop", "0002_add", [m.AddField("Product", "size", IntegerField(default=3))])
+    migrate("shop", PRE)
+    with pytest.raises(RuntimeError, match="1 of 2 clusters"):
+        migrate("shop", quorum=2, quorum_timeout=0.1)
+    insert(name="x")
+    migrate("shop")
+    migrate("shop", quorum=2, quorum_timeout=0.1)
+
+
+def test_another_app_keeps_its_defaults(shop: Project) -> None:
+    migrate("shop", PRE)
+    migrate("press")
+    assert columns()["size"].default is not None
+
+
+def test_an_older_release_changes_no_column(
+    shop: Project, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Its pods may start with ``migrate``, also in the middle of a rollout."""
+    migrate("shop", PRE)
+    migrate("shop", "0003", fake=True)
+    for name in ("0002_remove", "0003_add"):
+        shop.path("shop", name).unlink()
+    migrate(verbosity=1)
+    output = capsys.readouterr().out
+    assert "shop_product.old: temporary default" in output
+    assert 'If you have abandoned that release, run "migrate shop 0001_initial".' in output
+    insert(name="x")  # By either release.
+    migrate("shop", "0001")
+    assert columns()["old"].default is None
+
+
+@pytest.mark.parametrize(
+    ("change", "complaint"),
+    [
+        (m.RemoveField("Product", "old"), "old is gone"),
+        (m.AddField("Product", "size", IntegerField(default=3)), "size is required"),
+        (m.AddField("Product", "size", IntegerField(null=True)), ""),
+    ],
+)
+def test_code_that_was_reverted_without_the_database(
+    project: Project, database: None, change: Any, complaint: str
+) -> None:
+    fields = [("id", BigAutoField(primary_key=True)), ("old", char())]
+    project.add("shop", "0001_initial", [m.CreateModel("Product", fields)])
+    migrate("shop")
+    project.add("shop", "0002_change", [change])
+    migrate(PRE)
+    migrate()
+    project.path("shop", "0002_change").unlink()
+    with pytest.raises(CommandError, match=complaint) if complaint else nullcontext():
+        migrate(PRE)
+    migrate()  # Pods of the old release may do so at their start.
+
+
+def test_code_whose_migrations_were_squashed(project: Project, database: None) -> None:
+    """It isn't older than the database. Here a trigger may fill what the models lack."""
+    table = "CREATE TABLE shop_product (id integer PRIMARY KEY, number integer NOT NULL)"
+    model = m.CreateModel("Product", [("id", BigAutoField(primary_key=True))])
+    create = m.RunSQL(table, state_operations=[model])
+    project.add("shop", "0001_initial", [create])
+    project.add("shop", "0002_more", [])
+    migrate("shop")
+    replaces = [("shop", "0001_initial"), ("shop", "0002_more")]
+    project.add("shop", "0001_squashed", [create], replaces=replaces, dependencies=[])
+    migrate(PRE)
+    for name in ("0001_initial", "0002_more", "0001_squashed"):
+        project.path("shop", name).unlink()
+    project.add("shop", "0001_squashed", [create])
+    migrate(PRE)
+
+
+def test_a_column_that_is_yet_to_go_keeps_its_default(shop: Project) -> None:
+    migrate("shop")
+    check = CheckConstraint(condition=~Q(name="other"), name="no_other")
+    shop.add("shop", "0004_check", [m.AddConstraint("Product", check)])
+    shop.add("shop", "0005_remove", [m.RemoveField("Product", "size")])
+    migrate("shop", PRE)
+    migrate("shop", "0004")
+    insert(name="x")
+
+
+def test_code_may_leave_out_what_is_about_to_go(shop: Project) -> None:
+    shop.add("shop", "0004_seed", [m.RunPython(create_product)])
+    migrate("shop", PRE)
+    assert applied() == ["0001", "0003", "0004"]
+
+
+def test_plan_names_a_default_that_comes_early(
+    shop: Project, capsys: pytest.CaptureFixture[str]
+) -> None:
+    shop.add("shop", "0004_default", [m.AlterField("Product", "name", char(db_default="x"))])
+    migrate(PRE, plan=True, verbosity=1)
+    assert (
+        "shop.0004_default: Give shop_product.name a temporary default" in capsys.readouterr().out
+    )
+
+
+def test_unsafe_migration_that_runs_by_a_fallback_is_named(
+    shop: Project, settings: Any, capsys: pytest.CaptureFixture[str]
+) -> None:
+    settings.MIGRATION_STAGES_FALLBACK = {"shop.0004_rename": Stage.PRE_DEPLOY}
+    shop.add("shop", "0004_rename", [m.RenameField("Product", "name", "title")])
+    for option in ({"plan": True}, {}):
+        migrate(PRE, verbosity=1, **option)
+        assert "no stage is safe. The old release needs the old column" in capsys.readouterr().out
+    assert "0004" in applied()
+
+
+def test_package_that_needs_its_own_removal_runs_it_by_the_fallback(
+    shop: Project, settings: Any, monkeypatch: Any, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    shop.add("shop", "0004_rename", [m.RenameField("Product", "size", "old")])
+    settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
+    with pytest.raises(CommandError):
+        migrate(PRE)
+    del settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK
+    migrate(PRE, verbosity=1)
+    assert "shop.0002_remove runs pre-deploy by a fallback" in capsys.readouterr().out
+    migrate()
+    assert applied() == ["0001", "0002", "0003", "0004"]
+    assert columns().keys() == {"id", "name", "old"}
+
+
+def test_unique_values_need_no_rollout(shop: Project) -> None:
+    for _ in range(3):
+        insert(name="x", old="")
+    field = UUIDField(unique=True, default=uuid4)
+    shop.add("shop", "0004_sku", [m.AddField("Product", "sku", field)])
+    migrate("shop")
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT COUNT(DISTINCT sku) FROM shop_product")
+        assert cursor.fetchone()[0] == 3
+    assert not columns()["sku"].null_ok
+    migrate("shop", "0003")
+    assert "sku" not in columns()
+
+
+def test_a_mixed_migration_of_a_third_party_runs_in_two_parts(
+    shop: Project, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    remove, add = m.RemoveField("Product", "name"), m.AddField("Product", "new", char(default="x"))
+    shop.add("shop", "0004_mixed", [remove, add])
+    migrate("shop", "0003")
+    origin = columns()
+    for _ in range(2):
+        migrate("shop", PRE, verbosity=1)
+        assert "Applying shop.0004_mixed (first part)... OK" in capsys.readouterr().out
+        assert {"name", "new"} <= columns().keys()
+        insert(size=1)
+        insert(size=1, name="x")
+        migrate("shop")
+        assert applied() == ["0001", "0002", "0003", "0004"]
+        assert "name" not in columns()
+        assert not columns()["new"].default
+        migrate("shop", "0003", PRE)
+        assert {"name", "new"} <= columns().keys()
+        insert(size=1)
+        migrate("shop", "0003")
+        assert applied() == ["0001", "0002", "0003"]
+        assert columns() == origin
+
+
+@pytest.mark.parametrize(
+    ("operations", "message"),
+    [
+        ([m.RunSQL("CREATE VIEW a")], "shop.0004 has to run before the rollout"),
+        ([m.RenameField("Product", "name", "title")], "no stage is safe"),
+        (
+            [m.RunSQL("DELETE FROM shop_product"), m.RemoveField("Product", "name")],
+            "add stage = Stage.POST_DEPLOY there",
+        ),
+    ],
+)
+def test_refused_before_anything_is_applied(
+    shop: Project, operations: list[Any], message: str
+) -> None:
+    for number, operation in enumerate(operations, 4):
+        shop.add("shop", f"{number:04}", [operation])
+    with pytest.raises(CommandError, match=message):
+        migrate("shop", PRE)
+    assert applied() == ["0001"]
+
+
+@pytest.mark.parametrize("stage", [[PRE], []])
+def test_what_can_not_be_undone_is_refused_first(shop: Project, stage: list[str]) -> None:
+    shop.add("shop", "0004_sql", [m.RunSQL("SELECT 1")])
+    shop.add("shop", "0005_add", [m.AddField("Product", "new", IntegerField(null=True))])
+    migrate("shop")
+    with pytest.raises(CommandError, match=r"shop\.0004_sql"):
+        migrate("shop", "0001", *stage)
+    assert applied() == ["0001", "0002", "0003", "0004", "0005"]
+
+
+def test_undo_asks_at_a_terminal(shop: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One wrong digit in the time would drop the tables of the project."""
+    start = timezone.now().isoformat()
+    migrate("shop")
+    monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
+    monkeypatch.setattr("builtins.input", lambda text: "no")
+    with pytest.raises(CommandError, match="Nothing was undone"):
+        migrate(undo=start)
+    assert applied() == ["0001", "0002", "0003"]
+    monkeypatch.setattr("builtins.input", lambda text: "yes")
+    migrate(undo=start)
+    assert applied() == ["0001"]
+
+
+def test_undo(shop: Project, capsys: pytest.CaptureFixture[str]) -> None:
+    start = str(timezone.localtime().replace(tzinfo=None))  # In the time zone of the project.
+    shop.add("shop", "0004_sql", [m.RunSQL("SELECT 1")])
+    migrate()
+    migrate(undo=start, plan=True, verbosity=1)
+    [time] = re.findall(r"Rollout 1 began at (.+): .*shop\.0003_add", capsys.readouterr().out)
+    assert time >= start[:19]
+    with pytest.raises(CommandError, match=r"shop\.0004_sql: .*\n.*add --fake"):
+        migrate(PRE, undo=start)
+    assert applied() == ["0001", "0002", "0003", "0004"]
+    migrate(PRE, undo=start, fake=True, verbosity=1)
+    assert "undo the rest: migrate --undo 1 --fake" in capsys.readouterr().out
+    insert(name="x")
+    migrate(undo=start, fake=True)
+    assert applied() == ["0001"]
+    assert columns().keys() == {"id", "name", "old"}
+    migrate(undo=start, verbosity=1)
+    assert "No migration of rollout 1 is applied." in capsys.readouterr().out
+    migrate("shop")
+    shop.path("shop", "0004_sql").unlink()
+    with pytest.raises(CommandError, match=r"This release lacks shop\.0004_sql"):
+        migrate(PRE, undo=start)
+
+
+def test_undo_leaves_a_migration_that_only_squashes_older_ones(shop: Project) -> None:
+    start = timezone.now().isoformat()
+    text = shop.path("shop", "0001_initial").read_text()
+    replaces = "\n    replaces = [('shop', '0001_initial')]\n    "
+    shop.write("shop", "0001_squashed", text.replace("\n    ", replaces, 1))
+    migrate("shop")
+    migrate(undo=start)
+    assert applied() == ["0001", "0001"]
+    # Later nobody knows any more that it was squashed.
+    shop.write("shop", "0001_squashed", text)
+    for name in ("0001_initial", "0002_remove", "0003_add"):
+        shop.path("shop", name).unlink()
+    shop.run("migrate", "shop", "--prune")
+    shop.run("migrate", "--undo", start)
+    assert applied() == ["0001"]
+
+
+def test_a_history_with_a_gap_is_refused(shop: Project) -> None:
+    migrate("shop")
+    MigrationRecorder(connection).record_unapplied("shop", "0001_initial")
+    with pytest.raises(CommandError, match="applied before its dependency"):
+        migrate("shop")
+
+
+def test_a_column_that_its_rows_keep_loose(
+    project: Project, database: None, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The new release deletes what rows refer to by a field that only the old one knows."""
+    key = ("id", BigAutoField(primary_key=True))
+    brand = ("brand", ForeignKey("shop.Brand", CASCADE))
+    models = [m.CreateModel("Brand", [key]), m.CreateModel("Product", [key, brand])]
+    project.add("shop", "0001_initial", models)
+    migrate("shop")
+    project.add("shop", "0002_remove", [m.RemoveField("Product", "brand")])
+    migrate("shop", PRE, plan=True, verbosity=1)
+    plan = capsys.readouterr().out
+    assert "Allow NULL in shop_product.brand_id" in plan
+    assert "drop the foreign key of shop_product.brand_id" in plan
+    migrate("shop", PRE)
+    insert(brand_id=1)
+    for _ in range(2):
+        migrate("shop", "0001", verbosity=1)
+        said = capsys.readouterr().out
+        assert (
+            "because existing rows violate the models:\n  shop: Alter field brand on product\n"
+            in said
+        )
+    insert(brand_id=2)  # There is still no constraint.
+
+
+def test_decimal_places_are_never_lost(shop: Project, capsys: pytest.CaptureFixture[str]) -> None:
+    """No database objects to rounding, so nothing else would tell."""
+    narrow, wide = (DecimalField(max_digits=n + 5, decimal_places=n, null=True) for n in (2, 4))
+    shop.add("shop", "0004_price", [m.AddField("Product", "price", narrow)])
+    shop.add("shop", "0005_places", [m.AlterField("Product", "price", wide)])
+    migrate("shop")
+    insert(size=1, price="1.2345")
+    migrate("shop", "0004", PRE)
+    migrate("shop", "0004", verbosity=1)
+    found = "Values of price with more than 2 decimal places in shop_product: 1"
+    said = capsys.readouterr().out
+    assert found in said or connection.vendor == "sqlite"  # Its columns have no size.
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT price FROM shop_product")
+        assert float(cursor.fetchone()[0]) == 1.2345
+        cursor.execute("UPDATE shop_product SET price = 1.23")
+    migrate("shop", "0004", verbosity=1)
+    assert "violate" not in capsys.readouterr().out
+
+
+def test_a_baseline_ahead_of_the_database_breaks_nothing(shop: Project, settings: Any) -> None:
+    settings.MIGRATION_STAGES_BASELINE = {"shop": "0003_add"}
+    migrate("shop", PRE)
+    assert applied() == ["0001", "0003"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["nothing"], "No installed app with label 'nothing'"),
+        (["shop", "0009"], "Cannot find a migration matching '0009'"),
+        (["--quorum", "0"], "--quorum has to be at least 1"),
+        (["--database", "nowhere"], "'nowhere'"),
+        (["--undo", "yesterday"], "isn't a time such as"),
+        (["--undo", "2999-01-01"], "is in the future"),
+        (["shop", "--undo", "2026-01-01"], 'Remove "shop"'),
+    ],
+)
+def test_bad_input_is_one_line(shop: Project, arguments: list[str], message: str) -> None:
+    done = shop.run("migrate", PRE, *arguments)
+    assert done.returncode != 0
+    assert message in done.stderr
+    assert "Traceback" not in done.stderr
+
+
+def test_conflicting_files(shop: Project) -> None:
+    shop.write("shop", "0003_other", shop.path("shop", "0003_add").read_text())
+    done = shop.run("migrate", PRE)
+    assert (done.returncode, "multiple leaf nodes" in done.stderr) == (1, True)
+
+
+BAD_FILES = {
+    "1 +": r"0003_add\.py:1: SyntaxError",
+    "from nowhere import nothing": r"0003_add\.py:1: ModuleNotFoundError",
+    "from django.db.models import TextField\nTextField(nul=1)": r"0003_add\.py:2: TypeError",
+    "": "no Migration class",
+    "dependencies = [('shop', '0003_add')]": "depend on each other: shop.0003_add",
+    "dependencies = [('shop', '0002_gone')]": "0002_gone",
+    "operations = [m.RemoveField('Product', 'gone')]": "Remove field gone from Product: .*'gone'",
+    "operations = [m.RenameModel('Gone', 'New')]": "Rename model Gone to New: .*'gone'",
+}
+
+
+@pytest.mark.parametrize("command", ["migrate", "check_migrations", "makemigrations", "rehearse"])
+@pytest.mark.parametrize("text", BAD_FILES)
+def test_bad_files_are_one_line(shop: Project, text: str, command: str) -> None:
+    if "= [" in text:
+        head = "from django.db import migrations as m\n\nclass Migration(m.Migration):\n"
+        start = "" if "dependencies" in text else "    dependencies = [('shop', '0002_remove')]\n"
+        text = f"{head}{start}    {text}"
+        message = BAD_FILES[text.splitlines()[-1].strip()]
+    else:
+        message = BAD_FILES[text]
+    shop.write("shop", "0003_add", text)
+    with pytest.raises(CommandError, match=message) as caught:
+        call_command(command)
+    assert "\n" not in str(caught.value)
+
+
+def test_a_database_that_refuses(shop: Project) -> None:
+    """The message has the operation, the server's words, and how to find the rows."""
+    migrate("shop")
+    for _ in range(2):
+        insert(name="same", size=1)
+    shop.add("shop", "0004_unique", [m.AlterField("Product", "name", char(null=True, unique=True))])
+    done = shop.run("migrate")
+    assert done.returncode == 1
+    assert "CommandError: shop.0004_unique: Alter field name on Product" in done.stderr
+    assert "GROUP BY" in done.stderr
+    assert "Traceback" not in done.stderr
+    assert "Traceback" in shop.run("migrate", "--traceback").stderr
+
+
+def test_database_that_is_down(shop: Project) -> None:
+    done = shop.run("migrate", PRE, SYZYGY_TEST_PREFIX="nowhere/nothing")
+    assert (done.returncode, done.stderr.count("\n")) == (1, 1), done.stderr
+    assert "The database refused: " in done.stderr
+
+
+def test_code_waits_with_the_constraint_that_it_prepares_for(shop: Project) -> None:
+    """Until then, the old release writes duplicates."""
+    only_one = UniqueConstraint(fields=["name"], name="only_one")
+    prepare = m.RunPython(remove_duplicates, m.RunPython.noop)
+    shop.path("shop", "0003_add").unlink()  # It adds a field, which the code may be there to fill.
+    shop.add("shop", "0004_unique", [prepare, m.AddConstraint("Product", only_one)])
+    migrate("shop", PRE)
+    assert applied() == ["0001"]
+    for _ in range(2):
+        insert(name="x", old="")
+    migrate("shop")
+    assert applied() == ["0001", "0002", "0004"]
+
+
+def test_undo_a_squashed_migration_of_which_a_part_is_older(shop: Project) -> None:
+    migrate("shop", "0002")
+    start = timezone.now().isoformat()
+    replaces, parents = [("shop", "0002_remove"), ("shop", "0003_add")], [("shop", "0001_initial")]
+    both = [
+        m.RemoveField("Product", "old"),
+        m.AddField("Product", "size", IntegerField(default=3)),
+    ]
+    shop.add("shop", "0002_squashed", both, replaces=replaces, dependencies=parents)
+    migrate("shop")
+    with pytest.raises(CommandError, match="0002_squashed stands for older migrations"):
+        migrate(undo=start)

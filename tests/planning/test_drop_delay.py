@@ -1,0 +1,297 @@
+"""With ``MIGRATION_DROP_DELAY``, removed columns and tables keep their data for a while."""
+
+import json
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from django.core.management import CommandError
+from django.db import connection, transaction
+from django.db import migrations as m
+from django.db.models import (
+    CASCADE,
+    BigAutoField,
+    F,
+    ForeignKey,
+    IntegerField,
+    ManyToManyField,
+    UniqueConstraint,
+)
+
+from syzygy import Stage
+from syzygy.operations import ConvertFields, RenameField
+from tests.support.books import Books, applied, char, column, execute, migrate, only_servers, query
+from tests.support.planned import migrate_as_planned
+from tests.support.query_statistics import need_counts
+from tests.support.schema import schema
+
+PRE = "--pre-deploy"
+REMOVE_CODE = m.RemoveField("Book", "code")
+ADD_STOCK = m.AddField("Book", "stock", IntegerField(default=1))
+DROP_NOW = "--drop-now", "shop.0002_step"
+
+
+@pytest.fixture(autouse=True)
+def _delay(books: Books, settings: Any) -> None:
+    books.deploy("'a', 'abc'", code=char())
+    settings.MIGRATION_DROP_DELAY = timedelta(days=7)
+
+
+def roll_out() -> None:
+    migrate_as_planned(PRE, verbosity=0)
+    migrate_as_planned(verbosity=0)
+
+
+def let_the_delay_pass(migration: str = "%") -> None:
+    execute(
+        f"UPDATE syzygy_temporary_change SET since = '2020-01-01 00:00:00' "
+        f"WHERE migration LIKE '{migration}'"
+    )
+
+
+def read_status() -> dict[str, Any]:
+    status: dict[str, Any] = json.loads(migrate("--status", "--format", "json"))
+    return status
+
+
+def get_held() -> list[tuple[str, str | None]]:
+    return [(held["table"], held["column"]) for held in read_status()["held"]]
+
+
+def insert_as_new_release() -> None:
+    execute("INSERT INTO shop_book (title) VALUES ('new')")
+
+
+@pytest.mark.parametrize("commands", [[[PRE], []], [[]]], ids=["both stages", "only migrate"])
+def test_column_is_dropped_only_after_the_delay(books: Books, commands: list[list[str]]) -> None:
+    books.add(REMOVE_CODE)
+    books.add(m.AddConstraint("Book", UniqueConstraint(fields=["title"], name="once")))
+    for arguments in commands:
+        migrate_as_planned(*arguments, verbosity=0)
+    assert "shop.0002_step drops shop_book.code after 20" in migrate()
+    assert applied() == ["0001", "0003"]
+    assert get_held() == [("shop_book", "code")]
+    migrate("--check")
+    migrate("--check", PRE)
+    insert_as_new_release()
+    assert column("code") == ["abc", ""]
+    execute("DELETE FROM shop_book WHERE title = 'new'")
+    let_the_delay_pass()
+    with pytest.raises(SystemExit):
+        migrate("--check")
+    assert migrate_as_planned(verbosity=0)[0]["destructive"]
+    books.assert_same_as_django()
+    assert read_status()["next"] == "Nothing."
+    assert query("SELECT id FROM syzygy_temporary_change") == []
+
+
+def test_undo_finds_the_data_and_restarts_the_delay(books: Books) -> None:
+    books.add(
+        m.CreateModel(
+            "Note",
+            [
+                ("id", BigAutoField(primary_key=True)),
+                ("book", ForeignKey("shop.Book", CASCADE)),
+                ("related", ManyToManyField("shop.Book", related_name="+")),
+            ],
+        )
+    )
+    roll_out()
+    execute("INSERT INTO shop_note (book_id) VALUES (1)")
+    before = schema()
+    books.add(ADD_STOCK)
+    books.add(REMOVE_CODE, m.DeleteModel("Note"))
+    roll_out()
+    assert get_held() == [("shop_book", "code"), ("shop_note", None), ("shop_note_related", None)]
+    let_the_delay_pass()
+    migrate_as_planned(PRE, "--undo", verbosity=0)
+    migrate_as_planned("--undo", verbosity=0)
+    assert (column("code"), query("SELECT book_id FROM shop_note")) == (["abc"], [(1,)])
+    assert (schema(), get_held()) == (before, [])
+    roll_out()
+    assert applied() == ["0001", "0002", "0003"]
+
+
+def test_later_rollouts_and_their_undo_leave_the_column_alone(books: Books) -> None:
+    books.add(REMOVE_CODE)
+    roll_out()
+    since = read_status()["held"][0]["since"]
+    books.add(ADD_STOCK)
+    assert "0002_step" not in migrate(PRE)
+    migrate()
+    migrate(PRE, "--undo")
+    migrate("--undo")
+    insert_as_new_release()
+    assert (applied(), column("code")) == (["0001"], ["abc", ""])
+    assert read_status()["held"][0]["since"] == since
+
+
+def test_each_drop_has_its_own_delay(books: Books) -> None:
+    books.add(REMOVE_CODE)
+    roll_out()
+    books.add(m.RemoveField("Book", "title"))
+    roll_out()
+    let_the_delay_pass("0002_step")
+    migrate()
+    assert get_held() == [("shop_book", "title")]
+
+
+def test_default_of_an_earlier_migration_stays_with_the_held_column(books: Books) -> None:
+    books.add(ADD_STOCK)
+    migrate(PRE)  # Its "migrate" is forgotten.
+    books.add(m.RemoveField("Book", "stock"))
+    roll_out()
+    execute("INSERT INTO shop_book (title, code) VALUES ('new', '')")
+    assert column("stock") == [1, 1]
+
+
+@pytest.mark.parametrize("arguments", [[PRE], []], ids=["pre-deploy", "migrate"])
+@pytest.mark.parametrize(
+    "operation",
+    [
+        m.AddField("Book", "code", IntegerField(null=True)),
+        m.AddField("Book", "isbn", IntegerField(null=True, db_column="code")),
+        m.RunSQL("ALTER TABLE shop_book ADD other integer"),
+    ],
+    ids=["field", "column", "sql"],
+)
+def test_release_that_needs_the_drop_is_told_the_command(
+    books: Books, operation: Any, arguments: list[str]
+) -> None:
+    books.add(REMOVE_CODE)
+    roll_out()
+    books.add_pre_deploy(operation)
+    with pytest.raises(CommandError, match=" ".join(["migrate", *DROP_NOW])):
+        migrate(*arguments)
+    assert column("code") == ["abc"]
+    for _ in range(2):
+        migrate_as_planned(*DROP_NOW, verbosity=0)
+        assert applied() == ["0001", "0002"]
+    migrate(*arguments)
+    assert applied() == ["0001", "0002", "0003"]
+
+
+@pytest.mark.parametrize("arguments", [["--drop-now", "shop"], [*DROP_NOW, PRE]])
+def test_wrong_use_of_drop_now_is_an_error(books: Books, arguments: list[str]) -> None:
+    books.add(REMOVE_CODE)
+    with pytest.raises(CommandError) as error:
+        migrate(*arguments)
+    assert (error.value.returncode, applied()) == (2, ["0001"])
+
+
+def test_code_without_the_migration_never_drops(books: Books) -> None:
+    books.add(REMOVE_CODE)
+    roll_out()
+    let_the_delay_pass()
+    books.project.path("shop", "0002_step").unlink()
+    roll_out()
+    assert (column("code"), get_held()) == (["abc"], [("shop_book", "code")])
+    migrate("shop", "0001")
+    assert get_held() == []
+    books.assert_same_as_django()
+
+
+def test_conversions_and_renames_are_not_delayed(books: Books) -> None:
+    books.add(RenameField("Book", "title", "name", Stage.PRE_DEPLOY))
+    roll_out()
+    conversion = ConvertFields("Book", {"isbn": F("code")}, {"code": F("isbn")})
+    books.add(m.AddField("Book", "isbn", char(null=True)), conversion, REMOVE_CODE)
+    roll_out()
+    books.assert_same_as_django()
+
+
+@pytest.mark.skipif(connection.vendor != "postgresql", reason="It migrates in a transaction.")
+def test_tests_ignore_the_delay(books: Books) -> None:
+    books.add(REMOVE_CODE)
+    with transaction.atomic():
+        migrate()
+    assert applied() == ["0001", "0002"]
+
+
+def test_empty_database_ignores_the_delay(books: Books) -> None:
+    migrate("shop", "zero")
+    books.add(REMOVE_CODE)
+    migrate()
+    assert applied() == ["0001", "0002"]
+
+
+@only_servers
+def test_query_since_the_rollout_is_reported(books: Books) -> None:
+    need_counts()
+    nightly_job = "SELECT code FROM shop_book WHERE id > 0"
+    query(nightly_job)
+    books.add(REMOVE_CODE)
+    roll_out()
+    query("SELECT title FROM shop_book")
+    if connection.vendor == "mysql":
+        query("SELECT /*!40001 SQL_NO_CACHE */ code FROM shop_book")
+    else:
+        with connection.cursor() as cursor, cursor.copy("COPY shop_book (code) TO STDOUT") as rows:
+            list(rows)
+    assert "WARNING" not in migrate() + migrate("--status")
+    query(nightly_job)
+    for arguments in ([], ["--status"]):
+        assert "WARNING: shop_book.code was used once since its rollout" in migrate(*arguments)
+
+
+def test_held_migration_is_no_target_once_it_is_overtaken(books: Books) -> None:
+    books.add(REMOVE_CODE)
+    roll_out()
+    books.add(ADD_STOCK)
+    migrate(PRE)
+    with pytest.raises(CommandError, match="can't be a target"):
+        migrate("shop", "0002")
+    insert_as_new_release()
+
+
+def test_reverting_a_later_migration_keeps_the_hold(books: Books) -> None:
+    books.add(REMOVE_CODE)
+    books.add(ADD_STOCK)
+    books.add(m.AddField("Book", "n", IntegerField(null=True)))
+    roll_out()
+    migrate("shop", "0003")
+    assert (applied(), get_held()) == (["0001", "0003"], [("shop_book", "code")])
+
+
+def test_due_drop_warns_that_its_undo_takes_later_rollouts(books: Books) -> None:
+    books.add(REMOVE_CODE)
+    roll_out()
+    books.add(ADD_STOCK)
+    roll_out()
+    let_the_delay_pass()
+    assert "To undo rollout 1, and with it ALL LATER ROLLOUTS" in migrate()
+
+
+def test_proxy_is_held_with_the_field_that_refers_to_it(books: Books) -> None:
+    books.add(m.CreateModel("Novel", [], {"proxy": True}, bases=("shop.book",)))
+    books.add(m.AddField("Book", "sequel", ForeignKey("shop.Novel", CASCADE, null=True)))
+    roll_out()
+    books.add(m.RemoveField("Book", "sequel"))
+    roll_out()
+    books.add(m.DeleteModel("Novel"))
+    roll_out()
+    assert applied() == ["0001", "0002", "0003"]
+    let_the_delay_pass()
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_rename_is_never_held(books: Books) -> None:
+    books.add(RenameField("Book", "title", "name", Stage.POST_DEPLOY), REMOVE_CODE)
+    migrate(PRE)
+    with pytest.raises(CommandError, match=r"needs the rename in shop\.0002_step"):
+        migrate()
+
+
+def test_delay_begins_if_each_app_is_migrated_by_itself(books: Books) -> None:
+    books.project.add(
+        "press", "0001_a", [m.CreateModel("Ink", [("id", BigAutoField(primary_key=True))])]
+    )
+    roll_out()
+    books.project.add("press", "0002_b", [m.DeleteModel("Ink")])
+    books.add(REMOVE_CODE)
+    migrate(PRE)
+    migrate("shop")
+    migrate("press")
+    assert get_held() == [("shop_book", "code"), ("press_ink", None)]
+    assert read_status()["rollouts"][-1]["status"] == "holding"

@@ -1,0 +1,610 @@
+"""A busy database hardly notices a migration, and ends as Django leaves it."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from io import StringIO
+from signal import SIGKILL
+from threading import Timer
+from typing import Any
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import OperationalError, connection, connections
+from django.db import migrations as m
+from django.db.migrations.executor import MigrationExecutor
+from django.db.models import (
+    CASCADE,
+    AutoField,
+    BigAutoField,
+    BigIntegerField,
+    CharField,
+    CheckConstraint,
+    DateTimeField,
+    DecimalField,
+    Deferrable,
+    F,
+    ForeignKey,
+    Index,
+    IntegerField,
+    OneToOneField,
+    PositiveIntegerField,
+    Q,
+    UniqueConstraint,
+)
+from django.utils import timezone
+
+from syzygy import Stage
+from syzygy.operations import RenameField
+from tests.settings import VENDOR
+from tests.support.kills import before_each_change
+from tests.support.processes import wait_until
+from tests.support.project import Project
+from tests.support.schema import schema
+
+pytestmark = pytest.mark.skipif(VENDOR == "sqlite", reason="it has no locks of tables")
+postgresql = pytest.mark.skipif(VENDOR != "postgresql", reason="about PostgreSQL")
+
+ID = ("id", BigAutoField(primary_key=True))
+# Two megabytes: less is migrated as Django does it. On PostgreSQL, most of that is free space.
+ROWS = 2_000 if VENDOR == "postgresql" else 20_000
+
+
+def unique(*fields: str, **options: Any) -> m.AddConstraint:
+    return m.AddConstraint("Order", UniqueConstraint(fields=fields, name="only_one", **options))
+
+
+def brand(kind: type[ForeignKey] = ForeignKey, **options: Any) -> ForeignKey:
+    return kind("shop.Brand", CASCADE, **options)
+
+
+def char(**options: Any) -> CharField:
+    return CharField(max_length=100, **options)
+
+
+CHANGES: dict[str, list[Any]] = {
+    "index": [m.AddIndex("Order", Index(fields=["-number"], name="by_number"))],
+    "partial-index": [
+        m.AddIndex("Order", Index(fields=["note"], name="some", condition=Q(note="it's 5 %")))
+    ],
+    "unique": [unique("number", "note")],
+    "unique-deferrable": [unique("number", deferrable=Deferrable.DEFERRED)],
+    "unique-partial": [unique("number", condition=Q(number__gt=5))],
+    "unique-nulls": [unique("number", "note", nulls_distinct=False)],
+    "unique-together": [m.AlterUniqueTogether("Order", {("number", "note")})],
+    "check": [m.AddConstraint("Order", CheckConstraint(condition=Q(number__gte=0), name="check"))],
+    "field-indexed": [m.AddField("Order", "code", char(default="a, NOT NULL", db_index=True))],
+    "field-positive": [m.AddField("Order", "size", PositiveIntegerField(default=1))],
+    "field-spaced-name": [m.AddField("Order", "size", IntegerField(default=1, db_column="a b"))],
+    "field-now": [
+        m.AddField("Order", "made", DateTimeField(default=timezone.now)),
+        m.AddIndex("Order", Index(fields=["made"], name="by_made")),
+    ],
+    "field-unique": [m.AddField("Order", "code", char(null=True, unique=True))],
+    "field-odd-name": [
+        m.AddField("Order", name, IntegerField(null=True, unique=True, db_column=column))
+        for name, column in [("odd", 'a ""b""), c, d'), ("long", "x" * 61), ("longer", "x" * 62)]
+    ],
+    "relation": [m.AddField("Order", "brand", brand(null=True))],
+    "relation-required": [m.AddField("Order", "brand", brand(default=1))],
+    "relation-to-one": [m.AddField("Order", "brand", brand(OneToOneField, null=True))],
+    "not-null": [
+        m.AlterField("Order", "note", char(default="it's 5 %")),
+        m.AlterField("Brand", "note", char(default="of a small table")),
+    ],
+    "not-null-relation": [m.AlterField("Order", "old_brand", brand(default=1))],
+    "make-unique": [m.AlterField("Order", "number", IntegerField(unique=True))],
+    "type-of-key": [
+        m.AlterField(model, "id", AutoField(primary_key=True)) for model in ("Brand", "Order")
+    ],
+    "type-of-columns": [
+        m.AlterField("Order", "number", BigIntegerField(db_default=3)),
+        m.AlterField("Order", "note", char(db_default="x", db_index=True)),
+        m.AlterField("Order", "price", DecimalField(max_digits=9, decimal_places=4)),
+    ],
+    "type-and-not-null": [m.AlterField("Order", "weight", BigIntegerField(default=1))],
+    "type-of-text": [m.AlterField("Order", "price", char(db_index=True))],
+    "type-before-constraint-goes": [
+        m.AlterField("Order", "number", BigIntegerField()),
+        m.RemoveConstraint("Order", "two"),
+        m.AlterField("Order", "price", DecimalField(max_digits=9, decimal_places=4)),
+    ],
+    "other-index-of-that-name": [
+        m.RemoveIndex("Order", "by_note"),
+        m.AddIndex("Order", Index(fields=["number"], name="by_note")),
+    ],
+    "other-column-of-that-name": [
+        m.RenameField("Order", "note", "text"),
+        m.RenameField("Order", "number", "note"),
+        m.AddIndex("Order", Index(fields=["note"], name="by_number")),
+    ],
+    "table-altered-at-once": [
+        m.CreateModel("Line", [ID, ("a", IntegerField()), ("b", IntegerField())]),
+        m.AlterUniqueTogether("Line", {("a", "b")}),
+        m.AlterUniqueTogether("Line", set()),
+        m.AddIndex("Order", Index(fields=["number"], name="by_number")),
+    ],
+    "field-anew": [
+        m.RemoveField("Order", "number"),
+        m.AddField("Order", "number", char(default="x", db_index=True)),
+    ],
+    "field-made-strict": [
+        m.AddField("Order", "size", IntegerField(null=True)),
+        m.AlterField("Order", "size", IntegerField(default=1)),
+        m.AddIndex("Order", Index(fields=["size"], name="by_size")),
+    ],
+}
+
+# On MariaDB, only a new column is filled ahead. It refuses some names.
+NAMES = [name for name in CHANGES if VENDOR == "postgresql" or name.startswith("field-")]
+
+
+@pytest.fixture
+def shop(project: Project, database: None, settings: Any) -> Project:
+    """A big table that is in use."""
+    settings.INSTALLED_APPS = ["syzygy", "tests.shop", "tests.press"]
+    fields: list[Any] = [
+        ID,
+        ("number", IntegerField()),
+        ("note", char(null=True)),
+        ("old_brand", brand(null=True)),
+        ("weight", IntegerField(null=True)),
+        ("price", DecimalField(max_digits=9, decimal_places=2, default=1, db_index=True)),
+    ]
+    index: dict[str, list[Any]] = {
+        "indexes": [
+            Index(fields=["note"], name="by_note"),
+            Index(F("number") + 1, name="next", condition=Q(number__gt=9)),
+        ],
+        "constraints": [
+            UniqueConstraint(fields=["number", "id"], name="two", deferrable=Deferrable.DEFERRED),
+            CheckConstraint(condition=Q(number__lt=F("id") + 10**6), name="less"),
+        ],
+    }
+    if VENDOR == "mysql":  # It allows no key in a check, and drops no column of an expression.
+        index["constraints"].pop()
+        index["indexes"].pop()
+    brands = m.CreateModel("Brand", [ID, ("note", char(null=True))])
+    project.add("shop", "0001_initial", [brands, m.CreateModel("Order", fields, index)])
+    migrate()
+    numbers = f"generate_series(1, {ROWS}) AS n"
+    if VENDOR == "mysql":
+        many = "information_schema.collations a, information_schema.collations b"
+        numbers = f"(SELECT row_number() OVER () AS n FROM {many} LIMIT {ROWS}) AS numbers"
+    if VENDOR == "postgresql":
+        run("ALTER TABLE shop_order SET (fillfactor = 10)")
+    run("INSERT INTO shop_brand (id) VALUES (1)")
+    note = "nullif(repeat('x', mod(n, 99)), '')"
+    run(f"INSERT INTO shop_order (number, note, price) SELECT n, {note}, 1.5 FROM {numbers}")
+    if VENDOR == "postgresql":
+        run("ALTER TABLE shop_order RESET (fillfactor)")
+    return project
+
+
+def migrate(*arguments: str) -> None:
+    call_command("migrate", *arguments, verbosity=0)
+
+
+def run(sql: str) -> Any:
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+        return cursor.fetchone() if cursor.description else None
+
+
+def schema_of_django(*targets: tuple[str, str]) -> list[str]:
+    executor = MigrationExecutor(connections["other"])
+    executor.migrate(targets or executor.loader.graph.leaf_nodes())
+    return schema("other")
+
+
+class Killed(BaseException):
+    """What ends a process at once: nothing handles it, and the server undoes the transaction."""
+
+
+@contextmanager
+def observed(see: Callable[[str], None]) -> Iterator[None]:
+    """Show the statements that change something, before they run."""
+
+    def wrap(execute: Callable[..., Any], sql: str, *args: Any) -> Any:
+        if sql.startswith(("ALTER", "COMMENT", "CREATE", "DROP", "INSERT", "LOCK", "UPDATE")):
+            see(sql)
+        return execute(sql, *args)
+
+    with connection.execute_wrapper(wrap):
+        yield
+
+
+def migrate_in_pieces(*arguments: str) -> None:
+    """Kill the process before each lasting change, and begin again."""
+    seen: set[str] = set()
+
+    def kill(change: str) -> None:
+        # test_killed.py also kills before each update of the journal.
+        is_only_journal = "\n" not in change and "syzygy_temporary_change" in change
+        if change not in seen and not is_only_journal:
+            assert len(seen) < 150
+            seen.add(change)
+            connection.close()
+            raise Killed(change)
+
+    while VENDOR == "postgresql":  # The others can't undo what was done.
+        try:
+            with before_each_change(kill):
+                migrate(*arguments)
+            break
+        except Killed:
+            pass
+    migrate(*arguments)
+
+
+# PostgreSQL cuts off the names of these unique constraints. On a big table, Django does.
+NAMED_BY_DJANGO = {"field-odd-name"}
+
+
+def forget_names(lines: list[str]) -> list[str]:
+    """Leave out the names of unique constraints that nobody chose."""
+    return sorted(re.sub(r"shop_order_.*?_(uniq|key1?)\b", "unique", line) for line in lines)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_schema_is_that_of_django(name: str, shop: Project) -> None:
+    operations = CHANGES[name]
+    shop.add("shop", "0002_change", operations)
+    migrate_in_pieces()
+    look = forget_names if name in NAMED_BY_DJANGO else list
+    assert look(schema()) == look(schema_of_django())
+    assert run("SELECT count(*) FROM shop_order") == (ROWS,)
+    if "RemoveField" not in repr(operations):  # Its column would lack values.
+        migrate("shop", "0001")
+        assert schema() == schema_of_django(("shop", "0001_initial"))
+
+
+@postgresql
+def test_type_and_not_null_without_interruption(shop: Project) -> None:
+    shop.add("shop", "0002_change", CHANGES["type-and-not-null"])
+    migrate()
+    assert schema() == schema_of_django()
+
+
+@postgresql
+def test_each_release_has_its_own_name(shop: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A package renames fields: there and back, both names lead to the same values."""
+    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    names = [("number", "amount"), ("note", "text"), ("old_brand", "brand")]
+    shop.add("shop", "0002_names", [m.RenameField("Order", *each) for each in names])
+    for target in ("0002_names", "0001_initial"):
+        migrate_in_pieces("shop", target, "--pre-deploy")
+        if target == "0002_names":  # New processes may start, though the old names are there.
+            migrate("--check", "--pre-deploy")
+        for one, other in (("number", "amount"), ("amount", "number")):
+            insert = f"INSERT INTO shop_order ({one}, price) VALUES (-7, 1)"
+            assert run(f"{insert} RETURNING {other}") == (-7,)
+            update = f"UPDATE shop_order SET {one} = {one} + 1 WHERE {other} = -7"
+            assert run(f"{update} RETURNING {other}") == (-6,)
+        same = "number = amount AND (note, old_brand_id) IS NOT DISTINCT FROM (text, brand_id)"
+        assert run(f"SELECT count(*) FROM shop_order WHERE NOT ({same})") == (0,)
+        migrate_in_pieces("shop", target)
+        assert schema() == schema_of_django(("shop", target))
+
+
+@postgresql
+def test_statements_that_are_prepared(shop: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    options = {"server_side_binding": True, "prepare_threshold": 0}
+    monkeypatch.setitem(connection.settings_dict, "OPTIONS", options)
+    connection.close()
+    shop.add("shop", "0002_change", CHANGES["field-unique"] + CHANGES["relation"])
+    migrate()
+    connection.close()
+
+
+@postgresql
+def test_keys_are_exchanged_in_the_order_of_writers(shop: Project) -> None:
+    """Else each attempt might meet one who has a row of a brand, and wants to add its order."""
+    shop.add("shop", "0002_change", CHANGES["type-of-key"][::-1])
+    statements: list[str] = []
+    with observed(statements.append):
+        migrate()
+    assert 'LOCK TABLE "shop_brand", "shop_order"' in statements
+
+
+class Output(StringIO):
+    """What a migration prints. It starts a timer when it says that it waits for a lock."""
+
+    def __init__(self, timer: Timer) -> None:
+        super().__init__()
+        self.timer = timer
+
+    def write(self, text: str) -> int:
+        if "Waiting for a lock" in text:
+            self.timer.start()
+        return super().write(text)
+
+
+@pytest.mark.parametrize("role", ["", pytest.param("pg_signal_backend", marks=postgresql)])
+def test_gives_way(role: str, shop: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Somebody writes to the table. The constraint comes last, when Django ends its transaction."""
+    shop.add(
+        "shop",
+        "0002_line",
+        [m.CreateModel("Line", [ID, ("order", ForeignKey("shop.Order", CASCADE))])],
+    )
+    other = connection.copy()
+    if role:  # The server doesn't tell it what others do.
+        run(f"GRANT ALL ON SCHEMA public TO {role}")
+        for table in connection.introspection.table_names():
+            run(f"ALTER TABLE {table} OWNER TO {role}")
+        monkeypatch.setitem(connection.settings_dict, "OPTIONS", {"assume_role": role})
+        connection.close()
+    with closing(other), other.cursor() as cursor:
+        cursor.execute("BEGIN")
+        cursor.execute("UPDATE shop_order SET number = 0 WHERE number = 1")
+        output = Output(Timer(0.5, other.connection.commit))
+        call_command("migrate", stdout=output, fake_initial=not role)
+        output.timer.join()
+    text = output.getvalue()
+    assert text.count("Waiting for a lock. Process ") == 1
+    assert "Applying shop.0002_line..." in text
+    connection.close()
+    assert schema() == schema_of_django()
+    assert run("SELECT count(*) FROM django_migrations WHERE name = '0002_line'") == (1,)
+
+
+def test_limit_of_waits_is_reset(shop: Project) -> None:
+    """Neither the rest of the migration nor whoever uses the connection next has it."""
+    limit = "@@lock_wait_timeout"
+    if VENDOR == "postgresql":
+        limit = "(SELECT setting::int + 2 FROM pg_settings WHERE name = 'lock_timeout')"
+    note = m.RunSQL(f"INSERT INTO shop_brand (id) SELECT {limit}")
+    shop.add("shop", "0002_size", [m.AddField("Order", "size", IntegerField(null=True)), note])
+    expected = run(f"SELECT {limit}")
+    migrate()
+    assert run("SELECT max(id) FROM shop_brand") == expected == run(f"SELECT {limit}")
+
+
+def test_gives_up(shop: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("syzygy.backends.timeouts.GIVE_UP_AFTER", 0)
+    shop.add("shop", "0002_size", [m.AddField("Order", "size", IntegerField(null=True))])
+    other = connection.copy()
+    with closing(other), other.cursor() as cursor:
+        cursor.execute("BEGIN")
+        cursor.execute("UPDATE shop_order SET number = 0 WHERE number = 1")
+        with pytest.raises(CommandError, match="Gave up waiting for a lock"):
+            migrate()
+    migrate()
+    assert schema() == schema_of_django()
+
+
+def test_does_not_wait_for_a_connection_that_is_gone(shop: Project) -> None:
+    own = "pg_terminate_backend(pg_backend_pid())"
+    sql = f"SELECT {own}" if VENDOR == "postgresql" else "KILL CONNECTION_ID()"
+    shop.add("shop", "0002_gone", [m.RunSQL(sql)])
+    with pytest.raises(CommandError, match=r"shop\.0002_gone: Raw SQL operation"):
+        migrate()
+
+
+@postgresql
+@pytest.mark.parametrize("table", ["shop_order", '"other"."orders"'])
+def test_long_locks_are_avoided(table: str, shop: Project) -> None:
+    """All rows are read before the transaction, and NULLs filled that came after the first look."""
+    if table != "shop_order":
+        move = "CREATE SCHEMA other; ALTER TABLE shop_order SET SCHEMA other"
+        run(f"{move}; ALTER TABLE other.shop_order RENAME TO orders")
+        there = m.SeparateDatabaseAndState(state_operations=[m.AlterModelTable("Order", table)])
+        shop.add("shop", "0001_table", [there])
+    gently = ["index", "unique", "check", "relation", "not-null", "field-unique"]
+    shop.add("shop", "0002_change", [each for name in gently for each in CHANGES[name]])
+    words: Counter[str] = Counter()
+
+    def see(sql: str) -> None:
+        words.update(re.findall("CONCURRENTLY|NOT VALID|VALIDATE", sql))
+        if '"note" IS NOT NULL' in sql and "NOT VALID" in sql:
+            with closing(connection.copy()) as other, other.cursor() as cursor:
+                cursor.execute(f"INSERT INTO {table} (number, price) VALUES (0, 0)")
+
+    with observed(see):
+        migrate()
+    assert words == {"CONCURRENTLY": 5, "NOT VALID": 3, "VALIDATE": 3}
+    run("DROP SCHEMA IF EXISTS other CASCADE")
+
+
+@postgresql
+def test_long_locks_are_named(shop: Project, capsys: pytest.CaptureFixture[str]) -> None:
+    sql = "ALTER TABLE shop_order ADD size int; SELECT pg_sleep(1)"
+    shop.add("shop", "0002_sql", [m.RunSQL(sql)])
+    call_command("migrate")
+    assert "may block other queries: ALTER TABLE shop_order ADD size" in capsys.readouterr().out
+
+
+@postgresql
+def test_rows_that_are_in_the_way(shop: Project) -> None:
+    """The message tells the name of the constraint, and nothing is left over."""
+    run("UPDATE shop_order SET number = 1 WHERE number = 2")
+    shop.add("shop", "0002_unique", CHANGES["unique-deferrable"])
+    before = schema()
+    with pytest.raises(CommandError, match='"only_one"'):
+        migrate()
+    assert schema() == before
+
+
+@contextmanager
+def full_disk() -> Iterator[None]:
+    """The disk is full when the first index is built."""
+
+    def fail(sql: str) -> None:
+        if re.match("CREATE .*INDEX CONCURRENTLY", sql):
+            raise OperationalError("No space left on device")
+
+    with observed(fail), pytest.raises(CommandError, match="No space left"):
+        yield
+
+
+@postgresql
+def test_given_up(shop: Project, capsys: pytest.CaptureFixture[str]) -> None:
+    """What a full disk has interrupted stays for the next run, until somebody says that it goes."""
+    before = schema()
+    shop.add("shop", "0002_change", [m.AlterField("Order", "number", BigIntegerField())])
+    with full_disk():
+        migrate()
+    shop.path("shop", "0002_change").unlink()
+    call_command("migrate")
+    assert "left temporary objects on shop_order. To finish" in capsys.readouterr().out
+    call_command("migrate", "shop", "0001")
+    assert "Drop the shadow column of a type change" in capsys.readouterr().out
+    assert schema() == before
+
+
+@postgresql
+def test_given_up_for_another_change(shop: Project) -> None:
+    """A trigger that knows the old name of a column would make each INSERT fail."""
+    shop.add("shop", "0002_change", CHANGES["type-of-columns"])
+    with full_disk():
+        migrate()
+    shop.path("shop", "0002_change").unlink()
+    names = [m.RenameField("Order", "number", "amount"), m.RemoveField("Order", "price")]
+    shop.add("shop", "0002_names", names)
+    migrate()
+    run("INSERT INTO shop_order (amount) VALUES (1)")
+    assert schema() == schema_of_django()
+
+
+@postgresql
+def test_type_of_a_renamed_column_under_an_open_connection(shop: Project) -> None:
+    """PostgreSQL has prepared the trigger there for the old type, and would refuse each INSERT."""
+    insert = "INSERT INTO shop_order (number, price, weight) VALUES (1, 1, 1)"
+    rename = RenameField("Order", "weight", "mass", Stage.PRE_DEPLOY)
+    shop.add("shop", "0002_name", [rename])
+    migrate("--pre-deploy")
+    with closing(connection.copy()) as other, other.cursor() as cursor:
+        cursor.execute(insert)
+        shop.add("shop", "0003_type", [m.AlterField("Order", "mass", BigIntegerField(null=True))])
+        migrate("--pre-deploy")
+        cursor.execute(insert)
+
+
+@postgresql
+def test_type_in_another_schema(shop: Project) -> None:
+    """Nobody finds the table by its name, so that its columns are altered without a look."""
+    run("CREATE SCHEMA far")
+    options = {"db_table": 'far"."away'}
+    shop.add("shop", "0002_far", [m.CreateModel("Far", [ID, ("n", IntegerField())], options)])
+    migrate()
+    shop.add("shop", "0003_n", [m.AlterField("Far", "n", BigIntegerField())])
+    migrate("--pre-deploy")
+    try:
+        assert run(f"INSERT INTO far.away (n) VALUES ({10**10}) RETURNING n") == (10**10,)
+    finally:
+        run("DROP SCHEMA far CASCADE")
+
+
+@postgresql
+def test_given_up_for_another_field(shop: Project) -> None:
+    """The column that the first attempt has added is in the way."""
+    shop.add("shop", "0002_change", CHANGES["field-unique"])
+    with full_disk():
+        migrate()
+    shop.path("shop", "0002_change").unlink()
+    shop.add("shop", "0002_code", [m.AddField("Order", "code", char(default="it's 5 %"))])
+    migrate()
+    assert schema() == schema_of_django()
+
+
+@postgresql
+@pytest.mark.parametrize(
+    ("change", "names", "refusal"),
+    [
+        ("SET DEFAULT 'x'", [("number", "amount"), ("note", "text")], "it has a DEFAULT"),
+        ("DROP DEFAULT", [("note", "text"), ("text", "remark")], "it is renamed twice"),
+    ],
+)
+def test_refused_names(
+    shop: Project, monkeypatch: pytest.MonkeyPatch, change: str, names: Any, refusal: str
+) -> None:
+    """If one of two columns can't have two names, neither has, and nothing is applied."""
+    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    run(f"ALTER TABLE shop_order ALTER note {change}")
+    new = m.AddField("Brand", "new", IntegerField(null=True))
+    shop.add("shop", "0002_names", [new, *(m.RenameField("Order", *each) for each in names)])
+    before = schema()
+    with pytest.raises(CommandError, match=f"shop_order.note can't have two names .*: {refusal}"):
+        migrate("--pre-deploy")
+    assert schema() == before
+
+
+@postgresql
+def test_column_with_an_old_name(shop: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    again = m.AddField("Order", "number", IntegerField(null=True))
+    shop.add("shop", "0002_again", [m.RenameField("Order", "number", "amount"), again])
+    migrate("--pre-deploy")
+    migrate()
+    assert schema() == schema_of_django()
+
+
+@postgresql
+def test_obstacles_are_named(shop: Project, capsys: pytest.CaptureFixture[str]) -> None:
+    run("GRANT SELECT (price) ON shop_order TO PUBLIC")
+    shop.add("shop", "0002_change", CHANGES["type-of-columns"])
+    call_command("migrate")
+    assert "while it is rewritten: privileges are granted on price." in capsys.readouterr().out
+    assert schema() == schema_of_django()
+
+
+@postgresql
+def test_killed_while_a_foreign_key_comes_back(shop: Project) -> None:
+    """What the first run has built isn't taken for the constraint that it stands for."""
+
+    def kill(sql: str) -> None:
+        if "VALIDATE" in sql:
+            raise Killed(sql)
+
+    before = schema()
+    shop.add("shop", "0002_brand", [m.RemoveField("Order", "old_brand")])
+    migrate("--pre-deploy")
+    with observed(kill), pytest.raises(Killed):
+        migrate("shop", "0001")
+    connection.close()
+    migrate("shop", "0001")
+    assert schema() == before
+
+
+@postgresql
+@pytest.mark.parametrize("change", ["same", "another"])
+def test_killed_while_it_builds_an_index(shop: Project, change: str) -> None:
+    shop.add("shop", "0002_change", CHANGES["unique"])
+    other = connection.copy()
+    with closing(other), other.cursor() as cursor:
+        cursor.execute("BEGIN")
+        cursor.execute("UPDATE shop_order SET number = 0 WHERE number = 1")
+        output = shop.folder / "output"
+        process = shop.processes.start(
+            "migrate", "shop", environment=shop.environment(), outputs=(output, output)
+        )
+        wait_until(lambda: run("SELECT 1 FROM pg_index WHERE NOT indisvalid"))
+        process.signal(SIGKILL)
+        process.end()
+        run("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query ~ '^CREATE UNIQUE'")
+    if change == "another":
+        shop.path("shop", "0002_change").unlink()
+        shop.add("shop", "0002_other", CHANGES["field-indexed"])
+    migrate()
+    migrate("shop", f"0002_{'change' if change == 'same' else 'other'}")
+    assert schema() == schema_of_django()
+
+
+@postgresql
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "CREATE INDEX\n  CONCURRENTLY for_search ON shop_order (note)",
+        "DROP DATABASE IF EXISTS syzygy_nobody",
+    ],
+)
+def test_sql_that_needs_no_transaction(sql: str, shop: Project) -> None:
+    """It can't run in one, so nothing may be wrapped around it."""
+    shop.add("shop", "0002_sql", [m.RunSQL(sql)], atomic=False)
+    migrate()
+    schema_of_django()
+    assert schema() == schema("other")

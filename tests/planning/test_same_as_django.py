@@ -1,0 +1,363 @@
+"""Whatever the order of a rollout, rows and schema end as plain Django leaves them."""
+
+from __future__ import annotations
+
+import uuid
+from decimal import Decimal
+from typing import Any
+
+import pytest
+from django.core.management import CommandError
+from django.db import IntegrityError, connection, models
+from django.db import migrations as m
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.writer import MigrationWriter
+from django.db.models import (
+    CASCADE,
+    BigAutoField,
+    CheckConstraint,
+    DecimalField,
+    F,
+    ForeignKey,
+    IntegerField,
+    Q,
+    UniqueConstraint,
+)
+from django.utils import timezone
+
+from syzygy.operations import Backfill
+from tests.support.books import Books, applied, char, column, execute, migrate, query
+from tests.support.schema import schema
+
+PRE = "--pre-deploy"
+NOOP = m.RunPython.noop
+both_pipelines = pytest.mark.parametrize("first_step", [[], [PRE]], ids=["plain", "two-stages"])
+
+POSITIVE = CheckConstraint(condition=Q(n__gt=0), name="positive")
+# Each kind of constraint: the operation that adds it, and the one that removes it.
+CONSTRAINTS = {
+    "check": (m.AddConstraint("Book", POSITIVE), m.RemoveConstraint("Book", "positive")),
+    "unique-constraint": (
+        m.AddConstraint("Book", UniqueConstraint(fields=["n"], name="one")),
+        m.RemoveConstraint("Book", "one"),
+    ),
+    "unique-together": (
+        m.AlterUniqueTogether("Book", {("title", "n")}),
+        m.AlterUniqueTogether("Book", None),
+    ),
+    "unique-field": (
+        m.AlterField("Book", "n", IntegerField(unique=True)),
+        m.AlterField("Book", "n", IntegerField()),
+    ),
+}
+each_constraint = pytest.mark.parametrize(("add", "remove"), CONSTRAINTS.values(), ids=CONSTRAINTS)
+
+
+def get_books(apps: Any, editor: Any) -> Any:
+    return apps.get_model("shop", "Book").objects.using(editor.connection.alias)
+
+
+def mark_as_legacy(apps: Any, editor: Any) -> None:
+    get_books(apps, editor).filter(plan=None).update(plan="legacy")
+
+
+def create_book(apps: Any, editor: Any) -> None:
+    get_books(apps, editor).create(title="by code")
+
+
+def delete_shelves(apps: Any, editor: Any) -> None:
+    apps.get_model("shop", "Shelf").objects.using(editor.connection.alias).all().delete()
+
+
+def copy_reference(apps: Any, editor: Any) -> None:
+    get_books(apps, editor).update(title=F("reference"))
+
+
+def make_reference() -> str:
+    return uuid.uuid4().hex[:20]
+
+
+@both_pipelines
+def test_later_database_default_leaves_existing_rows_alone(
+    books: Books, first_step: list[str]
+) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "plan", char(null=True)))
+    books.add(m.RunPython(mark_as_legacy, NOOP))
+    books.add(m.AlterField("Book", "plan", char(db_default="trial")))
+    migrate(*first_step)
+    migrate()
+    assert column("plan") == ["legacy"]
+    books.assert_same_as_django()
+
+
+def test_field_is_not_confused_with_a_later_one_of_its_name(books: Books) -> None:
+    books.deploy("'a', 'x'", a=char(5))
+    books.add(m.AlterField("Book", "a", char(200, unique=True)))
+    books.add(m.RenameField("Book", "a", "b"))
+    books.add(m.AddField("Book", "a", char(null=True)))
+    books.add(m.RemoveField("Book", "a"))
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_plain_migrate_fills_nulls_although_they_are_allowed_again(books: Books) -> None:
+    books.deploy("'a', NULL", note=char(null=True))
+    books.add(m.AlterField("Book", "note", char(default="x")))
+    books.add(m.AlterField("Book", "note", char(null=True)))
+    migrate()
+    assert column("note") == ["x"]
+    books.assert_same_as_django()
+
+
+def test_loaded_migrations_are_not_modified(books: Books) -> None:
+    def write_all() -> list[str]:
+        migrations = MigrationLoader(None).disk_migrations.values()
+        return [MigrationWriter(each, include_header=False).as_string() for each in migrations]
+
+    books.deploy("'a', 1, 'x'", n=IntegerField(), code=char())
+    books.add(m.AddField("Book", "size", IntegerField(default=3)))
+    books.add(m.AlterField("Book", "size", IntegerField()))
+    books.add(m.AlterField("Book", "code", char(unique=True)))
+    books.add(m.AlterField("Book", "code", char(30, unique=True)))
+    for operation in CONSTRAINTS["check"]:
+        books.add(operation)
+    before = write_all()
+    migrate(PRE)
+    migrate()
+    assert write_all() == before
+    books.assert_same_as_django()
+
+
+def test_add_backfill_and_require_go_out_in_one_rollout(books: Books) -> None:
+    books.deploy("'ada'")
+    books.add(m.AddField("Book", "slug", char(null=True)))
+    books.add(Backfill("Book", "slug", F("title")), atomic=False)
+    books.add(m.AlterField("Book", "slug", char(default="")))
+    migrate(PRE)
+    assert applied() == ["0001", "0002"]
+    books.execute_in_both("INSERT INTO shop_book (title) VALUES ('bob')")
+    migrate()
+    assert column("slug") == ["ada", "bob"]
+    books.assert_same_as_django()
+
+
+def test_postponed_migration_keeps_a_column_as_wide_as_a_later_one_makes_it(books: Books) -> None:
+    def price(digits: int, places: int, **options: Any) -> Any:
+        return DecimalField(max_digits=digits, decimal_places=places, **options)
+
+    books.deploy(price=price(6, 2))
+    books.add(m.AlterField("Book", "price", price(6, 2, unique=True)))
+    books.add(m.AlterField("Book", "price", price(8, 4, unique=True)))
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title, price) VALUES ('old', 1), ('old', 1), ('new', 1.2345)")
+    execute("DELETE FROM shop_book WHERE title = 'old'")
+    migrate()
+    assert [Decimal(str(value)) for value in column("price")] == [Decimal("1.2345")]
+
+
+def test_new_field_becomes_required_while_the_old_release_inserts(books: Books) -> None:
+    """On a large table, the NOT NULL check is enforced before the migration's transaction."""
+    books.deploy("'a'")
+    books.count_as_large()
+    books.add(m.AddField("Book", "size", IntegerField(null=True)))
+    books.add(m.AlterField("Book", "size", IntegerField(default=3)))
+
+    def insert_before_validation(run: Any, sql: str, *args: Any) -> Any:
+        if "VALIDATE CONSTRAINT" in sql:
+            execute("INSERT INTO shop_book (title) VALUES ('old')")
+        return run(sql, *args)
+
+    with connection.execute_wrapper(insert_before_validation):
+        migrate(PRE)
+    assert set(column("size")) == {3}
+
+
+def add_shelf(books: Books, on_delete: Any) -> None:
+    """Deploy a book that stands on a shelf."""
+    books.deploy("'a'")
+    shelf = ForeignKey("shop.Shelf", on_delete, null=True)
+    key = ("id", BigAutoField(primary_key=True))
+    books.add(m.CreateModel("Shelf", [key]), m.AddField("Book", "shelf", shelf))
+    migrate()
+    execute("INSERT INTO shop_shelf (id) VALUES (1)")
+    execute("UPDATE shop_book SET shelf_id = 1")
+
+
+def test_data_migration_does_not_cascade_along_a_field_whose_removal_it_overtakes(
+    books: Books,
+) -> None:
+    add_shelf(books, CASCADE)
+    books.add(m.RemoveField("Book", "shelf"))
+    books.add(m.RunPython(delete_shelves, NOOP))
+    migrate(PRE)
+    assert applied() == ["0001", "0002", "0004"]
+    assert query("SELECT id FROM shop_shelf") == []
+    assert column("title") == ["a"]
+
+
+@pytest.mark.skipif(not hasattr(models, "DB_CASCADE"), reason="It needs Django 6.1.")
+def test_database_does_not_cascade_along_a_field_that_the_new_release_lacks(books: Books) -> None:
+    add_shelf(books, vars(models)["DB_CASCADE"])
+    books.add(m.RemoveField("Book", "shelf"))
+    migrate(PRE)
+    execute("DELETE FROM shop_shelf")
+    assert column("title") == ["a"]
+
+
+def test_data_migration_gets_the_default_of_the_migration_that_it_overtakes(books: Books) -> None:
+    books.deploy(code=char(null=True, default="old"))
+    books.add(m.AlterField("Book", "code", char(null=True, default="new", unique=True)))
+    books.add(m.RunPython(create_book, NOOP))
+    migrate(PRE)
+    migrate()
+    assert column("code") == ["new"]
+    books.assert_same_as_django()
+
+
+def test_data_migration_does_not_overtake_a_database_default_for_nulls(books: Books) -> None:
+    books.deploy("'a', NULL", plan=char(null=True))
+    books.add(m.AlterField("Book", "plan", char(db_default="trial")))
+    books.add(m.RunPython(mark_as_legacy, NOOP))
+    with pytest.raises(CommandError, match=r"It depends on shop\.0002_step"):
+        migrate(PRE)
+    assert column("plan") == [None]
+
+
+@both_pipelines
+@pytest.mark.parametrize("is_one_migration", [False, True])
+def test_data_migration_finds_the_values_of_a_new_unique_field(
+    books: Books, first_step: list[str], is_one_migration: bool
+) -> None:
+    books.deploy("'a'", "'b'")
+    add = m.AddField("Book", "reference", char(unique=True, default=make_reference))
+    operations = [add, m.RunPython(copy_reference, NOOP)]
+    for migration in [operations] if is_one_migration else [operations[:1], operations[1:]]:
+        books.add(*migration)
+    migrate(*first_step)
+    assert column("title") == column("reference")
+    assert len(set(column("title"))) == 2
+
+
+@each_constraint
+def test_constraint_that_the_same_rollout_removes_is_skipped(
+    books: Books, add: Any, remove: Any
+) -> None:
+    books.deploy("'a', -1", "'a', -1", n=IntegerField())
+    before, start = schema(), timezone.now().isoformat()
+    books.add(add)
+    books.add(remove, m.AddField("Book", "note", char(null=True)))
+    skipped = "(skipped, because shop.0003_step removes the constraint)"
+    assert skipped in migrate(PRE)
+    assert skipped in migrate()
+    assert applied() == ["0001", "0002", "0003"]
+    migrate(PRE, "--undo", start)
+    migrate("--undo", start)
+    assert schema() == before
+
+
+@each_constraint
+def test_plain_migrate_skips_no_constraint(books: Books, add: Any, remove: Any) -> None:
+    books.deploy("'a', -1", "'a', -1", n=IntegerField())
+    books.add(add)
+    books.add(remove)
+    with pytest.raises(CommandError, match=r"shop\.0002_step"):
+        migrate()
+
+
+@each_constraint
+def test_constraint_is_not_skipped_across_a_data_migration(
+    books: Books, add: Any, remove: Any
+) -> None:
+    books.deploy(n=IntegerField())
+    books.add(add)
+    books.add(m.RunPython(create_book, NOOP))
+    books.add(remove)
+    with pytest.raises(
+        CommandError, match=r"Deploy shop\.0002_step in a rollout before shop\.0004"
+    ):
+        migrate(PRE)
+    assert applied() == ["0001"]
+
+
+def test_constraint_that_is_added_again_waits_for_the_rollout(books: Books) -> None:
+    books.deploy(n=IntegerField())
+    add, remove = CONSTRAINTS["check"]
+    for operation in (add, remove, add):
+        books.add(operation)
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title, n) VALUES ('old', -1)")
+    execute("DELETE FROM shop_book")
+    migrate()
+    with pytest.raises(IntegrityError):
+        execute("INSERT INTO shop_book (title, n) VALUES ('new', -1)")
+    books.assert_same_as_django()
+
+
+def test_field_that_is_renamed_in_python_and_then_removed_gets_no_copy(books: Books) -> None:
+    books.deploy("'a', 1", pages=IntegerField())
+    keep_column = m.AlterField("Book", "pages", IntegerField(db_column="pages"))
+    books.add(keep_column, m.RenameField("Book", "pages", "length"))
+    books.add(m.RemoveField("Book", "length"))
+    migrate(PRE)
+    migrate()
+    books.assert_same_as_django()
+    execute("INSERT INTO shop_book (title) VALUES ('b')")
+
+
+def test_postponed_field_may_have_a_name_that_a_postponed_migration_gives_it(books: Books) -> None:
+    books.deploy("'a', NULL", n=IntegerField(null=True))
+    books.add(Backfill("Book", "n", 7), atomic=False)
+    keep_column = m.AlterField("Book", "n", IntegerField(null=True, db_column="n"))
+    books.add(keep_column, m.RenameField("Book", "n", "size"))
+    books.add(m.AlterField("Book", "size", IntegerField(default=3, db_column="n")))
+    migrate(PRE)
+    migrate()
+    assert column("n") == [7]
+    books.assert_same_as_django()
+
+
+def test_data_migration_does_not_overtake_a_changed_database_default(books: Books) -> None:
+    books.deploy(n=IntegerField(null=True, db_default=1))
+    books.add(m.AlterField("Book", "n", IntegerField(null=True, db_default=2)))
+    books.add(m.RunPython(create_book, NOOP))
+    with pytest.raises(CommandError, match=r"It depends on shop\.0002_step"):
+        migrate(PRE)
+
+
+@pytest.mark.parametrize("kind", [models.TextField, models.JSONField])
+def test_nullable_text_loses_its_temporary_default(books: Books, kind: Any) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "note", kind(null=True, default="x")))
+    migrate(PRE)
+    migrate()
+    books.assert_same_as_django()
+    execute("INSERT INTO shop_book (title) VALUES ('b')")
+    assert column("note")[-1] is None
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "CREATE UNIQUE INDEX by_title ON shop_book (title)",
+        "CREATE VIEW titles AS SELECT title FROM shop_book",
+    ],
+)
+def test_temporary_change_keeps_what_sql_has_added(books: Books, sql: str) -> None:
+    books.deploy("'a', 'x'", code=char())
+    books.execute_in_both(sql)
+    books.add(m.RemoveField("Book", "code"))
+    migrate(PRE)
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_temporary_change_keeps_a_column_that_the_model_lacks(books: Books) -> None:
+    books.deploy("'a', 'x'", code=char())
+    books.execute_in_both("ALTER TABLE shop_book ADD COLUMN extra decimal(4, 1) DEFAULT 5 NOT NULL")
+    books.execute_in_both("UPDATE shop_book SET extra = 7")
+    books.add(m.RemoveField("Book", "code"))
+    migrate(PRE)
+    migrate()
+    assert column("extra") == [7]
+    books.assert_same_as_django()

@@ -1,0 +1,448 @@
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+from uuid import uuid4
+
+import pytest
+import yaml
+from django.core.cache import caches
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import CommandError, call_command
+from django.db import connection, connections
+from django.test import override_settings
+from hypothesis import given
+from hypothesis import settings as hypothesis_settings
+from hypothesis import strategies as st
+
+from syzygy.exceptions import QuorumDissolved
+from syzygy.legacy.quorum import (
+    QuorumBase,
+    QuorumDisolved,
+    join_quorum,
+    poll_quorum,
+    sever_quorum,
+)
+from syzygy.quorum import Party, Quorum, my_turn
+from syzygy.quorum.backends.cache import CacheQuorum
+from tests.support import ROOT
+from tests.support.clusters import Clusters, Migrate, server
+from tests.support.processes import wait_until
+from tests.support.project import Project
+from tests.support.servers import free_port
+
+BACKEND = "syzygy.quorum.backends.cache.CacheQuorum"
+REDIS = "redis-server", "--save", "", "--port"
+MEMCACHED = "memcached", "-u", "nobody", "-p"
+# Nobody listens there.
+AWAY = {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": "redis://127.0.0.1:1"}
+THREE = "--quorum=3"
+# Most of what happens to parties is that they look at the cache.
+EVENTS = "beat", "beat", "beat", "beat", "come", "die", "flush"
+
+
+@pytest.fixture
+def clusters(project: Project, database: None) -> Iterator[Clusters]:
+    clusters = Clusters(project)
+    yield clusters
+    clusters.close()
+
+
+@pytest.fixture(scope="module")
+def redis_port() -> Iterator[int]:
+    port = free_port()
+    with server(port, *REDIS, str(port)):
+        yield port
+
+
+def meet(backend: str, location: str) -> dict[str, Any]:
+    """The settings of parties that meet in a cache."""
+    cache = {"BACKEND": backend, "LOCATION": location, "KEY_PREFIX": uuid4().hex}
+    return {"CACHES": {"default": cache}, "MIGRATION_QUORUM_BACKEND": BACKEND}
+
+
+@pytest.fixture
+def redis(redis_port: int) -> dict[str, Any]:
+    return meet("django.core.cache.backends.redis.RedisCache", f"redis://127.0.0.1:{redis_port}")
+
+
+def end(processes: list[Migrate]) -> list[int]:
+    return [process.end() for process in processes]
+
+
+# Many processes
+
+
+def check_quorum(clusters: Clusters, settings: dict[str, Any], size: int = 2) -> None:
+    """None applies the migration before all are there, and then one of them does."""
+    processes = [clusters.start(f"--quorum={size}", **settings) for _ in range(size - 1)]
+    for process in processes:
+        process.says(f"Waiting for a quorum of {size}.")
+    assert not clusters.runs
+    processes.append(clusters.start(f"--quorum={size}", **settings))
+    assert end(processes) == [0] * size
+    assert len(clusters.runs) == 1
+
+
+def test_ten(clusters: Clusters, redis: dict[str, Any]) -> None:
+    check_quorum(clusters, redis, 10)
+
+
+def test_django_redis(clusters: Clusters, redis_port: int) -> None:
+    location = f"redis://127.0.0.1:{redis_port}/1"
+    check_quorum(clusters, meet("django_redis.cache.RedisCache", location))
+
+
+def test_memcached_that_is_restarted(clusters: Clusters) -> None:
+    port = free_port()
+    settings = meet("django.core.cache.backends.memcached.PyMemcacheCache", f"127.0.0.1:{port}")
+    with server(port, *MEMCACHED, str(port)):
+        processes = [clusters.start(THREE, **settings) for _ in range(2)]
+        for process in processes:
+            process.says("Waiting for a quorum")
+    for process in processes:
+        process.says("can't be used")
+    time.sleep(3)  # Then its client leaves the server alone for a minute.
+    with server(port, *MEMCACHED, str(port)):
+        processes.append(clusters.start(THREE, **settings))
+        assert end(processes) == [0, 0, 0]
+    assert len(clusters.runs) == 1
+
+
+def test_table_of_a_database(clusters: Clusters, settings: Any) -> None:
+    shared = meet("django.core.cache.backends.db.DatabaseCache", "quorum")
+    settings.CACHES = shared["CACHES"]
+    call_command("createcachetable")
+    check_quorum(clusters, shared)
+
+
+def test_one_that_is_restarted_counts_once(clusters: Clusters, redis: dict[str, Any]) -> None:
+    first, second = clusters.start(THREE, **redis), clusters.start(THREE, **redis)
+    first.says(f"process {second.pid}")
+    second.kill()
+    second = clusters.start(THREE, **redis)
+    first.says(f"process {second.pid}")
+    time.sleep(1.5)
+    assert not clusters.runs
+    assert end([clusters.start(THREE, **redis), first, second]) == [0, 0, 0]
+
+
+def test_one_that_is_killed_while_it_migrates(clusters: Clusters, redis: dict[str, Any]) -> None:
+    hold = clusters.mark("hold")
+    processes = [clusters.start(THREE, **redis) for _ in range(3)]
+    wait_until(lambda: clusters.runs)
+    leader = next(process for process in processes if process.pid in clusters.runs)
+    processes.remove(leader)
+    for process in processes:
+        process.says("Another process is migrating")
+    leader.kill()
+    wait_until(lambda: len(clusters.runs) == 2, seconds=5)
+    # It is started again, too late for the quorum.
+    processes.append(clusters.start(THREE, **redis))
+    processes[-1].says("Waiting for a quorum")
+    hold.unlink()
+    assert end(processes) == [0, 0, 0]
+    assert len(clusters.runs) == 2
+
+
+def test_migration_that_fails(clusters: Clusters, redis: dict[str, Any]) -> None:
+    fail = clusters.mark("fail")
+    processes = [clusters.start(THREE, **redis) for _ in range(3)]
+    assert end(processes) == [4, 4, 4]
+    for process in processes:
+        line = process.output.splitlines()[-1]
+        assert "QuorumFailed: " in line
+        assert "LookupError: The shelf is empty." in line
+        if process.pid not in clusters.runs:
+            assert f"process {clusters.runs[0]}" in line
+    # What is left in the cache doesn't concern the next attempt.
+    fail.unlink()
+    assert end([clusters.start(THREE, **redis) for _ in range(3)]) == [0, 0, 0]
+
+
+def test_too_many_and_too_late(clusters: Clusters, redis: dict[str, Any]) -> None:
+    processes = [clusters.start("--quorum=2", **redis) for _ in range(3)]
+    assert end(processes) == [0, 0, 0]
+    assert clusters.start("--quorum=2", **redis).end() == 0
+    assert len(clusters.runs) == 1
+
+
+def test_too_few(clusters: Clusters, redis: dict[str, Any]) -> None:
+    first = clusters.start(THREE, **redis)
+    first.says("Waiting for a quorum")
+    second = clusters.start(THREE, "--quorum-timeout=1", **redis)
+    assert second.end() == 3
+    line = second.output.splitlines()[-1]
+    assert line.startswith("QuorumTimeout: Only 2 of 3 clusters joined within 1 seconds.")
+    assert f"process {first.pid}" in line
+
+
+def test_one_that_is_stopped(clusters: Clusters, redis: dict[str, Any]) -> None:
+    process = clusters.start(THREE, **redis)
+    process.says("Waiting for a quorum")
+    assert process.interrupt(signal.SIGTERM) == "\nInterrupted. You can run the command again.\n"
+
+
+# The command, called by a program
+
+
+def local_caches() -> dict[str, Any]:
+    """Caches in memory that nobody has used."""
+    local = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache", "LOCATION": uuid4().hex}
+    return {"default": local, "other": {**local, "VERSION": 2}}
+
+
+@pytest.fixture
+def local(settings: Any) -> Any:
+    settings.CACHES = local_caches()
+    settings.MIGRATION_QUORUM_BACKEND = BACKEND
+    return settings
+
+
+def test_how_long_it_takes(database: None, local: Any) -> None:
+    """The last one migrates soon after it came, and who is too late returns with the others."""
+    times: list[float] = []
+
+    def take_part() -> None:
+        with my_turn(connection, Quorum(3), lambda: len(times) == 2, lambda message: None):
+            if not times:
+                times.append(time.monotonic())
+                futures.append(pool.submit(take_part))
+                time.sleep(1)
+                times.append(time.monotonic())
+        connections.close_all()
+
+    with ThreadPoolExecutor() as pool:
+        futures = [pool.submit(take_part) for _ in range(2)]
+        time.sleep(1.2)
+        assert not times
+        start = time.monotonic()
+        futures.append(pool.submit(take_part))
+        for future in futures:
+            future.result()
+    assert times[0] - start < 5
+    assert time.monotonic() - times[1] < 5
+
+
+def test_somebody_migrates_without_a_quorum(database: None, local: Any) -> None:
+    looks = iter([False, True])
+    with my_turn(connection, Quorum(2, timeout=0.1), lambda: next(looks), print):
+        assert next(looks, None) is None
+
+
+def test_no_connection_is_idle_while_it_waits(database: None, local: Any) -> None:
+    """The server may end one that is."""
+    found: list[Any] = []
+    connection.ensure_connection()
+    with (
+        pytest.raises(CommandError, match="Only 1 of 2"),
+        my_turn(
+            connection,
+            Quorum(2, timeout=0.1),
+            lambda: False,
+            lambda message: found.append(connection.connection),
+        ),
+    ):
+        pass
+    assert found == [None]
+
+
+def test_one_that_is_restarted_while_another_migrates(local: Any) -> None:
+    other = Party(CacheQuorum(), "database", "plan", 2)
+    other.tell()  # The quorum was complete.
+    restarted = Party(CacheQuorum(), "database", "plan", 2)
+    assert not restarted.is_complete()
+    other.tell()  # It has migrated.
+    assert restarted.is_complete()
+
+
+@given(st.lists(st.tuples(st.sampled_from(EVENTS), st.integers(0, 9)), max_size=40))
+@hypothesis_settings(deadline=None)
+def test_only_those_who_live_at_the_same_time_count(events: list[tuple[str, int]]) -> None:
+    """Whatever happens, in whatever order. Entries of the dead stay all the time."""
+    size, most = 3, 0
+    with override_settings(CACHES=local_caches()):
+        backend, alive = CacheQuorum(), []
+        for event, index in events:
+            if event == "come":
+                alive.append(Party(backend, "database", "plan", size))
+                alive[-1].is_complete()
+                most = max(most, len(alive))
+            elif event == "flush":
+                caches["default"].clear()
+            elif alive and event == "die":
+                alive.pop(index % len(alive))
+            elif alive and alive[index % len(alive)].is_complete():
+                assert most >= size
+                return
+        for _ in range(8):
+            is_complete = [party.is_complete() for party in alive]
+        assert most >= size or not any(is_complete)
+        assert len(alive) < size or all(is_complete)
+
+
+@pytest.mark.parametrize(
+    ("options", "code", "message"),
+    [
+        ({"quorum": 2, "quorum_timeout": 0.1}, 3, "Only 1 of 2 clusters joined within 0 seconds"),
+        ({"quorum": 0}, 2, "at least 1"),
+        ({"quorum": 2, "MIGRATION_LOCK": False}, 1, "needs the migration lock"),
+        ({"quorum": 2, "MIGRATION_QUORUM_BACKEND": None}, 1, "Add to the settings"),
+        ({"quorum": 2, "MIGRATION_QUORUM_BACKEND": "missing"}, 1, "can't build missing"),
+        (
+            {"quorum": 2, "MIGRATION_QUORUM_BACKEND": "tests.quorum.test_quorum.Own"},
+            1,
+            "clusters share",
+        ),
+        ({"quorum": 2, "CACHES": {"default": AWAY}}, 1, 'The cache "default" can\'t be used'),
+    ],
+)
+def test_errors(
+    options: dict[str, Any], code: int, message: str, clusters: Clusters, local: Any
+) -> None:
+    options = dict(options)
+    for name in filter(str.isupper, list(options)):
+        setattr(local, name, options.pop(name))
+    with pytest.raises(CommandError, match=message) as caught:
+        call_command("migrate", "shop", **options)
+    assert caught.value.returncode == code
+    assert isinstance(caught.value, RuntimeError) == (code == 3)
+    assert not clusters.runs
+
+
+def test_others_on_the_same_cache(
+    clusters: Clusters, project: Project, local: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another database, another target, other migrations."""
+    monkeypatch.setattr("syzygy.quorum.HEARTBEAT_TIMEOUT", 600)
+
+    def join(host: str, *arguments: str) -> str:
+        monkeypatch.setattr("socket.gethostname", lambda: host)
+        with pytest.raises(CommandError) as caught:
+            call_command("migrate", *arguments, "--quorum=9", "--quorum-timeout=0")
+        return str(caught.value).replace(f" (process {os.getpid()})", "")
+
+    join("database", "--database=other")
+    join("target", "shop")
+    join("one")
+    assert join("two").endswith("Joined: one, two. With other migrations or options: target.")
+    project.add("shop", "0002_more", [])
+    assert join("three").endswith(
+        "Joined: three. With other migrations or options: one, target, two."
+    )
+
+
+# The functions of 1.x
+
+
+class Own(QuorumBase):
+    """A backend that a project wrote."""
+
+    def __init__(self, answer: bool = True) -> None:
+        self.answer = answer
+
+    def join(self, namespace: str, quorum: int) -> bool:
+        return self.answer
+
+    poll = join
+
+    def sever(self, namespace: str, quorum: int) -> None:
+        self.answer = False
+
+
+def test_join_poll_and_sever(local: Any) -> None:
+    for _ in range(2):  # When a quorum is complete, the namespace is free again.
+        assert not join_quorum("a", 2)
+        assert not poll_quorum("a", 2)
+        assert not join_quorum("b", 2)
+        assert join_quorum("a", 2)
+        assert poll_quorum("a", 2)
+        assert join_quorum("b", 2)
+    assert not join_quorum("a", 2)
+    sever_quorum("a", 2)
+    with pytest.raises(QuorumDissolved):
+        poll_quorum("a", 2)
+    assert not join_quorum("a", 2)
+    assert not poll_quorum("a", 2)
+    assert join_quorum("a", 2)
+    with pytest.raises(ValueError, match="at least 1"):
+        join_quorum("a", 0)
+
+
+def test_sever_before_the_others_join(local: Any) -> None:
+    first, second, third = CacheQuorum(), CacheQuorum(), CacheQuorum()
+    assert not first.join("a", 3)
+    first.sever("a", 3)
+    for party in (second, third):
+        assert not party.join("a", 3)
+        with pytest.raises(QuorumDisolved):
+            party.poll("a", 3)
+    # Now all of them know. They try again.
+    assert [party.join("a", 3) for party in (first, second, third)] == [False, False, True]
+    assert [party.poll("a", 3) for party in (first, second, third)] == [True, True, True]
+
+
+def test_cache_that_forgets(local: Any) -> None:
+    assert not join_quorum("a", 2)
+    caches["default"].clear()
+    with pytest.raises(QuorumDissolved):
+        poll_quorum("a", 2)
+
+
+def test_threads(local: Any) -> None:
+    """Four quorums of five, one after the other, in one namespace."""
+
+    def take_part(_: int) -> bool:
+        completes = join_quorum("a", 5)
+        while not poll_quorum("a", 5):
+            time.sleep(0.01)
+        return completes
+
+    with ThreadPoolExecutor(20) as pool:
+        assert sum(pool.map(take_part, range(20))) == 4
+        # This thread has one, which is complete when others begin the next.
+        assert not join_quorum("b", 2)
+        assert pool.submit(join_quorum, "b", 2).result()
+        assert not pool.submit(join_quorum, "b", 2).result()
+        assert poll_quorum("b", 2)
+
+
+@pytest.mark.parametrize("name", ["MIGRATION_QUORUM_BACKEND", "MIGRATE_QUORUM_BACKEND"])
+def test_setting(local: Any, name: str) -> None:
+    del local.MIGRATION_QUORUM_BACKEND
+    with pytest.raises(ImproperlyConfigured, match="CacheQuorum"):
+        join_quorum("a", 1)
+    setattr(local, name, {"backend": BACKEND, "alias": "other", "version": 5})
+    assert not join_quorum("a", 2)
+    setattr(local, name, BACKEND)
+    assert not join_quorum("a", 2)
+    setattr(local, name, {"backend": BACKEND, "alias": "other", "version": 5})
+    assert join_quorum("a", 2)
+    setattr(local, name, {"backend": "tests.quorum.test_quorum.Own", "answer": False})
+    assert not join_quorum("a", 1)
+    setattr(local, name, "tests.quorum.test_quorum.Own")
+    assert join_quorum("a", 2)
+    sever_quorum("a", 2)
+    assert not poll_quorum("a", 2)
+
+
+# The documentation
+
+
+def test_kubernetes(clusters: Clusters) -> None:
+    """The commands of the manifests, in the order of a rollout."""
+    folder = ROOT / "docs" / "examples" / "kubernetes"
+    ends = []
+    for name in ("deployment", "pre-deploy", "deployment", "post-deploy"):
+        pod = yaml.safe_load((folder / f"{name}.yaml").read_text())["spec"]["template"]["spec"]
+        for container in [*pod.get("initContainers", ()), *pod["containers"]]:
+            program, *options = container["command"]
+            if program == "python":
+                assert options[:2] == ["manage.py", "migrate"]
+                ends.append(clusters.start(*options[2:]).end())
+    assert ends == [1, 0, 0, 0]
+    assert len(clusters.runs) == 1

@@ -1,0 +1,605 @@
+"""Rehearsals: what gets through a deployment is clean, and what breaks one has its cause."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from operator import attrgetter
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django import VERSION
+from django.apps import apps
+from django.core.management import CommandError, call_command
+from django.db import connection, connections
+from django.db import migrations as m
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.state import ProjectState
+from django.db.models import (
+    CASCADE,
+    PROTECT,
+    BigAutoField,
+    BooleanField,
+    CharField,
+    CheckConstraint,
+    DateField,
+    F,
+    ForeignKey,
+    Func,
+    IntegerField,
+    JSONField,
+    Model,
+    OneToOneField,
+    Q,
+)
+from django.db.models.functions import Round
+from django.db.models.lookups import Exact
+from django.db.models.signals import post_migrate
+
+from syzygy.operations import ConvertFields
+from syzygy.rehearsal import run
+from syzygy.rehearsal.releases import find_deployed
+from syzygy.rehearsal.reports import as_text
+from tests.support.changes import BASE, CHANGES, Change, char, develop, money
+from tests.support.plugin import require_program
+from tests.support.project import Project
+
+VENDOR = connection.vendor
+CONTRIB = ["django.contrib.contenttypes", "django.contrib.auth"]
+anywhere = pytest.mark.skipif(VENDOR != "sqlite", reason="The database makes no difference.")
+
+
+@pytest.fixture(autouse=True)
+def _fast(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    settings.INSTALLED_APPS = ["syzygy", "tests.shop", "tests.press"]
+    if VENDOR == "sqlite":  # Django parses the SQL of tables for collations, which none has here.
+        kind = type(connection.introspection)
+        monkeypatch.setattr(kind, "_get_column_collations", lambda *_: {})
+
+
+def rehearse(start: Sequence[str], **options: Any) -> run.Rehearsal:
+    """Rehearse a deployment after these migrations, and all of other apps."""
+    last = dict(each.split(".") for each in start)
+    there = MigrationLoader(None).disk_migrations
+    deployed = [(app, name) for app, name in there if name[:4] <= last.get(app, "9999")]
+    return run.rehearse("default", deployed, **options)
+
+
+def write(project: Project, change: Change) -> list[str]:
+    """Write the migrations of a change; return the last ones of the old release."""
+    state = develop(project, ProjectState(), BASE | change.old)
+    start = [
+        f"{app}.{len([*project.path(app, '').parent.glob('0*')]):04}" for app in project.packages
+    ]
+    for step in change.steps:
+        state = develop(project, state, step, disable_syzygy=bool(change.refused))
+    return start
+
+
+# All of them would take CI too long. PostgreSQL has others than SQLite.
+SOME = CHANGES[1::8] if VENDOR == "postgresql" else CHANGES[::6]
+
+
+@pytest.mark.parametrize("change", SOME, ids=attrgetter("id"))
+def test_what_gets_through_is_clean(change: Change, project: Project, database: None) -> None:
+    report = rehearse(start=write(project, change), revert=True)
+
+    if change.refused:
+        (finding,) = report.findings
+        assert finding.reason.startswith('"migrate --pre-deploy" fails.')
+        assert change.refused in finding.reason
+    else:
+        assert not report.findings, as_text(report)
+    assert "Not tested" not in as_text(report)
+
+
+# Which operation is to blame if all is applied before the rollout, and if it is after it.
+WRONG_ORDERS = {
+    "add-null": ("", "Add field note to product"),
+    "add-default": ("Add field size to product", "Add field size to product"),
+    "add-foreign-key": ("", "Add field brand to product"),
+    "add-many-to-many": ("", "Add field brands to product"),
+    "remove-text": ("Remove field note from product", "Remove field note from product"),
+    "remove-foreign-key": ("Remove field brand from product", "Remove field brand from product"),
+    "remove-many-to-many": ("Remove field brands from product", "Remove field brands from product"),
+    "null-to-required": ("Alter field note on product", ""),
+    "unique-added": ("Alter field sku on product", ""),
+    "db-default-added": ("", "Alter field size on product"),
+    "db-default-removed": ("Alter field size on product", ""),
+    "create-model": ("", "Create model Offer"),
+    "delete-model": ("Delete model Offer", ""),
+    "rename-field": ("Rename field name on Product to title",) * 2,
+    "add-check": ("Create constraint positive on model product", ""),
+    "remove-check": ("", "Remove constraint positive from model product"),
+    "run-sql-drop": ("Raw SQL operation", "Add field size to product"),
+    "detach-then-delete": ("Remove field offer from product", "Add field note to product"),
+}
+
+
+WRONG = [change for change in CHANGES if change.id in WRONG_ORDERS]
+
+
+@pytest.mark.parametrize(
+    "change", WRONG[::3] if VENDOR == "postgresql" else WRONG, ids=attrgetter("id")
+)
+def test_wrong_orders_break(change: Change, project: Project, database: None) -> None:
+    if change.id.startswith("db-default") and VENDOR == "sqlite" and VERSION < (6,):
+        pytest.skip("Django 5.2 doesn't rely on the DEFAULTs of SQLite.")
+    start = write(project, change)
+    early, late = WRONG_ORDERS[change.id]
+    for first, expected, release in [((), early, "old"), (("--plan",), late, "new")]:
+        report = rehearse(start=start, pre_deploy_arguments=first)
+        blamed = {each.operation for each in report.findings}
+        assert expected in blamed if expected else not report.findings, as_text(report)
+        assert all(f"the {release} release fails" in each.reason for each in report.findings)
+
+
+@pytest.mark.parametrize(
+    ("back", "loss"), [(Round("amount"), False), (Round(F("amount") / 10), True)]
+)
+def test_conversions(back: Any, loss: bool, project: Project, database: None) -> None:
+    """Values that differ as the expressions say are right, unless the old release loses its own."""
+    state = develop(project, ProjectState(), {"Product.price": IntegerField()})
+    convert = ConvertFields("product", {"amount": F("price")}, {"price": back})
+    add = m.AddField("product", "amount", money(8, 2))
+    develop(project, state, [add, convert, m.RemoveField("product", "price")])
+    report = rehearse(["shop.0001"], revert=True)
+    assert len(report.findings) == loss, as_text(report)
+    if loss:
+        assert "If the release is rolled back, price changes from" in report.findings[0].reason
+
+
+@pytest.mark.parametrize(("name", "first"), [("narrow-text", ()), ("widen-decimal", ("--plan",))])
+def test_what_is_not_reproduced_is_said(
+    name: str, first: Sequence[str], project: Project, database: None
+) -> None:
+    change = next(change for change in CHANGES if change.id == name)
+    report = rehearse(start=write(project, change), pre_deploy_arguments=first)
+    assert not report.findings
+    assert report.notes[-1].startswith("Not reproduced: ")
+
+
+@pytest.mark.parametrize(
+    ("operation", "when", "fix"),
+    [
+        (m.RunSQL("DROP TABLE nowhere"), '"migrate" fails', ""),
+        (
+            m.RunSQL("SELECT 1", "ALTER TABLE shop_product DROP COLUMN name"),
+            '--pre-deploy", the old release fails to run SELECT, INSERT, UPDATE, DELETE on',
+            "Fix the reverse of this operation.",
+        ),
+        (
+            m.RunSQL(
+                "ALTER TABLE shop_product ADD colour int",
+                "ALTER TABLE shop_product DROP COLUMN colour",
+                [m.AddField("Product", "color", IntegerField(null=True))],
+            ),
+            "the new release fails to run SELECT, INSERT, UPDATE, DELETE on shop.Product",
+            "Changing the stage won't help: the models don't match the resulting schema.",
+        ),
+    ],
+    ids=["fails", "backwards", "typo"],
+)
+def test_fix(operation: m.RunSQL, when: str, fix: str, project: Project, database: None) -> None:
+    develop(project, ProjectState(), BASE)
+    project.add("shop", "0002_sql", [operation])
+    finding = rehearse(start=["shop.0001"], revert=True).findings[0]
+    assert when in finding.reason
+    assert (finding.operation, finding.fix) == ("Raw SQL operation", fix)
+
+
+# Errors of earlier versions, which stand for their kind.
+
+
+class Tags(JSONField):
+    """A field whose values are neither what JSON has nor what the database returns."""
+
+    def from_db_value(self, value: Any, *arguments: Any) -> frozenset[str]:
+        return frozenset(super().from_db_value(value, *arguments))
+
+    def get_prep_value(self, value: Any) -> Any:
+        return sorted(value.union()) if value is not None else None
+
+
+@anywhere
+def test_field_that_derives_from_json(project: Project, database: None) -> None:
+    fields = [("id", BigAutoField(primary_key=True)), ("tags", Tags())]
+    project.add("shop", "0001_initial", [m.CreateModel("Product", fields)])
+    project.add("shop", "0002_size", [m.AddField("Product", "size", IntegerField(default=1))])
+    report = rehearse(start=["shop.0001"])
+    assert not report.findings
+    assert "Not tested" not in as_text(report)
+
+
+class Mirrored(CharField):
+    """A field that stores its values otherwise."""
+
+    def from_db_value(self, value: str | None, *arguments: Any) -> str | None:
+        return value and value[::-1]
+
+    def get_prep_value(self, value: Any) -> Any:
+        return value and value[::-1]
+
+
+def test_values_that_the_other_release_reads(project: Project, database: None) -> None:
+    develop(project, ProjectState(), BASE)
+    alter = m.AlterField("Product", "name", Mirrored(max_length=100))
+    project.add("shop", "0002_name", [alter], stage="pre_deploy")
+    (finding,) = rehearse(start=["shop.0001"]).findings
+    assert "the old release fails to run SELECT on" in finding.reason
+    assert "in the other release" in finding.reason
+
+
+TRIGGERS = {
+    "sqlite": "BEGIN SELECT RAISE(ABORT, 'kept'); END",
+    "postgresql": "FOR EACH ROW EXECUTE FUNCTION refuse()",
+    "mysql": "FOR EACH ROW SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'kept'",
+}
+FUNCTION = (
+    "CREATE FUNCTION refuse() RETURNS trigger AS $$ BEGIN RAISE EXCEPTION 'kept'; END $$ "
+    "LANGUAGE plpgsql"
+)
+
+
+FILL = {
+    "sqlite": """
+        CREATE TRIGGER a AFTER INSERT ON shop_product BEGIN
+        UPDATE shop_product SET search = 'by ' || name WHERE id = NEW.id; END;
+        CREATE TRIGGER b AFTER UPDATE OF search ON shop_product BEGIN
+        UPDATE shop_product SET search = 'by ' || name WHERE id = NEW.id; END
+    """,
+    "postgresql": """
+        CREATE FUNCTION fill() RETURNS trigger AS $$ BEGIN NEW.search := 'by ' || NEW.name;
+        RETURN NEW; END $$ LANGUAGE plpgsql;
+        CREATE TRIGGER a BEFORE INSERT OR UPDATE ON shop_product
+        FOR EACH ROW EXECUTE FUNCTION fill()
+    """,
+}
+
+
+@pytest.mark.parametrize("start", ["shop.0001", "shop.0002"])
+def test_column_that_a_trigger_fills(start: str, project: Project, database: None) -> None:
+    develop(project, ProjectState(), BASE)
+    add = m.AddField("Product", "search", char(100, default=""))
+    project.add("shop", "0002_search", [add, m.RunSQL(FILL[VENDOR], m.RunSQL.noop)])
+    project.add("shop", "0003_size", [m.AddField("Product", "size", IntegerField(default=1))])
+    report = rehearse(start=[start])
+    assert not report.findings, as_text(report)
+    assert "Not tested" not in as_text(report)
+
+
+@pytest.mark.parametrize("stage", ["pre_deploy", "post_deploy"])
+@pytest.mark.parametrize(
+    ("action", "create"),
+    [
+        ("DELETE", f"CREATE TRIGGER keep BEFORE DELETE ON shop_product {TRIGGERS[VENDOR]}"),
+        ("INSERT", "CREATE UNIQUE INDEX one ON shop_product (name)"),
+    ],
+)
+def test_sql_that_stops_the_running_release(
+    action: str, create: str, stage: str, project: Project, database: None
+) -> None:
+    develop(project, ProjectState(), BASE)
+    if VENDOR == "postgresql" and action == "DELETE":
+        create = f"{FUNCTION}; {create}"
+    project.add("shop", "0002_keep", [m.RunSQL(create)], stage=stage)
+    report = rehearse(start=["shop.0001"])
+    assert len(report.findings) == (stage == "pre_deploy")
+    for finding in report.findings:
+        assert f"the old release fails to run {action} on shop.Product" in finding.reason
+        assert finding.operation == "Raw SQL operation"
+    assert f"rejects {action} on shop.Product by the new release" in report.notes[0]
+
+
+def test_what_only_the_state_had_lost(project: Project, database: None) -> None:
+    """The database still has it, as the old release's own migrations have made it."""
+    fields = {"Product.note": char(), "Product.size": IntegerField(), "Offer.name": char()}
+    develop(project, ProjectState(), BASE | fields)
+    forget = m.SeparateDatabaseAndState(
+        state_operations=[
+            m.AlterModelOptions("Product", {"ordering": ["name"]}),
+            m.RemoveField("Product", "note"),
+            m.RemoveField("Product", "size"),
+            m.DeleteModel("Offer"),
+        ]
+    )
+    project.add("shop", "0002_forget", [forget])
+    drop: list[Any] = ["ALTER TABLE shop_product DROP COLUMN note", "DROP TABLE shop_offer"]
+    project.add("shop", "0003_drop", [m.RunSQL(drop)], stage="post_deploy")
+    report = rehearse(start=["shop.0002"])
+    assert not report.findings, as_text(report)
+
+
+def test_receiver_that_needs_the_new_release(
+    project: Project, database: None, settings: Any
+) -> None:
+    def count_sizes(using: str, **options: Any) -> None:
+        with connections[using].cursor() as cursor:
+            cursor.execute("SELECT count(shop_product.size) FROM shop_product")
+
+    develop(project, ProjectState(), BASE)
+    project.add("shop", "0002_size", [m.AddField("Product", "size", IntegerField(default=1))])
+    settings.INSTALLED_APPS += ["django.contrib.contenttypes"]
+    config = apps.get_app_config("contenttypes")
+    post_migrate.connect(count_sizes, sender=config)
+    try:
+        report = rehearse(start=["shop.0001"])
+    finally:
+        post_migrate.disconnect(count_sizes, sender=config)
+    assert not report.findings, as_text(report)
+    assert report.notes[0].startswith("A receiver of post_migrate failed: ")
+
+
+def find_permission(apps: Any, editor: Any) -> None:
+    kind = apps.get_model("contenttypes", "ContentType").objects.get(model="user")
+    apps.get_model("auth", "Permission").objects.get(content_type=kind, codename="add_user")
+
+
+@anywhere
+def test_code_finds_permissions(project: Project, database: None, settings: Any) -> None:
+    settings.INSTALLED_APPS += CONTRIB
+    develop(project, ProjectState(), BASE)
+    project.add("shop", "0002_find", [m.RunPython(find_permission)])
+    project.path("shop", "0002_find").write_text(
+        project.path("shop", "0002_find")
+        .read_text()
+        .replace('"shop", "0001_initial")', '"shop", "0001_initial"), ("auth", "__latest__")')
+    )
+    report = rehearse(start=["shop.0001"])
+    assert not report.findings, as_text(report)
+
+
+def test_ordinary_models_are_tested(project: Project, database: None, settings: Any) -> None:
+    """A false alarm is as bad as none: ordering, constraints, generic relations, inheritance."""
+    settings.INSTALLED_APPS += ["django.contrib.contenttypes"]
+
+    def model(name: str, *bases: str, **fields: Any) -> m.CreateModel:
+        key = [] if bases else [("id", BigAutoField(primary_key=True))]
+        return m.CreateModel(name, [*key, *fields.items()], bases=bases or (Model,))
+
+    product = ForeignKey("shop.Product", PROTECT)
+    other = ForeignKey("shop.Product", CASCADE, null=True, related_name="+")
+    parent = OneToOneField("shop.Product", CASCADE, parent_link=True, primary_key=True)
+    line = model("Line", product=product, discount=IntegerField(null=True), gift=other)
+    line.options = {"order_with_respect_to": "product"}
+    proxy = m.CreateModel("Cheap", [], {"proxy": True}, ("shop.product",))
+    view = model("Report", size=IntegerField())
+    view.options = {"managed": False}
+    tag = model("Tag", kind=ForeignKey("contenttypes.ContentType", CASCADE), row=IntegerField())
+    tag.options = {"unique_together": {("kind", "row")}}
+    rules = {
+        ("Product", "long"): Q(code__gte=100),
+        ("Product", "in_order"): Q(ends__gt=F("starts")),
+        ("Line", "one_of_them"): Q(discount=None, gift__isnull=False)
+        | Q(discount__gt=0, gift=None),
+    }
+    project.add(
+        "shop",
+        "0001_initial",
+        [
+            model(
+                "Product",
+                code=IntegerField(unique=True),
+                starts=DateField(),
+                ends=DateField(null=True),
+                successor=OneToOneField("shop.Product", CASCADE, null=True),
+            ),
+            line,
+            proxy,
+            view,
+            model("Book", "shop.product", product_ptr=parent, isbn=char(unique=True)),
+            tag,
+            *(
+                m.AddConstraint(each, CheckConstraint(condition=condition, name=name))
+                for (each, name), condition in rules.items()
+            ),
+        ],
+    )
+    path = project.path("shop", "0001_initial")
+    path.write_text(
+        path.read_text().replace(
+            "dependencies = [", 'dependencies = [("contenttypes", "__latest__"),'
+        )
+    )
+    kept = ForeignKey("contenttypes.ContentType", CASCADE, db_column="kind_id")
+    change = [
+        m.AddField("Product", "size", IntegerField(default=1)),
+        m.AlterField("Tag", "kind", kept),
+        m.RenameField("Tag", "kind", "type"),
+    ]
+    project.add("shop", "0002_change", change)
+    report = rehearse(start=["shop.0001"], revert=True)
+    assert not report.findings, as_text(report)
+    assert not report.notes
+
+
+def test_contrib_apps_are_clean(project: Project, database: None, settings: Any) -> None:
+    settings.INSTALLED_APPS += [*CONTRIB, "django.contrib.admin", "django.contrib.sessions"]
+    report = rehearse(start=["auth.0008", "admin.0001"])
+    assert not report.findings, as_text(report)
+    assert "Not tested" not in as_text(report)
+
+
+@anywhere
+def test_model_without_rows_is_named(project: Project, database: None) -> None:
+    develop(project, ProjectState(), BASE | {"Product.sku": char()})
+    pattern = CheckConstraint(condition=Q(sku__regex="^[a-c]{5}$"), name="pattern")
+    project.add("shop", "0002_pattern", [m.AddConstraint("Product", pattern)])
+    project.add("shop", "0003_size", [m.AddField("Product", "size", IntegerField(default=1))])
+    report = rehearse(start=["shop.0002"])
+    assert not report.findings
+    assert report.notes == [
+        "Not tested: shop.Product (no generated row satisfies the constraint pattern; "
+        "use register_values('shop.Product.sku'))"
+    ]
+
+
+class Initials(CharField):
+    """A field that takes three letters, which only the database knows."""
+
+    def db_check(self, connection: Any) -> str:
+        return f"length({connection.ops.quote_name(self.column)}) = 3"
+
+
+def test_what_a_release_cannot_do_alone_is_no_finding(project: Project, database: None) -> None:
+    develop(project, ProjectState(), BASE)
+    fields: list[Any] = [
+        ("id", BigAutoField(primary_key=True)),
+        ("initials", Initials(max_length=9)),
+    ]
+    project.add("shop", "0002_person", [m.CreateModel("Person", fields)])
+    report = rehearse(start=["shop.0001"])
+    assert not report.findings, as_text(report)
+    what = "The database rejects INSERT on shop.Person by the new release, because of a constraint"
+    assert report.notes[0].startswith(what)
+
+
+class Apart:
+    """A router that has the brands in another database."""
+
+    def allow_migrate(self, db: str, app_label: str, model_name: str = "", **hints: Any) -> bool:
+        return (model_name == "brand") == (db == "other")
+
+
+def test_models_of_another_database_are_named(
+    project: Project, database: None, settings: Any
+) -> None:
+    settings.DATABASE_ROUTERS = [Apart()]
+    brand = ForeignKey("shop.Brand", CASCADE, db_constraint=False)
+    develop(project, ProjectState(), BASE | {"Product.brand": brand})
+    for model in ("Product", "Brand"):
+        project.add("shop", f"0002_{model}", [m.AddField(model, "size", IntegerField(default=1))])
+    report = rehearse(start=["shop.0001"])
+    assert not report.findings
+    assert report.notes == [
+        "Not tested: shop.brand, which is routed to another database: "
+        "shop.0002_Brand: Add field size to Brand"
+    ]
+
+
+# The scratch database.
+
+
+def pause(apps: Any, editor: Any) -> None:
+    """Tell the name of the scratch database, and wait to be interrupted."""
+    Path(os.environ["FLAG"]).write_text(str(editor.connection.settings_dict["NAME"]))
+    time.sleep(60)
+
+
+def list_databases() -> set[str]:
+    if VENDOR == "sqlite":
+        return {path.name for path in Path(tempfile.gettempdir()).glob("*syzygy_rehearsal*")}
+    names = {"postgresql": "SELECT datname FROM pg_database", "mysql": "SHOW DATABASES"}
+    with connection.cursor() as cursor:
+        cursor.execute(names[VENDOR])
+        return {name for (name,) in cursor.fetchall()}
+
+
+def test_nothing_is_left_behind(project: Project, database: None, tmp_path: Path) -> None:
+    develop(project, ProjectState(), BASE)
+    project.add("shop", "0002_pause", [m.RunPython(pause)])
+    flag = tmp_path / "flag"
+    process = subprocess.Popen(
+        [sys.executable, "-m", "django", "rehearse"],
+        env=project.environment(FLAG=str(flag)),
+    )
+    while not (flag.exists() and flag.read_text()):
+        assert process.poll() is None
+        time.sleep(0.05)
+    assert VENDOR == "sqlite" or flag.read_text() in list_databases()
+    for each in (signal.SIGTERM, signal.SIGINT):  # Somebody loses patience.
+        process.send_signal(each)
+        time.sleep(0.02)
+    assert process.wait(30)
+    assert flag.read_text() not in list_databases()
+
+
+def use_other_database(apps: Any, editor: Any) -> None:
+    connections["other"].cursor()
+
+
+def test_configured_databases_are_out_of_reach(project: Project, database: None) -> None:
+    develop(project, ProjectState(), BASE)
+    call_command("migrate", verbosity=0)
+    tables = connection.introspection.table_names()
+    project.add("shop", "0002_size", [m.AddField("Product", "size", IntegerField(default=1))])
+    project.add("shop", "0003_reach", [m.RunPython(use_other_database)])
+    report = run.rehearse("default", find_deployed("default"))
+    assert 'use the database "other"' in report.findings[0].reason
+    assert connection.introspection.table_names() == tables
+    with connection.cursor() as cursor:
+        columns = connection.introspection.get_table_description(cursor, "shop_product")
+    assert "size" not in {column.name for column in columns}
+
+
+def test_no_scratch_database(
+    project: Project, database: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    develop(project, ProjectState(), BASE)
+    call_command("migrate", verbosity=0)
+    # A function that no migration creates.
+    condition = Exact(Func(F("name"), function="is_clean", output_field=BooleanField()), True)
+    clean = CheckConstraint(condition=condition, name="clean")
+    project.add("shop", "0002_clean", [m.AddConstraint("Product", clean)])
+    call_command("migrate", fake=True, verbosity=0)
+    project.add("shop", "0003_size", [m.AddField("Product", "size", IntegerField(default=1))])
+    with pytest.raises(CommandError, match=r"0002_clean: .* can't be applied to an empty database"):
+        call_command("rehearse")
+    configured = connections.settings["default"]
+    with monkeypatch.context() as patched:
+        # These lead to the configured database, whatever NAME says.
+        key = "dbname" if VENDOR == "postgresql" else "database"
+        patched.setitem(configured["OPTIONS"], key, configured["NAME"])
+        with pytest.raises(CommandError, match="The scratch database isn't empty"):
+            call_command("rehearse")
+    assert "shop_product" in connection.introspection.table_names()
+    if VENDOR == "postgresql":
+        monkeypatch.setitem(configured["TEST"], "TEMPLATE", "nowhere")
+        with pytest.raises(CommandError, match="Can't create a scratch database"):
+            call_command("rehearse")
+
+
+# The command, and the function for tests.
+
+
+@anywhere
+def test_command(project: Project, database: None, capsys: pytest.CaptureFixture[str]) -> None:
+    develop(project, ProjectState(), BASE | {"Product.note": char()})
+    call_command("migrate", verbosity=0)
+    call_command("rehearse")
+    assert "nothing to rehearse" in capsys.readouterr().out
+
+    project.add("shop", "0002_size", [m.AddField("Product", "size", IntegerField(default=1))])
+    call_command("rehearse", revert=True)
+    assert "migrate --pre-deploy: shop.0002_size" in capsys.readouterr().out
+    call_command("migrate", verbosity=0)
+
+    project.add("shop", "0003_note", [m.RemoveField("product", "note")], stage="pre_deploy")
+    broken = project.run("rehearse")
+    assert (broken.returncode, broken.stderr) == (1, "")
+    assert "error[rehearsal] Remove field note from product" in broken.stdout
+    assert "the old release fails to run SELECT, INSERT, UPDATE, DELETE on" in broken.stdout
+    with pytest.raises(SystemExit, match="1"):
+        call_command("rehearse", format="github")
+    assert capsys.readouterr().out.startswith("::error file=")
+
+
+@anywhere
+def test_since_a_commit(project: Project, database: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(project.folder)
+    develop(project, ProjectState(), BASE)
+    require_program("git")
+    for command in (["init", "-q"], ["add", "."], ["commit", "-qm", "The running release"]):
+        subprocess.run(["git", "-c", "user.name=x", "-c", "user.email=x", *command], check=True)
+    project.add("shop", "0002_size", [m.AddField("Product", "size", IntegerField(default=1))])
+    report = run.rehearse("default", find_deployed("default", "HEAD"))
+    assert report.steps[0] == "migrate --pre-deploy: shop.0002_size"
+    with pytest.raises(CommandError, match='no commit "nowhere"') as caught:
+        call_command("rehearse", since="nowhere")
+    assert caught.value.returncode == 2

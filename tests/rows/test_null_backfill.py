@@ -1,0 +1,157 @@
+"""A column of a large table becomes required, and its NULLs are replaced in batches."""
+
+from __future__ import annotations
+
+from decimal import Decimal
+from typing import Any
+
+import pytest
+from django.core.management import CommandError
+from django.db import OperationalError, connection
+from django.db import migrations as m
+from django.db.models import (
+    CASCADE,
+    CheckConstraint,
+    DecimalField,
+    F,
+    ForeignKey,
+    GeneratedField,
+    IntegerField,
+    JSONField,
+    PositiveIntegerField,
+    Q,
+    UniqueConstraint,
+)
+from django.db.models.functions import Abs
+
+from tests.support.books import Books, applied, char, column, migrate, only_postgresql, only_servers
+
+pytestmark = only_servers
+
+REQUIRE = m.AlterField("Book", "n", IntegerField(default=7))
+ROWS = "'a', NULL", "'a', NULL", "'b', 1"
+
+
+def add_constraint(constraint: Any) -> list[Any]:
+    return [REQUIRE, m.AddConstraint("Book", constraint)]
+
+
+VIOLATIONS = {
+    "unique-field": [m.AlterField("Book", "n", IntegerField(default=7, unique=True))],
+    "unique-together": [REQUIRE, m.AlterUniqueTogether("Book", {("title", "n")})],
+    "unique-condition": add_constraint(
+        UniqueConstraint(fields=["title"], condition=Q(n=7), name="one")
+    ),
+    "unique-expression": add_constraint(UniqueConstraint(Abs("n").desc(), name="one")),
+    "check": add_constraint(CheckConstraint(condition=Q(n__lt=F("n") * 0 + 5), name="small")),
+}
+
+
+@pytest.mark.parametrize("operations", VIOLATIONS.values(), ids=VIOLATIONS)
+def test_nulls_stay_if_a_new_constraint_would_reject_the_default(
+    books: Books, operations: list[Any]
+) -> None:
+    books.deploy(*ROWS, n=IntegerField(null=True))
+    books.count_as_large()
+    books.add(*operations)
+    with pytest.raises(CommandError, match=r"Replacing the NULLs in shop_book\.n .* would violate"):
+        migrate()
+    assert column("n") == [None, None, 1]
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (IntegerField(null=True, unique=True), IntegerField(default=7, unique=True)),
+        (PositiveIntegerField(null=True), PositiveIntegerField(default=-7)),
+        (
+            ForeignKey("shop.Book", CASCADE, null=True, db_column="n"),
+            ForeignKey("shop.Book", CASCADE, default=7, db_column="n"),
+        ),
+    ],
+    ids=["unique", "positive", "foreign-key"],
+)
+def test_nulls_stay_if_the_field_rejects_its_default(books: Books, old: Any, new: Any) -> None:
+    books.deploy(*ROWS, n=old)
+    books.count_as_large()
+    books.add(m.AlterField("Book", "n", new))
+    with pytest.raises(CommandError, match="would violate"):
+        migrate()
+    assert column("n") == [None, None, 1]
+
+
+@only_postgresql
+def test_nulls_stay_if_a_constraint_on_another_column_fails(books: Books) -> None:
+    books.deploy(*ROWS, n=IntegerField(null=True))
+    books.count_as_large()
+    books.add(*add_constraint(UniqueConstraint(fields=["title"], name="one")))
+    with pytest.raises(CommandError, match='"one"'):
+        migrate()
+    assert column("n") == [None, None, 1]
+
+
+def test_constraint_may_need_the_backfill(books: Books) -> None:
+    books.deploy(*ROWS, n=IntegerField(null=True))
+    books.count_as_large()
+    books.add(*add_constraint(CheckConstraint(condition=Q(n__isnull=False), name="known")))
+    assert "Replace the NULLs in shop_book.n... OK" in migrate()
+    books.assert_same_as_django()
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (char(1, null=True), char(9, default="too long")),
+        (
+            DecimalField(max_digits=4, decimal_places=1, null=True),
+            DecimalField(max_digits=6, decimal_places=3, default=Decimal("1.234")),
+        ),
+        (IntegerField(null=True, unique=True), IntegerField(default=7)),
+    ],
+    ids=["longer", "more-places", "no-longer-unique"],
+)
+def test_default_that_needs_the_altered_column_is_written_afterwards(
+    books: Books, old: Any, new: Any
+) -> None:
+    books.deploy(*ROWS, n=old)
+    books.count_as_large()
+    books.add(m.AlterField("Book", "n", new))
+    assert "Replace the NULLs" not in migrate()
+    books.assert_same_as_django()
+
+
+def test_failure_after_the_backfill_says_how_many_rows_were_changed(books: Books) -> None:
+    def fail(run: Any, sql: str, *args: Any) -> Any:
+        if sql.endswith(("SET NOT NULL", "integer NOT NULL")):
+            raise OperationalError("No space left on device")
+        return run(sql, *args)
+
+    books.deploy(*ROWS, n=IntegerField(null=True))
+    books.count_as_large()
+    books.add(REQUIRE)
+    note = "replaced with the default in 2 rows of"
+    with connection.execute_wrapper(fail), pytest.raises(CommandError, match=note):
+        migrate()
+    assert applied() == ["0001"]
+    assert column("n") == [7, 7, 1]
+
+
+@only_postgresql
+def test_nulls_stay_if_a_generated_column_would_violate_a_constraint(books: Books) -> None:
+    books.deploy(*ROWS, n=IntegerField(null=True))
+    following = GeneratedField(expression=F("n") + 1, output_field=IntegerField(), db_persist=True)
+    books.add(m.AddField("Book", "following", following))
+    books.count_as_large()
+    books.add(*add_constraint(UniqueConstraint(fields=["following"], name="one")))
+    with pytest.raises(CommandError, match='"one"'):
+        migrate()
+    assert column("n") == [None, None, 1]
+
+
+def test_json_default_may_satisfy_a_check(books: Books) -> None:
+    books.deploy("'a', NULL", n=JSONField(null=True))
+    books.count_as_large()
+    empty = CheckConstraint(condition=Q(n={}), name="empty")
+    books.add(m.AlterField("Book", "n", JSONField(default=dict)), m.AddConstraint("Book", empty))
+    migrate()
+    books.assert_same_as_django()

@@ -1,0 +1,420 @@
+"""No column is dropped before the server has confirmed that its replacement holds the data."""
+
+from __future__ import annotations
+
+import uuid
+from typing import Any
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import connection
+from django.db import migrations as m
+from django.db.models import (
+    BinaryField,
+    BooleanField,
+    Case,
+    DateTimeField,
+    F,
+    FloatField,
+    IntegerField,
+    Q,
+    TextField,
+    UUIDField,
+    Value,
+    When,
+)
+from django.db.models.functions import Cast, NullIf
+from django.utils import timezone
+
+from syzygy import Stage
+from syzygy.operations import Backfill, ConvertFields, RenameField, RenameModel
+from tests.settings import VENDOR
+from tests.support.books import (
+    FREEZING_RULE,
+    FREEZING_TRIGGER,
+    HIDING_POLICY,
+    Books,
+    applied,
+    char,
+    column,
+    execute,
+    migrate,
+    only_mysql,
+    only_postgresql,
+    query,
+)
+from tests.support.schema import schema
+
+PRE = "--pre-deploy"
+both_pipelines = pytest.mark.parametrize("first_step", [[], [PRE]], ids=["plain", "two-stages"])
+each_freeze = pytest.mark.parametrize(
+    "freeze",
+    [
+        pytest.param(FREEZING_TRIGGER, id="trigger"),
+        pytest.param(FREEZING_RULE, id="rule", marks=only_postgresql),
+    ],
+)
+
+ADD = m.AddField("Book", "n", IntegerField(default=0))
+CONVERT = ConvertFields("Book", {"n": Cast("code", IntegerField())}, {"code": Cast("n", char())})
+REMOVE = m.RemoveField("Book", "code")
+
+
+def seven(book: Any) -> int:
+    return 7
+
+
+def drop_sync_triggers() -> None:
+    """Do what an administrator might do in the middle of a rollout."""
+    find = {
+        "postgresql": "SELECT proname FROM pg_proc WHERE proname ~ '^syzygy_'",
+        "mysql": "SELECT trigger_name FROM information_schema.triggers "
+        "WHERE trigger_schema = database()",
+        "sqlite": "SELECT name FROM sqlite_master WHERE type = 'trigger'",
+    }
+    for (name,) in query(find[VENDOR]):
+        execute(
+            f"DROP FUNCTION {name} CASCADE" if VENDOR == "postgresql" else f"DROP TRIGGER {name}"
+        )
+
+
+@each_freeze
+@both_pipelines
+def test_conversion_that_changes_no_row_drops_nothing(
+    books: Books, freeze: str, first_step: list[str]
+) -> None:
+    books.deploy("'a', '12'", code=char())
+    if VENDOR == "postgresql":
+        execute(freeze)
+        books.add(ADD, CONVERT, REMOVE)
+    else:  # The trigger needs the new column, and SQLite would drop it along with the old table.
+        books.add(ADD)
+        books.add(m.RunSQL([freeze]), stage="pre_deploy")
+        books.add(CONVERT, REMOVE)
+        first_step = []
+    with pytest.raises(
+        CommandError, match="In row 1 of shop_book, n doesn't hold the data of code"
+    ):
+        migrate(*first_step)
+    execute("INSERT INTO shop_book (title, code) VALUES ('old', '13')")
+    assert column("code") == ["12", "13"]
+
+
+@only_postgresql
+@both_pipelines
+def test_conversion_is_refused_if_a_policy_may_hide_rows(
+    books: Books, first_step: list[str]
+) -> None:
+    books.deploy("'a', '12'", code=char())
+    execute(HIDING_POLICY)
+    books.add(ADD, CONVERT, REMOVE)
+    before = schema()
+    with books.as_owner(), pytest.raises(CommandError, match="BYPASSRLS"):
+        migrate(*first_step)
+    assert schema() == before
+    migrate(*first_step)  # A superuser has that attribute.
+    migrate()
+    assert column("n") == [12]
+
+
+@only_postgresql
+@pytest.mark.parametrize("is_rename", [False, True])
+def test_policy_that_is_created_during_the_rollout_prevents_the_drop(
+    books: Books, is_rename: bool
+) -> None:
+    books.deploy("'a', '12'", code=char())
+    rename = RenameField("Book", "code", "isbn", Stage.PRE_DEPLOY)
+    books.add(*([rename] if is_rename else [ADD, CONVERT, REMOVE]))
+    with books.as_owner():
+        migrate(PRE)
+        execute(HIDING_POLICY)
+        with pytest.raises(CommandError, match="Row-level security may hide rows"):
+            migrate()
+    assert column("code") == ["12"]
+
+
+@pytest.mark.parametrize("is_rename", [False, True])
+def test_write_that_the_sync_triggers_have_missed_is_named(books: Books, is_rename: bool) -> None:
+    books.deploy("'a', '12'", "'b', '13'", code=char())
+    rename = RenameField("Book", "code", "n", Stage.PRE_DEPLOY)
+    books.add(*([rename] if is_rename else [ADD, CONVERT, REMOVE]))
+    migrate(PRE)
+    drop_sync_triggers()
+    execute("UPDATE shop_book SET code = '14' WHERE id = 2")
+    with pytest.raises(
+        CommandError, match="In row 2 of shop_book, n doesn't hold the data of code"
+    ):
+        migrate()
+    assert column("code") == ["12", "14"]
+    assert [int(value) for value in column("n")] == [12, 13]
+    execute("UPDATE shop_book SET n = 14 WHERE id = 2")
+    migrate()
+    assert [int(value) for value in column("n")] == [12, 14]
+
+
+@only_postgresql
+def test_write_is_named_that_has_bypassed_existing_sync_triggers(books: Books) -> None:
+    books.deploy("'a', '12'", code=char(null=True))
+    books.add(m.AddField("Book", "n", IntegerField(null=True)), CONVERT, REMOVE)
+    migrate(PRE)
+    execute("ALTER TABLE shop_book DISABLE TRIGGER USER; UPDATE shop_book SET code = NULL")
+    with pytest.raises(CommandError, match="In row 1 of shop_book"):
+        migrate()
+
+
+def test_rollback_verifies_the_old_field_before_it_drops_the_new_one(books: Books) -> None:
+    books.deploy("'a', '12'", code=char())
+    start = timezone.now().isoformat()
+    books.add(ADD, CONVERT, REMOVE)
+    migrate(PRE)
+    drop_sync_triggers()
+    execute("UPDATE shop_book SET n = 14")
+    with pytest.raises(
+        CommandError, match="In row 1 of shop_book, code doesn't hold the data of n"
+    ):
+        migrate("--undo", start)
+    assert column("n") == [14]
+
+
+@pytest.mark.parametrize("field", [IntegerField(default=0), IntegerField(null=True)])
+def test_conversion_to_a_field_of_the_old_release_needs_downtime(books: Books, field: Any) -> None:
+    books.deploy("'a', '12'", code=char())
+    books.add(m.AddField("Book", "n", field))
+    migrate(PRE)
+    books.add(CONVERT, REMOVE)
+    with pytest.raises(CommandError, match="the old release has n, too"):
+        migrate(PRE)
+    migrate()
+    assert column("n") == [12]
+    books.assert_same_as_django()
+
+
+def test_reverting_the_new_field_of_a_pending_conversion_keeps_the_old_field(books: Books) -> None:
+    books.deploy("'a', '12'", code=char())
+    books.add(ADD)
+    migrate()
+    books.add(CONVERT, REMOVE)
+    migrate("shop", "0001")
+    assert column("code") == ["12"]
+
+
+@both_pipelines
+def test_conversion_in_three_migrations_is_reverted_with_its_data(
+    books: Books, first_step: list[str]
+) -> None:
+    books.deploy("'a', '12'", code=char())
+    for operation in (ADD, CONVERT, REMOVE):
+        books.add(operation)
+    migrate(*first_step)
+    migrate()
+    migrate("shop", "0001", *first_step)
+    assert column("code") == ["12"]
+    migrate("shop", "0001")
+    assert column("code") == ["12"]
+
+
+def test_reverted_conversion_fills_the_old_field_although_the_new_one_stays(books: Books) -> None:
+    books.deploy("'a', '12'", code=char())
+    books.add(ADD)
+    books.add(CONVERT, REMOVE)
+    migrate()
+    migrate("shop", "0002")
+    assert column("code") == ["12"]
+
+
+@each_freeze
+@pytest.mark.parametrize(
+    "options",
+    [{"value": 7}, {"value": F("id")}, {"from_row": seven}, {"value": 7, "where": Q(title="a")}],
+    ids=["constant", "expression", "function", "where"],
+)
+def test_backfill_that_changes_no_row_fails(books: Books, freeze: str, options: Any) -> None:
+    books.deploy("'a', NULL", n=IntegerField(null=True))
+    execute(freeze)
+    books.add(Backfill("Book", "n", **options), atomic=False)
+    with pytest.raises(CommandError, match="Row 1 of shop_book is unchanged after"):
+        migrate()
+    assert applied() == ["0001"]
+
+
+@pytest.mark.parametrize("options", [{"value": 7}, {"value": F("n") + 1}, {"from_row": seven}])
+def test_backfill_that_overwrites_no_row_fails(books: Books, options: Any) -> None:
+    books.deploy("'a', 1", n=IntegerField())
+    execute(FREEZING_TRIGGER.replace("RETURN NULL", "RETURN OLD"))
+    books.add(Backfill("Book", "n", where=Q(), **options), atomic=False)
+    with pytest.raises(CommandError, match="Row 1 of shop_book is unchanged after"):
+        migrate()
+
+
+@pytest.mark.skipif(VENDOR == "mysql", reason="Its triggers can't skip a row.")
+def test_backfill_that_skips_a_row_fails(books: Books) -> None:
+    books.deploy("'a', 1.5", n=FloatField())
+    execute(FREEZING_TRIGGER)
+    books.add(Backfill("Book", "n", 2.5, where=Q()), atomic=False)
+    with pytest.raises(CommandError, match="changed only 0 of 1 rows"):
+        migrate()
+
+
+def test_backfill_may_depend_on_its_own_field(books: Books) -> None:
+    books.deploy("'a', 0", "'b', NULL", "'c', 1", n=IntegerField(null=True))
+    value = Case(When(n=0, then=None), default=1, output_field=IntegerField())
+    books.add(Backfill("Book", "n", value, where=Q()), atomic=False)
+    migrate()
+    assert column("n") == [None, 1, 1]
+
+
+def test_backfill_may_compute_null(books: Books) -> None:
+    books.deploy("'a', NULL", "'b', NULL", n=IntegerField(null=True))
+    books.add(Backfill("Book", "n", NullIf("id", 1)), atomic=False)
+    migrate()
+    assert column("n") == [None, 2]
+
+
+@only_postgresql
+@pytest.mark.parametrize("command", ["migrate", "backfill"])
+def test_backfill_fails_if_a_policy_may_hide_rows(books: Books, command: str) -> None:
+    books.deploy("'a', NULL", n=IntegerField(null=True))
+    execute(HIDING_POLICY)
+    books.add(Backfill("Book", "n", 7), atomic=False)
+    migrate("--pre-deploy")
+    with books.as_owner(), pytest.raises(CommandError, match="Row-level security may hide rows"):
+        call_command(command, verbosity=0)
+    assert applied() == ["0001"]
+
+
+@only_postgresql
+def test_backfill_of_a_new_table_ignores_its_policy(books: Books) -> None:
+    books.deploy(n=IntegerField(null=True))
+    execute(HIDING_POLICY)
+    books.add(Backfill("Book", "n", 7), atomic=False)
+    with books.as_owner():
+        migrate()
+    assert applied() == ["0001", "0002"]
+
+
+@only_mysql
+@pytest.mark.parametrize(
+    "operations",
+    [
+        [m.AddField("Book", "reference", UUIDField(default=uuid.uuid4, unique=True))],
+        [ADD, CONVERT, REMOVE],
+        [RenameField("Book", "code", "isbn", Stage.PRE_DEPLOY)],
+    ],
+    ids=["unique-field", "conversion", "rename"],
+)
+def test_backfill_leaves_automatic_timestamps_alone(books: Books, operations: list[Any]) -> None:
+    books.deploy("'a', '12', '2020-01-01'", code=char(), changed=DateTimeField(null=True))
+    execute("ALTER TABLE shop_book MODIFY changed datetime(6) NULL ON UPDATE CURRENT_TIMESTAMP(6)")
+    books.add(*operations)
+    migrate(PRE)
+    migrate()
+    assert column("year(changed)") == [2020]
+
+
+@only_mysql
+def test_account_of_the_sync_triggers_is_named(books: Books) -> None:
+    books.deploy("'a', '12'", code=char())
+    if not vars(connection).get("mysql_is_mariadb"):  # As managed servers have it.
+        execute("SET SESSION sql_require_primary_key = 1")
+    books.add(ADD, CONVERT, REMOVE)
+    [(account,)] = query("SELECT current_user()")
+    assert f"run as the account {account}" in migrate(PRE)
+
+
+def test_renamed_column_gets_no_default_during_the_rollout(books: Books) -> None:
+    """The old release omits the new name, so the default would replace what it writes."""
+    books.deploy("'a', '12'", code=char())
+    books.add(RenameField("Book", "code", "isbn", Stage.PRE_DEPLOY))
+    books.add(m.AlterField("Book", "isbn", char(db_default="none")))
+    with pytest.raises(CommandError, match="gets a db_default in the same rollout"):
+        migrate(PRE)
+
+
+def test_migrating_another_app_keeps_both_names_of_a_column(books: Books) -> None:
+    books.deploy("'a', '12'", code=char())
+    books.add(RenameField("Book", "code", "isbn", Stage.PRE_DEPLOY))
+    migrate(PRE)
+    migrate("press")
+    assert column("code") == column("isbn") == ["12"]
+
+
+@both_pipelines
+def test_conversion_to_null_in_a_required_field_drops_nothing(
+    books: Books, first_step: list[str]
+) -> None:
+    books.deploy("'a', 'S'", code=char())
+    forwards = Case(When(code="S", then=1), output_field=IntegerField())
+    backwards = Case(When(n=1, then=Value("S")), default=Value(""))
+    books.add(ADD, ConvertFields("Book", {"n": forwards}, {"code": backwards}), REMOVE)
+    if first_step:
+        migrate(*first_step)
+    execute("INSERT INTO shop_book (title, code) VALUES ('old', 'XL')")
+    with pytest.raises(CommandError, match="In row 2 of shop_book, the conversion gives NULL"):
+        migrate()
+    assert column("code") == ["S", "XL"]
+
+
+def add_book(apps: Any, editor: Any) -> None:
+    books = apps.get_model("shop", "Book").objects.using(editor.connection.alias)
+    books.filter(code="XL").update(code="0")
+    books.create(title="by code", code="42")
+
+
+@both_pipelines
+def test_data_migration_prepares_the_rows_of_a_conversion(
+    books: Books, first_step: list[str]
+) -> None:
+    books.deploy("'a', 'XL'", code=char())
+    books.add(ADD)
+    books.add(m.RunPython(add_book), stage="pre_deploy")
+    books.add(CONVERT, REMOVE)
+    migrate(*first_step)
+    migrate()
+    assert column("n") == [0, 42]
+    books.assert_same_as_django()
+
+
+def test_field_of_a_large_table_becomes_required_after_its_conversion(books: Books) -> None:
+    books.deploy("'a', '12'", code=char())
+    books.count_as_large()
+    books.add(m.AddField("Book", "n", IntegerField(null=True)))
+    books.add(CONVERT, m.AlterField("Book", "n", IntegerField(default=0)), REMOVE)
+    migrate()
+    assert column("n") == [12]
+    books.assert_same_as_django()
+
+
+def test_condition_is_an_expression_of_a_conversion(books: Books) -> None:
+    books.deploy("'a', TRUE", "'b', FALSE", is_long=BooleanField())
+    forwards = Case(When(is_long=True, then=500))
+    books.add(
+        m.AddField("Book", "n", IntegerField(null=True)),
+        ConvertFields("Book", {"n": forwards}, {"is_long": Q(n__isnull=False)}),
+        m.RemoveField("Book", "is_long"),
+    )
+    migrate(PRE)
+    execute("UPDATE shop_book SET n = 300 WHERE title = 'b'")
+    assert column("is_long") == [True, True]
+    migrate()
+
+
+@pytest.mark.parametrize("field", [BinaryField(null=True), TextField(null=True)])
+def test_large_value_is_renamed_and_converted(books: Books, field: Any) -> None:
+    books.deploy("'a', 'x'", data=field)
+    books.add(RenameField("Book", "data", "blob_1", Stage.PRE_DEPLOY))
+    migrate(PRE)
+    migrate()
+    convert = ConvertFields("Book", {"blob_2": F("blob_1")}, {"blob_1": F("blob_2")})
+    books.add(m.AddField("Book", "blob_2", field), convert, m.RemoveField("Book", "blob_1"))
+    migrate(PRE)
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_sync_triggers_are_dropped_after_their_table_was_renamed(books: Books) -> None:
+    books.deploy("'a', '12'", code=char())
+    books.add(RenameField("Book", "code", "isbn", Stage.PRE_DEPLOY))
+    books.add(RenameModel("Book", "Novel", Stage.PRE_DEPLOY))
+    migrate(PRE)
+    migrate()
+    execute("INSERT INTO shop_novel (title, isbn) VALUES ('b', '13')")

@@ -1,0 +1,115 @@
+"""Fixed seeds and past faults in the simulator. CONTRIBUTING.rst explains how to read a failure."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from django.core.exceptions import FieldDoesNotExist
+from django.core.management import CommandError
+from django.db import IntegrityError, ProgrammingError
+from django.db.migrations import Migration
+
+from syzygy.exceptions import AmbiguousPlan
+from tests.settings import VENDOR
+from tests.simulator.changes import CHANGE_CLASSES, Change, CreateModel, RenameColumn
+from tests.simulator.cli import parse_seeds
+from tests.simulator.commands import Status, classify
+from tests.simulator.generate import generate_history
+from tests.simulator.history import History, Pipeline, dump_history, load_history
+from tests.simulator.results import Outcome, Result
+from tests.simulator.shrink import Shrinker
+from tests.support import ROOT
+
+REGRESSIONS = ROOT / "tests" / "simulator" / "regressions.jsonl"
+# Together these have every type of change. The two batches can run in parallel.
+SEEDS = ["1,18,19,23,28,33", "36,39,61,66,70,78"]
+
+
+def simulate(*arguments: str) -> None:
+    """Run the simulator, which sets up Django in its own way, and expect no fault."""
+    command = [sys.executable, "-m", "tests.simulator", *arguments]
+    process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stdout + process.stderr
+    # A history that plain Django can't play proves little.
+    assert process.stdout.count(Outcome.IMPOSSIBLE.name) <= 2, process.stdout
+
+
+def get_changes(history: History) -> list[Change]:
+    """Return the changes of all rollouts."""
+    return [
+        change
+        for rollout in history.rollouts
+        for pull_request in rollout.pull_requests
+        for change in pull_request
+    ]
+
+
+@pytest.mark.parametrize("seeds", SEEDS, ids=["batch_1", "batch_2"])
+def test_fixed_seeds_have_no_fault(seeds: str) -> None:
+    simulate("--seeds", seeds)
+
+
+@pytest.mark.skipif(VENDOR != "postgresql", reason="It is about PostgreSQL.")
+def test_fixed_seeds_have_no_fault_with_partitions() -> None:
+    simulate("--seeds", "1,3", "--partitions")
+
+
+def test_fixed_seeds_have_no_fault_with_a_drop_delay() -> None:
+    simulate("--seeds", "1,3", "--drop-delay", "--pipelines", "normal,undo")
+
+
+def test_fixed_faults_stay_fixed(tmp_path: Path) -> None:
+    """Each history is played on the type of database on which its fault was found."""
+    lines = REGRESSIONS.read_text().splitlines()
+    own_lines = [line for line in lines if json.loads(line)["database"] == VENDOR]
+    histories = tmp_path / "histories.jsonl"
+    histories.write_text("\n".join(own_lines))
+    simulate("--replay", str(histories))
+
+
+def test_fixed_seeds_have_every_type_of_change() -> None:
+    histories = [generate_history(seed, list(Pipeline)) for seed in parse_seeds(",".join(SEEDS))]
+    generated = {type(change) for history in histories for change in get_changes(history)}
+    assert generated == set(CHANGE_CLASSES)
+
+
+def test_history_survives_json() -> None:
+    for seed in range(20):
+        history = generate_history(seed, list(Pipeline))
+        assert load_history(json.loads(json.dumps(dump_history(history)))) == history
+
+
+@pytest.mark.parametrize(
+    ("cause", "status"),
+    [
+        (None, Status.DECLINED),
+        (AmbiguousPlan(Migration("0002_name", "shop"), "reason", "fix"), Status.DECLINED),
+        (KeyError("name"), Status.CRASHED),
+        (FieldDoesNotExist(), Status.CRASHED),
+        (IntegrityError(), Status.ROWS_REJECTED),
+        (ProgrammingError(), Status.STATEMENT_REJECTED),
+    ],
+)
+def test_wrapped_error_is_no_refusal(cause: Exception | None, status: Status) -> None:
+    error = CommandError("Nothing was applied.")
+    error.__cause__ = cause
+    assert classify(error) is status
+
+
+def test_shrinking_leaves_only_what_the_fault_needs() -> None:
+    def play(history: History) -> Result:
+        for number, rollout in enumerate(history.rollouts, start=1):
+            for pull_request in rollout.pull_requests:
+                if isinstance(pull_request[0], RenameColumn):
+                    return Result(Outcome.DATA, "a value is lost", rollouts=number, refusals=0)
+        return Result(Outcome.OK, "", rollouts=len(history.rollouts), refusals=0)
+
+    histories = (generate_history(seed, list(Pipeline)) for seed in range(100))
+    history = next(history for history in histories if play(history).outcome.is_fault)
+    shrinker = Shrinker(history, play(history), play)
+    shrinker.shrink()
+    assert [type(change) for change in shrinker.history.first_release] == [CreateModel]
+    assert [type(change) for change in get_changes(shrinker.history)] == [RenameColumn]
+    assert [rollout.pipeline for rollout in shrinker.history.rollouts] == [Pipeline.NORMAL]

@@ -1,0 +1,151 @@
+"""A table of books, for tests that compare ``migrate`` with plain Django's.
+
+The database "default" is migrated by Syzygy, and "other" by Django's own executor.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from io import StringIO
+from typing import Any
+
+import pytest
+from django.core.management import call_command
+from django.db import connection, connections
+from django.db import migrations as m
+from django.db.migrations.executor import MigrationExecutor
+from django.db.migrations.recorder import MigrationRecorder
+from django.db.models import BigAutoField, CharField, Field
+
+from syzygy.backends import base
+from tests.settings import VENDOR
+from tests.support.project import Project
+from tests.support.schema import schema
+
+only_postgresql = pytest.mark.skipif(VENDOR != "postgresql", reason="It is about PostgreSQL.")
+only_mysql = pytest.mark.skipif(VENDOR != "mysql", reason="It is about MySQL and MariaDB.")
+only_servers = pytest.mark.skipif(VENDOR == "sqlite", reason="SQLite has no online DDL.")
+
+# What keeps each UPDATE of the table from having an effect.
+FREEZING_RULE = "CREATE RULE frozen AS ON UPDATE TO shop_book DO INSTEAD NOTHING"
+FREEZING_TRIGGER = {
+    "postgresql": """
+        CREATE FUNCTION frozen() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN RETURN NULL; END$$;
+        CREATE TRIGGER frozen BEFORE UPDATE ON shop_book FOR EACH ROW EXECUTE FUNCTION frozen()
+    """,
+    "mysql": "CREATE TRIGGER frozen BEFORE UPDATE ON shop_book FOR EACH ROW SET NEW.n = OLD.n",
+    "sqlite": "CREATE TRIGGER frozen BEFORE UPDATE ON shop_book BEGIN SELECT RAISE(IGNORE); END",
+}[VENDOR]
+HIDING_POLICY = """
+    ALTER TABLE shop_book ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+    CREATE POLICY tenant ON shop_book USING (title = current_setting('app.tenant', true))
+"""
+# A role that every PostgreSQL server has, and that is no superuser.
+ORDINARY_ROLE = "pg_signal_backend"
+
+
+def char(length: int = 20, **options: Any) -> Field:
+    return CharField(max_length=length, **options)
+
+
+def execute(sql: str, alias: str = "default") -> None:
+    with connections[alias].cursor() as cursor:
+        cursor.execute(sql)
+
+
+def query(sql: str, alias: str = "default") -> list[tuple[Any, ...]]:
+    with connections[alias].cursor() as cursor:
+        cursor.execute(sql)
+        return list(cursor.fetchall())
+
+
+def column(name: str, alias: str = "default") -> list[Any]:
+    """Return the values in a column of the books, in the order of their keys."""
+    return [value for (value,) in query(f"SELECT {name} FROM shop_book ORDER BY id", alias)]
+
+
+def migrate(*arguments: str) -> str:
+    """Run the command, and return its output."""
+    output = StringIO()
+    call_command("migrate", *arguments, stdout=output, no_color=True)
+    return output.getvalue()
+
+
+def migrate_with_django() -> None:
+    executor = MigrationExecutor(connections["other"])
+    executor.migrate(executor.loader.graph.leaf_nodes())
+
+
+def applied() -> list[str]:
+    """Return the numbers of the applied migrations."""
+    records = MigrationRecorder(connection).applied_migrations()
+    return sorted(name[:4] for _, name in records)
+
+
+class Books:
+    """The model ``Book``, which has a title and more fields, and the pull requests that follow."""
+
+    def __init__(self, project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.project = project
+        self.monkeypatch = monkeypatch
+        self.count = 0
+
+    def deploy(self, *rows: str, options: Mapping[str, Any] | None = None, **fields: Field) -> None:
+        """Create the table in both databases. A row is SQL for the title and these fields."""
+        columns = {"id": BigAutoField(primary_key=True), "title": char(), **fields}
+        self.add(m.CreateModel("Book", list(columns.items()), dict(options or {})))
+        migrate()
+        migrate_with_django()
+        names = ", ".join(name for name in columns if name != "id")
+        if rows:
+            values = ", ".join(f"({row})" for row in rows)
+            self.execute_in_both(f"INSERT INTO shop_book ({names}) VALUES {values}")
+
+    def add(self, *operations: Any, **attributes: Any) -> None:
+        """Write the next migration."""
+        self.count += 1
+        self.project.add("shop", f"{self.count:04}_step", operations, **attributes)
+
+    def add_pre_deploy(self, *operations: Any) -> None:
+        """Write the next migration, and let it declare that it runs before the rollout."""
+        self.add(*operations)
+        self.declare_pre_deploy("shop", f"{self.count:04}_step")
+
+    def declare_pre_deploy(self, app_label: str, name: str) -> None:
+        """Add the stage to the file of a migration."""
+        path = self.project.path(app_label, name)
+        declaration = "    stage = Stage.PRE_DEPLOY\n    operations = ["
+        text = path.read_text().replace("    operations = [", declaration, 1)
+        path.write_text(f"from syzygy import Stage\n{text}")
+
+    def execute_in_both(self, sql: str) -> None:
+        for alias in connections:
+            execute(sql, alias)
+
+    def count_as_large(self) -> None:
+        """Have every table with rows changed online, as a large table is."""
+        self.monkeypatch.setattr(base, "LARGE_TABLE_BYTES", 0)
+
+    @contextmanager
+    def as_owner(self) -> Iterator[None]:
+        """Connect as the owner of the tables, who is no superuser, as on a managed server."""
+        execute(f"GRANT ALL ON SCHEMA public TO {ORDINARY_ROLE}")
+        for table in connection.introspection.table_names():
+            execute(f"ALTER TABLE {table} OWNER TO {ORDINARY_ROLE}")
+        with self.monkeypatch.context() as patch:
+            patch.setitem(connection.settings_dict, "OPTIONS", {"assume_role": ORDINARY_ROLE})
+            connection.close()
+            try:
+                yield
+            finally:
+                connection.close()
+
+    def assert_same_as_django(self) -> None:
+        """Apply the pending migrations to the other database, and compare schema and rows."""
+        migrate_with_django()
+        assert schema() == schema("other")
+        with connection.cursor() as cursor:
+            columns = connection.introspection.get_table_description(cursor, "shop_book")
+        for each in columns:
+            assert column(each.name) == column(each.name, "other"), each.name

@@ -1,0 +1,112 @@
+"""Processes that migrate one database at once, and the servers they need."""
+
+from __future__ import annotations
+
+import signal
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.support.plugin import require_program
+from tests.support.processes import Process, wait_until
+from tests.support.project import Project
+from tests.support.servers import is_listening, running
+
+# Notes who runs it, waits while the file "hold" exists, and fails if there is one named "fail".
+MIGRATION = """
+import os, time
+from pathlib import Path
+from django.db import migrations
+
+HERE = Path(__file__).parent
+
+def run(apps, schema_editor):
+    with (HERE / "runs").open("a") as file:
+        print(os.getpid(), file=file)
+    while (HERE / "hold").exists():
+        time.sleep(0.02)
+    if (HERE / "fail").exists():
+        raise LookupError("The shelf is empty.")
+
+class Migration(migrations.Migration):
+    initial = True
+    operations = [migrations.RunPython(run, migrations.RunPython.noop)]
+"""
+
+
+class Migrate:
+    """A running ``manage.py migrate``."""
+
+    def __init__(self, process: Process, log: Path) -> None:
+        self._process, self._log = process, log
+        self.pid, self.end = process.pid, process.end
+
+    @property
+    def output(self) -> str:
+        return self._log.read_text()
+
+    def says(self, text: str) -> None:
+        """Wait until it says that."""
+        wait_until(lambda: text in self.output or self._process.is_over())
+        assert text in self.output, self.output
+
+    def kill(self) -> None:
+        self._process.signal(signal.SIGKILL)
+
+    def interrupt(self, number: signal.Signals) -> str:
+        """Send a signal, and return what it still says."""
+        before = len(self.output)
+        self._process.signal(number)
+        # It takes less than a second, unless the machine is busy.
+        assert self.end(5) == 1, self.output
+        return self.output[before:]
+
+
+class Clusters:
+    """Starts processes that migrate one database."""
+
+    def __init__(self, project: Project) -> None:
+        self._project = project
+        project.write("shop", "0001_initial", MIGRATION)
+        self._folder = project.path("shop", "").parent
+        self._processes: list[Migrate] = []
+
+    def start(self, *options: str, **settings: object) -> Migrate:
+        """Run ``migrate`` with some settings that differ from those of the tests."""
+        number = len(self._processes)
+        # With fewer apps a process starts sooner.
+        settings = {"INSTALLED_APPS": ["syzygy", "tests.shop"], **settings}
+        lines = ["from tests.settings import *", *(f"{k} = {v!r}" for k, v in settings.items())]
+        (self._project.folder / f"settings_{number}.py").write_text("\n".join(lines))
+        environment = self._project.environment(DJANGO_SETTINGS_MODULE=f"settings_{number}")
+        log = self._project.folder / f"{number}.log"
+        start = self._project.processes.start
+        process = start("migrate", *options, environment=environment, outputs=(log, log))
+        self._processes.append(Migrate(process, log))
+        return self._processes[-1]
+
+    def mark(self, name: str) -> Path:
+        """Have the migration "hold" or "fail" until the file is removed."""
+        path = self._folder / name
+        path.touch()
+        return path
+
+    @property
+    def runs(self) -> list[int]:
+        """The processes that ran the migration, in their order."""
+        path = self._folder / "runs"
+        return [int(line) for line in path.read_text().split()] if path.exists() else []
+
+    def close(self) -> None:
+        """End the processes; pytest shows what they said if the test has failed."""
+        for process in self._processes:
+            process.kill()
+            sys.stdout.write(f"{process.pid} ended with {process.end()}:\n{process.output}\n")
+
+
+@contextmanager
+def server(port: int, program: str, *arguments: str) -> Iterator[None]:
+    """Run a server such as Redis, which listens on the port, until the end of the block."""
+    with running([require_program(program), *arguments], lambda: is_listening(port)):
+        yield

@@ -1,0 +1,39 @@
+"""Create, empty and drop the databases of ``tests.settings``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from django.db import connections
+
+from tests.settings import VENDOR
+
+
+def create_database(alias: str) -> None:
+    """Make the database anew, empty."""
+    connection = connections[alias]
+    name = str(connection.settings_dict["NAME"])
+    connection.close()
+    if connection.vendor == "sqlite":
+        Path(name).unlink(missing_ok=True)
+        return
+    with connection._nodb_cursor() as cursor:
+        force = " WITH (FORCE)" if connection.vendor == "postgresql" else ""
+        cursor.execute(f"DROP DATABASE IF EXISTS {name}{force}")
+        cursor.execute(f"CREATE DATABASE {name}")
+
+
+def drop_database(alias: str) -> None:
+    connection = connections[alias]
+    create_database(alias)
+    if connection.vendor != "sqlite":
+        with connection._nodb_cursor() as cursor:
+            cursor.execute(f"DROP DATABASE {connection.settings_dict['NAME']}")
+
+
+def empty_database(alias: str) -> None:
+    if VENDOR == "postgresql":  # To make it anew takes four times as long.
+        with connections[alias].cursor() as cursor:
+            cursor.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
+    else:
+        create_database(alias)

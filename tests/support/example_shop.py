@@ -1,0 +1,95 @@
+"""The project in ``docs/examples/shop``, and the code blocks of the pages that change it."""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+import shlex
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from textwrap import dedent
+
+from django.utils import timezone
+
+from tests.support import ROOT
+from tests.support.processes import ForkServer
+
+BLOCK = re.compile(
+    r"^(?P<indent> *)\.\. code-block:: (?P<language>\w+)\n"
+    r"(?: +:caption: (?P<caption>.+)\n)?"
+    r"(?P<text>(?:\n|(?P=indent)   .*\n)+)",
+    re.MULTILINE,
+)
+
+
+def find_blocks(story: str) -> Iterator[tuple[str, str, str]]:
+    for block in BLOCK.finditer(story):
+        yield block["language"], block["caption"], dedent(block["text"]).strip() + "\n"
+
+
+class Shop:
+    """A copy of the shop."""
+
+    def __init__(self, source: Path, folder: Path, processes: ForkServer) -> None:
+        self.folder = shutil.copytree(source, folder / "shop")
+        self.processes = processes
+        self.start = timezone.now().isoformat()
+
+    def run(self, command: str) -> tuple[str, int]:
+        """Run a command of ``manage.py``. Return what it prints, and the exit code."""
+        command = command.replace("2026-12-23 18:00", self.start)
+        python, script, *arguments = shlex.split(command, comments=True)
+        assert (python, script) == ("python", "manage.py"), command
+        output = self.folder.parent / "output"
+        output.unlink(missing_ok=True)
+        process = self.processes.start(
+            *arguments,
+            script=script,
+            folder=self.folder,
+            environment={key: value for key, value in os.environ.items() if key[:6] != "DJANGO"},
+            outputs=(output, output),
+        )
+        code = process.end()
+        text = output.read_text().replace(self.start, "2026-12-23 18:00")
+        lines = [line.rstrip() for line in text.expandtabs().strip().splitlines()]
+        return "\n".join(lines), code
+
+    def write(self, name: str, text: str) -> None:
+        """Write a whole file, which imports what it needs from Django, or change one."""
+        path = self.folder / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        (path.parent / "__init__.py").touch()
+        if "from django.db import" not in text and path.exists():
+            source = path.read_text()
+            old = {
+                node.name: ast.get_source_segment(source, node) or ""
+                for node in ast.parse(source).body
+                if isinstance(node, ast.ClassDef)
+            }
+            for node in ast.parse(text).body:
+                new = ast.get_source_segment(text, node) or ""
+                if isinstance(node, ast.ClassDef) and node.name in old:
+                    source = source.replace(old[node.name], new)
+                elif isinstance(node, ast.ImportFrom):
+                    source = f"{new}\n{source}"
+                else:
+                    source = f"{source}\n\n{new}\n"
+            text = source
+        path.write_text(text)
+
+
+def succeed(shop: Shop, command: str) -> str:
+    """Run a command of ``manage.py``, and return what it prints."""
+    output, code = shop.run(f"python manage.py {command}")
+    assert code == 0, output
+    return output
+
+
+def follow_page(shop: Shop, part: int) -> None:
+    """Write the files of a part of the page."""
+    page = (ROOT / "docs" / "other-packages.rst").read_text()
+    for _, caption, text in find_blocks(page.split("\n.. A fresh shop.\n")[part]):
+        if caption:
+            shop.write(caption, text)

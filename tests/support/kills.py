@@ -1,0 +1,109 @@
+"""``kill -9`` before each lasting change that "migrate" makes, until it gets through.
+
+That is a commit, or a statement outside of a transaction. Wherever else a process ends, the server
+undoes the transaction: the kill before its commit stands for all of them.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
+
+import django
+from django.conf import settings
+from django.core.management import call_command
+from django.db import connections
+from django.db.migrations.loader import MigrationLoader
+
+if TYPE_CHECKING:
+    from tests.support.project import Project
+
+# Those that change a table, and those that change rows. MySQL commits the former at once.
+TABLES = "ALTER", "COMMENT", "CREATE", "DROP", "RENAME"
+ROWS = "DELETE", "INSERT", "REPLACE", "UPDATE"
+
+
+@contextmanager
+def before_each_change(see: Callable[[str], None]) -> Iterator[None]:
+    """Call ``see`` before each lasting change, with its statements.
+
+    Their numbers and temporary names are left out, so that one text stands for one change.
+    """
+    connection = connections["default"]
+    commit, rollback = connection.commit, connection.rollback
+    statements: list[str] = []
+
+    def run(execute: Callable[..., Any], sql: str, params: Any, *rest: Any) -> Any:
+        if sql.startswith(TABLES + ROWS):
+            whole = " ".join(map(str, [sql, *(params or ())]))
+            statements.append(re.sub(r"_[0-9a-f]{12,}|\d", "", whole))
+            is_lasting = connection.vendor == "mysql" and sql.startswith(TABLES)
+            if is_lasting or not connection.in_atomic_block:
+                finish()
+        return execute(sql, params, *rest)
+
+    def finish() -> None:
+        if statements:
+            change = "\n".join(statements)
+            statements.clear()
+            see(change)
+
+    def finish_and_commit() -> None:
+        finish()
+        commit()
+
+    def forget_and_roll_back() -> None:
+        statements.clear()
+        rollback()
+
+    with (
+        connection.execute_wrapper(run),
+        patch.object(connection, "commit", finish_and_commit),
+        patch.object(connection, "rollback", forget_and_roll_back),
+    ):
+        yield
+
+
+def run_killed(project: Project, *arguments: str) -> None:
+    """Run "migrate", which is killed before each lasting change in turn, and begun again."""
+    done = project.run(*arguments, script=__file__)
+    assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
+    assert done.stdout
+
+
+def main(*arguments: str) -> None:
+    """Do that, and print the change before each kill."""
+    settings.INSTALLED_APPS.remove("django.contrib.auth")  # That saves half of the time.
+    django.setup()
+    MigrationLoader(None)  # It imports them once.
+    seen: set[str] = set()
+
+    def kill(change: str) -> None:
+        if change not in seen:
+            os.write(writer, change.encode())
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    while True:
+        reader, writer = os.pipe()
+        if not (child := os.fork()):
+            with before_each_change(kill):
+                call_command("migrate", *arguments, verbosity=0)
+            os._exit(0)
+        os.close(writer)
+        with open(reader) as file:
+            change = file.read()
+        code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        if code != -signal.SIGKILL:
+            sys.exit(code)
+        print(change.splitlines()[-1], flush=True)  # noqa: T201
+        seen.add(change)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,94 @@
+"""A plugin for pytest: it provides the database server, and reports which tests were left out.
+
+A test is left out for one of two reasons:
+
+- It doesn't apply to the selected database. Mark such a test with ``pytest.mark.skipif``; it is
+  deselected.
+- It needs a program or a package that isn't installed. Call ``require_program`` or
+  ``require_module``; the test is skipped, but in CI it fails.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack
+from importlib.util import find_spec
+from pathlib import Path
+from typing import NoReturn
+
+import pytest
+
+from tests.settings import VENDOR
+from tests.support.servers import ServerUnavailable, database_server, find_programs
+
+# When an assertion in one of these helpers fails, pytest shows the values, as it does in a test.
+pytest.register_assert_rewrite(
+    "tests.support.books", "tests.support.example_shop", "tests.support.rollout"
+)
+
+IN_CI = os.environ.get("CI", "").lower() not in {"", "0", "false"}
+NOT_INSTALLED = "Not installed: "
+OTHER_DATABASES = {
+    "sqlite": "postgresql, mysql or mariadb",
+    "postgresql": "sqlite, mysql or mariadb",
+    "mysql": "sqlite or postgresql",
+}
+
+
+def require_program(name: str) -> Path:
+    """Return the path of a program that the current test needs."""
+    paths = find_programs(name)
+    if not paths:
+        leave_out(name)
+    return paths[0]
+
+
+def require_module(name: str) -> None:
+    """Declare that the current test needs a Python module outside of the extra "test"."""
+    if not find_spec(name):
+        leave_out(name)
+
+
+def leave_out(requirement: str) -> NoReturn:
+    """End the current test, whose requirement isn't installed."""
+    if IN_CI:
+        pytest.fail(NOT_INSTALLED + requirement, pytrace=False)
+    pytest.skip(NOT_INSTALLED + requirement)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_sessionstart(session: pytest.Session) -> None:
+    """Start the server before pytest-xdist starts its workers, which inherit the URL."""
+    if session.config.option.collectonly:
+        return
+    cleanup = ExitStack()
+    session.config.add_cleanup(cleanup.close)
+    try:
+        cleanup.enter_context(database_server())
+    except ServerUnavailable as error:
+        raise pytest.UsageError(str(error)) from None
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Deselect the tests that don't apply to the selected database."""
+    config.hook.pytest_deselected(items=[item for item in items if not applies(item)])
+    items[:] = [item for item in items if applies(item)]
+
+
+def applies(item: pytest.Item) -> bool:
+    return not any(mark.args == (True,) for mark in item.iter_markers("skipif"))
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Say in one line which tests were left out, and how to run them."""
+    missing = []
+    for report in terminalreporter.stats.get("skipped", []):
+        _path, _line, reason = report.longrepr
+        if NOT_INSTALLED in reason:
+            missing.append(reason.partition(NOT_INSTALLED)[2])
+
+    line = f"Left out: tests for other databases (set SYZYGY_TEST_DB to {OTHER_DATABASES[VENDOR]})"
+    if missing:
+        names = ", ".join(sorted(set(missing)))
+        line += f", and {len(missing)} that need more software (install {names})"
+    terminalreporter.write_line(f"{line}. See CONTRIBUTING.rst.")

@@ -1,0 +1,81 @@
+"""A project whose migrations a test writes, and whose commands it runs."""
+
+from __future__ import annotations
+
+import importlib
+import itertools
+import json
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from subprocess import CompletedProcess
+from typing import Any
+
+from django.db.migrations import Migration
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.writer import MigrationWriter
+
+from tests.support import ROOT
+from tests.support.processes import MANAGE, ForkServer
+
+_numbers = itertools.count()
+
+
+class Project:
+    """The migrations of the apps "shop" and "press", as files."""
+
+    def __init__(self, folder: Path, settings: Any, processes: ForkServer) -> None:
+        self.folder, self.processes = folder, processes
+        # Python keeps what it imported, so each test has packages of other names.
+        number = f"{os.getpid()}_{next(_numbers)}"
+        self.packages = {app: f"{app}_migrations_{number}" for app in ("shop", "press")}
+        for package in self.packages.values():
+            (folder / package).mkdir()
+            (folder / package / "__init__.py").touch()
+        settings.MIGRATION_MODULES = self.packages
+
+    def path(self, app_label: str, name: str) -> Path:
+        return self.folder / self.packages[app_label] / f"{name}.py"
+
+    def write(self, app_label: str, name: str, source: str) -> None:
+        """Write a migration as text."""
+        self.path(app_label, name).write_text(source)
+        importlib.invalidate_caches()
+
+    def add(
+        self, app_label: str, name: str, operations: Sequence[Operation], **attributes: object
+    ) -> None:
+        """Write a migration that follows the app's last one, unless told otherwise."""
+        names = sorted(path.stem for path in self.path(app_label, "").parent.glob("0*.py"))
+        migration = Migration(name, app_label)
+        migration.operations = list(operations)
+        migration.dependencies = [(app_label, names[-1])] if names else []
+        source = MigrationWriter(migration, include_header=False)
+        text = source.as_string()
+        for attribute, value in attributes.items():
+            text = text.replace(
+                "    operations = [", f"    {attribute} = {value!r}\n\n    operations = [", 1
+            )
+        self.write(app_label, name, text)
+
+    def run(
+        self, *arguments: str, script: str = MANAGE, **environment: str
+    ) -> CompletedProcess[str]:
+        """Run a command of ``manage.py``, or another script, in a process of its own."""
+        number = next(_numbers)
+        outputs = self.folder / f"{number}.out", self.folder / f"{number}.err"
+        environment = self.environment(**environment)
+        process = self.processes.start(
+            *arguments, script=script, environment=environment, outputs=outputs
+        )
+        code = process.end()
+        return CompletedProcess(arguments, code, *(path.read_text() for path in outputs))
+
+    def environment(self, **more: str) -> dict[str, str]:
+        return {
+            **os.environ,
+            "DJANGO_SETTINGS_MODULE": "tests.settings",
+            "PYTHONPATH": f"{ROOT}{os.pathsep}{self.folder}",
+            "SYZYGY_TEST_MIGRATIONS": json.dumps(self.packages),
+            **more,
+        }

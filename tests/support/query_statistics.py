@@ -1,0 +1,32 @@
+"""The server's query statistics, which ``migrate --wait`` reads."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+from django.db import DatabaseError, connection
+
+from tests.support.plugin import IN_CI
+
+
+def is_counted() -> bool:
+    """Let the server count queries, and return whether it can."""
+    counters = "performance_schema.events_statements_summary_by_digest"
+    if connection.vendor == "sqlite":
+        return False
+    with suppress(DatabaseError), connection.cursor() as cursor:
+        if connection.vendor == "postgresql":
+            cursor.execute("CREATE EXTENSION pg_stat_statements")
+            counters = "pg_stat_statements"
+        else:  # Other tests may have filled the table.
+            cursor.execute(f"TRUNCATE {counters}")
+        cursor.execute(f"SELECT 1 FROM {counters} LIMIT 1")
+        return cursor.fetchone() is not None
+    return False
+
+
+def need_counts() -> None:
+    if not is_counted():
+        assert not IN_CI
+        pytest.skip("The server counts no queries.")

@@ -1,0 +1,66 @@
+"""Take one model through a rollout, with the managers of both releases at hand."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from django.core.management import call_command
+from django.db import connections
+from django.db.migrations.executor import MigrationExecutor
+from django.db.migrations.state import ProjectState
+from django.utils import timezone
+
+from tests.support.changes import develop
+from tests.support.project import Project
+from tests.support.schema import snapshot
+
+
+def migrate(*arguments: str) -> None:
+    call_command("migrate", *arguments, verbosity=0)
+
+
+class Rollout:
+    """Both releases of the model ``Product``, with rows that the old one has written."""
+
+    def __init__(
+        self,
+        project: Project,
+        old: Mapping[str, Any],
+        rows: Sequence[Any],
+        options: dict[str, Any] | None = None,
+    ) -> None:
+        self.project = project
+        fields: dict[str, Any] = {f"Product.{name}": field for name, field in old.items()}
+        fields["Product"] = options or {}
+        self.state = develop(project, ProjectState(), fields)
+        migrate()
+        self.old = self.state.apps.get_model("shop", "Product")._base_manager
+        for row in rows:
+            self.old.create(**row)
+        self.before, self.time = snapshot(), timezone.now()
+
+    def develop(self, *operations: Any) -> None:
+        self.state = develop(self.project, self.state, list(operations))
+        self.new = self.state.apps.get_model("shop", "Product")._base_manager
+
+    def begin(self) -> None:
+        migrate("--pre-deploy")
+
+    def end(self) -> None:
+        """After the rollout, the schema is that of plain Django."""
+        migrate()
+        executor = MigrationExecutor(connections["other"])
+        executor.migrate(executor.loader.graph.leaf_nodes())
+        assert snapshot() == snapshot("other")
+
+    def begin_undo(self) -> None:
+        migrate("--pre-deploy", "--undo", self.time.isoformat())
+
+    def end_undo(self) -> None:
+        migrate("--undo", self.time.isoformat())
+        assert snapshot() == self.before
+
+
+def values(manager: Any, *names: str) -> list[Any]:
+    return list(manager.order_by("pk").values_list(*names, flat=len(names) == 1))

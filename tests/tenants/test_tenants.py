@@ -1,0 +1,327 @@
+"""django-tenants, in a project that is set up as the documentation says."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from threading import Event
+from typing import Any
+
+import psycopg
+import pytest
+from django.conf import settings
+from django.utils import timezone
+
+from tests.support import ROOT
+from tests.support.example_shop import Shop, follow_page, succeed
+from tests.support.plugin import require_module
+from tests.support.postgresql import connect, temporary_database
+from tests.support.processes import ForkServer
+
+DATABASE = f"syzygy_tenants_{os.getpid()}"
+TENANTS = ["template", "acme", "globex"]
+SETTINGS = """
+DATABASES = {{"default": {server!r}}}
+DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
+SHARED_APPS = ["tenants", "django_tenants", "syzygy", "django.contrib.contenttypes"]
+TENANT_APPS = ["shop"]
+INSTALLED_APPS = SHARED_APPS + TENANT_APPS
+TENANT_MODEL = "tenants.Tenant"
+TENANT_DOMAIN_MODEL = "tenants.Domain"
+"""
+# The file "fail" names the schema in which post_migrate fails.
+TENANT_MODELS = """
+from pathlib import Path
+from django.db import connection, models
+from django_tenants.models import DomainMixin, TenantMixin
+
+class Tenant(TenantMixin): pass
+
+class Domain(DomainMixin): pass
+
+def note(app_config, **arguments):
+    if app_config.label == "shop":
+        print("post_migrate in", connection.schema_name, flush=True)
+        if Path("fail").exists() and Path("fail").read_text() == connection.schema_name:
+            raise LookupError("The shelf is empty.")
+
+models.signals.post_migrate.connect(note)
+"""
+CREATE_TENANTS = f"""
+from django.core.management import call_command
+from tenants.models import Tenant
+
+call_command("makemigrations", "tenants")
+call_command("migrate")
+Tenant.objects.bulk_create(Tenant(schema_name=name) for name in {TENANTS})
+call_command("migrate")
+"""
+MIGRATION = """
+from django.db import migrations, models
+from syzygy.operations import ConvertFields
+
+class Migration(migrations.Migration):
+    dependencies = [("shop", "{previous}")]
+    operations = [{operation}]
+"""
+ADD_EMAIL = 'migrations.AddField("customer", "email", models.CharField(default="", max_length=9))'
+REMOVE_PHONE = 'migrations.RemoveField("customer", "phone")'
+
+
+def execute(sql: str, database: str = DATABASE) -> list[Any]:
+    with connect(database) as connection:
+        cursor = connection.execute(sql)
+        return cursor.fetchall() if cursor.description else []
+
+
+@pytest.fixture(scope="module")
+def original(tmp_path_factory: pytest.TempPathFactory, processes: ForkServer) -> Iterator[Path]:
+    """The files of a shop with three tenants, whose database is kept as a template."""
+    require_module("django_tenants")
+    shop = Shop(ROOT / "docs" / "examples" / "shop", tmp_path_factory.mktemp("tenants"), processes)
+    engine = "django_tenants.postgresql_backend"
+    server = {**settings.DATABASES["default"], "ENGINE": engine, "NAME": DATABASE}
+    shop.write("config/settings.py", SETTINGS.format(server=server))
+    shop.write("tenants/models.py", TENANT_MODELS)
+    (shop.folder / "prepare.py").write_text(CREATE_TENANTS)
+    follow_page(shop, 1)
+    with temporary_database(DATABASE):
+        for name in TENANTS:
+            execute(f"CREATE SCHEMA {name}")
+        succeed(shop, "shell -c 'import prepare'")
+        execute(f"CREATE DATABASE {DATABASE}_original TEMPLATE {DATABASE}", "postgres")
+    yield shop.folder
+    execute(f"DROP DATABASE {DATABASE}_original", "postgres")
+
+
+@pytest.fixture
+def shop(original: Path, tmp_path: Path, processes: ForkServer) -> Iterator[Shop]:
+    """That shop, with a new release that adds "email" and removes "phone"."""
+    shop = Shop(original, tmp_path, processes)
+    add_migration(shop, "0002_email", ADD_EMAIL)
+    add_migration(shop, "0003_phone", REMOVE_PHONE)
+    with temporary_database(DATABASE, template=f"{DATABASE}_original"):
+        yield shop
+
+
+def add_migration(shop: Shop, name: str, operation: str) -> None:
+    previous = max(path.stem for path in shop.folder.glob("shop/migrations/0*.py"))
+    text = MIGRATION.format(previous=previous, operation=operation)
+    shop.write(f"shop/migrations/{name}.py", text)
+
+
+def fail(shop: Shop, command: str, code: int = 1) -> str:
+    output, actual_code = shop.run(f"python manage.py {command}")
+    assert actual_code == code, output
+    return output
+
+
+def can_insert(columns: str, tenant: str) -> bool:
+    """Whether a release that knows these columns can add a customer of the tenant."""
+    values = ", ".join("'x'" for _ in columns.split())
+    try:
+        execute(f"INSERT INTO {tenant}.shop_customer ({columns}) VALUES ({values})")
+    except psycopg.DatabaseError:
+        return False
+    return True
+
+
+def find_tenants(columns: str) -> list[str]:
+    return [tenant for tenant in TENANTS if can_insert(columns, tenant)]
+
+
+def find_signalled(output: str) -> list[str]:
+    return re.findall(r"post_migrate in (\w+)", output)
+
+
+def test_both_releases_use_all_tenants_during_a_rollout_and_its_undo(shop: Shop) -> None:
+    start = timezone.now().isoformat()
+    output = succeed(shop, "migrate_schemas --pre-deploy --executor=multiprocessing")
+    assert "To undo it: migrate --pre-deploy --undo 1 --schema acme" in output
+    assert "Traceback" not in output
+    assert find_tenants("name, phone") == find_tenants("name, email") == TENANTS
+    code = "from tenants.models import Tenant; Tenant.objects.create(schema_name='late')"
+    succeed(shop, f'shell -c "{code}"')
+    assert can_insert("name, phone", "late")
+    assert can_insert("name, email", "late")
+    succeed(shop, "migrate")
+    assert not find_tenants("name, phone")
+    assert not can_insert("name, phone", "late")
+    succeed(shop, f"migrate --pre-deploy --undo '{start}'")
+    assert find_tenants("name, phone") == find_tenants("name, email") == TENANTS
+    succeed(shop, "migrate --undo")
+    assert find_tenants("name, phone") == TENANTS
+    assert not find_tenants("name, email")
+
+
+def test_tenants_that_are_up_to_date_are_skipped(shop: Shop) -> None:
+    succeed(shop, "migrate --schema acme")
+    assert find_signalled(succeed(shop, "migrate")) == ["public", "template", "globex"]
+    output = succeed(shop, "migrate --pre-deploy")
+    assert find_signalled(output) == ["public"]
+    assert "Tenants: 0 migrated, 3 skipped because they are up to date, 0 failed." in output
+    # That was a release without migrations, so its rollback has nothing to revert.
+    succeed(shop, "migrate --undo")
+    assert find_tenants("name, email") == TENANTS
+    assert find_signalled(succeed(shop, "migrate --no-skip")) == ["public", *TENANTS]
+
+
+def test_older_release_is_refused_by_tenants_that_it_cannot_use(shop: Shop) -> None:
+    succeed(shop, "migrate")
+    for name in ("0002_email", "0003_phone"):
+        (shop.folder / f"shop/migrations/{name}.py").unlink()
+    output = fail(shop, "migrate --pre-deploy")
+    assert 'Error in the schema "acme": This code can\'t write to shop_customer' in output
+
+
+@pytest.mark.parametrize("executor", ["standard", "multiprocessing", "subprocess"])
+def test_broken_tenant_does_not_stop_the_others(
+    shop: Shop, executor: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))  # For the processes of --executor=subprocess.
+    execute("ALTER TABLE template.shop_customer ADD COLUMN email text")
+    output = fail(shop, f"migrate --pre-deploy --executor={executor}")
+    assert 'Error in the schema "template": shop.0002_email' in output
+    assert 'column "email" of relation "shop_customer" already exists' in output
+    assert "Tenants: 2 migrated, 0 skipped because they are up to date, 1 failed." in output
+    assert "template: See the error above." in output
+    assert "Traceback" not in output
+    for tenant in ("acme", "globex"):
+        assert can_insert("name, phone", tenant)
+        assert can_insert("name, email", tenant)
+
+
+def test_status_counts_the_stages_and_the_next_run_goes_on(shop: Shop) -> None:
+    execute("ALTER SCHEMA template RENAME TO late")
+    (shop.folder / "fail").write_text("acme")
+    output = fail(shop, "migrate")
+    assert "LookupError: The shelf is empty." in output
+    assert "template: The schema doesn't exist." in output
+    assert succeed(shop, "migrate --status").splitlines()[:5] == [
+        "Schemas: 4",
+        "  2 up to date: public, globex",
+        '  1 where "migrate" has begun, and has not succeeded yet: acme',
+        "  1 unreadable:",
+        "    template: The schema doesn't exist.",
+    ]
+    execute("ALTER SCHEMA late RENAME TO template")
+    (shop.folder / "fail").unlink()
+    assert find_signalled(succeed(shop, "migrate")) == ["public", "template", "acme"]
+    assert json.loads(succeed(shop, "migrate --status --format json")) == {
+        "schemas": {"current": ["public", *TENANTS]},
+        "unreadable": {},
+    }
+
+
+def test_undo_is_refused_if_it_would_revert_different_releases(shop: Shop) -> None:
+    succeed(shop, "migrate")
+    add_migration(shop, "0004_name", 'migrations.RemoveField("customer", "name")')
+    succeed(shop, "migrate --pre-deploy --schema acme")
+    assert "an id needs --schema" in fail(shop, "migrate --undo 1", code=2)
+    assert "hasn't reached public, template, globex" in fail(shop, "migrate --undo", code=2)
+    assert find_tenants("name, email") == TENANTS
+
+
+def test_plan_and_check_look_at_all_schemas(shop: Shop) -> None:
+    succeed(shop, "migrate --shared")
+    succeed(shop, "migrate --pre-deploy --schema globex")
+    plans = json.loads(succeed(shop, "migrate --plan --format json"))["plans"]
+    assert [plan["schemas"] for plan in plans] == [["template", "acme"], ["globex"]]
+    output = fail(shop, "migrate --pre-deploy --plan --check --executor=multiprocessing")
+    assert "In template, acme:" in output
+    assert find_tenants("name, email") == ["globex"]
+
+
+def test_wait_looks_once_before_any_schema_is_changed(shop: Shop) -> None:
+    execute("CREATE EXTENSION pg_stat_statements")
+    is_over = Event()
+
+    def use_phone() -> None:
+        with connect(DATABASE) as connection:
+            while not is_over.wait(0.02):
+                connection.execute("SELECT phone FROM globex.shop_customer")
+
+    with ThreadPoolExecutor() as pool:
+        client = pool.submit(use_phone)
+        try:
+            output = fail(shop, "migrate --wait 1")
+        finally:
+            is_over.set()
+        client.result()
+    assert "shop_customer.phone is still in use" in output
+    assert not find_signalled(output)
+    output = succeed(shop, "migrate --wait 0.1 --executor=multiprocessing")
+    assert output.count("Wait until no client relies on shop_customer.phone") == 1
+
+
+def test_held_drop_is_applied_when_it_is_due(shop: Shop) -> None:
+    shop.write("config/settings.py", "from datetime import timedelta")
+    shop.write("config/settings.py", "MIGRATION_DROP_DELAY = timedelta(days=7)")
+    succeed(shop, "migrate")
+    execute("UPDATE acme.syzygy_temporary_change SET since = since - interval '8 days'")
+    succeed(shop, "migrate")
+    assert find_tenants("name, email, phone") == ["template", "globex"]
+
+
+def test_tenants_get_the_same_schema_from_the_shared_migrations(shop: Shop) -> None:
+    """This release skips a constraint and splits a migration, which changes the graph."""
+    unique = 'models.UniqueConstraint(fields=["name"], name="one_name")'
+    add_migration(shop, "0004_add", f'migrations.AddConstraint("product", {unique})')
+    add_migration(shop, "0005_remove", 'migrations.RemoveConstraint("product", "one_name")')
+    convert = (
+        'migrations.AddField("product", "cents", models.IntegerField(default=0)), '
+        'ConvertFields("product", '
+        '{"cents": models.F("price") * 100}, {"price": models.F("cents") / 100}), '
+        'migrations.RemoveField("product", "price")'
+    )
+    add_migration(shop, "0006_cents", convert)
+    for price, tenant in enumerate(TENANTS):
+        execute(f"INSERT INTO {tenant}.shop_product (name, price) VALUES ('a', {price})")
+    succeed(shop, "migrate --pre-deploy")
+    for tenant in TENANTS:
+        execute(f"INSERT INTO {tenant}.shop_product (name, price) VALUES ('a', 5)")
+    succeed(shop, "migrate")
+    for price, tenant in enumerate(TENANTS):
+        rows = execute(f"SELECT * FROM {tenant}.shop_product ORDER BY id")
+        assert rows == [(1, "a", price * 100), (2, "a", 500)]
+
+
+def test_quorum_is_awaited_before_any_schema_is_changed(shop: Shop) -> None:
+    succeed(shop, "migrate --shared")  # Only the tenants have something to do.
+    backend = 'MIGRATION_QUORUM_BACKEND = "syzygy.quorum.backends.cache.CacheQuorum"'
+    shop.write("config/settings.py", backend)
+    assert "1 of 2 clusters" in fail(shop, "migrate --quorum 2 --quorum-timeout 0.1", code=3)
+    assert find_tenants("name, phone") == TENANTS
+
+
+def test_wrong_settings_are_reported(shop: Shop) -> None:
+    wrong = "from config.settings import *\nINSTALLED_APPS.reverse()\n"
+    shop.write("config/reversed.py", wrong)
+    assert 'Put "syzygy.tenants" before' in succeed(shop, "check --settings config.reversed")
+    shop.write("config/plain.py", "from config.settings import *\ndel TENANT_BASE_MIGRATE_COMMAND")
+    output = fail(shop, "migrate --pre-deploy --settings config.plain", code=2)
+    assert "syzygy.W007" in output
+    assert "would migrate the schemas without Syzygy" in output
+
+
+def test_rehearsal_needs_settings_with_all_apps_shared(shop: Shop) -> None:
+    assert "Not tested: shop." in succeed(shop, "rehearse")
+    assert "Not tested" not in succeed(shop, "rehearse --settings config.rehearsal")
+
+
+def test_tenants_with_other_pending_migrations_get_their_own_models(shop: Shop) -> None:
+    """Tenants share the rendered models of equal states, but not those that differ in an option."""
+    field = "models.CharField(max_length={})"
+    add_migration(shop, "0004_a", f'migrations.AlterField("product", "name", {field.format(200)})')
+    succeed(shop, "migrate --schema acme")
+    add_migration(shop, "0005_b", f'migrations.AlterField("product", "name", {field.format(300)})')
+    succeed(shop, "migrate")
+    lengths = execute(
+        "SELECT character_maximum_length FROM information_schema.columns "
+        "WHERE table_name = 'shop_product' AND column_name = 'name'"
+    )
+    assert lengths == [(300,)] * len(TENANTS)
