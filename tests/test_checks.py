@@ -70,7 +70,7 @@ def shop(project: Project) -> Project:
         pytest.param(MIXED, {"replaces": [("shop", "0003_deployed")]}, "", id="squashed"),
     ],
 )
-def test_stage_of_new_migration(
+def test_new_migration_without_a_clear_stage_is_an_error(
     operations: list[Operation], attributes: dict[str, Any], complaint: str, shop: Project
 ) -> None:
     shop.add("shop", "0003_new", operations, **attributes)
@@ -82,14 +82,16 @@ def test_stage_of_new_migration(
 
 
 @pytest.mark.parametrize("setting", ["MIGRATION_STAGES_OVERRIDE", "MIGRATION_STAGES_FALLBACK"])
-def test_settings_decide(setting: str, shop: Project, settings: Any) -> None:
+def test_stage_from_the_settings_resolves_the_error(
+    setting: str, shop: Project, settings: Any
+) -> None:
     shop.add("shop", "0003_new", MIXED)
     assert "E001" in check()
     setattr(settings, setting, {"shop.0003_new": Stage.POST_DEPLOY})
     assert not check()
 
 
-def test_tags_and_apps(shop: Project) -> None:
+def test_check_is_selected_by_tag_and_by_app(shop: Project) -> None:
     shop.add("shop", "0003_new", MIXED)
     assert "E001" in check(tags=["migrations"])
     assert "E001" in check(tags=["syzygy"])
@@ -100,7 +102,7 @@ def test_tags_and_apps(shop: Project) -> None:
     assert "E001" in check()
 
 
-def test_other_apps(shop: Project) -> None:
+def test_migration_may_depend_on_other_apps(shop: Project) -> None:
     """A migration may depend on apps that are looked at, and on third-party apps."""
     writer = models.ForeignKey("press.Writer", models.CASCADE, null=True)
     owner = models.ForeignKey("auth.User", models.CASCADE, null=True)
@@ -133,7 +135,9 @@ def test_baseline_is_offered_to_a_project_with_history(shop: Project, settings: 
     assert "BASELINE" not in found
 
 
-def test_baseline(shop: Project, settings: Any) -> None:
+def test_baseline_exempts_its_ancestors_but_no_branch_merged_later(
+    shop: Project, settings: Any
+) -> None:
     """What the baseline depends on is history; a branch that was merged later isn't."""
     after = {"dependencies": [("shop", "0002_pages")]}
     shop.add("shop", "0003_deployed", MIXED)
@@ -150,7 +154,7 @@ def test_baseline(shop: Project, settings: Any) -> None:
     assert "shop.0003_branch: (syzygy.E001)" in found
 
 
-def test_baseline_that_was_squashed(shop: Project, settings: Any) -> None:
+def test_baseline_still_applies_after_it_was_squashed(shop: Project, settings: Any) -> None:
     after = {"dependencies": [("shop", "0003_old")], "replaces": [("shop", "0004_deployed")]}
     shop.add("shop", "0003_old", MIXED)
     shop.add("shop", "0004_deployed", [ADD])
@@ -181,14 +185,16 @@ MIGRATION = "from django.db import migrations\nclass Migration(migrations.Migrat
         ),
     ],
 )
-def test_broken_file(source: str, complaint: str, shop: Project) -> None:
+def test_migration_that_cannot_be_imported_is_an_error(
+    source: str, complaint: str, shop: Project
+) -> None:
     shop.write("shop", "0003_new", source)
     found = check()
     assert found.count("syzygy.E001") == 1
     assert complaint in found
 
 
-def test_commands_that_look_at_migrations_themselves(shop: Project, database: None) -> None:
+def test_check_does_not_stop_makemigrations_or_migrate(shop: Project, database: None) -> None:
     branch = {"dependencies": [("shop", "0002_pages")]}
     shop.add("shop", "0003_new", [migrations.RemoveField("Book", "price")])
     shop.add("shop", "0003_other", MIXED, **branch)
@@ -198,7 +204,7 @@ def test_commands_that_look_at_migrations_themselves(shop: Project, database: No
     assert "syzygy.E001" not in shop.run("migrate", "--plan").stderr
 
 
-def test_files_that_are_no_migrations(shop: Project, settings: Any) -> None:
+def test_files_that_are_no_migrations_are_ignored(shop: Project, settings: Any) -> None:
     shop.write("shop", "_draft", "import missing")
     shop.path("shop", "helpers").with_suffix("").mkdir()
     shop.write("shop", "helpers/__init__", "import missing")
@@ -222,7 +228,7 @@ def run_with_package(project: Project, files: dict[str, str]) -> str:
     return done.stderr
 
 
-def test_conversion_beside_a_relation_to_another_app(shop: Project) -> None:
+def test_conversion_beside_a_relation_to_another_app_passes(shop: Project) -> None:
     """The check doesn't load the migrations of that app."""
     user = models.ForeignKey("auth.User", models.CASCADE, null=True)
     shop.add("shop", "0003_user", [migrations.AddField("Book", "user", user)])
@@ -241,7 +247,9 @@ def test_third_party_migrations_are_not_imported(project: Project) -> None:
     ("module", "is_hidden"),
     [("django.core.management.commands", True), ("syzygy.management.commands", False)],
 )
-def test_migrate_of_another_app(module: str, is_hidden: bool, project: Project) -> None:
+def test_app_that_hides_the_migrate_command_gets_a_warning(
+    module: str, is_hidden: bool, project: Project
+) -> None:
     command = f"from {module} import migrate\nclass Command(migrate.Command): pass"
     found = run_with_package(
         project, {"__init__.py": "", "management/commands/migrate.py": command}
@@ -280,12 +288,14 @@ def test_malformed_settings_are_errors(shop: Project, settings: Any) -> None:
     assert found.count("E0") == 3
 
 
-def test_quorum_in_a_cache_of_one_process(shop: Project, settings: Any) -> None:
+def test_quorum_in_a_local_memory_cache_gets_a_warning(shop: Project, settings: Any) -> None:
     settings.MIGRATION_QUORUM_BACKEND = "syzygy.quorum.backends.cache.CacheQuorum"
     assert "syzygy.W004" in check()
 
 
-def test_untested_django(shop: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_untested_version_of_django_gets_a_warning(
+    shop: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
     versions = re.findall(r"Django :: (\d+)\.(\d+)", (ROOT / "pyproject.toml").read_text())
     newest = max((int(major), int(minor)) for major, minor in versions)
     monkeypatch.setattr("django.VERSION", (*newest, 9, "final", 0))
@@ -294,7 +304,7 @@ def test_untested_django(shop: Project, monkeypatch: pytest.MonkeyPatch) -> None
     assert "syzygy.W003" in check()
 
 
-def test_database_of_another_vendor(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsupported_database_vendor_gets_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections["other"], "vendor", "oracle")
     monkeypatch.setattr(connections["other"], "display_name", "Oracle")
     output = check(tags=["syzygy"])
@@ -311,7 +321,7 @@ def test_database_of_another_vendor(monkeypatch: pytest.MonkeyPatch) -> None:
         (MySQLBackend, "10.11.11-MariaDB", None),
     ],
 )
-def test_server_that_poses_as_a_supported_one(
+def test_server_that_poses_as_a_supported_one_gets_a_warning(
     database: None, monkeypatch: pytest.MonkeyPatch, backend: Any, version: str, product: str | None
 ) -> None:
     connection.ensure_connection()

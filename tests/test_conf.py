@@ -27,7 +27,9 @@ PRE, POST = Stage.PRE_DEPLOY, Stage.POST_DEPLOY
         (conf.get_fallback, "MIGRATION_STAGES_FALLBACK"),
     ],
 )
-def test_stages_of_migrations(getter: Callable[..., Any], setting: str, settings: Any) -> None:
+def test_stage_of_a_migration_takes_precedence_over_that_of_its_app(
+    getter: Callable[..., Any], setting: str, settings: Any
+) -> None:
     assert getter("shop", "0001_initial") is None
     setattr(settings, setting, {"shop": "pre_deploy", "shop.0002_old": POST, "press": POST})
     assert getter("shop", "0001_initial") is PRE
@@ -36,7 +38,7 @@ def test_stages_of_migrations(getter: Callable[..., Any], setting: str, settings
     assert getter("other", "0002_old") is None
 
 
-def test_fallback_of_third_party_apps(settings: Any) -> None:
+def test_third_party_apps_fall_back_to_pre_deploy_by_default(settings: Any) -> None:
     assert conf.is_third_party("auth")
     assert not conf.is_third_party("shop")
     assert not conf.is_third_party("missing")
@@ -62,7 +64,7 @@ def test_fallback_of_third_party_apps(settings: Any) -> None:
         ("site-packages/copied.py", "dist-packages/uploaded/shop", True),
     ],
 )
-def test_project_that_is_installed_as_a_package(
+def test_apps_of_an_installed_project_are_not_third_party(
     settings_file: str, app: str, expected: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     records = {"project": "project/settings.py,,\nshop/apps.py,,\n", "pay": "payments/apps.py,,\n"}
@@ -75,7 +77,7 @@ def test_project_that_is_installed_as_a_package(
     assert conf.is_third_party("shop") is expected
 
 
-def test_lock_timeout(settings: Any) -> None:
+def test_lock_timeout_has_a_default_for_each_database(settings: Any) -> None:
     postgresql, mysql = PostgreSQLBackend(connection), MySQLBackend(connection)
     backends = [postgresql, mysql, SQLiteBackend(connection)]
     assert [backend.get_lock_timeout() for backend in backends] == [0.2, 1, None]
@@ -86,7 +88,7 @@ def test_lock_timeout(settings: Any) -> None:
 
 
 @pytest.mark.parametrize("setting", ["MIGRATION_QUORUM_BACKEND", "MIGRATE_QUORUM_BACKEND"])
-def test_quorum_backend(setting: str, settings: Any) -> None:
+def test_quorum_backend_is_built_from_a_path_or_a_dictionary(setting: str, settings: Any) -> None:
     assert conf.get_quorum_backend() is None
     setattr(settings, setting, "collections.OrderedDict")
     assert conf.get_quorum_backend() == {}
@@ -104,7 +106,9 @@ def test_quorum_backend(setting: str, settings: Any) -> None:
         (5, "5 doesn't look like a module path"),
     ],
 )
-def test_quorum_backend_that_cannot_be_built(value: Any, complaint: str, settings: Any) -> None:
+def test_quorum_backend_that_cannot_be_built_is_an_error(
+    value: Any, complaint: str, settings: Any
+) -> None:
     settings.MIGRATION_QUORUM_BACKEND = value
     with pytest.raises(ImproperlyConfigured, match=f"^MIGRATION_QUORUM_BACKEND: .*{complaint}"):
         conf.get_quorum_backend()
@@ -129,7 +133,9 @@ def test_quorum_backend_that_cannot_be_built(value: Any, complaint: str, setting
         ("MIGRATION_ONLINE_DDL", 1, "1"),
     ],
 )
-def test_malformed_settings(setting: str, value: Any, wrong: str, settings: Any) -> None:
+def test_malformed_setting_is_named_with_its_wrong_value(
+    setting: str, value: Any, wrong: str, settings: Any
+) -> None:
     setattr(settings, setting, value)
     (message,) = conf.find_malformed()
     assert message.startswith(f"{setting} can't be {wrong}")

@@ -34,7 +34,7 @@ def is_applied() -> bool:
     return ("shop", "0001_initial") in MigrationRecorder(connection).applied_migrations()
 
 
-def test_several_at_once(clusters: Clusters) -> None:
+def test_only_one_of_several_processes_migrates(clusters: Clusters) -> None:
     hold = clusters.mark("hold")
     processes = [clusters.start() for _ in range(3)]
     wait_until(lambda: clusters.runs)
@@ -52,7 +52,7 @@ def test_several_at_once(clusters: Clusters) -> None:
         assert not Path(f"{DATABASES['default']['NAME']}-migrate-lock").exists()
 
 
-def test_one_that_is_killed(clusters: Clusters) -> None:
+def test_lock_of_a_killed_process_goes_to_the_next(clusters: Clusters) -> None:
     hold = clusters.mark("hold")
     first = clusters.start()
     wait_until(lambda: clusters.runs)
@@ -66,14 +66,14 @@ def test_one_that_is_killed(clusters: Clusters) -> None:
     assert is_applied()
 
 
-def test_one_that_is_stopped_while_it_waits(clusters: Clusters) -> None:
+def test_waiting_process_stops_cleanly_on_sigint(clusters: Clusters) -> None:
     with migration_lock(connection, print):
         process = clusters.start()
         process.says(WAITING)
         assert process.interrupt(signal.SIGINT) == "\nInterrupted. You can run the command again.\n"
 
 
-def test_without_the_lock(clusters: Clusters) -> None:
+def test_lock_can_be_turned_off(clusters: Clusters) -> None:
     with migration_lock(connection, print):
         assert clusters.start(MIGRATION_LOCK=False).end() == 0
     assert is_applied()
@@ -81,7 +81,9 @@ def test_without_the_lock(clusters: Clusters) -> None:
 
 @postgresql
 @pytest.mark.parametrize("is_atomic", [True, False])
-def test_lock_that_is_lost(clusters: Clusters, project: Project, is_atomic: bool) -> None:
+def test_migration_is_recorded_once_if_the_lock_is_lost(
+    clusters: Clusters, project: Project, is_atomic: bool
+) -> None:
     """The migration is applied once, by the first or by the second process."""
     MigrationRecorder(connection).record_applied("shop", "0000_gone")
     if not is_atomic:
@@ -109,7 +111,9 @@ def test_lock_that_is_lost(clusters: Clusters, project: Project, is_atomic: bool
 
 
 @pytest.mark.skipif(VENDOR != "sqlite", reason="about SQLite")
-def test_lock_file_that_was_just_removed(database: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lock_file_that_was_just_removed_is_created_again(
+    database: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The next process makes a new one, so nobody has that database to himself."""
     path, lock = Path(f"{DATABASES['default']['NAME']}-migrate-lock"), locks.lock
 
@@ -123,12 +127,12 @@ def test_lock_file_that_was_just_removed(database: None, monkeypatch: pytest.Mon
         assert path.exists()
 
 
-def test_another_database(clusters: Clusters) -> None:
+def test_each_database_has_its_own_lock(clusters: Clusters) -> None:
     with migration_lock(connection, print):
         assert clusters.start("--database=other").end() == 0
 
 
-def test_migrate_within_a_migration(clusters: Clusters, project: Project) -> None:
+def test_migrate_within_a_migration_does_not_deadlock(clusters: Clusters, project: Project) -> None:
     apps = ["syzygy", "tests.shop", "tests.press"]
     assert clusters.start(INSTALLED_APPS=apps).end() == 0
     project.add("press", "0001_initial", [migrations.CreateModel("Article", [])])
@@ -175,7 +179,7 @@ unix_socket_dir =
 
 
 @postgresql
-def test_pgbouncer(clusters: Clusters, tmp_path: Path) -> None:
+def test_lock_works_through_pgbouncer(clusters: Clusters, tmp_path: Path) -> None:
     """A pooled connection serves one client after another, but for open transactions."""
     default, port = DATABASES["default"], free_port()
     file = tmp_path / "pgbouncer.ini"
@@ -197,7 +201,7 @@ def test_pgbouncer(clusters: Clusters, tmp_path: Path) -> None:
 
 
 @postgresql
-def test_server_that_ends_idle_transactions(database: None) -> None:
+def test_lock_outlasts_the_timeout_for_idle_transactions(database: None) -> None:
     name = connection.settings_dict["NAME"]
     with connection.cursor() as cursor:
         cursor.execute(f"ALTER DATABASE {name} SET idle_in_transaction_session_timeout = 50")

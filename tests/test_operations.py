@@ -114,7 +114,7 @@ def products(project: Project, database: None) -> Project:
     ],
     ids=["constant", "expression", "function", "function-of-the-row", "where"],
 )
-def test_it_fills_rows_in_batches(
+def test_backfill_fills_rows_in_batches(
     products: Project,
     options: dict[str, Any],
     expected: list[str],
@@ -127,7 +127,7 @@ def test_it_fills_rows_in_batches(
     assert slugs() == expected
 
 
-def test_an_interrupted_one_goes_on_where_it_stopped(
+def test_interrupted_backfill_resumes_where_it_stopped(
     products: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batches, "SMALLEST_BATCH", 2)
@@ -191,7 +191,7 @@ def test_related_rows_are_fetched_together(products: Project, settings: Any) -> 
     assert sum("shop_brand" in query["sql"] for query in queries) == 2
 
 
-def test_it_runs_after_the_rollout(products: Project) -> None:
+def test_backfill_runs_after_the_rollout(products: Project) -> None:
     products.add("shop", "0002_fill", [Backfill("Product", "slug", "x")], atomic=False)
     products.add("shop", "0003_size", [django.AddField("Product", "size", SIZE)])
     migrate(stage=PRE)
@@ -202,14 +202,14 @@ def test_it_runs_after_the_rollout(products: Project) -> None:
     assert get_operation_stage(Backfill("Product", "slug", "x", stage=PRE)) is PRE
 
 
-def test_it_can_be_undone(products: Project) -> None:
+def test_reverting_a_backfill_keeps_its_values(products: Project) -> None:
     products.add("shop", "0002_fill", [Backfill("Product", "slug", "x")], atomic=False)
     migrate()
     migrate("0001")
     assert slugs()[1:] == ["x"] * 4
 
 
-def test_it_tells_how_far_it_is(
+def test_backfill_reports_its_progress(
     products: Project,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -229,7 +229,7 @@ def test_it_tells_how_far_it_is(
     ]
 
 
-def test_squashed_it_needs_no_editing(products: Project) -> None:
+def test_squashed_backfill_needs_no_editing(products: Project) -> None:
     source = """
 from django.db import migrations
 from syzygy.operations import Backfill
@@ -263,7 +263,7 @@ def test_nobody_changes_a_row_between_reading_and_writing(products: Project) -> 
 
 
 @pytest.mark.skipif(VENDOR == "sqlite", reason="SQLite locks no rows.")
-def test_it_gives_way_to_who_has_locked_a_row(
+def test_backfill_releases_its_rows_while_another_one_is_locked(
     products: Project, capsys: pytest.CaptureFixture[str]
 ) -> None:
     products.add("shop", "0002_fill", [Backfill("Product", "slug", "x")], atomic=False)
@@ -288,7 +288,9 @@ def test_it_gives_way_to_who_has_locked_a_row(
 
 
 @pytest.mark.parametrize("key", ["a", "a, b"])
-def test_tables_without_a_model(database: None, monkeypatch: pytest.MonkeyPatch, key: str) -> None:
+def test_table_without_a_model_is_filled_in_batches(
+    database: None, monkeypatch: pytest.MonkeyPatch, key: str
+) -> None:
     monkeypatch.setattr(batches, "STRETCH", 7)
     monkeypatch.setattr(batches, "SMALLEST_BATCH", 2)
     run(f"CREATE TABLE pair (a int, b int, c int, PRIMARY KEY ({key}))")
@@ -300,7 +302,7 @@ def test_tables_without_a_model(database: None, monkeypatch: pytest.MonkeyPatch,
     assert run("SELECT * FROM pair ORDER BY a, b") == expected
 
 
-def test_it_refuses_to_run_in_one_transaction(products: Project) -> None:
+def test_backfill_refuses_to_run_in_one_transaction(products: Project) -> None:
     products.add("shop", "0002_fill", [Backfill("Product", "slug", "x")])
     with pytest.raises(CommandError, match="atomic = False"):
         migrate()
@@ -314,7 +316,7 @@ class OnlyDefault:
         return db == "default" or model_name != "product"
 
 
-def test_it_leaves_databases_alone_that_lack_the_table(products: Project, settings: Any) -> None:
+def test_backfill_skips_a_database_that_a_router_excludes(products: Project, settings: Any) -> None:
     settings.DATABASE_ROUTERS = [OnlyDefault()]
     products.add("shop", "0002_fill", [Backfill("Product", "slug", "x")], atomic=False)
     call_command("backfill", database="other")
@@ -323,7 +325,7 @@ def test_it_leaves_databases_alone_that_lack_the_table(products: Project, settin
 
 
 @pytest.mark.parametrize("options", [{}, {"value": 1, "from_row": slug}])
-def test_it_refuses_arguments_that_make_no_sense(options: dict[str, Any]) -> None:
+def test_backfill_needs_exactly_one_source_of_values(options: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match='"slug" needs'):
         Backfill("Product", "slug", **options)
 
@@ -377,7 +379,9 @@ def relevant(field: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(("field", "expected"), FIELDS)
-def test_operations_made_for_a_field(field: Any, expected: dict[str, Any]) -> None:
+def test_legacy_operations_relax_a_field_in_the_right_stage(
+    field: Any, expected: dict[str, Any]
+) -> None:
     add = old.get_pre_add_field_operation("Book", "pages", field)
     assert isinstance(add, django.AddField)
     assert (get_operation_stage(add), relevant(add.field)) == (PRE, expected)

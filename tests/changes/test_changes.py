@@ -223,7 +223,9 @@ def _few_apps(settings: Any) -> None:
 
 
 @pytest.mark.parametrize("change", SOME, ids=attrgetter("id"))
-def test_both_releases_live(change: Change, project: Project, database: None) -> None:
+def test_both_releases_work_during_a_rollout_and_its_undo(
+    change: Change, project: Project, database: None
+) -> None:
     deployment = Deployment(change, project)
     if change.refused:
         with pytest.raises(CommandError, match=change.refused):

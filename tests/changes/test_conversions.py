@@ -61,7 +61,7 @@ CENTS = [
 ]
 
 
-def test_cents(project: Project) -> None:
+def test_integer_becomes_a_decimal_while_both_releases_write(project: Project) -> None:
     both = Rollout(project, {"price": IntegerField()}, [{"price": 3}, {"price": 5}])
     both.develop(*CENTS)
     both.begin()
@@ -100,7 +100,7 @@ def test_cents(project: Project) -> None:
     assert values(both.old, "price") == [4, 6, 7, 1, 3, 8, 9, 1]
 
 
-def test_split_and_merge(project: Project) -> None:
+def test_field_is_split_in_two_and_merged_again(project: Project) -> None:
     space = Value(" ")
     words = {
         "first": Left("name", StrIndex("name", space) - 1),
@@ -138,7 +138,7 @@ def test_split_and_merge(project: Project) -> None:
 STATES = {1: "new", 2: "100% paid", 3: "it's \\ gone"}
 
 
-def test_case(project: Project) -> None:
+def test_case_expression_converts_numbers_to_text_and_back(project: Project) -> None:
     both = Rollout(project, {"status": IntegerField()}, [{"status": each} for each in STATES])
     texts = [When(status=number, then=Value(text)) for number, text in STATES.items()]
     numbers = [When(state=text, then=Value(number)) for number, text in STATES.items()]
@@ -162,7 +162,7 @@ def test_case(project: Project) -> None:
     both.end_undo()
 
 
-def test_unique_and_upserts(project: Project) -> None:
+def test_both_releases_upsert_by_their_own_unique_field(project: Project) -> None:
     """A unique field gets another unique one, by which both releases find their rows."""
     old = {"number": IntegerField(unique=True), "stock": IntegerField()}
     both = Rollout(project, old, [{"number": 1, "stock": 10}, {"number": 2, "stock": 20}])
@@ -203,7 +203,9 @@ def test_unique_and_upserts(project: Project) -> None:
 
 @pytest.mark.parametrize("is_old_null", [False, True])
 @pytest.mark.parametrize("is_new_null", [False, True])
-def test_nulls(project: Project, is_old_null: bool, is_new_null: bool) -> None:
+def test_no_release_reads_null_from_a_required_field(
+    project: Project, is_old_null: bool, is_new_null: bool
+) -> None:
     """No release reads a NULL from a column that it declares as required."""
     old_rows = [{"price": 0}, {"price": 3}, *([{"price": None}] if is_old_null else [])]
     both = Rollout(project, {"price": IntegerField(null=is_old_null)}, old_rows)
@@ -257,7 +259,7 @@ OTHERS: dict[str, list[list[m.operations.base.Operation]]] = {
 
 
 @pytest.mark.parametrize("name", OTHERS)
-def test_with_other_pull_requests(project: Project, name: str) -> None:
+def test_conversion_shares_a_rollout_with_other_pull_requests(project: Project, name: str) -> None:
     """They are deployed in the same rollout."""
     fields = {"price": IntegerField(), "size": IntegerField(default=2)}
     both = Rollout(project, fields, [{"price": 3}, {"price": 5}])
@@ -275,7 +277,7 @@ def test_with_other_pull_requests(project: Project, name: str) -> None:
     assert values(both.old, "price") == [3, 5, 7, 8]
 
 
-def test_key_of_two_columns(project: Project) -> None:
+def test_table_with_a_composite_primary_key_is_converted(project: Project) -> None:
     key = {"pk": CompositePrimaryKey("a", "b"), "a": IntegerField(), "b": IntegerField()}
     both = Rollout(project, key | {"price": IntegerField()}, [{"a": 1, "b": 2, "price": 3}])
     both.develop(*CENTS)
@@ -298,7 +300,7 @@ OWN_TRIGGER = {
 }
 
 
-def test_trigger_of_the_project(project: Project) -> None:
+def test_value_that_a_trigger_of_the_project_writes_is_converted(project: Project) -> None:
     """Its result is converted."""
     both = Rollout(project, {"price": IntegerField()}, [])
     with connection.cursor() as cursor:
@@ -309,7 +311,7 @@ def test_trigger_of_the_project(project: Project) -> None:
     assert values(both.new, "amount") == values(both.old, "price") == [7]
 
 
-def test_at_once(project: Project) -> None:
+def test_plain_migrate_applies_and_reverts_a_whole_conversion(project: Project) -> None:
     """Without --pre-deploy, one command does all of it, there and back."""
     both = Rollout(project, {"price": IntegerField()}, [{"price": 3}, {"price": 5}])
     both.develop(*CENTS)
@@ -320,7 +322,7 @@ def test_at_once(project: Project) -> None:
     assert values(both.old, "price") == [3, 5, 2]
 
 
-def test_killed_at_every_statement(project: Project) -> None:
+def test_killed_conversion_resumes_and_converts_no_row_twice(project: Project) -> None:
     """The next run goes on, and no row is computed twice."""
     rows = [{"price": number} for number in range(250)]
     both = Rollout(project, {"price": IntegerField()}, rows)
@@ -344,7 +346,7 @@ def test_killed_at_every_statement(project: Project) -> None:
     assert values(both.old, "price") == prices
 
 
-def test_other_migrations_of_the_table(project: Project) -> None:
+def test_sync_triggers_survive_other_migrations_of_the_table(project: Project) -> None:
     """On SQLite, Django copies the table for these, and would drop its triggers."""
     both = Rollout(project, {"price": IntegerField(), "size": IntegerField()}, [])
     both.old.create(price=3, size=1)
@@ -374,7 +376,9 @@ def test_other_migrations_of_the_table(project: Project) -> None:
         ),
     ],
 )
-def test_refused(project: Project, up: Any, why: str) -> None:
+def test_invalid_conversion_is_refused_before_anything_changes(
+    project: Project, up: Any, why: str
+) -> None:
     old = {"price": IntegerField(), "brand": ForeignKey("self", CASCADE, null=True)}
     old |= {"name": char(db_default="x"), "size": IntegerField(default=1)}
     both = Rollout(project, old, [])
@@ -395,7 +399,7 @@ def test_refused(project: Project, up: Any, why: str) -> None:
     assert snapshot() == both.before
 
 
-def test_row_that_cannot_be_converted(project: Project) -> None:
+def test_row_that_converts_to_null_is_named_and_can_be_fixed(project: Project) -> None:
     both = Rollout(project, {"size": char()}, [{"size": "12"}, {"size": "XL"}, {"size": "7"}])
     number = Cast(NullIf("size", Value("XL")), IntegerField())
     both.develop(
@@ -412,7 +416,7 @@ def test_row_that_cannot_be_converted(project: Project) -> None:
 
 
 @pytest.mark.skipif(connection.vendor == "sqlite", reason="It stores any value in any column.")
-def test_row_that_the_database_refuses(project: Project) -> None:
+def test_row_that_overflows_is_named_and_can_be_fixed(project: Project) -> None:
     both = Rollout(project, {"price": IntegerField()}, [{"price": 7}, {"price": 1_234_567}])
     both.develop(*CENTS)
     with pytest.raises(CommandError, match=r"Row 2 of shop_product .*(overflow|range)"):
@@ -424,7 +428,7 @@ def test_row_that_the_database_refuses(project: Project) -> None:
 
 
 @pytest.mark.skipif(connection.vendor != "postgresql", reason="Others have neither.")
-def test_copy_and_schema(project: Project) -> None:
+def test_rows_from_copy_are_converted_in_a_table_of_another_schema(project: Project) -> None:
     for alias in connections:
         with connections[alias].cursor() as cursor:
             cursor.execute('DROP SCHEMA IF EXISTS "My store" CASCADE; CREATE SCHEMA "My store"')
@@ -446,7 +450,7 @@ def test_copy_and_schema(project: Project) -> None:
     both.end_undo()
 
 
-def test_same_name(project: Project) -> None:
+def test_converted_field_can_keep_its_name(project: Project) -> None:
     """The field keeps its name, and gets another column."""
     both = Rollout(project, {"price": IntegerField()}, [{"price": 3}])
     both.develop(
@@ -481,7 +485,7 @@ def test_same_name(project: Project) -> None:
         (char(null=True), IntegerField(null=True), ["3", None, "7"], [3, None, 7]),
     ],
 )
-def test_makemigrations_writes_it(
+def test_makemigrations_writes_a_conversion_for_a_new_type_and_column(
     project: Project, old: Field, new: Field, rows: list[Any], converted: list[Any]
 ) -> None:
     """The field keeps its name, and gets another column for its new type."""
@@ -501,7 +505,7 @@ def test_makemigrations_writes_it(
         end()
 
 
-def test_field_that_adds_another(project: Project) -> None:
+def test_field_that_adds_a_companion_field_works_in_both_releases(project: Project) -> None:
     both = Rollout(project, {"size": IntegerField()}, [{"size": 1}])
     unit = Unit(max_length=20, default="EUR")
     both.develop(
@@ -515,7 +519,7 @@ def test_field_that_adds_another(project: Project) -> None:
     both.end()
 
 
-def test_values_that_are_written_into_triggers(project: Project) -> None:
+def test_date_and_boolean_literals_work_in_sync_triggers(project: Project) -> None:
     day, other = date(2000, 1, 1), date(2020, 2, 3)
     old = {"day": DateField(null=True), "fine": BooleanField(null=True)}
     both = Rollout(project, old, [{"day": None, "fine": None}, {"day": other, "fine": False}])

@@ -103,7 +103,7 @@ def test_each_release_has_its_own_names(
     old.create(number=77)
 
 
-def test_json(project: Project) -> None:
+def test_renamed_json_field_keeps_its_values_and_nulls(project: Project) -> None:
     """Django takes None for a value of JSON, not for a row that is yet to fill."""
     rows: list[Any] = [{"data": {"é": "' \\ \""}}, {"data": [1, None]}]
     both = Rollout(project, {"data": JSONField(null=True)}, [*rows, {"data": None}])
@@ -116,7 +116,9 @@ def test_json(project: Project) -> None:
     both.end()
 
 
-def test_rename_with_the_model(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_field_and_its_model_are_renamed_in_one_rollout(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
     both = Rollout(project, {"number": IntegerField()}, [{"number": 1}])
     both.develop(m.RenameField("product", "number", "code"))
@@ -137,7 +139,9 @@ def test_rename_with_the_model(project: Project, monkeypatch: pytest.MonkeyPatch
     both.end_undo()
 
 
-def test_rename_in_a_split_migration(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_both_names_work_if_the_migration_is_split(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
     before, after = (Index(fields=[name], name="by_it") for name in ("number", "code"))
     index = [m.RemoveIndex("product", "by_it"), m.AddIndex("product", after)]
@@ -158,7 +162,7 @@ def test_rename_in_a_split_migration(project: Project, monkeypatch: pytest.Monke
     both.end_undo()
 
 
-def test_killed_at_every_statement(project: Project) -> None:
+def test_killed_rename_resumes_at_every_statement(project: Project) -> None:
     """The next run goes on."""
     fields = {"number": IntegerField(unique=True), "parent": ForeignKey("self", CASCADE, null=True)}
     both = Rollout(project, fields, [{"number": 1}, {"number": 2, "parent_id": 1}])
@@ -186,7 +190,7 @@ def test_killed_at_every_statement(project: Project) -> None:
 
 
 @pytest.mark.skipif(connection.vendor == "sqlite", reason="It has one writer at a time.")
-def test_releases_write_meanwhile(project: Project) -> None:
+def test_releases_keep_writing_while_a_rename_is_applied_and_reverted(project: Project) -> None:
     fields = {"number": IntegerField(), "parent": ForeignKey("self", CASCADE, null=True)}
     both = Rollout(project, fields, [{"number": n} for n in range(300)])
     both.develop(*(RenameField("product", *names, stage=Stage.PRE_DEPLOY) for names in NAMES[::2]))

@@ -43,7 +43,7 @@ def test_requests_fail_only_with_plain_django(tmp_path: Path) -> None:
     check_nothing_left(tmp_path, demo.pid)
 
 
-def test_interrupted(tmp_path: Path) -> None:
+def test_interrupted_demo_leaves_nothing_behind(tmp_path: Path) -> None:
     with start(tmp_path) as demo:
         assert any("Release 1 starts" in line for line in demo.stdout or ())
         os.killpg(demo.pid, signal.SIGINT)

@@ -59,7 +59,9 @@ def deployed(tmp_path_factory: pytest.TempPathFactory, processes: ForkServer) ->
 
 @pytest.mark.skipif(VENDOR != "sqlite", reason="The shop uses SQLite.")
 @pytest.mark.parametrize("name", STORIES)
-def test_page(name: str, deployed: Path, tmp_path: Path, processes: ForkServer) -> None:
+def test_commands_of_a_page_print_what_it_shows(
+    name: str, deployed: Path, tmp_path: Path, processes: ForkServer
+) -> None:
     shop = Shop(deployed, tmp_path, processes)
     for language, caption, text in find_blocks(STORIES[name]):
         if language == "python":
@@ -80,7 +82,7 @@ def test_page(name: str, deployed: Path, tmp_path: Path, processes: ForkServer) 
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_names(page: Path) -> None:
+def test_settings_and_files_that_a_page_names_exist(page: Path) -> None:
     """Settings and files that a page names exist. Sphinx looks at the other links."""
     text = page.read_text()
     names = set(re.findall(r"\b(?:MIGRAT[A-Z]+|SYZYGY)_[A-Z_]+\b", text)) - {"SYZYGY_TEST_DB"}

@@ -24,7 +24,9 @@ class Customer(models.Model):
 """
 
 
-def test_linear_migrations(tmp_path: Path, processes: ForkServer) -> None:
+def test_django_linear_migrations_records_the_last_of_the_split_migrations(
+    tmp_path: Path, processes: ForkServer
+) -> None:
     require_module("django_linear_migrations")
     shop = Shop(ROOT / "docs" / "examples" / "shop", tmp_path, processes)
     apps = "INSTALLED_APPS = ['shop', 'syzygy', 'django_linear_migrations']"
@@ -128,7 +130,9 @@ APPS = [
 ]
 
 
-def test_fields_and_triggers(tmp_path: Path, processes: ForkServer, database: None) -> None:
+def test_third_party_fields_and_triggers_survive_a_rollout_and_its_undo(
+    tmp_path: Path, processes: ForkServer, database: None
+) -> None:
     for app in APPS:
         require_module(app)
     shop = Shop(ROOT / "docs" / "examples" / "shop", tmp_path, processes)

@@ -156,7 +156,9 @@ def copy_database(source: str, target: str) -> None:
         pytest.param("oscar", OSCAR_SETTINGS, id="oscar"),
     ],
 )
-def test_whole_history_on_a_new_database(module: str, settings_source: str, tmp_path: Path) -> None:
+def test_whole_history_gives_the_same_database_as_plain_django(
+    module: str, settings_source: str, tmp_path: Path
+) -> None:
     require_module(module)
     plain, with_syzygy = install_twice(tmp_path, settings_source)
 
@@ -167,7 +169,7 @@ def test_whole_history_on_a_new_database(module: str, settings_source: str, tmp_
     assert with_syzygy.rows() == plain.rows()
 
 
-def test_upgrade_from_wagtail_6_0_in_two_stages(tmp_path: Path) -> None:
+def test_wagtail_6_0_keeps_serving_during_its_upgrade(tmp_path: Path) -> None:
     require_module("wagtail")
     plain, with_syzygy = install_twice(tmp_path, WAGTAIL_SETTINGS)
     plain.run("tests.support.old_release", "install", *WAGTAIL_6_0)

@@ -29,7 +29,7 @@ def migration(name: str, *operations: Operation, **attributes: Any) -> m.Migrati
     return made
 
 
-def test_names() -> None:
+def test_stage_and_exceptions_keep_their_import_paths() -> None:
     assert constants.Stage is Stage
     assert issubclass(exceptions.AmbiguousStage, ValueError)
     assert issubclass(exceptions.AmbiguousPlan, ValueError)
@@ -83,7 +83,7 @@ def test_old_names_warn(path: str) -> None:
         ([], {"stage": "soon"}, "soon"),
     ],
 )
-def test_stage_of_a_migration(
+def test_stage_of_a_migration_follows_its_operations_or_its_declaration(
     operations: list[Operation], attributes: dict[str, Any], stage: Stage | str | None
 ) -> None:
     given = migration("0001", *operations, **attributes)
@@ -106,7 +106,9 @@ def test_stage_of_a_migration(
         ({"MIGRATION_STAGES_FALLBACK": {"tests.0001": POST}}, POST),
     ],
 )
-def test_stage_by_settings(settings: Any, settings_: dict[str, Any], stage: Stage) -> None:
+def test_settings_decide_the_stage_of_a_mixed_migration(
+    settings: Any, settings_: dict[str, Any], stage: Stage
+) -> None:
     for name, value in settings_.items():
         setattr(settings, name, value)
     assert plan.get_migration_stage(migration("0001", ADD, REMOVE)) is stage
@@ -121,7 +123,7 @@ def test_third_party_migrations_have_a_fallback(settings: Any) -> None:
         plan.get_migration_stage(ambiguous)
 
 
-def test_pre_deploy_plan() -> None:
+def test_pre_deploy_plan_leaves_out_postponed_migrations() -> None:
     add = migration("0001", ADD)
     remove = migration("0002", REMOVE, dependencies=[("tests", "0001")])
     later = migration("0003", ADD, dependencies=[("tests", "0002")])
@@ -148,7 +150,9 @@ def test_pre_deploy_plan() -> None:
         ([m.RenameField("m", "old", "new")], None),
     ],
 )
-def test_partition(operations: list[Operation], first: list[Operation] | None) -> None:
+def test_operations_are_partitioned_by_stage(
+    operations: list[Operation], first: list[Operation] | None
+) -> None:
     if first is None:
         with pytest.raises(exceptions.AmbiguousStage):
             plan.partition_operations(operations, "tests")
@@ -157,7 +161,7 @@ def test_partition(operations: list[Operation], first: list[Operation] | None) -
     assert plan.partition_operations(operations, "tests") == (first, rest)
 
 
-def test_hash() -> None:
+def test_plan_is_hashed_by_its_names_and_directions() -> None:
     steps = [(migration("0001"), False), (migration("0002"), True)]
     assert plan.hash_plan([]) == sha1(b"").hexdigest()
     assert plan.hash_plan(steps) == sha1(b"tests.0001:False;tests.0002:True").hexdigest()

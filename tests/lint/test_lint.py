@@ -113,7 +113,9 @@ def examples() -> list[Any]:
 
 
 @pytest.mark.parametrize(("code", "kind", "blocks"), examples())
-def test_examples(shop: Project, code: str, kind: str, blocks: list[str]) -> None:
+def test_bad_examples_are_reported_and_good_ones_are_not(
+    shop: Project, code: str, kind: str, blocks: list[str]
+) -> None:
     write(shop, *blocks)
     is_error = code in {
         "unsafe",
@@ -130,7 +132,7 @@ def test_examples(shop: Project, code: str, kind: str, blocks: list[str]) -> Non
         assert finding.count("\n") in {2, 3}
 
 
-def test_codes_of_the_rules() -> None:
+def test_each_unsafe_code_of_the_rules_is_in_the_catalog() -> None:
     """All that rules call unsafe can be explained and ignored."""
     folder = Path(syzygy.__file__).parent / "stages"
     source = (folder / "rules.py").read_text() + (folder / "decision.py").read_text()
@@ -139,7 +141,7 @@ def test_codes_of_the_rules() -> None:
     }
 
 
-def test_selection(shop: Project, database: None) -> None:
+def test_pending_migrations_are_checked_by_default(shop: Project, database: None) -> None:
     write(shop, "operations = []", RENAME)
     assert codes("--all", status=1) == {"rename-field"}
     # Nobody uses an empty database.
@@ -150,7 +152,7 @@ def test_selection(shop: Project, database: None) -> None:
     assert "0 migrations checked." in run()
 
 
-def test_since(shop: Project) -> None:
+def test_since_checks_uncommitted_files_unless_git_ignores_them(shop: Project) -> None:
     """Files that aren't committed are new, unless git ignores them."""
     write(shop, "operations = []", "operations = []")
     assert "2 migrations checked." in run("--since", "HEAD")
@@ -269,7 +271,7 @@ def as_squashed(text: str) -> str:
         ("default=0", False),
     ],
 )
-def test_one_default_for_all_nulls_of_a_unique_field(
+def test_one_default_for_all_nulls_of_a_unique_field_is_reported(
     shop: Project, options: str, is_reported: bool
 ) -> None:
     field = f"models.IntegerField({options})"
@@ -277,7 +279,7 @@ def test_one_default_for_all_nulls_of_a_unique_field(
     assert ("duplicate-default" in codes("--since", "HEAD")) is is_reported
 
 
-def test_duplicate_default_does_fail(shop: Project, database: None) -> None:
+def test_migration_with_a_duplicate_default_really_fails(shop: Project, database: None) -> None:
     call_command("migrate", "shop", verbosity=0)
     with connection.cursor() as cursor:
         cursor.execute("INSERT INTO shop_product (name, stock) VALUES ('a', 0), ('b', 0)")
@@ -289,7 +291,7 @@ def test_duplicate_default_does_fail(shop: Project, database: None) -> None:
     assert isinstance(error.value.__cause__, IntegrityError)
 
 
-def test_baseline(shop: Project, settings: Settings) -> None:
+def test_migrations_up_to_the_baseline_are_not_checked(shop: Project, settings: Settings) -> None:
     write(shop, RENAME, "operations = []")
     settings.MIGRATION_STAGES_BASELINE = {"shop": "0002_change"}
     assert "1 migration checked." in run("--all")
@@ -327,7 +329,9 @@ UPDATE = 'migrations.RunSQL("UPDATE shop_product SET name = 1", "")'
     ],
     ids=["stages", "sql", "twice", "separate", "own"],
 )
-def test_operations(shop: Project, operations: str, expected: list[str]) -> None:
+def test_operations_get_the_expected_findings(
+    shop: Project, operations: str, expected: list[str]
+) -> None:
     write(shop, f"atomic = False\noperations = [{operations}]")
     out = StringIO()
     with suppress(SystemExit):
@@ -335,7 +339,7 @@ def test_operations(shop: Project, operations: str, expected: list[str]) -> None
     assert [finding["check_name"] for finding in json.loads(out.getvalue())] == expected
 
 
-def test_markdown(shop: Project) -> None:
+def test_markdown_report_has_the_stage_and_the_locks_of_each_migration(shop: Project) -> None:
     """Reviewers see what a pull request does to production."""
     remove = 'operations = [migrations.RemoveField("product", "stock")]'
     write(shop, RENAME, remove, f"operations = [{UPDATE}]", "operations = []")
@@ -351,7 +355,7 @@ def test_markdown(shop: Project) -> None:
     assert text.endswith("4 migrations checked.\n1 error, 1 warning.\n```\n")
 
 
-def test_conversion(shop: Project, database: None) -> None:
+def test_conversion_is_reported_as_split_and_batched(shop: Project, database: None) -> None:
     call_command("migrate", "shop", verbosity=0)
     add = 'migrations.AddField("product", "size", models.IntegerField(default=0))'
     convert = 'ConvertFields("product", {"size": models.F("stock")}, {"stock": models.F("size")})'
@@ -363,7 +367,7 @@ def test_conversion(shop: Project, database: None) -> None:
     call_command("migrate", "shop", "--pre-deploy", verbosity=0)  # It looks at the whole file.
 
 
-def test_filled_in_between(shop: Project) -> None:
+def test_required_field_is_accepted_after_a_backfill(shop: Project) -> None:
     change = 'operations = [migrations.{}("product", "size", models.IntegerField({}))]'
     fill = 'atomic = False\noperations = [Backfill("product", "size", value=0)]'
     write(shop, change.format("AddField", "null=True"), fill, change.format("AlterField", ""))
@@ -377,7 +381,7 @@ def test_codes_that_are_compared_belong_to_a_rule() -> None:
     assert known | own >= catalog.ALWAYS_BREAKING_RULES | blocking | FORBIDS
 
 
-def test_order(shop: Project) -> None:
+def test_migrations_in_an_unsafe_order_are_reported(shop: Project) -> None:
     """Each is safe by itself, but not in this order."""
     remove = 'operations = [migrations.RemoveField("product", "stock")]'
     write(shop, remove, 'operations = [migrations.RunSQL("CREATE VIEW a", "DROP VIEW a")]')
@@ -386,7 +390,9 @@ def test_order(shop: Project) -> None:
 
 
 @pytest.mark.skipif(connection.vendor != "postgresql", reason="others build indexes online")
-def test_small_table(shop: Project, database: None, settings: Settings) -> None:
+def test_long_lock_is_reported_only_for_a_large_table_without_online_ddl(
+    shop: Project, database: None, settings: Settings
+) -> None:
     settings.MIGRATION_ONLINE_DDL = False
     call_command("migrate", "shop", verbosity=0)
     write(shop, ADD_INDEX)
@@ -415,7 +421,7 @@ def test_small_table(shop: Project, database: None, settings: Settings) -> None:
     assert "long-lock" in codes()
 
 
-def test_ignoring(shop: Project) -> None:
+def test_ignore_comment_applies_to_its_operation_or_to_the_whole_migration(shop: Project) -> None:
     rename = 'migrations.RenameField("product", "{}", "{}"),{}'
     comment = "  # syzygy: ignore[rename-field, alter-type] Nobody uses it."
     one, two = rename.format("name", "title", comment), rename.format("stock", "rest", "")
@@ -427,7 +433,9 @@ def test_ignoring(shop: Project) -> None:
     assert codes("--all") == set()
 
 
-def test_formats(shop: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_github_and_gitlab_reports_give_the_file_and_the_line(
+    shop: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
     write(shop, RENAME)
     monkeypatch.setenv("GITHUB_WORKSPACE", str(shop.folder.parent))
     path = shop.path("shop", "0002_change").relative_to(shop.folder.parent).as_posix()
@@ -453,7 +461,9 @@ def test_formats(shop: Project, monkeypatch: pytest.MonkeyPatch) -> None:
         (["--since", "HEAD:tests"], '--since: there is no commit "HEAD:tests".'),
     ],
 )
-def test_bad_input(shop: Project, arguments: list[str], message: str) -> None:
+def test_bad_input_gives_one_line_and_exit_code_2(
+    shop: Project, arguments: list[str], message: str
+) -> None:
     with pytest.raises(CommandError) as error:
         call_command("check_migrations", *arguments)
     assert str(error.value).startswith(message)
@@ -462,12 +472,14 @@ def test_bad_input(shop: Project, arguments: list[str], message: str) -> None:
 
 
 @pytest.mark.parametrize("option", ["--format", "--database"])
-def test_unknown_names(option: str) -> None:
+def test_unknown_format_or_database_is_refused(option: str) -> None:
     with pytest.raises(CommandError, match="invalid choice: 'nonsense'"):
         call_command("check_migrations", option, "nonsense")
 
 
-def test_no_database(shop: Project, database: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreachable_database_is_an_error_that_names_the_alternatives(
+    shop: Project, database: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     connection.close()
     monkeypatch.setitem(connection.settings_dict, "NAME", "no/where")
     with pytest.raises(CommandError, match='read the database "default": ') as error:
@@ -476,7 +488,7 @@ def test_no_database(shop: Project, database: None, monkeypatch: pytest.MonkeyPa
     assert str(error.value).endswith("without a database, use --since or --all.")
 
 
-def test_explain() -> None:
+def test_each_code_has_an_explanation_in_plain_text() -> None:
     assert run("--explain", "irreversible").startswith("The migration can't be reverted")
     for code in [*CHECKS, *UNSAFE]:
         report = run("--explain", code)
@@ -486,7 +498,9 @@ def test_explain() -> None:
     assert "squashed" in run("--explain", "edited-migration")
 
 
-def test_migrate(shop: Project, database: None) -> None:
+def test_pre_deploy_refuses_a_migration_with_an_error_unless_it_is_ignored(
+    shop: Project, database: None
+) -> None:
     """What is an error here, is refused there."""
     call_command("migrate", "shop", verbosity=0)
     remove = 'operations = [migrations.RemoveField("product", "name")]'

@@ -39,7 +39,7 @@ def commit(project: Project, message: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_commits(repository: Project) -> None:
+def test_hook_refuses_an_unsafe_migration_unless_the_message_allows_it(repository: Project) -> None:
     call_command("insert_git_hooks")
     assert commit(repository, "The first commit").returncode == 0
     repository.add("shop", "0002_rename", [UNSAFE])
@@ -53,7 +53,7 @@ def test_commits(repository: Project) -> None:
     assert commit(repository, "Add").returncode == 0
 
 
-def test_merge(repository: Project) -> None:
+def test_hook_does_not_check_a_merge_again(repository: Project) -> None:
     """It brings what was checked, or allowed, when it was committed."""
     commit(repository, "The first commit")
     subprocess.run(["git", "checkout", "--quiet", "-b", "branch"], check=True)
@@ -65,7 +65,7 @@ def test_merge(repository: Project) -> None:
     subprocess.run(merge, check=True, env=repository.environment())
 
 
-def test_below_the_top(repository: Project) -> None:
+def test_hook_works_in_a_subdirectory_and_in_another_worktree(repository: Project) -> None:
     """A project in a folder of its repository, and a work tree that shares the hooks."""
     commit(repository, "The first commit")
     call_command("insert_git_hooks")
@@ -79,7 +79,9 @@ def test_below_the_top(repository: Project) -> None:
 
 
 @pytest.mark.parametrize("before", [None, '#!/bin/bash -e\nexec other-hook "$@"\n'])
-def test_keeps_the_hook(repository: Project, before: str | None) -> None:
+def test_existing_hook_is_kept_and_extended_only_once(
+    repository: Project, before: str | None
+) -> None:
     hook = Path(".git/hooks/commit-msg")
     if before:
         hook.write_text(before)
@@ -91,7 +93,7 @@ def test_keeps_the_hook(repository: Project, before: str | None) -> None:
     assert hook.read_text() == once
 
 
-def test_not_possible(
+def test_hook_that_cannot_be_installed_is_a_clear_error(
     repository: Project, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hook = Path(".git/hooks/commit-msg")

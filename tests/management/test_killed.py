@@ -136,7 +136,9 @@ def test_each_kind_of_operation_is_completed(project: Project, database: None) -
 
 
 @pytest.mark.parametrize("kind", [IntegerField, BigIntegerField])  # One statement, and two.
-def test_refused_and_then_changed(project: Project, database: None, kind: Any) -> None:
+def test_failed_statement_is_retried_although_the_table_has_changed(
+    project: Project, database: None, kind: Any
+) -> None:
     """What the server has refused isn't taken for done, though the table is another one by then."""
     state = develop(project, ProjectState(), {"Product.number": IntegerField(), "Product": {}})
     migrate()
@@ -154,7 +156,7 @@ def test_refused_and_then_changed(project: Project, database: None, kind: Any) -
         rows.create(number=1)
 
 
-def test_killed_at_every_statement(project: Project, database: None) -> None:
+def test_killed_migrate_resumes_at_every_statement(project: Project, database: None) -> None:
     state = develop(project, ProjectState(), OLD)
     for alias in connections:
         migrate("--database", alias)

@@ -257,7 +257,7 @@ def test_another_app_may_be_left_for_later(project: Project, develop: Callable[.
         pytest.param({**ITEM, "Item": {"db_table": "shop_product"}}, id="model"),
     ],
 )
-def test_those_lines_leave_the_database_as_it_is(
+def test_suggested_lines_leave_the_database_as_it_is(
     project: Project, develop: Callable[..., str], after: Models
 ) -> None:
     develop({"Product.name": char()}, after)
@@ -340,7 +340,7 @@ def test_without_a_terminal_nobody_is_asked(project: Project, tmp_path: Any) -> 
     assert third.returncode == 1
 
 
-def test_disabled_it_is_django(
+def test_disable_syzygy_uses_the_autodetector_of_django(
     project: Project, develop: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     develop(SIZE, {"Product.name": char()})
@@ -350,7 +350,9 @@ def test_disabled_it_is_django(
     assert len(written(project)) == 3
 
 
-def test_update(project: Project, develop: Callable[..., str]) -> None:
+def test_update_option_extends_the_last_migration(
+    project: Project, develop: Callable[..., str]
+) -> None:
     develop(SIZE, {"Product.name": char()})
     more = changed(ProjectState(), {**SIZE, "Product.name": char(), "Product.note": char()})
     make(project, more, "--update")

@@ -89,7 +89,9 @@ def without_steps(plan: str) -> list[str]:
     return re.sub(r"Steps:\n(  .*\n)+", "", plan).splitlines()
 
 
-def test_plan(shop: Project, capsys: pytest.CaptureFixture[str]) -> None:
+def test_plan_shows_the_stages_and_what_is_postponed(
+    shop: Project, capsys: pytest.CaptureFixture[str]
+) -> None:
     migrate("shop", PRE, plan=True, verbosity=1)
     assert without_steps(capsys.readouterr().out) == [
         "Planned operations:",
@@ -114,7 +116,9 @@ def test_plan(shop: Project, capsys: pytest.CaptureFixture[str]) -> None:
     ]
 
 
-def test_rows_that_break_what_waits(shop: Project, capsys: pytest.CaptureFixture[str]) -> None:
+def test_rows_that_violate_a_postponed_constraint_are_counted(
+    shop: Project, capsys: pytest.CaptureFixture[str]
+) -> None:
     for name in (None, None, "it's 1 %", "it's 1 %", "other"):
         insert(name=name, old="")
     check = CheckConstraint(condition=~Q(name="other"), name="no_other")
@@ -140,7 +144,7 @@ def test_rows_that_break_what_waits(shop: Project, capsys: pytest.CaptureFixture
 
 
 @pytest.mark.skipif(connection.vendor == "sqlite", reason="It has no limit for a statement.")
-def test_a_table_that_is_too_big_to_look_for_such_rows(
+def test_large_table_gets_a_query_instead_of_a_count_of_violations(
     shop: Project, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     insert(name="it's 1 %", old="")
@@ -163,7 +167,9 @@ def test_a_table_that_is_too_big_to_look_for_such_rows(
 @pytest.mark.parametrize(
     ("done", "is_pending"), [([], True), ([PRE], False), ([PRE, None], False)], ids=str
 )
-def test_check(shop: Project, done: list[str | None], is_pending: bool) -> None:
+def test_check_fails_only_while_pre_deploy_migrations_are_pending(
+    shop: Project, done: list[str | None], is_pending: bool
+) -> None:
     for stage in done:
         migrate("shop", *filter(None, [stage]))
     if is_pending:
@@ -192,7 +198,7 @@ class OnlyDefault:
         return db == "default"
 
 
-def test_tables_of_another_database(
+def test_tables_that_a_router_excludes_are_not_queried(
     shop: Project, settings: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Nobody asks for them, and what is said about undoing it names the database."""
@@ -215,7 +221,7 @@ def test_tables_of_another_database(
     assert re.search("the rest: migrate --undo .* --database other", capsys.readouterr().out)
 
 
-def test_options_of_django(shop: Project) -> None:
+def test_fake_syncdb_and_prune_options_of_django_still_work(shop: Project) -> None:
     migrate("shop", PRE, fake=True, verbosity=1)
     assert applied() == ["0001", "0003"]
     migrate("shop", "zero", fake=True)
@@ -228,7 +234,9 @@ def test_options_of_django(shop: Project) -> None:
     assert applied("other") == ["0001", "0002"]
 
 
-def test_in_the_transaction_of_a_test(project: Project, database: None) -> None:
+def test_migrate_does_not_commit_the_transaction_of_a_test(
+    project: Project, database: None
+) -> None:
     """Its rows go in the end, also on MySQL."""
     fields = [("id", BigAutoField(primary_key=True)), ("name", char())]
     project.add("shop", "0001_initial", [m.CreateModel("Product", fields)])
@@ -250,14 +258,14 @@ def test_an_empty_database_gets_all_at_once(shop: Project) -> None:
     assert applied("other") == ["0001", "0002", "0003"]
 
 
-def test_as_a_function(shop: Project) -> None:
+def test_call_command_accepts_stage_and_quorum_as_keywords(shop: Project) -> None:
     migrate("shop", stage=Stage.PRE_DEPLOY, quorum=1, quorum_timeout=10)
     assert applied() == ["0001", "0003"]
     migrate("shop")
     assert applied() == ["0001", "0002", "0003"]
 
 
-def test_other_commands_between_the_stages(
+def test_other_commands_work_between_the_stages(
     shop: Project, capsys: pytest.CaptureFixture[str]
 ) -> None:
     migrate("shop", PRE)
@@ -341,7 +349,7 @@ def test_an_older_release_changes_no_column(
         (m.AddField("Product", "size", IntegerField(null=True)), ""),
     ],
 )
-def test_code_that_was_reverted_without_the_database(
+def test_reverted_code_is_refused_only_if_it_cannot_use_the_schema(
     project: Project, database: None, change: Any, complaint: str
 ) -> None:
     fields = [("id", BigAutoField(primary_key=True)), ("old", char())]
@@ -356,7 +364,9 @@ def test_code_that_was_reverted_without_the_database(
     migrate()  # Pods of the old release may do so at their start.
 
 
-def test_code_whose_migrations_were_squashed(project: Project, database: None) -> None:
+def test_code_with_squashed_migrations_is_not_taken_for_an_older_release(
+    project: Project, database: None
+) -> None:
     """It isn't older than the database. Here a trigger may fill what the models lack."""
     table = "CREATE TABLE shop_product (id integer PRIMARY KEY, number integer NOT NULL)"
     model = m.CreateModel("Product", [("id", BigAutoField(primary_key=True))])
@@ -477,7 +487,7 @@ def test_a_mixed_migration_of_a_third_party_runs_in_two_parts(
         ),
     ],
 )
-def test_refused_before_anything_is_applied(
+def test_unsafe_plan_is_refused_before_anything_is_applied(
     shop: Project, operations: list[Any], message: str
 ) -> None:
     for number, operation in enumerate(operations, 4):
@@ -511,7 +521,9 @@ def test_undo_asks_at_a_terminal(shop: Project, monkeypatch: pytest.MonkeyPatch)
     assert applied() == ["0001"]
 
 
-def test_undo(shop: Project, capsys: pytest.CaptureFixture[str]) -> None:
+def test_undo_reverts_the_migrations_since_a_time_or_says_why_it_cannot(
+    shop: Project, capsys: pytest.CaptureFixture[str]
+) -> None:
     start = str(timezone.localtime().replace(tzinfo=None))  # In the time zone of the project.
     shop.add("shop", "0004_sql", [m.RunSQL("SELECT 1")])
     migrate()
@@ -559,7 +571,7 @@ def test_a_history_with_a_gap_is_refused(shop: Project) -> None:
         migrate("shop")
 
 
-def test_a_column_that_its_rows_keep_loose(
+def test_column_stays_relaxed_while_rows_violate_its_foreign_key(
     project: Project, database: None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The new release deletes what rows refer to by a field that only the old one knows."""
@@ -630,7 +642,7 @@ def test_bad_input_is_one_line(shop: Project, arguments: list[str], message: str
     assert "Traceback" not in done.stderr
 
 
-def test_conflicting_files(shop: Project) -> None:
+def test_conflicting_migrations_are_an_error(shop: Project) -> None:
     shop.write("shop", "0003_other", shop.path("shop", "0003_add").read_text())
     done = shop.run("migrate", PRE)
     assert (done.returncode, "multiple leaf nodes" in done.stderr) == (1, True)
@@ -664,7 +676,7 @@ def test_bad_files_are_one_line(shop: Project, text: str, command: str) -> None:
     assert "\n" not in str(caught.value)
 
 
-def test_a_database_that_refuses(shop: Project) -> None:
+def test_database_error_names_the_operation_without_a_traceback(shop: Project) -> None:
     """The message has the operation, the server's words, and how to find the rows."""
     migrate("shop")
     for _ in range(2):
@@ -678,7 +690,7 @@ def test_a_database_that_refuses(shop: Project) -> None:
     assert "Traceback" in shop.run("migrate", "--traceback").stderr
 
 
-def test_database_that_is_down(shop: Project) -> None:
+def test_unreachable_database_is_an_error_of_one_line(shop: Project) -> None:
     done = shop.run("migrate", PRE, SYZYGY_TEST_PREFIX="nowhere/nothing")
     assert (done.returncode, done.stderr.count("\n")) == (1, 1), done.stderr
     assert "The database refused: " in done.stderr
@@ -698,7 +710,7 @@ def test_code_waits_with_the_constraint_that_it_prepares_for(shop: Project) -> N
     assert applied() == ["0001", "0002", "0004"]
 
 
-def test_undo_a_squashed_migration_of_which_a_part_is_older(shop: Project) -> None:
+def test_undo_refuses_a_squashed_migration_of_which_a_part_is_older(shop: Project) -> None:
     migrate("shop", "0002")
     start = timezone.now().isoformat()
     replaces, parents = [("shop", "0002_remove"), ("shop", "0003_add")], [("shop", "0001_initial")]

@@ -263,7 +263,7 @@ def test_schema_is_that_of_django(name: str, shop: Project) -> None:
 
 
 @postgresql
-def test_type_and_not_null_without_interruption(shop: Project) -> None:
+def test_type_and_not_null_change_together_as_with_django(shop: Project) -> None:
     shop.add("shop", "0002_change", CHANGES["type-and-not-null"])
     migrate()
     assert schema() == schema_of_django()
@@ -291,7 +291,9 @@ def test_each_release_has_its_own_name(shop: Project, monkeypatch: pytest.Monkey
 
 
 @postgresql
-def test_statements_that_are_prepared(shop: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_online_ddl_works_with_prepared_statements(
+    shop: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
     options = {"server_side_binding": True, "prepare_threshold": 0}
     monkeypatch.setitem(connection.settings_dict, "OPTIONS", options)
     connection.close()
@@ -324,7 +326,9 @@ class Output(StringIO):
 
 
 @pytest.mark.parametrize("role", ["", pytest.param("pg_signal_backend", marks=postgresql)])
-def test_gives_way(role: str, shop: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_migration_retries_after_a_lock_timeout_and_names_the_blocker(
+    role: str, shop: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Somebody writes to the table. The constraint comes last, when Django ends its transaction."""
     shop.add(
         "shop",
@@ -352,7 +356,7 @@ def test_gives_way(role: str, shop: Project, monkeypatch: pytest.MonkeyPatch) ->
     assert run("SELECT count(*) FROM django_migrations WHERE name = '0002_line'") == (1,)
 
 
-def test_limit_of_waits_is_reset(shop: Project) -> None:
+def test_lock_timeout_is_reset(shop: Project) -> None:
     """Neither the rest of the migration nor whoever uses the connection next has it."""
     limit = "@@lock_wait_timeout"
     if VENDOR == "postgresql":
@@ -364,7 +368,9 @@ def test_limit_of_waits_is_reset(shop: Project) -> None:
     assert run("SELECT max(id) FROM shop_brand") == expected == run(f"SELECT {limit}")
 
 
-def test_gives_up(shop: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_migration_gives_up_waiting_for_a_lock_and_can_run_again(
+    shop: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("syzygy.backends.timeouts.GIVE_UP_AFTER", 0)
     shop.add("shop", "0002_size", [m.AddField("Order", "size", IntegerField(null=True))])
     other = connection.copy()
@@ -419,7 +425,7 @@ def test_long_locks_are_named(shop: Project, capsys: pytest.CaptureFixture[str])
 
 
 @postgresql
-def test_rows_that_are_in_the_way(shop: Project) -> None:
+def test_violated_constraint_is_named_and_leaves_nothing_behind(shop: Project) -> None:
     """The message tells the name of the constraint, and nothing is left over."""
     run("UPDATE shop_order SET number = 1 WHERE number = 2")
     shop.add("shop", "0002_unique", CHANGES["unique-deferrable"])
@@ -442,7 +448,9 @@ def full_disk() -> Iterator[None]:
 
 
 @postgresql
-def test_given_up(shop: Project, capsys: pytest.CaptureFixture[str]) -> None:
+def test_shadow_column_of_a_deleted_migration_stays_until_a_target_is_named(
+    shop: Project, capsys: pytest.CaptureFixture[str]
+) -> None:
     """What a full disk has interrupted stays for the next run, until somebody says that it goes."""
     before = schema()
     shop.add("shop", "0002_change", [m.AlterField("Order", "number", BigIntegerField())])
@@ -457,7 +465,7 @@ def test_given_up(shop: Project, capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @postgresql
-def test_given_up_for_another_change(shop: Project) -> None:
+def test_abandoned_shadow_column_does_not_break_a_later_rename(shop: Project) -> None:
     """A trigger that knows the old name of a column would make each INSERT fail."""
     shop.add("shop", "0002_change", CHANGES["type-of-columns"])
     with full_disk():
@@ -471,7 +479,7 @@ def test_given_up_for_another_change(shop: Project) -> None:
 
 
 @postgresql
-def test_type_of_a_renamed_column_under_an_open_connection(shop: Project) -> None:
+def test_open_connection_can_insert_after_a_renamed_column_changes_its_type(shop: Project) -> None:
     """PostgreSQL has prepared the trigger there for the old type, and would refuse each INSERT."""
     insert = "INSERT INTO shop_order (number, price, weight) VALUES (1, 1, 1)"
     rename = RenameField("Order", "weight", "mass", Stage.PRE_DEPLOY)
@@ -485,7 +493,7 @@ def test_type_of_a_renamed_column_under_an_open_connection(shop: Project) -> Non
 
 
 @postgresql
-def test_type_in_another_schema(shop: Project) -> None:
+def test_type_of_a_column_in_another_schema_is_changed(shop: Project) -> None:
     """Nobody finds the table by its name, so that its columns are altered without a look."""
     run("CREATE SCHEMA far")
     options = {"db_table": 'far"."away'}
@@ -500,7 +508,7 @@ def test_type_in_another_schema(shop: Project) -> None:
 
 
 @postgresql
-def test_given_up_for_another_field(shop: Project) -> None:
+def test_column_of_an_abandoned_migration_does_not_block_a_field_of_its_name(shop: Project) -> None:
     """The column that the first attempt has added is in the way."""
     shop.add("shop", "0002_change", CHANGES["field-unique"])
     with full_disk():
@@ -519,7 +527,7 @@ def test_given_up_for_another_field(shop: Project) -> None:
         ("DROP DEFAULT", [("note", "text"), ("text", "remark")], "it is renamed twice"),
     ],
 )
-def test_refused_names(
+def test_nothing_is_renamed_if_one_column_cannot_have_two_names(
     shop: Project, monkeypatch: pytest.MonkeyPatch, change: str, names: Any, refusal: str
 ) -> None:
     """If one of two columns can't have two names, neither has, and nothing is applied."""
@@ -534,7 +542,9 @@ def test_refused_names(
 
 
 @postgresql
-def test_column_with_an_old_name(shop: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_field_can_take_the_old_name_of_a_renamed_one(
+    shop: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
     again = m.AddField("Order", "number", IntegerField(null=True))
     shop.add("shop", "0002_again", [m.RenameField("Order", "number", "amount"), again])
@@ -553,7 +563,7 @@ def test_obstacles_are_named(shop: Project, capsys: pytest.CaptureFixture[str]) 
 
 
 @postgresql
-def test_killed_while_a_foreign_key_comes_back(shop: Project) -> None:
+def test_killed_restoration_of_a_foreign_key_is_resumed(shop: Project) -> None:
     """What the first run has built isn't taken for the constraint that it stands for."""
 
     def kill(sql: str) -> None:
@@ -572,7 +582,9 @@ def test_killed_while_a_foreign_key_comes_back(shop: Project) -> None:
 
 @postgresql
 @pytest.mark.parametrize("change", ["same", "another"])
-def test_killed_while_it_builds_an_index(shop: Project, change: str) -> None:
+def test_killed_index_build_leaves_no_invalid_index_after_the_next_run(
+    shop: Project, change: str
+) -> None:
     shop.add("shop", "0002_change", CHANGES["unique"])
     other = connection.copy()
     with closing(other), other.cursor() as cursor:
@@ -602,7 +614,9 @@ def test_killed_while_it_builds_an_index(shop: Project, change: str) -> None:
         "DROP DATABASE IF EXISTS syzygy_nobody",
     ],
 )
-def test_sql_that_needs_no_transaction(sql: str, shop: Project) -> None:
+def test_sql_that_cannot_run_in_a_transaction_is_not_wrapped_in_one(
+    sql: str, shop: Project
+) -> None:
     """It can't run in one, so nothing may be wrapped around it."""
     shop.add("shop", "0002_sql", [m.RunSQL(sql)], atomic=False)
     migrate()

@@ -48,7 +48,7 @@ def serve(*releases: Any) -> bool:
 
 
 @pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite counts no queries.")
-def test_waits_for_the_old_release(rollout: Rollout) -> None:
+def test_migrate_waits_until_the_old_release_stops_using_a_column(rollout: Rollout) -> None:
     need_counts()
     project, log = rollout.project, rollout.project.folder / "log"
     environment = project.environment()
@@ -61,7 +61,9 @@ def test_waits_for_the_old_release(rollout: Rollout) -> None:
 
 
 @pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite counts no queries.")
-def test_waits_in_vain(rollout: Rollout, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_migrate_drops_nothing_if_the_wait_times_out(
+    rollout: Rollout, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("time.sleep", lambda seconds: serve(rollout.old))
     need_counts()
     serve(rollout.old)
@@ -103,7 +105,9 @@ def test_quotes_the_part_of_a_long_query_that_has_the_column(
         migrate("--wait", "0.1")
 
 
-def test_a_server_that_does_not_count(rollout: Rollout, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_migrate_does_not_wait_without_query_statistics(
+    rollout: Rollout, monkeypatch: pytest.MonkeyPatch
+) -> None:
     if connection.vendor == "mysql" and is_counted():
         pytest.skip("This one does.")
     monkeypatch.setattr("syzygy.planning.usage.POLL_SECONDS", "Nobody waits.")
@@ -162,7 +166,7 @@ def test_a_server_that_does_not_count(rollout: Rollout, monkeypatch: pytest.Monk
         ("SELECT `shop_old` . `id` , `shop_old` . `name` ,", "shop_old"),
     ],
 )
-def test_what_a_query_needs(query: str, need: str) -> None:
+def test_columns_tables_and_defaults_are_recognized_in_a_query(query: str, need: str) -> None:
     gone = {("shop_book", "code"), ("shop_book", "date"), ("shop_old", "")}
     needed = find_used_names(query, gone) | find_used_defaults(query, {("shop_book", "size")})
     assert ".".join(min(needed, default=())).strip(".") == need
@@ -197,7 +201,7 @@ RENAMED = "product.note (product.text)" if connection.vendor == "sqlite" else "p
         ([m.AddIndex("product", Index(fields=["note"], name="by_note"))], "", ""),
     ],
 )
-def test_what_goes(
+def test_migrate_waits_for_exactly_what_each_operation_drops(
     project: Project, monkeypatch: pytest.MonkeyPatch, operations: Any, forward: str, back: str
 ) -> None:
     found: list[str] = []

@@ -88,16 +88,16 @@ def check_quorum(clusters: Clusters, settings: dict[str, Any], size: int = 2) ->
     assert len(clusters.runs) == 1
 
 
-def test_ten(clusters: Clusters, redis: dict[str, Any]) -> None:
+def test_ten_clusters_reach_a_quorum(clusters: Clusters, redis: dict[str, Any]) -> None:
     check_quorum(clusters, redis, 10)
 
 
-def test_django_redis(clusters: Clusters, redis_port: int) -> None:
+def test_quorum_works_with_django_redis(clusters: Clusters, redis_port: int) -> None:
     location = f"redis://127.0.0.1:{redis_port}/1"
     check_quorum(clusters, meet("django_redis.cache.RedisCache", location))
 
 
-def test_memcached_that_is_restarted(clusters: Clusters) -> None:
+def test_quorum_survives_a_restart_of_memcached(clusters: Clusters) -> None:
     port = free_port()
     settings = meet("django.core.cache.backends.memcached.PyMemcacheCache", f"127.0.0.1:{port}")
     with server(port, *MEMCACHED, str(port)):
@@ -113,14 +113,14 @@ def test_memcached_that_is_restarted(clusters: Clusters) -> None:
     assert len(clusters.runs) == 1
 
 
-def test_table_of_a_database(clusters: Clusters, settings: Any) -> None:
+def test_quorum_works_with_the_database_cache(clusters: Clusters, settings: Any) -> None:
     shared = meet("django.core.cache.backends.db.DatabaseCache", "quorum")
     settings.CACHES = shared["CACHES"]
     call_command("createcachetable")
     check_quorum(clusters, shared)
 
 
-def test_one_that_is_restarted_counts_once(clusters: Clusters, redis: dict[str, Any]) -> None:
+def test_restarted_cluster_counts_once(clusters: Clusters, redis: dict[str, Any]) -> None:
     first, second = clusters.start(THREE, **redis), clusters.start(THREE, **redis)
     first.says(f"process {second.pid}")
     second.kill()
@@ -131,7 +131,9 @@ def test_one_that_is_restarted_counts_once(clusters: Clusters, redis: dict[str, 
     assert end([clusters.start(THREE, **redis), first, second]) == [0, 0, 0]
 
 
-def test_one_that_is_killed_while_it_migrates(clusters: Clusters, redis: dict[str, Any]) -> None:
+def test_another_cluster_takes_over_if_the_migrating_one_is_killed(
+    clusters: Clusters, redis: dict[str, Any]
+) -> None:
     hold = clusters.mark("hold")
     processes = [clusters.start(THREE, **redis) for _ in range(3)]
     wait_until(lambda: clusters.runs)
@@ -149,7 +151,9 @@ def test_one_that_is_killed_while_it_migrates(clusters: Clusters, redis: dict[st
     assert len(clusters.runs) == 2
 
 
-def test_migration_that_fails(clusters: Clusters, redis: dict[str, Any]) -> None:
+def test_failed_migration_is_reported_by_every_cluster(
+    clusters: Clusters, redis: dict[str, Any]
+) -> None:
     fail = clusters.mark("fail")
     processes = [clusters.start(THREE, **redis) for _ in range(3)]
     assert end(processes) == [4, 4, 4]
@@ -164,14 +168,18 @@ def test_migration_that_fails(clusters: Clusters, redis: dict[str, Any]) -> None
     assert end([clusters.start(THREE, **redis) for _ in range(3)]) == [0, 0, 0]
 
 
-def test_too_many_and_too_late(clusters: Clusters, redis: dict[str, Any]) -> None:
+def test_extra_and_late_clusters_succeed_without_migrating_again(
+    clusters: Clusters, redis: dict[str, Any]
+) -> None:
     processes = [clusters.start("--quorum=2", **redis) for _ in range(3)]
     assert end(processes) == [0, 0, 0]
     assert clusters.start("--quorum=2", **redis).end() == 0
     assert len(clusters.runs) == 1
 
 
-def test_too_few(clusters: Clusters, redis: dict[str, Any]) -> None:
+def test_timeout_names_the_clusters_that_have_joined(
+    clusters: Clusters, redis: dict[str, Any]
+) -> None:
     first = clusters.start(THREE, **redis)
     first.says("Waiting for a quorum")
     second = clusters.start(THREE, "--quorum-timeout=1", **redis)
@@ -181,7 +189,9 @@ def test_too_few(clusters: Clusters, redis: dict[str, Any]) -> None:
     assert f"process {first.pid}" in line
 
 
-def test_one_that_is_stopped(clusters: Clusters, redis: dict[str, Any]) -> None:
+def test_waiting_cluster_stops_cleanly_on_sigterm(
+    clusters: Clusters, redis: dict[str, Any]
+) -> None:
     process = clusters.start(THREE, **redis)
     process.says("Waiting for a quorum")
     assert process.interrupt(signal.SIGTERM) == "\nInterrupted. You can run the command again.\n"
@@ -203,7 +213,7 @@ def local(settings: Any) -> Any:
     return settings
 
 
-def test_how_long_it_takes(database: None, local: Any) -> None:
+def test_quorum_is_noticed_within_seconds(database: None, local: Any) -> None:
     """The last one migrates soon after it came, and who is too late returns with the others."""
     times: list[float] = []
 
@@ -228,7 +238,9 @@ def test_how_long_it_takes(database: None, local: Any) -> None:
     assert time.monotonic() - times[1] < 5
 
 
-def test_somebody_migrates_without_a_quorum(database: None, local: Any) -> None:
+def test_waiting_ends_if_another_process_migrates_without_a_quorum(
+    database: None, local: Any
+) -> None:
     looks = iter([False, True])
     with my_turn(connection, Quorum(2, timeout=0.1), lambda: next(looks), print):
         assert next(looks, None) is None
@@ -251,7 +263,7 @@ def test_no_connection_is_idle_while_it_waits(database: None, local: Any) -> Non
     assert found == [None]
 
 
-def test_one_that_is_restarted_while_another_migrates(local: Any) -> None:
+def test_restarted_cluster_counts_another_only_after_its_next_heartbeat(local: Any) -> None:
     other = Party(CacheQuorum(), "database", "plan", 2)
     other.tell()  # The quorum was complete.
     restarted = Party(CacheQuorum(), "database", "plan", 2)
@@ -262,7 +274,7 @@ def test_one_that_is_restarted_while_another_migrates(local: Any) -> None:
 
 @given(st.lists(st.tuples(st.sampled_from(EVENTS), st.integers(0, 9)), max_size=40))
 @hypothesis_settings(deadline=None)
-def test_only_those_who_live_at_the_same_time_count(events: list[tuple[str, int]]) -> None:
+def test_only_clusters_that_are_alive_at_the_same_time_count(events: list[tuple[str, int]]) -> None:
     """Whatever happens, in whatever order. Entries of the dead stay all the time."""
     size, most = 3, 0
     with override_settings(CACHES=local_caches()):
@@ -301,7 +313,7 @@ def test_only_those_who_live_at_the_same_time_count(events: list[tuple[str, int]
         ({"quorum": 2, "CACHES": {"default": AWAY}}, 1, 'The cache "default" can\'t be used'),
     ],
 )
-def test_errors(
+def test_each_error_has_its_exit_code_and_migrates_nothing(
     options: dict[str, Any], code: int, message: str, clusters: Clusters, local: Any
 ) -> None:
     options = dict(options)
@@ -314,7 +326,7 @@ def test_errors(
     assert not clusters.runs
 
 
-def test_others_on_the_same_cache(
+def test_clusters_with_another_database_or_plan_do_not_count(
     clusters: Clusters, project: Project, local: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another database, another target, other migrations."""
@@ -354,7 +366,7 @@ class Own(QuorumBase):
         self.answer = False
 
 
-def test_join_poll_and_sever(local: Any) -> None:
+def test_quorum_can_be_joined_polled_severed_and_joined_again(local: Any) -> None:
     for _ in range(2):  # When a quorum is complete, the namespace is free again.
         assert not join_quorum("a", 2)
         assert not poll_quorum("a", 2)
@@ -373,7 +385,7 @@ def test_join_poll_and_sever(local: Any) -> None:
         join_quorum("a", 0)
 
 
-def test_sever_before_the_others_join(local: Any) -> None:
+def test_severed_quorum_is_dissolved_for_those_who_join_later(local: Any) -> None:
     first, second, third = CacheQuorum(), CacheQuorum(), CacheQuorum()
     assert not first.join("a", 3)
     first.sever("a", 3)
@@ -386,14 +398,14 @@ def test_sever_before_the_others_join(local: Any) -> None:
     assert [party.poll("a", 3) for party in (first, second, third)] == [True, True, True]
 
 
-def test_cache_that_forgets(local: Any) -> None:
+def test_cleared_cache_dissolves_the_quorum(local: Any) -> None:
     assert not join_quorum("a", 2)
     caches["default"].clear()
     with pytest.raises(QuorumDissolved):
         poll_quorum("a", 2)
 
 
-def test_threads(local: Any) -> None:
+def test_concurrent_threads_complete_each_quorum_once(local: Any) -> None:
     """Four quorums of five, one after the other, in one namespace."""
 
     def take_part(_: int) -> bool:
@@ -412,7 +424,7 @@ def test_threads(local: Any) -> None:
 
 
 @pytest.mark.parametrize("name", ["MIGRATION_QUORUM_BACKEND", "MIGRATE_QUORUM_BACKEND"])
-def test_setting(local: Any, name: str) -> None:
+def test_backend_is_configured_by_a_path_or_a_dictionary(local: Any, name: str) -> None:
     del local.MIGRATION_QUORUM_BACKEND
     with pytest.raises(ImproperlyConfigured, match="CacheQuorum"):
         join_quorum("a", 1)
@@ -433,7 +445,7 @@ def test_setting(local: Any, name: str) -> None:
 # The documentation
 
 
-def test_kubernetes(clusters: Clusters) -> None:
+def test_commands_of_the_kubernetes_manifests_complete_a_rollout(clusters: Clusters) -> None:
     """The commands of the manifests, in the order of a rollout."""
     folder = ROOT / "docs" / "examples" / "kubernetes"
     ends = []

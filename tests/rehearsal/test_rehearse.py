@@ -87,7 +87,9 @@ SOME = CHANGES[1::8] if VENDOR == "postgresql" else CHANGES[::6]
 
 
 @pytest.mark.parametrize("change", SOME, ids=attrgetter("id"))
-def test_what_gets_through_is_clean(change: Change, project: Project, database: None) -> None:
+def test_change_that_can_be_deployed_has_no_findings(
+    change: Change, project: Project, database: None
+) -> None:
     report = rehearse(start=write(project, change), revert=True)
 
     if change.refused:
@@ -128,7 +130,9 @@ WRONG = [change for change in CHANGES if change.id in WRONG_ORDERS]
 @pytest.mark.parametrize(
     "change", WRONG[::3] if VENDOR == "postgresql" else WRONG, ids=attrgetter("id")
 )
-def test_wrong_orders_break(change: Change, project: Project, database: None) -> None:
+def test_operation_in_the_wrong_stage_is_blamed(
+    change: Change, project: Project, database: None
+) -> None:
     if change.id.startswith("db-default") and VENDOR == "sqlite" and VERSION < (6,):
         pytest.skip("Django 5.2 doesn't rely on the DEFAULTs of SQLite.")
     start = write(project, change)
@@ -143,7 +147,9 @@ def test_wrong_orders_break(change: Change, project: Project, database: None) ->
 @pytest.mark.parametrize(
     ("back", "loss"), [(Round("amount"), False), (Round(F("amount") / 10), True)]
 )
-def test_conversions(back: Any, loss: bool, project: Project, database: None) -> None:
+def test_conversion_is_a_finding_only_if_it_loses_values(
+    back: Any, loss: bool, project: Project, database: None
+) -> None:
     """Values that differ as the expressions say are right, unless the old release loses its own."""
     state = develop(project, ProjectState(), {"Product.price": IntegerField()})
     convert = ConvertFields("product", {"amount": F("price")}, {"price": back})
@@ -156,7 +162,7 @@ def test_conversions(back: Any, loss: bool, project: Project, database: None) ->
 
 
 @pytest.mark.parametrize(("name", "first"), [("narrow-text", ()), ("widen-decimal", ("--plan",))])
-def test_what_is_not_reproduced_is_said(
+def test_problem_that_is_not_reproduced_gets_a_note(
     name: str, first: Sequence[str], project: Project, database: None
 ) -> None:
     change = next(change for change in CHANGES if change.id == name)
@@ -186,7 +192,9 @@ def test_what_is_not_reproduced_is_said(
     ],
     ids=["fails", "backwards", "typo"],
 )
-def test_fix(operation: m.RunSQL, when: str, fix: str, project: Project, database: None) -> None:
+def test_finding_names_the_failed_step_the_operation_and_the_fix(
+    operation: m.RunSQL, when: str, fix: str, project: Project, database: None
+) -> None:
     develop(project, ProjectState(), BASE)
     project.add("shop", "0002_sql", [operation])
     finding = rehearse(start=["shop.0001"], revert=True).findings[0]
@@ -208,7 +216,7 @@ class Tags(JSONField):
 
 
 @anywhere
-def test_field_that_derives_from_json(project: Project, database: None) -> None:
+def test_subclass_of_json_field_is_tested(project: Project, database: None) -> None:
     fields = [("id", BigAutoField(primary_key=True)), ("tags", Tags())]
     project.add("shop", "0001_initial", [m.CreateModel("Product", fields)])
     project.add("shop", "0002_size", [m.AddField("Product", "size", IntegerField(default=1))])
@@ -227,7 +235,9 @@ class Mirrored(CharField):
         return value and value[::-1]
 
 
-def test_values_that_the_other_release_reads(project: Project, database: None) -> None:
+def test_value_that_the_other_release_reads_differently_is_a_finding(
+    project: Project, database: None
+) -> None:
     develop(project, ProjectState(), BASE)
     alter = m.AlterField("Product", "name", Mirrored(max_length=100))
     project.add("shop", "0002_name", [alter], stage="pre_deploy")
@@ -264,7 +274,9 @@ FILL = {
 
 
 @pytest.mark.parametrize("start", ["shop.0001", "shop.0002"])
-def test_column_that_a_trigger_fills(start: str, project: Project, database: None) -> None:
+def test_column_that_a_trigger_fills_is_no_finding(
+    start: str, project: Project, database: None
+) -> None:
     develop(project, ProjectState(), BASE)
     add = m.AddField("Product", "search", char(100, default=""))
     project.add("shop", "0002_search", [add, m.RunSQL(FILL[VENDOR], m.RunSQL.noop)])
@@ -282,7 +294,7 @@ def test_column_that_a_trigger_fills(start: str, project: Project, database: Non
         ("INSERT", "CREATE UNIQUE INDEX one ON shop_product (name)"),
     ],
 )
-def test_sql_that_stops_the_running_release(
+def test_sql_that_breaks_the_old_release_is_a_finding_only_before_the_rollout(
     action: str, create: str, stage: str, project: Project, database: None
 ) -> None:
     develop(project, ProjectState(), BASE)
@@ -297,7 +309,9 @@ def test_sql_that_stops_the_running_release(
     assert f"rejects {action} on shop.Product by the new release" in report.notes[0]
 
 
-def test_what_only_the_state_had_lost(project: Project, database: None) -> None:
+def test_sql_may_drop_what_was_removed_from_the_state_earlier(
+    project: Project, database: None
+) -> None:
     """The database still has it, as the old release's own migrations have made it."""
     fields = {"Product.note": char(), "Product.size": IntegerField(), "Offer.name": char()}
     develop(project, ProjectState(), BASE | fields)
@@ -316,7 +330,7 @@ def test_what_only_the_state_had_lost(project: Project, database: None) -> None:
     assert not report.findings, as_text(report)
 
 
-def test_receiver_that_needs_the_new_release(
+def test_failed_post_migrate_receiver_is_a_note_and_no_finding(
     project: Project, database: None, settings: Any
 ) -> None:
     def count_sizes(using: str, **options: Any) -> None:
@@ -342,7 +356,7 @@ def find_permission(apps: Any, editor: Any) -> None:
 
 
 @anywhere
-def test_code_finds_permissions(project: Project, database: None, settings: Any) -> None:
+def test_data_migration_finds_permissions(project: Project, database: None, settings: Any) -> None:
     settings.INSTALLED_APPS += CONTRIB
     develop(project, ProjectState(), BASE)
     project.add("shop", "0002_find", [m.RunPython(find_permission)])
@@ -538,7 +552,7 @@ def test_configured_databases_are_out_of_reach(project: Project, database: None)
     assert "size" not in {column.name for column in columns}
 
 
-def test_no_scratch_database(
+def test_unusable_scratch_database_is_a_clear_error(
     project: Project, database: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     develop(project, ProjectState(), BASE)
@@ -569,7 +583,9 @@ def test_no_scratch_database(
 
 
 @anywhere
-def test_command(project: Project, database: None, capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_prints_the_steps_and_fails_for_a_finding(
+    project: Project, database: None, capsys: pytest.CaptureFixture[str]
+) -> None:
     develop(project, ProjectState(), BASE | {"Product.note": char()})
     call_command("migrate", verbosity=0)
     call_command("rehearse")
@@ -591,7 +607,9 @@ def test_command(project: Project, database: None, capsys: pytest.CaptureFixture
 
 
 @anywhere
-def test_since_a_commit(project: Project, database: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_since_rehearses_the_migrations_after_a_commit(
+    project: Project, database: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(project.folder)
     develop(project, ProjectState(), BASE)
     require_program("git")

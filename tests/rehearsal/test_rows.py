@@ -65,7 +65,7 @@ def test_all_types_have_values(database: None) -> None:
 
 
 @pytest.mark.skipif(connection.vendor != "postgresql", reason="These are PostgreSQL's.")
-def test_types_of_postgresql(database: None) -> None:
+def test_field_types_of_postgresql_have_values(database: None) -> None:
     from django.contrib.postgres import fields, search
 
     model = make(

@@ -225,7 +225,7 @@ def sum_up(operation: Operation, new: New) -> str:
 
 
 @pytest.mark.parametrize(("expected", "operation"), CASES)
-def test_verdict(expected: str, operation: Operation) -> None:
+def test_each_operation_gets_its_verdict(expected: str, operation: Operation) -> None:
     assert sum_up(operation, New()) == expected
 
 
@@ -250,13 +250,13 @@ NEW_MODEL, NEW_FIELD = New({("shop", "product")}), New(fields={("shop", "product
         ("pre", m.AddField("Brand", "pages", char()), New(removed={("shop", "book", "pages")})),
     ],
 )
-def test_verdict_on_what_only_the_new_release_knows(
+def test_verdict_considers_what_only_the_new_release_knows(
     expected: str, operation: Operation, new: New
 ) -> None:
     assert sum_up(operation, new) == expected
 
 
-def test_rule_for_an_operation_of_ones_own() -> None:
+def test_custom_operation_can_have_a_rule() -> None:
     class Archive(Operation):
         """Move old rows away."""
 
