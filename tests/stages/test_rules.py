@@ -1,0 +1,269 @@
+"""The verdict on each kind of operation, as a project has it before a rollout."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from django.contrib.postgres.fields import ArrayField
+from django.db import migrations as m
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ModelState, ProjectState
+from django.db.models import (
+    CASCADE,
+    BigAutoField,
+    BigIntegerField,
+    CharField,
+    CheckConstraint,
+    DecimalField,
+    F,
+    ForeignKey,
+    GeneratedField,
+    Index,
+    IntegerField,
+    ManyToManyField,
+    PositiveBigIntegerField,
+    PositiveIntegerField,
+    Q,
+    TextField,
+    UniqueConstraint,
+)
+
+from syzygy import Stage
+from syzygy.stages.rules import New, judge, post, rule
+
+# What a verdict comes to: before, after, either one of them, never; "-" for no effect.
+WORDS: dict[Any, str]
+WORDS = {(Stage.PRE_DEPLOY, True): "pre", (Stage.POST_DEPLOY, True): "post"}
+WORDS |= {(Stage.PRE_DEPLOY, False): "either", (Stage.POST_DEPLOY, False): "either"}
+
+
+def char(**options: Any) -> CharField[Any, Any]:
+    return CharField(**{"max_length": 20, **options})
+
+
+def total(**options: Any) -> GeneratedField:
+    price = DecimalField(max_digits=9, decimal_places=2)
+    return GeneratedField(expression=F("price") * 2, output_field=price, db_persist=True, **options)
+
+
+class Plain(CharField):
+    """Text that is validated and shown in another way, but stored in the same."""
+
+    def from_db_value(self, value: str, *arguments: Any) -> str:
+        return value.strip()
+
+
+class Secret(CharField):
+    """Text that is encrypted in the database."""
+
+    def __init__(self, *args: Any, key: str = "", **options: Any) -> None:
+        super().__init__(*args, **options)
+        self.key = key
+
+    def deconstruct(self) -> Any:
+        name, path, args, options = super().deconstruct()
+        return name, path, args, options | {"key": self.key}
+
+    def get_prep_value(self, value: Any) -> Any:
+        return f"{self.key} {value}"
+
+
+class Mixin:
+    """Methods of a model."""
+
+
+def state() -> ProjectState:
+    fields = {
+        "id": BigAutoField(primary_key=True),
+        "name": char(),
+        "note": char(null=True),
+        "pinned": char(db_column="old"),
+        "secret": Secret(max_length=20, key="a"),
+        "colour": char(db_default="red"),
+        "size": IntegerField(),
+        "price": DecimalField(max_digits=6, decimal_places=2),
+        "total": total(),
+        "brand": ForeignKey("shop.Brand", CASCADE),
+        "sizes": ArrayField(IntegerField()),
+        "tags": ManyToManyField("shop.Tag"),
+        "labels": ManyToManyField("shop.Tag", related_name="labelled", db_table="labels"),
+    }
+    options = {
+        "unique_together": {("name", "size")},
+        "constraints": [UniqueConstraint(fields=["name", "brand"], name="one")],
+    }
+    keys: dict[str, Any] = {"id": BigAutoField(primary_key=True)}
+    mixed: Any = (Mixin, "shop.brand")
+    found = ProjectState()
+    for model in (
+        ModelState("shop", "Product", fields, options),
+        ModelState("shop", "Brand", keys, {"db_table": "brands"}),
+        ModelState("shop", "Tag", keys),
+        ModelState("shop", "Book", {}, {}, ("shop.product",)),
+        ModelState("shop", "Same", {}, {"proxy": True}, mixed),
+        ModelState("shop", "Label", {}, {"proxy": True}, ("shop.tag",)),
+        ModelState("shop", "Cheap", {}, {"proxy": True}, ("shop.product",)),
+        ModelState("shop", "Foreign", keys, {"managed": False}),
+    ):
+        found.add_model(model)
+    return found
+
+
+def alter(name: str, field: Any) -> m.AlterField:
+    return m.AlterField("Product", name, field)
+
+
+def code(apps: Any, editor: Any) -> None:
+    """Do something."""
+
+
+CHECK = CheckConstraint(condition=Q(size__gt=0), name="positive")
+
+CASES: list[tuple[str, Operation]] = [
+    ("pre", m.CreateModel("New", [])),
+    ("-", m.CreateModel("New", [], {"proxy": True})),
+    ("-", m.CreateModel("New", [], {"managed": False})),
+    ("never", m.CreateModel("New", [], {"db_table": "shop_product"})),
+    ("never", m.CreateModel("New", [], {"db_table": "shop_product_tags"})),
+    ("post", m.DeleteModel("Product")),
+    ("-", m.DeleteModel("Cheap")),
+    ("-", m.AddField("Foreign", "new", char())),
+    ("never", m.RenameModel("Product", "Item")),
+    ("never", m.RenameModel("Tag", "Label")),  # The join table has a column "tag_id".
+    ("-", m.RenameModel("Brand", "Maker")),
+    ("never", m.AlterModelTable("Product", "items")),
+    ("-", m.AlterModelTable("Product", "shop_product")),
+    ("-", m.AlterModelOptions("Product", {"ordering": ["name"]})),
+    ("never", m.AlterOrderWithRespectTo("Product", "brand")),
+    ("-", m.AlterOrderWithRespectTo("Product", None)),
+    # Fields
+    ("pre", m.AddField("Product", "new", char(default="x"))),
+    ("pre", m.AddField("Product", "new", char(null=True, unique=True))),
+    ("never", m.AddField("Product", "new", char(unique=True))),
+    ("pre", m.AddField("Product", "new", ManyToManyField("shop.Tag"))),
+    ("never", m.AddField("Product", "new", ManyToManyField("shop.Tag", db_table="labels"))),
+    ("-", m.AddField("Product", "new", ManyToManyField("shop.Tag", through="shop.Foreign"))),
+    ("post", m.RemoveField("Product", "name")),
+    ("never", m.RenameField("Product", "name", "title")),
+    ("never", m.RenameField("Product", "tags", "labels")),
+    ("-", m.RenameField("Product", "pinned", "new")),
+    ("-", m.RenameField("Product", "labels", "new")),
+    ("-", alter("name", char(help_text="what it is called", default="x"))),
+    ("pre", alter("name", char(null=True))),
+    ("post", alter("note", char())),
+    ("post", alter("note", char(db_default="x"))),
+    ("post", alter("note", char(max_length=30))),  # First longer, then NOT NULL.
+    ("pre", alter("name", char(max_length=30))),
+    ("pre", alter("name", TextField())),
+    ("post", alter("name", char(max_length=10))),
+    ("pre", alter("size", BigIntegerField())),
+    ("post", alter("size", PositiveIntegerField())),
+    ("never", alter("size", char())),
+    ("never", alter("size", IntegerField(primary_key=True))),
+    ("pre", alter("sizes", ArrayField(BigIntegerField()))),
+    ("never", alter("sizes", ArrayField(char()))),
+    ("pre", alter("price", DecimalField(max_digits=9, decimal_places=3))),
+    ("post", alter("price", DecimalField(max_digits=6, decimal_places=3))),
+    ("post", alter("size", PositiveBigIntegerField())),
+    ("-", alter("name", Plain(max_length=20))),
+    ("never", alter("name", Secret(max_length=20))),
+    ("pre", alter("secret", Secret(max_length=30, key="a"))),
+    ("-", alter("secret", Secret(max_length=20, key="b"))),  # It may be a label, as well.
+    ("-", alter("total", total(help_text="without tax"))),
+    ("post", alter("name", char(db_collation="nocase"))),
+    ("never", alter("name", char(db_column="title"))),
+    ("post", alter("name", char(unique=True))),
+    ("either", alter("name", char(db_index=True))),
+    ("pre", alter("name", char(db_default="x"))),
+    ("post", alter("colour", char(db_default=""))),
+    ("post", alter("colour", char())),
+    ("pre", alter("brand", ForeignKey("shop.brand", CASCADE, db_constraint=False))),
+    ("-", alter("brand", ForeignKey("shop.brand", CASCADE, "products", to_field="id"))),
+    ("never", alter("brand", ForeignKey("shop.tag", CASCADE))),
+    ("-", alter("brand", ForeignKey("shop.same", CASCADE))),
+    ("never", alter("tags", ManyToManyField("shop.brand"))),
+    ("never", alter("tags", ManyToManyField("shop.label"))),  # Its join table has a "label_id".
+    ("-", alter("tags", ManyToManyField("shop.tag", related_name="products"))),
+    ("-", alter("tags", ManyToManyField("shop.tag", db_table="shop_product_tags"))),
+    ("never", alter("tags", ManyToManyField("shop.tag", db_table="tags"))),
+    # Constraints and indexes
+    ("pre", m.AddIndex("Product", Index(fields=["name"], name="by_name"))),
+    ("either", m.RemoveIndex("Product", "by_name")),
+    ("either", m.RenameIndex("Product", "new", "by_name")),
+    ("post", m.AddConstraint("Product", CHECK)),
+    ("post", m.AddConstraint("Product", UniqueConstraint(fields=["size"], name="new"))),
+    ("pre", m.RemoveConstraint("Product", "one")),
+    ("never", m.RemoveConstraint("Product", "mistyped")),
+    ("post", m.AlterUniqueTogether("Product", {("name", "size"), ("name", "price")})),
+    ("pre", m.AlterUniqueTogether("Product", set())),
+    ("post", m.AlterUniqueTogether("Product", {("name", "price")})),  # First allow, then forbid.
+    # Code and SQL
+    ("pre", m.RunPython(code)),
+    ("-", m.RunPython(m.RunPython.noop)),
+    ("-", m.RunSQL(m.RunSQL.noop)),
+    ("pre", m.RunSQL("UPDATE shop_product SET name = 'drop table x'")),
+    ("post", m.RunSQL("ALTER TABLE shop_product DROP COLUMN name")),
+    ("never", m.RunSQL("ALTER TABLE shop_product RENAME COLUMN name TO title")),
+    ("post", m.RunSQL("SELECT 1", state_operations=[m.RemoveField("Product", "name")])),
+    ("post", m.SeparateDatabaseAndState([], [m.RemoveField("Product", "name")])),
+    ("post", m.SeparateDatabaseAndState([Operation()], [m.RemoveField("Product", "name")])),
+    ("post", m.SeparateDatabaseAndState([m.RemoveField("Product", "name")])),
+    (
+        "post",
+        m.SeparateDatabaseAndState([m.RunSQL("SELECT 1")], [m.RemoveField("Product", "name")]),
+    ),
+]
+
+
+def sum_up(operation: Operation, new: New) -> str:
+    verdict = judge(operation, "shop", state(), new)
+    if not verdict.safe:
+        assert verdict.fix
+        return "never"
+    return WORDS.get((verdict.stage, verdict.required), "-")
+
+
+@pytest.mark.parametrize(("expected", "operation"), CASES)
+def test_each_operation_gets_its_verdict(expected: str, operation: Operation) -> None:
+    assert sum_up(operation, New()) == expected
+
+
+NEW_MODEL, NEW_FIELD = New({("shop", "product")}), New(fields={("shop", "product", "size")})
+
+
+@pytest.mark.parametrize(
+    ("expected", "operation", "new"),
+    [
+        ("either", m.RemoveField("Product", "name"), NEW_MODEL),
+        ("either", m.AddConstraint("Product", CHECK), NEW_MODEL),
+        ("pre", m.RenameField("Product", "name", "title"), NEW_MODEL),
+        ("pre", m.AddField("Product", "new", char(unique=True)), NEW_MODEL),
+        ("post", m.DeleteModel("Product"), NEW_MODEL),
+        ("either", m.RemoveField("Product", "size"), NEW_FIELD),
+        ("pre", m.RenameField("Product", "size", "width"), NEW_FIELD),
+        ("pre", alter("size", char()), NEW_FIELD),
+        ("never", alter("size", IntegerField(unique=True)), NEW_FIELD),
+        ("post", alter("note", char()), New(fields={("shop", "product", "note")})),
+        ("never", m.CreateModel("New", [], {"db_table": "gone"}), New(tables={"gone"})),
+        ("never", m.AddField("Product", "pages", char()), New(removed={("shop", "book", "pages")})),
+        ("pre", m.AddField("Brand", "pages", char()), New(removed={("shop", "book", "pages")})),
+    ],
+)
+def test_verdict_considers_what_only_the_new_release_knows(
+    expected: str, operation: Operation, new: New
+) -> None:
+    assert sum_up(operation, new) == expected
+
+
+def test_custom_operation_can_have_a_rule() -> None:
+    class Archive(Operation):
+        """Move old rows away."""
+
+    assert judge(Archive(), "shop", state()).code == "unknown"
+
+    @rule(Archive)
+    def judge_archive(operation: Archive, *context: Any) -> Any:
+        return post("archive", "The old release reads old rows.")
+
+    assert judge(Archive(), "shop", state()).stage is Stage.POST_DEPLOY
