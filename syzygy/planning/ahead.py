@@ -209,6 +209,20 @@ class AheadPlanner:
         key = job.migration.app_label, job.migration.name
         return self.planner.loader.project_state(key, at_end=False)
 
+    def find_unfinished_backfill(self, jobs: list[Job], job: Job, position: int) -> Backfill | None:
+        """Return a ``Backfill`` that precedes one of a job, and still has rows with NULL.
+
+        ``migrate`` runs it again for these rows. It must not see the values of a later one then.
+        """
+        earlier = [(other, op) for other in jobs[: jobs.index(job)] for op in other.backfills]
+        earlier += [(job, operation) for operation in job.backfills[:position]]
+        for owner, operation in earlier:
+            app_label, state = owner.migration.app_label, self.get_state(owner)
+            rows = operation.find_rows(self.database.connection, app_label, state)
+            if rows is not None and rows.exists():
+                return operation
+        return None
+
     def fill(self, job: Job, position: int) -> Steps:
         """Yield the step that runs one of the backfills of a job, in place of any workers."""
         operation, journal = job.backfills[position], self.database.journal

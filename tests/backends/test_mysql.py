@@ -290,3 +290,11 @@ def test_migration_that_allows_long_locks_is_resumed_without_the_option(guarded:
         migrate()
     migrate()
     guarded.assert_same_as_django()
+
+
+def test_temporary_default_is_dropped_from_a_column_with_a_percent_sign(books: Books) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "note", TextField(default="", null=True, db_comment="100% x")))
+    migrate("--pre-deploy")
+    migrate()
+    books.assert_same_as_django()

@@ -54,6 +54,7 @@ OBSTACLES = {
         "ALTER TABLE shop_book ADD CONSTRAINT titled CHECK (title <> 'a') NOT VALID",
         "constraint titled on table shop_book (NOT VALID)",
     ),
+    "deferrable": ("ALTER TABLE shop_book ADD UNIQUE (n) DEFERRABLE", "is deferrable"),
     "child-table": ("CREATE TABLE novel () INHERITS (shop_book)", "it has partitions or inherits"),
     "function-of-the-row": (
         "CREATE FUNCTION label(shop_book) RETURNS text LANGUAGE sql AS 'SELECT $1.title'",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from io import StringIO
 from pathlib import Path
 from typing import Any
@@ -408,3 +409,43 @@ def test_deployment_that_alters_the_table_waits_for_the_build(books: Books) -> N
         writer.close()
     assert (building.end(), migrating.end()) == (0, 0)
     assert "Build the index" not in output.read_text()
+
+
+def replace_pending_migration(books: Books, operation: Any) -> None:
+    books.project.path("shop", "0002_step").unlink()
+    books.project.add("shop", "0002_regenerated", [operation])
+
+
+@only_postgresql
+def test_shadow_column_of_a_replaced_rename_is_refused(large: Books) -> None:
+    large.add(RENAME)
+    backfill()
+    replace_pending_migration(large, operations.RenameField("Book", "k", "pages", Stage.PRE_DEPLOY))
+    for command in (backfill, partial(migrate, "--pre-deploy")):
+        with pytest.raises(CommandError, match="this release has no such rename"):
+            command()
+    migrate("shop", "0001")
+    migrate("--pre-deploy")
+    migrate()
+    large.assert_same_as_django()
+
+
+@only_postgresql
+def test_regenerated_migration_gets_none_of_the_earlier_constraints(large: Books) -> None:
+    large.add(m.AddField("Book", "sequel", OneToOneField("shop.Book", CASCADE, null=True)))
+    backfill()
+    addition = m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True))
+    replace_pending_migration(large, addition)
+    migrate("--pre-deploy")
+    migrate()
+    large.assert_same_as_django()
+
+
+def test_backfill_waits_for_an_earlier_one_that_leaves_nulls(books: Books) -> None:
+    books.deploy("'a', NULL, NULL", n=IntegerField(null=True), k=IntegerField(null=True))
+    books.add(Backfill("Book", "n", F("k")), atomic=False)
+    books.add(Backfill("Book", "k", 0), atomic=False)
+    migrate("--pre-deploy")
+    assert "NULLs remain" in backfill()
+    migrate()
+    books.assert_same_as_django()

@@ -160,7 +160,7 @@ def shop(project: Project, database: None, settings: Any) -> Project:
             Index(F("number") + 1, name="next", condition=Q(number__gt=9)),
         ],
         "constraints": [
-            UniqueConstraint(fields=["number", "id"], name="two", deferrable=Deferrable.DEFERRED),
+            UniqueConstraint(fields=["number", "id"], name="two"),
             CheckConstraint(condition=Q(number__lt=F("id") + 10**6), name="less"),
         ],
     }

@@ -73,8 +73,9 @@ class Command(Interruptible):
                     return
 
     def _run(self, planner: AheadPlanner, planned: Job) -> bool:
-        """Run a job as it is now. Return false if workers have yet to do a part of it."""
-        job = next((job for job in planner.find_jobs() if job.key == planned.key), None)
+        """Run a job as it is now. Return false if the later jobs have to wait."""
+        jobs = list(planner.find_jobs())
+        job = next((job for job in jobs if job.key == planned.key), None)
         if job is None or not job.locks <= planned.locks:
             self.stdout.write("  Skipped: another process has done it, or has changed the plan.")
             return True
@@ -82,6 +83,11 @@ class Command(Interruptible):
         if job.preparation:
             executor.run_ahead(job.preparation())
         for position in range(len(job.backfills)):
+            if earlier := planner.find_unfinished_backfill(jobs, job, position):
+                self.stdout.write(
+                    f'  The rest is left to migrate: NULLs remain after "{earlier.describe()}".'
+                )
+                return False
             if not self.queue:
                 executor.run_ahead(planner.fill(job, position))
             elif self._enqueue(planner, job, position):
