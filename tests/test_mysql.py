@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
-import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from typing import Any
 
@@ -130,19 +128,21 @@ def test_probe_waits_for_no_client_and_runs_no_sql_on_other_tables(large: Books)
 def test_two_processes_plan_at_once_and_drop_a_leftover_copy(large: Books) -> None:
     large.add(ADD_STOCK, WIDEN)
     execute(f"CREATE TABLE {COPY} (left_by_a_killed_process int)")
-    start = threading.Barrier(2)
-
-    def plan() -> str:
-        start.wait()
-        return large.project.run("migrate", "shop", "--plan").stdout
-
     # Another process doesn't see count_as_large().
     execute("ALTER TABLE shop_book ADD padding longtext")
     execute("UPDATE shop_book SET padding = repeat('x', 2000000)")
     execute("ANALYZE TABLE shop_book")
-    with ThreadPoolExecutor() as pool:
-        outputs = [future.result() for future in [pool.submit(plan), pool.submit(plan)]]
-    for output in outputs:
+    project = large.project
+    paths = [project.folder / "first.log", project.folder / "second.log"]
+    processes = [
+        project.processes.start(
+            "migrate", "shop", "--plan", environment=project.environment(), outputs=(path, path)
+        )
+        for path in paths
+    ]
+    assert [process.end() for process in processes] == [0, 0]
+    for path in paths:
+        output = path.read_text()
         assert "Cannot change column type" in output
         assert "Assumes the worst" not in output
     assert COPY not in connection.introspection.table_names()
