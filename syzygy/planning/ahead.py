@@ -74,6 +74,9 @@ class AheadPlanner:
         """Yield the jobs in the order of the migrations, up to the first data migration."""
         if not (self.database.is_in_use and self.planner.schedule.now):
             return
+        schema = self.database.read_schema(self.planner.get_state())
+        applied = self.planner.loader.applied_migrations
+        renames.refuse_stale_shadows(schema, self.planner.order, applied)
         # Another deployment may be halfway through its temporary changes.
         plan = make_plan(self.planner, validates=False)
         runs = [
@@ -164,9 +167,6 @@ class AheadPlanner:
         except (CommandError, StageError):
             job.remarks.append('Left to migrate: "migrate --pre-deploy" would refuse this release.')
             return
-        renames.refuse_stale_shadows(
-            rollout.schema, planner.order, planner.loader.applied_migrations
-        )
         fields = select_renamed(rollout)
         owners = {renames.find_owner(rollout, renamed) for renamed in fields}
         owners_in_order = [key for key in map(get_key, self.planner.order) if key in owners]
