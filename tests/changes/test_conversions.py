@@ -369,7 +369,7 @@ def test_sync_triggers_survive_other_migrations_of_the_table(project: Project) -
         (F("cost"), "Cannot resolve keyword 'cost'"),
         (F("id"), "Cannot resolve keyword 'brand'"),
         (F("name"), "no field name without db_default"),
-        (F("price") * F("size"), "amount depends on size"),
+        (F("price") * F("size"), "amount also depends on size"),
         (
             OPERATIONS := [m.AddField("product", "cost", money())],
             "no field amount|keyword 'amount'",
