@@ -483,7 +483,7 @@ def test_a_mixed_migration_of_a_third_party_runs_in_two_parts(
         ([m.RenameField("Product", "name", "title")], "no stage is safe"),
         (
             [m.RunSQL("DELETE FROM shop_product"), m.RemoveField("Product", "name")],
-            "add stage = Stage.POST_DEPLOY there",
+            "Does the new release need the result of 0004",
         ),
     ],
 )

@@ -175,7 +175,7 @@ def test_older_release_is_refused_by_tenants_that_it_cannot_use(shop: Shop) -> N
     for name in ("0002_email", "0003_phone"):
         (shop.folder / f"shop/migrations/{name}.py").unlink()
     output = fail(shop, "migrate --pre-deploy")
-    assert 'Error in the schema "acme": This code can\'t write to shop_customer' in output
+    assert 'Error in the schema "acme": This release can\'t write to shop_customer' in output
 
 
 @pytest.mark.parametrize("executor", ["standard", "multiprocessing", "subprocess"])
