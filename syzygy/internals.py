@@ -126,10 +126,10 @@ class ExecutorHooks(MigrationExecutor):
 
 
 class EditorHooks(BaseDatabaseSchemaEditor):
-    """A mixin for Django's schema editors. As they are, its hooks change nothing."""
+    """A mixin for Django's schema editors. By default, its hooks keep Django's behaviour."""
 
     def copy_table(self, run: Callable[[], None], model: Any, new_field: Field | None) -> None:
-        """Let SQLite alter a table by copying it. ``run`` does so as Django does."""
+        """Alter a table on SQLite by copying it. ``run`` is Django's implementation."""
         run()
 
     def get_default_change(
@@ -191,7 +191,7 @@ class EditorHooks(BaseDatabaseSchemaEditor):
         return self.amend_column_type(field, self._django._set_field_new_type(field, new_type))
 
     def _iter_column_sql(self, *args: Any) -> Iterator[str]:
-        is_added = args[-1]  # include_default
+        is_added = args[-1]  # Django passes include_default=True when it adds a column.
         for part in self._django._iter_column_sql(*args):
             if not (part == "UNIQUE" and is_added and self.omits_inline_unique()):
                 yield part
@@ -215,14 +215,14 @@ def _patched(target: Any, name: str, value: object) -> Iterator[None]:
 
 
 def using_executor(make_executor: Callable[..., MigrationExecutor]) -> AbstractContextManager[None]:
-    """Let Django's ``migrate`` command use another executor. It has no hook for that."""
+    """Replace the executor of Django's ``migrate`` command, which has no hook for doing so."""
     from django.core.management.commands import migrate
 
     return _patched(migrate, "MigrationExecutor", make_executor)
 
 
 def using_loader(loader_class: type) -> AbstractContextManager[None]:
-    """Let Django's ``makemigrations`` command use another loader. It has no hook for that."""
+    """Replace the loader of Django's ``makemigrations`` command, which has no hook for doing so."""
     from django.core.management.commands import makemigrations
 
     return _patched(makemigrations, "MigrationLoader", loader_class)
@@ -237,7 +237,7 @@ def rewriting_labels(style: Any, rewrite: Callable[[str], str]) -> AbstractConte
 def using_editor(
     connection: BaseDatabaseWrapper, editor_class: type
 ) -> AbstractContextManager[None]:
-    """Let ``connection.schema_editor()`` return instances of another class."""
+    """Make ``connection.schema_editor()`` return instances of another class."""
     return _patched(connection, "SchemaEditorClass", editor_class)
 
 
@@ -255,7 +255,7 @@ def filtering_constraints(
 
 
 def muting_schema_log() -> AbstractContextManager[None]:
-    """Keep Django from logging statements. It also logs those that it merely collects."""
+    """Disable Django's schema log, which lists even statements that are only collected."""
     return _patched(schema_logger, "disabled", value=True)
 
 
@@ -265,7 +265,7 @@ def muting_model_signals() -> AbstractContextManager[object]:
 
 
 def reading_from(alias: str) -> AbstractContextManager[None]:
-    """Route all reads to a database, if it has the table. A replica may lag behind."""
+    """Route the reads of all models on ``alias`` to that database, because a replica may lag."""
     db_for_read = router.db_for_read
 
     def choose_database(model: Any, **hints: Any) -> str:
@@ -277,14 +277,14 @@ def reading_from(alias: str) -> AbstractContextManager[None]:
 
 
 def assuming_applied(keys: Collection[tuple[str, str]]) -> AbstractContextManager[None]:
-    """Let every loader take these migrations for the applied ones."""
+    """Make every loader treat exactly these migrations as applied."""
     return _patched(MigrationRecorder, "applied_migrations", lambda _: dict.fromkeys(keys))
 
 
 def finding_history(
     has_table: Callable[[BaseDatabaseWrapper, str], bool],
 ) -> AbstractContextManager[object]:
-    """Let Django ask this function whether ``django_migrations`` exists, not list all tables."""
+    """Make Django find ``django_migrations`` with ``has_table``, instead of listing all tables."""
     known: set[tuple[str, str | None]] = set()  # Aliases and schemas. The table is never dropped.
 
     def has_history(recorder: MigrationRecorder) -> bool:
@@ -294,14 +294,15 @@ def finding_history(
             known.add(place)
         return place in known
 
-    # Not with _patched(): a pool may fork from another thread, which could never take that lock.
+    # _patched() would hold the _patching lock. If a process pool forked from another thread
+    # meanwhile, the child process could never acquire that lock.
     return patch.object(MigrationRecorder, "has_table", has_history)
 
 
 def quick_states() -> AbstractContextManager[None]:
-    """Let Django look for references to a field only if it has models to render again.
+    """Skip Django's search for references to a field if the state has no rendered models.
 
-    It looks through all models for each AlterField, which takes a tenth of the time of a command.
+    Django searches all models for each AlterField, which takes a tenth of the time of a command.
     """
 
     def is_referenced(project: ProjectState, *args: Any) -> bool:

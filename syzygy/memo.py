@@ -29,7 +29,7 @@ _entries: ContextVar[dict[Hashable, _Entry] | None] = ContextVar("entries", defa
 
 @contextmanager
 def remembering() -> Iterator[None]:
-    """Let :func:`recall` keep its results until the end of the block. Forks inherit them."""
+    """Make :func:`recall` keep its results until the end of the block. Forks inherit them."""
     token = _entries.set({})
     try:
         yield

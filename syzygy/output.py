@@ -50,7 +50,7 @@ _current: ContextVar[_Output | None] = ContextVar("output", default=None)
 
 @contextmanager
 def printing_to(stream: OutputWrapper) -> Iterator[None]:
-    """Let :func:`say` print to a command's ``stdout``. Outside of the block it prints nothing."""
+    """Make :func:`say` print to a command's ``stdout``. Outside of the block it prints nothing."""
     token = _current.set(_Output(stream))
     try:
         yield

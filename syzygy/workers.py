@@ -1,7 +1,7 @@
-"""``backfill --enqueue``: lets the project's own workers fill a field, one range of keys each.
+"""``backfill --enqueue``: backfills a field in the project's workers, one task per key range.
 
-The module isn't called ``tasks``, because Celery and Huey import that of every installed app, and
-Django 5.2 has no ``django.tasks``.
+The module isn't called ``tasks``, because Celery and Huey import the ``tasks`` module of every
+installed app, and Django 5.2 has no ``django.tasks``.
 """
 
 import inspect
@@ -37,8 +37,8 @@ else:
     from django_tasks.backends.dummy import DummyBackend
     from django_tasks.backends.immediate import ImmediateBackend
 
-# For how many seconds a task tries to get the lock of its range. A process that waits for all the
-# ranges takes it for a moment, again and again.
+# For how many seconds a task tries to get the lock of its range. A process that is waiting for
+# the locks of all ranges may hold this lock briefly on each of its attempts.
 LOCK_SECONDS = 2
 
 
@@ -65,12 +65,13 @@ def enqueue(
 ) -> int:
     """Enqueue a task for each range of a ``Backfill`` that isn't done. Return their number.
 
-    ``position`` is the index of the operation, and ``state`` the one before its migration.
+    ``position`` is the index of the operation, and ``state`` is the state before the migration.
     """
     operation: Any = migration.operations[position]
     owner, code = get_key(migration), get_code_digest(migration, operation)
     entry = find_entry(journal, owner, position)
-    if entry and entry.code != code:  # The new code may fill rows that the old one has left.
+    # If the code has changed, start again: it may backfill rows that the earlier code skipped.
+    if entry and entry.code != code:
         journal.delete_change(entry.row)
         entry = None
     if entry is None:
@@ -95,19 +96,19 @@ def get_code_digest(migration: Migration, operation: Backfill) -> str:
     """Return a digest of the file of a migration, and of the function that a ``Backfill`` calls."""
     digest = sha256()
     for code in (sys.modules[migration.__module__], operation.get_function()):
-        # There is no source of a constant or a builtin, or in an image with only compiled files.
+        # getsource() fails for None and builtins, and if only compiled files are deployed.
         with suppress(OSError, TypeError):
             digest.update(inspect.getsource(code).encode())
     return digest.hexdigest()[:16]
 
 
-# A task has to name a queue that exists, although it is enqueued with the one of the command.
+# @task requires an existing queue. Any will do, because enqueue() overrides the queue.
 @task(queue_name=min(default_task_backend.queues, default="default"))
 def backfill_range(database: str, migration: str, position: int, code: str, keys: list[Any]) -> str:
-    """Fill the rows after the first of the ``keys``, up to the second. Return what has happened.
+    """Backfill the rows with ``keys[0] < pk <= keys[1]``, and return a message with the outcome.
 
     ``position`` is the index of the ``Backfill`` in the ``migration``. Raises :class:`OtherCode` if
-    this process computes another digest than ``code``.
+    this worker's digest of the migration's code differs from ``code``.
     """
     worker = _Worker(database, migration, position, code)
     entry = worker.read_entry()
@@ -119,7 +120,7 @@ def backfill_range(database: str, migration: str, position: int, code: str, keys
 
 
 class _Worker:
-    """Fills ranges of one ``Backfill``."""
+    """Backfills ranges of one ``Backfill``."""
 
     def __init__(self, database: str, migration: str, position: int, code: str) -> None:
         self.connection = connections[database]
@@ -139,7 +140,11 @@ class _Worker:
         return entry if entry and entry.code == self.code else None
 
     def fill(self, entry: EnqueuedBackfill, index: int, seconds: float) -> bool:
-        """Fill a range if its lock is free within ``seconds``. Return whether this has done so."""
+        """Backfill a range, and return ``True``.
+
+        Return ``False`` if the range's lock isn't free within ``seconds``, if the range is already
+        done, or if this task is out of date.
+        """
         deadline = time.monotonic() + seconds
         with try_work_locks(self.connection, [entry.name_lock(index)]) as attempt:
             while not attempt():
@@ -159,12 +164,13 @@ class _Worker:
         return True
 
     def take_over(self) -> None:
-        """Fill the ranges of killed workers, whose tasks most backends never run again."""
+        """Backfill the ranges of killed workers, whose tasks most backends never run again."""
         entry = self.read_entry()
         if entry is None:
             return
         for index, status in enumerate(entry.statuses):
-            if status is RangeStatus.STARTED:  # A live worker has the lock.
+            # If the range's worker is still alive, it holds the lock, and fill() skips the range.
+            if status is RangeStatus.STARTED:
                 self.fill(entry, index, seconds=0)
 
     def _run(self, keys: KeyRange) -> None:

@@ -186,9 +186,9 @@ class Backend:
 
     @contextmanager
     def editing(self, options: EditorOptions) -> Iterator[None]:
-        """Let the connection's schema editors follow these options.
+        """Make the connection's schema editors follow these options.
 
-        Meanwhile Django doesn't see prebuilt objects, which it would take for its own.
+        Meanwhile Django doesn't see prebuilt objects, which it would mistake for its own.
         """
         original = self.connection.SchemaEditorClass
         editor = original(self.connection)  # Some templates depend on the version of the server.
@@ -442,7 +442,7 @@ class Backend:
         return timeout
 
     def limiting_lock_waits(self, seconds: float, statement: str) -> AbstractContextManager[object]:
-        """Let each statement in the block fail if it waits longer than this for a lock.
+        """Make each statement in the block fail if it waits longer than this for a lock.
 
         The caller has begun a transaction. ``statement`` is the one that is about to run.
         """

@@ -1,15 +1,15 @@
 """Recognizes tables and columns in the queries that a server lists in its statistics.
 
 The texts are those of PostgreSQL's pg_stat_statements and of the Performance Schema of MySQL and
-MariaDB, so they have no literals. This is no SQL parser: it is exact for what Django's ORM writes,
-and makes a good guess for other queries.
+MariaDB, so they have no literals. This isn't a full SQL parser: it is exact for the queries of
+Django's ORM, and makes a good guess for other queries.
 """
 
 import re
 from dataclasses import dataclass
 
-# Only these statements count. DDL doesn't, and neither do backups: pg_dump uses COPY, and mysqldump
-# uses SELECT SQL_NO_CACHE.
+# The statements that count as using a table. This excludes DDL and backups: pg_dump uses COPY, and
+# mysqldump uses SELECT SQL_NO_CACHE.
 _USES_ROWS = re.compile(
     r"\(*(WITH|SELECT(?! SQL_NO_CACHE)|INSERT|UPDATE|DELETE|DECLARE)\b", re.IGNORECASE
 )
@@ -32,7 +32,8 @@ _INTROSPECTION = re.compile(r"SELECT \* FROM \w+ LIMIT \$1")
 class Query:
     """What a query refers to. ``columns`` has pairs of a table and a column.
 
-    Both sets may also have keywords, so look names up in them instead of listing them.
+    ``tables`` and ``columns`` may also contain SQL keywords that were mistaken for names. Use them
+    only for membership tests.
     ``main_table`` is the first table in the text, which is the one that an INSERT writes to.
     """
 
@@ -73,12 +74,12 @@ def parse_query(text: str) -> Query:
             columns.add((tables_by_alias.get(qualifier, qualifier), column))
         elif column not in labels:
             columns.add((main_table, column))
-    # The server may have cut off the text before FROM. Then only the columns name their tables.
+    # The server may have truncated the text before FROM, so also take tables from column prefixes.
     tables = {table for table, _ in [*sources, *columns]}
     return Query(
         main_table,
         frozenset(tables),
-        # The Performance Schema also writes an unquoted name in capitals if it is a keyword.
+        # Ignore case: the Performance Schema uppercases an unquoted name if it is a keyword.
         frozenset((table, column.lower()) for table, column in columns),
         reads_all_columns=bool(_INTROSPECTION.fullmatch(text)),
         is_insert_with_columns=bool(_INSERT_WITH_COLUMNS.match(text)),

@@ -14,7 +14,7 @@ DeleteModel       drops its foreign keys     its rows protect no others   drops 
 AlterField        makes room for both        it holds what either writes  alters the column
 RemoveConstraint  drops the constraint
 RenameField       adds a shadow column       triggers keep both equal     drops the shadow
-ConvertFields     adds and fills the fields  triggers compute each side   drops the old ones
+ConvertFields     adds and backfills fields  triggers compute each side   drops the old ones
 ================  =========================  ===========================  =================
 """
 

@@ -139,8 +139,9 @@ class AddFieldChange(Change):
             with_field(operation, empty),
             AlterField(operation.model_name, operation.name, optional),
         ]
-        # A required field is filled by a later step, in short transactions, unless code needs it
-        # now. In a nullable one, that step couldn't tell which NULLs a release has written.
+        # A required field is backfilled by a later step, in short transactions, unless a data
+        # migration needs it now. In a nullable field, that step couldn't tell which NULLs a release
+        # has written.
         is_needed = any(find_code(later, self.app_label) for later in flatten(context.following))
         if is_needed or not is_required:
             operations.append(RunPython(self._fill))

@@ -2,8 +2,8 @@
 
 ``migrate --pre-deploy`` tries to convert all rows, adds the new fields, creates the triggers, and
 backfills. ``migrate`` lets the server confirm that the new fields hold the data, and drops the
-triggers and the old fields. In a rollback, it is the old fields that are added and filled, and the
-new ones that are dropped. :mod:`syzygy.planning.conversions` has the steps around the migration.
+triggers and the old fields. In a rollback, it is the old fields that are added and backfilled, and
+the new ones that are dropped. :mod:`syzygy.planning.conversions` has the surrounding steps.
 """
 
 from collections.abc import Iterable
@@ -54,7 +54,7 @@ class ConvertFieldsChange(Change):
     def contract(self, context: Context) -> list[Operation]:
         """End the conversion, once the new fields hold the data."""
         conversion = copy(self.operation)
-        # Until a step has verified it, it may fill rows that later statements depend on.
+        # Until a step has verified it, it may backfill rows that later statements depend on.
         conversion.is_plain = False
         fields = {
             name: find_field(context.declared, *self.model, name) for name in conversion.forwards
@@ -63,7 +63,7 @@ class ConvertFieldsChange(Change):
         return [conversion]
 
     def abort(self, context: Context) -> list[Operation]:
-        """Fill the old fields. Before a rollback, a later step does so in short transactions."""
+        """Backfill the old fields. Before a rollback, a later step does so in batches."""
         conversion = copy(self.operation)
         conversion.is_pre_deploy = conversion.is_plain = context.stage is Stage.PRE_DEPLOY
         return [conversion]

@@ -128,7 +128,7 @@ def _find_obstacle_in_rollout(rollout: Rollout, renamed: Renamed, field: Field) 
     alterations = [operation for operation in on_field if isinstance(operation, ops.AlterField)]
     is_removed = any(isinstance(operation, ops.RemoveField) for operation in on_field)
     if is_removed or any(alteration.field.has_db_default() for alteration in alterations):
-        # The sync triggers would take the default for a value that a release has written.
+        # The sync triggers would mistake the default for a value that a release has written.
         return "it is removed or gets a db_default in the same rollout"
     renames = [operation for operation in operations if isinstance(operation, ops.RenameField)]
     old_names = {rename.old_name for rename in renames}

@@ -1,4 +1,7 @@
-"""The quorum API of Syzygy 1.x, which counts parties. ``migrate --quorum`` doesn't use it."""
+"""The quorum API of Syzygy 1.x, in which a number of callers, the parties, wait for each other.
+
+``migrate --quorum`` doesn't use this API.
+"""
 
 import math
 from functools import cache
@@ -62,7 +65,7 @@ class QuorumBase:
         return (issued_tickets or 0) >= last_ticket
 
     def sever(self, namespace: str, quorum: int) -> None:
-        """Dissolve the group. Each other party confirms that at its next :meth:`poll`."""
+        """Dissolve the group. Each other party calls this method too, at its next :meth:`poll`."""
         last_ticket = self._get_last_ticket(namespace, quorum)
         confirmations = self.increment(namespace, f"severed-{last_ticket}")
         if confirmations == quorum:
@@ -75,7 +78,10 @@ class QuorumBase:
         return bool(self.read(namespace, f"severed-{last_ticket}"))
 
     def _get_last_ticket(self, namespace: str, quorum: int) -> int:
-        """Return the group of this thread, or else that of another thread, or else the first."""
+        """Return the last ticket of the group that this thread has joined.
+
+        Fall back to the group that any thread joined most recently, and then to the first group.
+        """
         latest_group = self._latest_groups.get(namespace, quorum)
         return self._thread_groups.get((namespace, get_ident()), latest_group)
 

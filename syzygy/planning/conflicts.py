@@ -19,7 +19,7 @@ def find_names(sql: str) -> set[str]:
 
 
 def find_changed_columns(editor: Any, statement: Statement) -> set[str]:
-    """Return the columns that a statement adds, drops, alters or fills."""
+    """Return the columns that a statement adds, drops, alters or backfills."""
     if statement.template == editor.sql_alter_column:
         return find_names(statement.get("changes"))
     templates = {editor.sql_create_column, editor.sql_delete_column, editor.sql_update_with_default}

@@ -2,7 +2,7 @@
 
 They replace NULLs in batches, and on PostgreSQL build indexes, validate constraints, and fill
 shadow columns for new types. The remaining SQL then replaces Django's statements. Each object
-is in the journal until the migration adopts it, so that the next run goes on after an interruption.
+is in the journal until the migration adopts it, so that the next run resumes after an interruption.
 
 The names of tables and columns are quoted here, as they come from Django's statements.
 """
@@ -202,7 +202,7 @@ class Preparation:
                     yield change
 
     def _change_types(self, change: TypeChange) -> Steps:
-        """Add and fill the shadow columns of a table, and build their indexes and constraints."""
+        """Add and backfill a table's shadow columns, and build their indexes and constraints."""
         table = unquote(change.table)
         for shadow in change.columns:
             yield from self._add_shadow_column(shadow)
@@ -628,7 +628,7 @@ class Preparation:
         """Drop what was built for a migration that has failed, so that it rejects no write.
 
         After a full disk, a timeout, a lost connection or Ctrl+C, the objects that can't reject a
-        write stay, and the next run goes on with them.
+        write stay, and the next run reuses them.
         """
         for (table, column), count in (+self._filled_rows).items():
             error.add_note(

@@ -593,7 +593,7 @@ class Planner:
         return state
 
     def _follow_migration(self, migration: Migration, state: ProjectState) -> Steps:
-        """Fill the unique fields that a migration has added, for the code of later migrations."""
+        """Backfill the unique fields that a migration has added, for later data migrations."""
         for operation in migration.operations:
             if not (isinstance(operation, AddField) and has_own_values(operation.field)):
                 continue

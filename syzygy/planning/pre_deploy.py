@@ -180,7 +180,7 @@ class PreDeployPlanner(Planner):
     def _relax(self, schema: TransitionalSchema) -> Steps:
         """Yield the steps after which both releases can write to all columns."""
         yield from relaxing.relax(self.database, schema, self._get_postponed())
-        # The old release goes on inserting such rows, so "--check" can't wait for the last one.
+        # The old release keeps inserting such rows, so "--check" can't wait for the last one.
         keys = schema.changed_keys
         yield from temporary.fill_unique_fields(self.database, schema, keys, is_optional=True)
         yield from self.synchronizer.begin()

@@ -121,7 +121,7 @@ def _add_shadow_column(
 def _mark_as_ahead(database: Database, rollout: Rollout, renamed: Renamed) -> None:
     schema = database.read_schema(rollout.schema.models)
     conversion = rename_field.get_conversion(database.connection, renamed, schema.state)
-    if not conversion.is_in_sync():  # Otherwise a release may use the column.
+    if not conversion.is_in_sync():  # Once the column is in sync, a release may use it.
         row = schema.shadows[renamed]
         definition = {**row.definition, "ahead": Stage.PRE_DEPLOY.value}
         database.journal.save_change(replace(row, definition=definition))

@@ -139,7 +139,7 @@ class _Progress:
                 # Rows violate the statement. The later ones restore what had to be dropped for it.
                 del self.left[0]
                 self.finish()
-                # Otherwise an earlier run could restore only one of the keys of a join table.
+                # Ignore a duplicate: an earlier run may have restored one key of a join table.
                 if errors.get_code(error) != errors.DUPLICATE_FOREIGN_KEY:
                     raise
 

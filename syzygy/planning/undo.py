@@ -206,7 +206,7 @@ def _find_column_problem(
     declared = {field.column for field in model._meta.local_concrete_fields}
     if dropped := declared - columns.keys():
         return f"the column {min(dropped)} was dropped"
-    if has_shadow_columns:  # Sync triggers fill a renamed column from its shadow column.
+    if has_shadow_columns:  # Sync triggers compute a renamed column from its shadow column.
         return None
     required = {
         name for name, column in columns.items() if not column.null_ok and column.default is None

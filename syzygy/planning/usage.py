@@ -236,7 +236,8 @@ class _Watcher:
                 readings.append(reading)
                 continue
             self.replicas.remove(alias)
-            if self.reads_primary:  # Otherwise the project doesn't use statistics at all.
+            # Don't warn if the primary has no statistics either: the project doesn't use them.
+            if self.reads_primary:
                 say(f'WARNING: The replica "{alias}" keeps no query statistics, so it is ignored.')
         return readings
 

@@ -184,7 +184,7 @@ class Conversion:
         return f"UPDATE {self.backend.quote(self.table)} SET {assignments}"
 
     def verify(self, dropped: Side, required: Collection[str] = ()) -> None:
-        """Let the server confirm that, in each row, one side follows from the other.
+        """Verify on the server that, in each row, one side follows from the other.
 
         ``dropped`` is the side that is going to be dropped, and ``required`` has the fields that
         must not be NULL. Raises ``CommandError`` with the key of a row in which the other side
@@ -192,7 +192,7 @@ class Conversion:
         """
         conditions = [self._follows_sql(self.forwards), self._follows_sql(self.backwards)]
         if not self.is_in_sync():
-            # An interrupted run may not have filled the side yet. Then it has no data to lose.
+            # An interrupted run may not have backfilled the side. An empty side has no data.
             is_empty = (f"{column} IS NULL" for column in self._quote_columns(dropped))
             conditions.insert(0, " AND ".join(is_empty))
         # Unlike OR, CASE evaluates no expression that it doesn't need, and which might fail.

@@ -36,7 +36,7 @@ class EnqueuedBackfill:
     def create(  # noqa: PLR0913, PLR0917
         cls, journal: Journal, owner: MigrationKey, position: int, code: str, rows: Rows, name: str
     ) -> Self:
-        """Divide the ``rows`` in which the field ``name`` is to be filled, and record that."""
+        """Divide the ``rows`` for a backfill of the field ``name``, and record the ranges."""
         bounds = _find_bounds(rows)
         definition = {
             "position": position,

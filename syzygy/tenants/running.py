@@ -1,4 +1,4 @@
-"""Hands tenants to an executor of django-tenants, and goes on with the rest when one fails."""
+"""Hands tenants to an executor of django-tenants, and continues with the rest if one fails."""
 
 import traceback
 from collections.abc import Callable, Iterator, Sequence

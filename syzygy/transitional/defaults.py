@@ -28,7 +28,7 @@ class Purpose(Enum):
     COPY = "copy"  # The column is the other name of a renamed one.
 
 
-# The value of a temporary default that tells a trigger or a backfill which rows to fill.
+# The value of a temporary default that tells a trigger or a backfill which rows lack a value.
 NULL = object()
 
 

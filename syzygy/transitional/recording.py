@@ -91,7 +91,7 @@ def recorded(
 
 
 def _inherit(row: TemporaryChange, ending: Sequence[TemporaryChange]) -> TemporaryChange:
-    """Let a change keep its owner and its age if a step only renames its table."""
+    """Keep the owner and the age of a change if a step only renames its table."""
     for old in ending:
         moved_key = old.key._replace(table=row.key.table)
         if moved_key == row.key and old.definition == row.definition:

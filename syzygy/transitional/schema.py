@@ -272,7 +272,7 @@ def move_index(index: Index, names: Mapping[str, str]) -> Index:
 
 
 def move_indexes(state: ProjectState, model: ModelKey, name: str, other: str) -> None:
-    """Let the indexes of a model follow a field with another name, which Django forgets."""
+    """Update a model's indexes for a field's new name, because Django doesn't."""
     options = state.models[model].options
     options["indexes"] = [move_index(index, {name: other}) for index in options["indexes"]]
 

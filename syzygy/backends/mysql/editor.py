@@ -168,7 +168,7 @@ class MySQLEditor(Editor):
         return definition.replace("%", "%%")  # Django formats the statement later.
 
     def amend_column_change(self, model: Any, field: Any, sql: str) -> str:
-        """Let a temporary change keep what SQL has added to a column."""
+        """In a temporary change, keep the column attributes that were added with raw SQL."""
         return self._keep_attributes(model, field, sql) if self.syzygy_options.is_temporary else sql
 
     def _keep_attributes(self, model: Any, field: Any, sql: str) -> str:

@@ -243,7 +243,7 @@ def is_in_sync(backend: Backend, shadow: ShadowColumn) -> bool:
 
 
 def get_backfill_sql(change: TypeChange) -> tuple[str, str]:
-    """Return the assignments that fill the shadow columns, and the condition for the rows."""
+    """Return the assignments that backfill the shadow columns, and the condition for the rows."""
     assignments = [f"{shadow.name} = {shadow.column}{shadow.cast}" for shadow in change.columns]
     is_empty = [
         f"{shadow.name} IS NULL AND {shadow.column} IS NOT NULL" for shadow in change.columns
@@ -280,7 +280,7 @@ def get_recipes(
 
 
 def _restore_constraint(backend: Backend, recipe: Recipe, name: str) -> Recipe:
-    """Let an index become a primary key or a unique constraint, if the original is one."""
+    """Turn an index into a primary key or a unique constraint, if the original is one."""
     [build] = recipe.builds
     using_index = f" USING INDEX {build.temporary_name}"
     constraint = backend.query_value(_FIND_CONSTRAINT, using_index, build.table, name)

@@ -269,7 +269,7 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
 
     @contextmanager
     def _waiting_for_replicas(self) -> Iterator[None]:
-        """Let the replicas catch up after the last schema, instead of after each."""
+        """Wait for the replicas after the last schema, instead of after each."""
         limit = self.options["wait"]
         aliases = replicas.find_replicas(self.connection)
         if not (limit and aliases):
