@@ -58,7 +58,7 @@ def start(folder: Path, command: str) -> subprocess.Popen[bytes]:
 
 def fill(folder: Path, command: str) -> float:
     """Empty the field, run a command, and return the seconds until all rows are filled."""
-    from tests.books import execute, query
+    from tests.support.books import execute, query
 
     execute("UPDATE shop_book SET n = NULL")
     beginning = time.monotonic()
