@@ -344,7 +344,7 @@ class Journal:
     def update_definition(
         self, change: TemporaryChange, update: Callable[[dict[str, Any]], None]
     ) -> None:
-        """Let a function modify the current definition of a change, if that is still recorded."""
+        """Call ``update`` on a change's stored definition and save it, if the change exists."""
         rows = self._changes.filter(id=change.id)
         with transaction.atomic(self.connection.alias):
             rows.update(status=change.status.value)  # It takes the lock, even on SQLite.

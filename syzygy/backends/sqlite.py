@@ -283,7 +283,7 @@ class SQLiteBackend(Backend):
     def attempt_work_locks(
         self, names: Sequence[str], check: Callable[[], None]
     ) -> Generator[bool, None, None]:
-        # Each lock is that of a file beside the database.
+        # Each lock is a lock on a file beside the database.
         paths = list(map(self._get_lock_path, names))
         while True:
             with ExitStack() as stack:

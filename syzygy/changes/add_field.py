@@ -93,7 +93,7 @@ class AddFieldChange(Change):
         return [self.operation]
 
     def abort(self, context: Context) -> list[Operation]:
-        """Drop the column. That of a conversion is dropped once the old fields have its data."""
+        """Drop the column. A converted column is dropped once the old fields have its data."""
         if conversion := self._find_conversion(context):
             return self._add_converted_field(context, conversion)
         return [self.operation]

@@ -1,4 +1,4 @@
-"""Constraints. The transitional schema has only those that both releases declare."""
+"""Changes to constraints. The transitional schema has a constraint if both releases declare it."""
 
 from collections.abc import Set
 from typing import Any
@@ -40,7 +40,7 @@ class RemoveConstraintChange(Change):
         return [self.operation]
 
     def abort(self, context: Context) -> list[Operation]:
-        """Leave the constraint out for now. It is restored last, if the rows allow that."""
+        """Don't restore a dropped constraint yet. It is restored last, if no row violates it."""
         return self.contract(context)
 
 
@@ -50,7 +50,10 @@ class AlterUniqueTogetherChange(Change):
     operation: ops.AlterUniqueTogether
 
     def relax(self, relaxation: Relaxation) -> Parts:
-        """Drop the sets that it removes. It keeps one that an earlier operation has removed."""
+        """Drop the sets of fields that the operation removes.
+
+        A declared set that the operation lists is kept, even if an earlier operation removed it.
+        """
         kept = self.operation.option_value or ()
         return {
             (*self.model, names): names if names in kept else None

@@ -46,7 +46,7 @@ def _detect_changes() -> dict[str, list[Migration]]:
     # Projects and third-party apps can give makemigrations an autodetector of their own.
     command = load_command_class(get_commands()["makemigrations"], "makemigrations")
     autodetector_class = getattr(command, "autodetector", MigrationAutodetector)
-    # Like makemigrations, compare untranslated texts.
+    # Like makemigrations, turn translation off, so that a translated verbose_name isn't a change.
     with translation.override(None):
         loader = MigrationLoader(None)
         autodetector = autodetector_class(loader.project_state(), ProjectState.from_apps(apps))

@@ -1,8 +1,8 @@
-"""The work locks by which ``migrate`` and ``backfill`` stay out of each other's way.
+"""The work locks that keep ``migrate`` and ``backfill`` from doing the same work concurrently.
 
-A table has one for its indexes, constraints and shadow columns, and a migration has one for its
-``Backfill`` operations. Each range of keys that was enqueued for workers has one too. So a
-deployment only waits for a process that works on the same thing.
+Each table has a lock for its indexes, constraints and shadow columns. Each migration has a lock for
+its ``Backfill`` operations. Each range of keys that was enqueued for workers also has a lock. A
+deployment therefore waits only for a process that works on the same table, migration or range.
 """
 
 from collections.abc import Collection, Iterator
@@ -58,16 +58,16 @@ def _adds_plain_column(operation: Operation) -> bool:
 
 @contextmanager
 def excluding_backfill(planner: Planner, state: ProjectState) -> Iterator[None]:
-    """Keep ``backfill`` and its workers away from what a ``migrate`` command does in the block.
+    """Hold the work locks of the tables and migrations that a ``migrate`` command works on.
 
-    ``state`` is that of the applied migrations. Afterwards, the enqueued backfills of the
-    migrations that the command has applied or withdrawn are forgotten.
+    ``state`` is the project state of the applied migrations. After the block, an enqueued backfill
+    is deleted from the journal unless its migration is still postponed.
     """
     database, schedule = planner.database, planner.schedule
     if not database.is_in_use or database.is_test:
         yield
         return
-    # A rollback doesn't wait for a Backfill, which does it no harm.
+    # A running Backfill doesn't interfere with a rollback, so a rollback doesn't wait for it.
     applying = [] if schedule.is_backward else schedule.running
     filling = {get_key(migration) for migration in applying if _has_backfill(migration)}
     names = {*map(name_migration_lock, filling), *_find_all_table_locks(planner, state)}
@@ -76,7 +76,8 @@ def excluding_backfill(planner: Planner, state: ProjectState) -> Iterator[None]:
     if entries := find_enqueued(database.journal):
         pending = database.journal.get_awaiting() - planner.loader.applied_migrations.keys()
         for entry in entries:
-            if entry.row.owner not in pending:  # Its remaining tasks do nothing.
+            if entry.row.owner not in pending:
+                # Without the entry, the tasks that are still in the queue do nothing.
                 database.journal.delete_change(entry.row)
 
 
@@ -84,9 +85,10 @@ def excluding_backfill(planner: Planner, state: ProjectState) -> Iterator[None]:
 def holding(
     journal: Journal, names: Collection[str], filling: Collection[MigrationKey]
 ) -> Iterator[None]:
-    """Hold work locks, and those of the enqueued ranges of the migrations in ``filling``."""
+    """Hold the locks in ``names``, and lock the enqueued ranges of the ``filling`` migrations."""
     with work_locks(journal.connection, names):
-        # Only now, as "backfill --enqueue" may have added them meanwhile.
+        # Read the ranges after taking the locks: "backfill --enqueue" may have added ranges while
+        # this process was waiting.
         enqueued = find_enqueued(journal) if filling else []
         entries = [entry for entry in enqueued if entry.row.owner in filling]
         ranges = {entry.name_lock(index) for entry in entries for index in entry.unfinished}
@@ -125,5 +127,13 @@ def _find_affected(planner: Planner) -> Iterator[Migration]:
     yield from planner.schedule.running
     if planner.stage is Stage.PRE_DEPLOY:
         postponed = planner.database.journal.get_awaiting()
-        yield from (m for m in planner.schedule.waiting if get_key(m) not in postponed)
-    yield from (m for m in planner.loader.get_unapplied() if planner.withdraws(get_key(m)))
+        yield from (
+            migration
+            for migration in planner.schedule.waiting
+            if get_key(migration) not in postponed
+        )
+    yield from (
+        migration
+        for migration in planner.loader.get_unapplied()
+        if planner.withdraws(get_key(migration))
+    )

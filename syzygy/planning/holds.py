@@ -70,7 +70,7 @@ def get_due_time(since: datetime) -> datetime:
 
 
 class HoldPolicy:
-    """Decides which pending migrations are held. ``state`` is that of the applied ones."""
+    """Decides which pending migrations are held. ``state`` reflects the applied migrations."""
 
     def __init__(self, database: Database, loader: Loader, state: ProjectState) -> None:
         self.database = database

@@ -218,7 +218,7 @@ class Planner:
     # The steps.
 
     def steps(self, state: ProjectState, *, validates: bool = True) -> Steps:
-        """Yield the steps of the command. ``state`` is that of the applied migrations.
+        """Yield the steps of the command. ``state`` has the models of the applied migrations.
 
         Raises ``CommandError`` and ``IrreversibleError`` if the command is refused. Without
         ``validates``, the checks that precede the first step are left out.

@@ -1,12 +1,12 @@
-"""Completes what was interrupted on MySQL, which can't roll back a change of a table.
+"""Resumes interrupted migrations on MySQL and MariaDB, which can't roll back DDL.
 
-Before an operation runs there, the journal records its statements, and then which of them are left.
-The next ``migrate`` runs these before it looks at anything else. So an operation is either done or
-not done.
+Before an operation runs, the journal records its SQL statements. After each statement, the journal
+records which statements remain. The next ``migrate`` runs the remaining statements first, so that
+it doesn't have to plan around a partially applied operation.
 
-It has to be the SQL itself. Django writes it from the catalog as it was before the operation, and
-the next run may be that of a release without the migration. The operation of a temporary change is
-in no file at all.
+The journal stores the SQL, because the next run may be unable to generate it again: Django derives
+it from the catalog as it was before the operation, the next run may use a release that doesn't have
+the migration, and the operation of a temporary change isn't in any migration file.
 """
 
 from collections.abc import Container, Iterator, Sequence
@@ -33,16 +33,19 @@ from syzygy.planning.steps import Database, MigrationRun, Record, Step, StepKind
 from syzygy.sql import locks_table
 from syzygy.stages.ordering import flatten
 
-# In place of the digest of a table: whatever that is next time, the statement hasn't run.
+# Stored instead of the table's digest if the server has rejected the next statement. That statement
+# then counts as not run, even if the table changes before the next migrate.
 _REFUSED = "refused"
 # The name of the entry for an operation that belongs to no migration.
 _TEMPORARY = "alter a temporary change"
 
 
 class _Progress:
-    """Which operations of a migration are ``done``, and which statements are ``left`` of the last.
+    """The journal entry that records how far a migration has run.
 
-    ``name`` is such as "apply shop.0002_order".
+    ``done`` has the keys of the operations that were started. ``left`` has the statements of the
+    last operation that have yet to run. ``name`` identifies the entry, for example
+    "apply shop.0002_order".
     """
 
     def __init__(self, journal: Journal, name: str, owner: MigrationKey | None) -> None:
@@ -57,7 +60,8 @@ class _Progress:
         self.left: list[str] = list(self.row.definition.get("left", []))
         self.allows_long_locks: bool = self.row.definition.get("allows_long_locks", False)
         if self.left and self.row.definition["digest"] not in {_REFUSED, self._get_digest()}:
-            del self.left[0]  # It has run, but that wasn't recorded any more.
+            # The table has changed, so the statement ran, and migrate stopped before recording it.
+            del self.left[0]
 
     def save(self, digest: str | None = None) -> None:
         definition = {
@@ -83,7 +87,7 @@ class _Progress:
         return sha256(definition.encode()).hexdigest()
 
     def run(self, key: str, method: Any, app_label: str, _: object, *states: Any) -> None:
-        """Run an operation by its ``database_forwards`` or the reverse, unless it is done."""
+        """Run an operation's ``database_forwards`` or ``database_backwards``, unless it is done."""
         if key in self.done:
             return
         statements = self._collect_or_run(method, app_label, states)
@@ -93,7 +97,8 @@ class _Progress:
             self.finish()
         except DatabaseError:
             if self.left == statements and self.connection.is_usable():
-                # The server has refused the first one. Next time, the table may be different.
+                # The server has rejected the first statement, so nothing was changed. Discard the
+                # SQL: the next run generates it again, because the table may be different by then.
                 self.done.pop()
                 self.left = []
                 if self.done:
@@ -103,7 +108,10 @@ class _Progress:
             raise
 
     def _collect_or_run(self, method: Any, app_label: str, states: Sequence[Any]) -> list[str]:
-        """Return the statements of an operation. One that is more than SQL is run instead."""
+        """Return the SQL statements of an operation, without running them.
+
+        If the operation can't be collected as SQL, run it, and return an empty list.
+        """
         if all(map(_is_only_sql, flatten([method.__self__]))):
             try:
                 with (
@@ -121,10 +129,11 @@ class _Progress:
         return []
 
     def finish(self) -> None:
-        """Run the statements that are left."""
+        """Run the remaining statements, and update the journal after each statement."""
         self.save()
         while self.left:
-            # A change of rows is rolled back unless it is recorded.
+            # A statement that changes rows shares a transaction with the update of the journal, so
+            # that it can't run twice.
             is_ddl = locks_table(self.left[0])
             try:
                 with nullcontext() if is_ddl else transaction.atomic(self.connection.alias):
@@ -136,7 +145,8 @@ class _Progress:
                     if self.connection.is_usable():
                         self.save(_REFUSED)
                     raise
-                # Rows violate the statement. The later ones restore what had to be dropped for it.
+                # Existing rows violate the new definition. Skip this statement, but run the later
+                # statements, which restore what had to be dropped for it.
                 del self.left[0]
                 self.finish()
                 # Ignore a duplicate: an earlier run may have restored one key of a join table.
@@ -152,7 +162,7 @@ class _Progress:
 
 
 def _is_only_sql(operation: Operation) -> bool:
-    """Return whether the statements that a schema editor collects are all that it does."""
+    """Return whether running the operation's collected SQL has the operation's full effect."""
     if isinstance(operation, ConvertFields):
         return operation.is_verified
     return operation.reduces_to_sql
@@ -173,7 +183,7 @@ def _get_key(number: int, operation: Operation) -> str:
 def skip_done(
     journal: Journal, migration_run: MigrationRun | None, migration: Migration
 ) -> Migration:
-    """Return a migration for a plan, in which what an interrupted run has done has no SQL."""
+    """Return the migration for the plan, with the operations that are done made state-only."""
     name = _get_name(migration_run)
     rows = [row for row in find_unfinished(journal) if row.key.column == name]
     if not (rows and migration_run):
@@ -205,7 +215,9 @@ def resumed(
     progress = _Progress(journal, _get_name(migration_run), owner)
     progress.allows_long_locks = migration_run is not None and migration_run.allows_long_locks
     progress.finish()
-    if not migration_run:  # The entry is of an operation that has failed, perhaps on this field.
+    if not migration_run:
+        # All temporary changes share one entry. It may list a failed operation with the same key,
+        # which must not cause this operation to be skipped.
         progress.done.clear()
     copies = [copy(operation) for operation in operations]
     for number, operation in enumerate(copies):
@@ -229,7 +241,7 @@ def find_unfinished(journal: Journal) -> list[TemporaryChange]:
 
 
 def complete_interrupted(database: Database, applied: Container[MigrationKey]) -> Steps:
-    """Yield the steps that run the statements which interrupted operations have left."""
+    """Yield the steps that run the remaining statements of interrupted operations."""
     if database.connection.in_atomic_block:  # DDL would commit the transaction of a test.
         return
     for row in find_unfinished(database.journal):
@@ -263,5 +275,6 @@ def _complete(database: Database, progress: _Progress) -> Steps:
     except DatabaseError as error:
         if not database.connection.is_usable():
             raise
-        # This command may be the way out. The statement fails again if its migration runs.
+        # Continue, because this command may be the fix, such as a rollback. If the command runs
+        # the interrupted migration, the statement fails again there.
         say(f"An interrupted statement can't be completed: {errors.get_reason(error)}")

@@ -97,7 +97,7 @@ def _read_time(text: str) -> datetime:
 
 
 def plan_undo(undo: Undo, loader: MigrationLoader, full_plan: Plan) -> Plan:
-    """Return the plan that reverts these rollouts. ``full_plan`` is that of all migrations.
+    """Return the plan that reverts these rollouts. ``full_plan`` lists all migrations.
 
     Raises ``CommandError`` if that would also revert a migration of an earlier rollout, or if this
     release is missing a migration of a rollout that is complete, and whose undo hasn't begun.

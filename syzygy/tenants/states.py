@@ -36,7 +36,7 @@ _READ_ONLY_OPERATIONS = {
 
 def can_share_models(loader: Loader) -> bool:
     """Return whether the pending migrations are few, and leave the model classes as they are."""
-    # The receivers get the classes. That of contenttypes doesn't use them.
+    # The receivers get the classes. The contenttypes receiver doesn't use them.
     if len(pre_migrate.receivers) > int(apps.is_installed("django.contrib.contenttypes")):
         return False
     pending = [

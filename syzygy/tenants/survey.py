@@ -18,7 +18,7 @@ from syzygy.loader import Loader
 
 @dataclass(frozen=True)
 class Schema:
-    """The public schema, or that of a tenant. Only multi-type tenants have a ``tenant_type``."""
+    """The public schema, or a tenant's schema. Only multi-type tenants have a ``tenant_type``."""
 
     name: str
     tenant_type: str = ""

@@ -49,7 +49,7 @@ _FIND_SYNC_TRIGGERS = """
     SELECT 1 FROM information_schema.triggers
     WHERE trigger_schema = database() AND trigger_name LIKE concat(%s, '%%')
 """
-# The oldest transaction of another session. It takes the PROCESS privilege.
+# The oldest transaction of another session. The query requires the PROCESS privilege.
 _FIND_BLOCKER = """
     SELECT concat(
         'Process ', trx_mysql_thread_id, ' has been using a table for ',
@@ -58,7 +58,8 @@ _FIND_BLOCKER = """
     FROM information_schema.innodb_trx
     WHERE trx_mysql_thread_id <> connection_id() ORDER BY trx_started LIMIT 1
 """
-# The queries for which the Performance Schema has no room share a row without text.
+# When its digest table is full, the Performance Schema counts all other queries in one row, whose
+# digest and text are NULL.
 _FIND_QUERIES = """
     SELECT coalesce(digest_text, 'SELECT ...'), count_star
     FROM performance_schema.events_statements_summary_by_digest
@@ -71,7 +72,8 @@ _WORK_LOCK = "CONCAT('syzygy:', SHA2(CONCAT(DATABASE(), ' ', %s), 224))"
 _CHANGED_TABLE = re.compile(
     r"\b(?:TABLE|VIEW|ON)\s+(?:IF\s+(?:NOT\s+)?EXISTS\s+)?(`[^`]+`|[^\s(]+)", re.IGNORECASE
 )
-# The table doesn't exist yet, or the word after "ON" in a RunSQL is no name of a table at all.
+# The errors of SHOW CREATE TABLE if the table doesn't exist yet, or if _CHANGED_TABLE has matched a
+# word in a RunSQL that isn't a table name (1064: syntax error, 1103: incorrect table name).
 _NO_TABLE = {*errors.UNDEFINED_TABLE, 1064, 1103}
 _NEEDS_SUPER_PRIVILEGE = 1419
 
@@ -176,7 +178,7 @@ class MySQLBackend(Backend):
 
     def find_views(self, table: str, column: str | None) -> list[str]:
         # The server stores a definition with each table as `database`.`table`, followed by its
-        # alias, and with each column qualified by one of the two.
+        # alias, and with each column qualified by the table's name or alias.
         views = []
         for name, definition, database in self.query_rows(_FIND_VIEWS, f"`{table}`"):
             qualified = f"`{database}`.`{table}`"
@@ -212,7 +214,8 @@ class MySQLBackend(Backend):
         return self.is_large(forecast.get_current_name(table)) and not forecast.creates(table)
 
     def prepare_backfill(self) -> None:
-        # The server reads the whole table for (a, b) > (1, 2), not for a > 1 OR a = 1 AND b > 2.
+        # The server scans the whole table for (a, b) > (1, 2). Make Django write the equivalent
+        # a > 1 OR a = 1 AND b > 2, which can use the index.
         self.connection.features.supports_tuple_lookups = False
 
     def find_automatic_timestamps(self, table: str) -> list[str]:
@@ -328,7 +331,8 @@ class MySQLBackend(Backend):
             while True:
                 yield self.query_value(f"SELECT GET_LOCK({_MIGRATION_LOCK}, 0)") == 1
         finally:
-            # A session that has ended has lost its locks. A live one has a lock for each attempt.
+            # A closed session has already lost its locks. An open session holds the lock once for
+            # each successful GET_LOCK(), so a single RELEASE_LOCK() wouldn't be enough.
             if self.connection.connection is not None and self.connection.is_usable():
                 self.connection.connection.cursor().execute("DO RELEASE_ALL_LOCKS()")
 
@@ -342,7 +346,9 @@ class MySQLBackend(Backend):
                 self.connection.connection.cursor().execute(f"DO {calls}", names)
 
         try:
-            while not all(self.query_value(f"SELECT GET_LOCK({_WORK_LOCK}, 0)", n) for n in names):
+            while not all(
+                self.query_value(f"SELECT GET_LOCK({_WORK_LOCK}, 0)", name) for name in names
+            ):
                 release()
                 yield False
             is_own = f"SELECT IS_USED_LOCK({_WORK_LOCK}) = CONNECTION_ID()"

@@ -20,7 +20,7 @@ from syzygy.backends.mysql import online
 from syzygy.backends.mysql.online import Algorithm, Refusal
 from syzygy.backends.statements import TABLE_NAME, Statement
 
-# Another name than that of the temporary table, which would hide this one in its session.
+# Not the temporary table's name, because a temporary table hides a table of the same name.
 COPY = f"{PROBE_TABLE}_copy"
 # One process at a time has the copy. So a copy that the lock's new holder finds is a leftover.
 _LOCK = "CONCAT('syzygy?', SHA2(DATABASE(), 224))"
