@@ -116,7 +116,7 @@ def backfill_range(database: str, migration: str, position: int, code: str, keys
         return "Nothing to do: the migration was applied, withdrawn or enqueued again."
     is_filled = worker.fill(entry, entry.ranges.index(KeyRange(*keys)), LOCK_SECONDS)
     worker.take_over()
-    return "Filled." if is_filled else "Nothing to do: another process has taken this range."
+    return "Filled." if is_filled else "Nothing to do: this range is taken, or no longer needed."
 
 
 class _Worker:

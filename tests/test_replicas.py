@@ -213,6 +213,7 @@ def test_backfill_slows_down_while_the_replica_lags_and_still_ends(site: Site) -
     site.replication.pause()
     site.add_backfill()
     site.configure(IMPATIENT)
+    site.run("migrate", "--pre-deploy", "--wait", "0")
     assert site.run("backfill").count('Slowing down for the replica "replica"') == 1
     assert site.on_primary("SELECT count(code) FROM shop_book") == 500
 

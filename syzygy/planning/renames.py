@@ -22,7 +22,7 @@ from syzygy.planning.temporary import alter
 from syzygy.stages.fields import ModelKey, change, find_field, widen
 from syzygy.stages.ordering import find_code, flatten
 from syzygy.stages.rules import model_key
-from syzygy.stages.split import get_key
+from syzygy.stages.split import get_first_part_key, get_key
 from syzygy.transitional.defaults import NULL, Purpose, get_purpose, with_default
 from syzygy.transitional.schema import Renamed, TransitionalSchema, make_shadow_field
 
@@ -80,7 +80,8 @@ def refuse_stale_shadows(
             if migration.app_label == renamed.model[0] and isinstance(operation, ops.RenameField)
         ]
         pairs = [{operation.old_name, operation.new_name} for operation in operations]
-        if row.owner in applied or {renamed.name, renamed.shadow_name} in pairs:
+        has_run = row.owner in applied or get_first_part_key(row.owner) in applied
+        if has_run or {renamed.name, renamed.shadow_name} in pairs:
             continue
         is_name_taken = any(
             renamed.shadow_name == operation.new_name

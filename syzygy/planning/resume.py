@@ -137,7 +137,7 @@ class _Progress:
             is_ddl = locks_table(self.left[0])
             try:
                 with nullcontext() if is_ddl else transaction.atomic(self.connection.alias):
-                    self._execute(self.left[0], is_ddl=is_ddl)
+                    self._execute(self.left[0])
                     del self.left[0]
                     self.save()
             except DatabaseError as error:
@@ -153,8 +153,8 @@ class _Progress:
                 if errors.get_code(error) != errors.DUPLICATE_FOREIGN_KEY:
                     raise
 
-    def _execute(self, sql: str, *, is_ddl: bool) -> None:
-        if not is_ddl:  # Django's editor refuses any statement inside a transaction.
+    def _execute(self, sql: str) -> None:
+        if self.connection.in_atomic_block:  # There, Django's editor refuses any statement.
             self.backend.execute_ddl(sql)
             return
         with self.connection.schema_editor() as editor:
