@@ -84,7 +84,7 @@ def assert_same_as_django(books: Books) -> None:
 
 
 def count_scans() -> int:
-    """Return how often the session has read a partition since it last reported its statistics."""
+    """Return how often the session has read a partition. Compare only within a transaction."""
     [(count,)] = query(
         "SELECT sum(pg_stat_get_xact_numscans(relid)) FROM pg_partition_tree('shop_book')"
     )
@@ -101,6 +101,8 @@ def test_change_reads_no_row_under_a_lock(
     apply = m.Migration.apply
 
     def apply_and_count(migration: m.Migration, state: Any, editor: Any, **options: Any) -> Any:
+        if editor.collect_sql:
+            return apply(migration, state, editor, **options)
         before = count_scans()
         state = apply(migration, state, editor, **options)
         while editor.deferred_sql:

@@ -223,6 +223,7 @@ def _few_apps(settings: Any) -> None:
 
 
 @pytest.mark.parametrize("change", SOME, ids=attrgetter("id"))
+@pytest.mark.sampled
 def test_both_releases_work_during_a_rollout_and_its_undo(
     change: Change, project: Project, database: None
 ) -> None:

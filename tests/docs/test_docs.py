@@ -85,7 +85,7 @@ def test_commands_of_a_page_print_what_it_shows(
 def test_settings_and_files_that_a_page_names_exist(page: Path) -> None:
     """Settings and files that a page names exist. Sphinx looks at the other links."""
     text = page.read_text()
-    names = set(re.findall(r"\b(?:MIGRAT[A-Z]+|SYZYGY)_[A-Z_]+\b", text)) - {"SYZYGY_TEST_DB"}
-    assert names <= conf.SETTINGS.keys()
+    names = set(re.findall(r"\b(?:MIGRAT[A-Z]+|SYZYGY)_[A-Z_]+\b", text))
+    assert names <= {*conf.SETTINGS, "SYZYGY_TEST_DB", "SYZYGY_TEST_SAMPLE"}
     for link in re.findall(r"<([\w./-]+)>`__", text):
         assert (page.parent / link).exists()

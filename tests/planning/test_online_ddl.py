@@ -250,6 +250,7 @@ def forget_names(lines: list[str]) -> list[str]:
 
 
 @pytest.mark.parametrize("name", NAMES)
+@pytest.mark.sampled
 def test_schema_is_that_of_django(name: str, shop: Project) -> None:
     operations = CHANGES[name]
     shop.add("shop", "0002_change", operations)

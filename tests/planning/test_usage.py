@@ -201,6 +201,7 @@ RENAMED = "product.note (product.text)" if connection.vendor == "sqlite" else "p
         ([m.AddIndex("product", Index(fields=["note"], name="by_note"))], "", ""),
     ],
 )
+@pytest.mark.sampled
 def test_migrate_waits_for_exactly_what_each_operation_drops(
     project: Project, monkeypatch: pytest.MonkeyPatch, operations: Any, forward: str, back: str
 ) -> None:

@@ -23,8 +23,8 @@ from tests.simulator.shrink import Shrinker
 from tests.support import ROOT
 
 REGRESSIONS = ROOT / "tests" / "simulator" / "regressions.jsonl"
-# Together these have every type of change. The two batches can run in parallel.
-SEEDS = ["1,18,19,23,28,33", "36,39,61,66,70,78"]
+# Together these have every type of change. In CI, SQLite runs all batches, and a server runs one.
+SEEDS = ["1,18,19", "36,39,61", "23,28,33", "66,70,78"]
 
 
 def simulate(*arguments: str) -> None:
@@ -46,7 +46,7 @@ def get_changes(history: History) -> list[Change]:
     ]
 
 
-@pytest.mark.parametrize("seeds", SEEDS, ids=["batch_1", "batch_2"])
+@pytest.mark.parametrize("seeds", SEEDS, ids=["batch_1", "batch_2", "batch_3", "batch_4"])
 def test_fixed_seeds_have_no_fault(seeds: str) -> None:
     simulate("--seeds", seeds)
 
@@ -56,6 +56,7 @@ def test_fixed_seeds_have_no_fault_with_partitions() -> None:
     simulate("--seeds", "1,3", "--partitions")
 
 
+@pytest.mark.skipif(VENDOR != "sqlite", reason="The choice of what is held needs no server.")
 def test_fixed_seeds_have_no_fault_with_a_drop_delay() -> None:
     simulate("--seeds", "1,3", "--drop-delay", "--pipelines", "normal,undo")
 

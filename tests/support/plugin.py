@@ -27,6 +27,8 @@ pytest.register_assert_rewrite(
 )
 
 IN_CI = os.environ.get("CI", "").lower() not in {"", "0", "false"}
+# Of the slow cases that are marked as "sampled", only one in so many runs.
+SAMPLE = int(os.environ.get("SYZYGY_TEST_SAMPLE", "1"))
 NOT_INSTALLED = "Not installed: "
 OTHER_DATABASES = {
     "sqlite": "postgresql, mysql or mariadb",
@@ -70,9 +72,13 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect the tests that don't apply to the selected database."""
-    config.hook.pytest_deselected(items=[item for item in items if not applies(item)])
-    items[:] = [item for item in items if applies(item)]
+    """Deselect the tests that don't apply to the selected database, or aren't in the sample."""
+    applying = [item for item in items if applies(item)]
+    sampled = [item for item in applying if item.get_closest_marker("sampled")]
+    left_out = set(sampled) - set(sampled[::SAMPLE])
+    selected = [item for item in applying if item not in left_out]
+    config.hook.pytest_deselected(items=list(set(items) - set(selected)))
+    items[:] = selected
 
 
 def applies(item: pytest.Item) -> bool:

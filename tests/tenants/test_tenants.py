@@ -309,6 +309,10 @@ def test_wrong_settings_are_reported(shop: Shop) -> None:
 
 
 def test_rehearsal_needs_settings_with_all_apps_shared(shop: Shop) -> None:
+    models = shop.folder / "shop/models.py"
+    phone = "phone = models.CharField(max_length=20)"
+    email = 'email = models.CharField(default="", max_length=9)'
+    models.write_text(models.read_text().replace(phone, email))
     assert "Not tested: shop." in succeed(shop, "rehearse")
     assert "Not tested" not in succeed(shop, "rehearse --settings config.rehearsal")
 
