@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import socket
 import time
 from collections.abc import Iterator
@@ -75,6 +76,8 @@ class Site:
         databases = {"default": self.primary, "replica": {**self.primary, **mirror, **replica}}
         source = SETTINGS.format(databases=databases) + more_settings
         (self.project.folder / "site_settings.py").write_text(source)
+        # Python would reuse the bytecode of a file that has the same size and the same second.
+        shutil.rmtree(self.project.folder / "__pycache__", ignore_errors=True)
 
     def start(self, *arguments: str) -> Process:
         self.log.write_text("")

@@ -77,6 +77,7 @@ class Preparation:
         self._blocked: set[str] = set()  # The tables that Django's own statements alter.
         self._prebuilt: dict[ChangeKey, TemporaryChange] = {}
         self._harmless: set[ChangeKey] = set()  # The prebuilt objects that can't reject a write.
+        self._partitions: set[str] = set()  # Unquoted, as the journal has them.
         self._locked_first: set[str] = set()  # Partitioned tables, and those that they refer to.
         # The following are by table and column.
         self._shadow_columns: dict[tuple[str, str], str] = {}
@@ -464,6 +465,7 @@ class Preparation:
         """Build an index or a foreign key on each partition, for Django's statement to attach."""
         table = statement.get("table")
         recipes = [partitions.get_recipe(self.editor, statement, leaf) for leaf in leaves]
+        self._partitions.update(map(unquote, leaves))
         for recipe in recipes:
             yield from self._build(recipe.builds[0])
         attachments = [sql for recipe in recipes for sql in recipe.finish]
@@ -474,7 +476,8 @@ class Preparation:
 
         def finish() -> Iterator[str]:
             for recipe in recipes:
-                yield from self._finish(recipe) or ()
+                if recipe.finish:
+                    yield from self._finish(recipe) or ()
             yield statement.sql
             yield from partitions.get_rename_indexes_sql(self.backend, table)
 
@@ -527,7 +530,9 @@ class Preparation:
         existing = online.find_objects(self.backend, build.table, build.temporary_name)
         if not (existing and existing[0].is_valid):
             if build.preparation and not existing:
-                description = f"Add the constraint {name} to {table}, for new rows only"
+                description = (
+                    f"Add the constraint {name} to {_for_people(table)}, for new rows only"
+                )
                 yield replace(make_step(description, [build.preparation]), caveats=self.caveats)
             if backfill:
                 yield from self._backfill_latest(backfill)
@@ -536,7 +541,7 @@ class Preparation:
                 description = f"Validate the constraint {name} on {_for_people(partition)}"
                 step = make_step(description, [sql], table=unquote(partition))
                 yield replace(step, run=partial(self._validate, replace(build, validation=sql)))
-            description = f"Validate the constraint {name} on {table}"
+            description = f"Validate the constraint {name} on {_for_people(table)}"
             statements = [build.validation]
             if build.is_index:
                 description = f"Build the index {name} on {_for_people(table)} concurrently"
@@ -587,6 +592,8 @@ class Preparation:
     def forget_adopted(self) -> None:
         """Delete the entries of the objects that the migration has just made its own."""
         for row in self._get_own_rows():
+            if row.key.table in self._partitions:
+                continue  # There may be hundreds, and the table is locked. drop_unused() follows.
             if row.key.kind is Kind.PREBUILT_COLUMN or not _get_drop_sql(self.database, row):
                 self.database.journal.delete_change(row)
 
