@@ -175,7 +175,7 @@ class Journal:
     def get_create_sql(self) -> list[str]:
         """Return the statements that create the missing tables.
 
-        These get the privileges of ``django_migrations``, so that backups go on working.
+        These get the privileges of ``django_migrations``, so that backups keep working.
         """
         backend = get_backend(self.connection)
         statements = []

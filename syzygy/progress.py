@@ -1,4 +1,7 @@
-"""Shows how far a slow statement has come, which the session that runs it can't ask itself."""
+"""Reports the progress of a slow statement.
+
+The session that runs the statement is busy until it ends, so a second connection polls the server.
+"""
 
 import time
 from collections.abc import Iterator
@@ -13,7 +16,7 @@ from syzygy.backends.base import Backend
 from syzygy.backends.errors import get_reason
 from syzygy.output import format_duration, say, show_progress
 
-# Seconds between two readings. A step that ends before the first one opens no second connection.
+# Seconds between polls. If a step ends before the first poll, no second connection is opened.
 POLL_SECONDS = 1.0
 
 

@@ -91,7 +91,7 @@ def query(alias: str, read: Callable[[Backend], T]) -> T:
 def _read_into(answer: Future[T], alias: str, read: Callable[[Backend], T]) -> None:
     try:
         connection = connections[alias].copy()
-        connection.settings_dict["OPTIONS"].pop("pool", None)  # It would go on reconnecting.
+        connection.settings_dict["OPTIONS"].pop("pool", None)  # A pool keeps reconnecting.
         with closing(connection):
             result = read(get_backend(connection))
         answer.set_result(result)

@@ -1,4 +1,7 @@
-"""What the catalog doesn't show yet, because statements are planned and haven't run."""
+"""Tracks the effects of statements that are planned but haven't run.
+
+The database catalog doesn't show these effects yet, so later steps of the plan look them up here.
+"""
 
 import re
 from collections import defaultdict
@@ -7,7 +10,8 @@ from typing import Any
 
 from syzygy.backends.statements import Statement, unquote
 
-# After such a statement, a table has other constraints or indexes, or they have other columns.
+# Matches statements that may add, drop or rename a table's constraints and indexes, or rename the
+# columns that they cover.
 _CHANGES_CONSTRAINTS = (
     r"\b(?:CONSTRAINT|INDEX|KEY|UNIQUE|CHECK|REFERENCES|RENAME|CHANGE|IDENTITY)\b"
     r"|^(?:CREATE|DROP) TABLE\b"
@@ -17,12 +21,13 @@ _SYNC_TRIGGER = re.compile(r"(CREATE|DROP) (?:TRIGGER|FUNCTION) (?:IF EXISTS )?(
 
 @dataclass
 class Forecast:
-    """The statements that a plan has so far, by table.
+    """The statements that have been planned so far, by table, and their effects.
 
-    ``caveats`` says why the SQL of the current step may differ when it runs. ``defaults`` has the
-    temporary defaults that earlier steps set, and ``dropped_columns`` the columns that they drop,
-    both by table and column. ``triggers`` tells for each sync trigger that they create or drop
-    whether it exists afterwards.
+    ``caveats`` lists the reasons why the SQL of the current step may differ when it runs.
+    ``defaults`` holds the temporary defaults that earlier steps set, and ``dropped_columns`` holds
+    the columns that earlier steps drop. Both are keyed by ``(table, column)``. ``triggers`` maps
+    the name of a sync trigger to ``True`` if the plan creates the trigger, or to ``False`` if the
+    plan drops it.
     """
 
     statements: dict[str, list[Statement]] = field(default_factory=lambda: defaultdict(list))
@@ -30,15 +35,17 @@ class Forecast:
     defaults: dict[tuple[str, str], Any] = field(default_factory=dict)
     dropped_columns: set[tuple[str, str]] = field(default_factory=set)
     triggers: dict[str, bool] = field(default_factory=dict)
-    renamed_tables: dict[str, str] = field(default_factory=dict)  # The old name, by the new one.
-    is_resumed: bool = False  # Whether an interrupted migration has done a part of its work.
+    renamed_tables: dict[str, str] = field(default_factory=dict)  # Maps new names to old names.
+    is_resumed: bool = False  # Whether the plan resumes an interrupted migration.
 
     def add(self, statement: Statement) -> None:
-        """Take note of a statement that is going to run."""
+        """Record a planned statement."""
         table = statement.table
         self.statements[table].append(statement)
         new_table = unquote(statement.get("new_table"))
-        if new_table and table != f"new__{new_table}":  # That is how SQLite ends a copy.
+        # SQLite rewrites a table by copying it to "new__<table>" and renaming the copy. That
+        # doesn't count as renaming the table.
+        if new_table and table != f"new__{new_table}":
             self.statements[new_table].append(statement)
             self.renamed_tables[new_table] = self.get_current_name(table)
         if match := _SYNC_TRIGGER.match(statement.sql):
@@ -60,11 +67,11 @@ class Forecast:
         return self.renamed_tables.get(table, table)
 
     def changes(self, table: str) -> bool:
-        """Return whether any planned statement is about a table."""
+        """Return whether any planned statement affects a table."""
         return bool(self.statements.get(table))
 
     def changes_constraints(self, table: str) -> bool:
-        """Return whether the catalog may have other constraints for a table by then."""
+        """Return whether a planned statement may change the constraints or indexes of a table."""
         planned = self.statements.get(table, ())
         return any(statement.matches(_CHANGES_CONSTRAINTS) for statement in planned)
 
@@ -78,6 +85,6 @@ class Forecast:
         return any(statement.sql.startswith("CREATE TABLE") for statement in planned)
 
     def add_caveat(self, caveat: str) -> None:
-        """Say why the SQL of the current step may differ when it runs."""
+        """Record a reason why the SQL of the current step may differ when it runs."""
         if caveat not in self.caveats:
             self.caveats.append(caveat)

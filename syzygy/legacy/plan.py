@@ -1,7 +1,8 @@
 """The functions of ``syzygy.plan`` in Syzygy 1.x.
 
-They judge the objects that they are given, and read neither migration files nor a database. They
-raise :class:`AmbiguousStage` if no stage is safe, and :class:`AmbiguousPlan` if no order is.
+These functions determine stages only from the operations and migrations that are passed to them.
+They read neither migration files nor a database. They raise :class:`AmbiguousStage` if no stage is
+safe, and :class:`AmbiguousPlan` if no order of the migrations is safe.
 """
 
 from collections.abc import Iterable
@@ -39,9 +40,10 @@ def get_migration_stage(migration: Migration) -> Stage | None:
 
 
 def must_post_deploy_migration(migration: Migration, backward: bool = False) -> bool | None:
-    """Return whether a migration has to be applied after the rollout, or reverted if ``backward``.
+    """Return whether a migration has to run after the rollout.
 
-    Return ``None`` if it changes nothing in the database.
+    With ``backward``, the answer is for reverting the migration. Return ``None`` if the migration
+    changes nothing in the database.
     """
     stage = get_migration_stage(migration)
     if stage is None:
@@ -60,8 +62,9 @@ def get_pre_deploy_plan(plan: Plan) -> Plan:
 
     judged_migrations = []
     for judged in judge_migrations(migrations, None):
-        # As in 1.x, no migration runs in two parts. Without the code of its rule, a data migration
-        # isn't recognized as one, so it is reverted after the rollout, as in 1.x.
+        # Keep two behaviors of 1.x. Clearing "first" prevents a migration from being split across
+        # the stages. Clearing the rule's identifier, "code", hides data migrations from
+        # make_schedule(), which would otherwise revert them before the rollout.
         verdict = judged.verdict._replace(code="")
         judged_migrations.append(judged._replace(first=[], verdict=verdict))
 
@@ -79,17 +82,17 @@ def partition_operations(
 ) -> tuple[list[Operation], list[Operation]]:
     """Return the operations that run before the rollout, and those that run after it."""
     migration = _make_migration(operations, app_label)
-    judged = _judge_alone(migration).operations
-    first_part = find_first_part(judged, app_label)
-    is_safe = all(verdict.safe for _, verdict in judged)
-    if first_part is None or not is_safe:
+    judged_operations = _judge_alone(migration).operations
+    pre_deploy_positions = find_first_part(judged_operations, app_label)
+    is_safe = all(verdict.safe for _, verdict in judged_operations)
+    if pre_deploy_positions is None or not is_safe:
         reason = "The operations can't be divided into a pre-deploy and a post-deploy stage."
         raise AmbiguousStage(migration, reason, "Deploy them in two rollouts.")
 
     pre_deploy = []
     post_deploy = []
     for position, operation in enumerate(migration.operations):
-        if position in first_part:
+        if position in pre_deploy_positions:
             pre_deploy.append(operation)
         else:
             post_deploy.append(operation)

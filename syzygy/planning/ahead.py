@@ -151,7 +151,7 @@ class AheadPlanner:
             job.remarks.append(f"A part is left to migrate: {preparation.obstacle}.")
 
     def _plan_shadow_columns(self, job: Job) -> None:
-        """Give all renamed columns both names, in the job of the last migration with a rename.
+        """Add the shadow columns of all renames, in the job of the last migration with a rename.
 
         ``migrate --pre-deploy`` begins with the same steps. Elsewhere than on PostgreSQL, a
         concurrent ``migrate`` would take them for interrupted ones.

@@ -187,7 +187,7 @@ class Alteration:
         )
 
     def _find_table(self) -> str:
-        """Return the table of the first operation that is about an existing model."""
+        """Return the table of the first operation that affects an existing model."""
         for operation in flatten(self.migration.operations):
             model = model_key(operation, self.migration.app_label)
             if model and model in self.state.models:

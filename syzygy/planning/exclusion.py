@@ -60,8 +60,8 @@ def _adds_plain_column(operation: Operation) -> bool:
 def excluding_backfill(planner: Planner, state: ProjectState) -> Iterator[None]:
     """Hold the work locks of the tables and migrations that a ``migrate`` command works on.
 
-    ``state`` is the project state of the applied migrations. After the block, an enqueued backfill
-    is deleted from the journal unless its migration is still postponed.
+    ``state`` is the project state of the applied migrations. If the block succeeds, also delete the
+    journal entries of enqueued backfills whose migrations are no longer postponed.
     """
     database, schedule = planner.database, planner.schedule
     if not database.is_in_use or database.is_test:
@@ -69,9 +69,9 @@ def excluding_backfill(planner: Planner, state: ProjectState) -> Iterator[None]:
         return
     # A running Backfill doesn't interfere with a rollback, so a rollback doesn't wait for it.
     applying = [] if schedule.is_backward else schedule.running
-    filling = {get_key(migration) for migration in applying if _has_backfill(migration)}
-    names = {*map(name_migration_lock, filling), *_find_all_table_locks(planner, state)}
-    with holding(database.journal, names, filling):
+    backfilling = {get_key(migration) for migration in applying if _has_backfill(migration)}
+    names = {*map(name_migration_lock, backfilling), *_find_all_table_locks(planner, state)}
+    with holding(database.journal, names, backfilling):
         yield
     if entries := find_enqueued(database.journal):
         pending = database.journal.get_awaiting() - planner.loader.applied_migrations.keys()
@@ -83,14 +83,18 @@ def excluding_backfill(planner: Planner, state: ProjectState) -> Iterator[None]:
 
 @contextmanager
 def holding(
-    journal: Journal, names: Collection[str], filling: Collection[MigrationKey]
+    journal: Journal, names: Collection[str], backfilling: Collection[MigrationKey]
 ) -> Iterator[None]:
-    """Hold the locks in ``names``, and lock the enqueued ranges of the ``filling`` migrations."""
+    """Hold the work locks in ``names``.
+
+    Also lock the unfinished ranges that were enqueued for the migrations in ``backfilling``, so
+    that no worker backfills those ranges during the block.
+    """
     with work_locks(journal.connection, names):
         # Read the ranges after taking the locks: "backfill --enqueue" may have added ranges while
         # this process was waiting.
-        enqueued = find_enqueued(journal) if filling else []
-        entries = [entry for entry in enqueued if entry.row.owner in filling]
+        enqueued = find_enqueued(journal) if backfilling else []
+        entries = [entry for entry in enqueued if entry.row.owner in backfilling]
         ranges = {entry.name_lock(index) for entry in entries for index in entry.unfinished}
         with work_locks(journal.connection, ranges):
             yield
@@ -123,7 +127,11 @@ def _has_backfill(migration: Migration) -> bool:
 
 
 def _find_affected(planner: Planner) -> Iterator[Migration]:
-    """Yield the migrations that a command runs, makes temporary changes for, or withdraws."""
+    """Yield the migrations whose tables a command may alter.
+
+    These are the migrations that the command runs, those that it postpones for the first time
+    (they may need temporary changes), and the pending migrations that it abandons.
+    """
     yield from planner.schedule.running
     if planner.stage is Stage.PRE_DEPLOY:
         postponed = planner.database.journal.get_awaiting()

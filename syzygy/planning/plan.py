@@ -128,7 +128,7 @@ def has_pending_changes(planner: Planner) -> bool:
 
 
 def _preview(planner: Planner, *, validates: bool) -> Any:
-    """Yield the steps of a planner, and let it go on as if each had run."""
+    """Yield the steps of a planner, which continues as if each step had run."""
     database = planner.database
     forecast = database.forecast
     is_behind = False  # Whether an earlier step would have changed the database.

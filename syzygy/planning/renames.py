@@ -70,7 +70,7 @@ def refuse_stale_shadows(
 ) -> None:
     """Raise ``CommandError`` if a rename was edited or replaced after it got its shadow column.
 
-    The sync triggers would go on copying between the two columns that it had named.
+    The sync triggers would keep copying between the two columns of the original rename.
     """
     for renamed, row in schema.shadows.items():
         operations = [

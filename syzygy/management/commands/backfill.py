@@ -65,8 +65,8 @@ class Command(Interruptible):
                 if not (job.preparation or job.backfills):
                     self._report(job)
                     continue
-                filling = [job.key] if job.backfills and not self.queue else []
-                with exclusion.holding(Journal(connection), job.locks, filling):
+                backfilling = [job.key] if job.backfills and not self.queue else []
+                with exclusion.holding(Journal(connection), job.locks, backfilling):
                     # Hours may have passed, and other releases may have been deployed.
                     is_done = self._run(plan(), job)
                 if not is_done:
