@@ -100,7 +100,7 @@ class AheadPlanner:
                 yield job
                 continue
             if position < runs[-1][0]:
-                job.remarks.append("The later migrations are left to migrate too.")
+                job.remarks.append("The later migrations are left for migrate too.")
             yield job
             return
 
@@ -108,14 +108,14 @@ class AheadPlanner:
         self, migration: Migration, plan: list[PlannedStep], position: int, filled: list[Migration]
     ) -> Job:
         job, planned = Job(migration), plan[position]
-        job.remarks += [f"Left to migrate: {lock.sentence}" for lock in planned.long_locks]
+        job.remarks += [f"Left for migrate: {lock.sentence}" for lock in planned.long_locks]
         preceding = takewhile(lambda earlier: not earlier.step.source, reversed(plan[:position]))
         is_slow = any(earlier.step.owner == job.key and earlier.slow_work for earlier in preceding)
         source = planned.step.source
         if not (is_slow and source):
             return job
         if filled:
-            job.remarks.append(f"Left to migrate: it follows the data migration {filled[-1]}.")
+            job.remarks.append(f"Left for migrate: it follows the data migration {filled[-1]}.")
             return job
         later = [following for following in plan[position + 1 :] if following.step.migration_run]
         selection = _Selection(
@@ -148,7 +148,7 @@ class AheadPlanner:
             yield from preparation.abort(error)
             raise
         if preparation.obstacle and not job.remarks:  # The plan hasn't foreseen it.
-            job.remarks.append(f"A part is left to migrate: {preparation.obstacle}.")
+            job.remarks.append(f"A part is left for migrate: {preparation.obstacle}.")
 
     def _plan_shadow_columns(self, job: Job) -> None:
         """Add the shadow columns of all renames, in the job of the last migration with a rename.
@@ -165,7 +165,9 @@ class AheadPlanner:
             planner.select(planner.loader.graph.leaf_nodes())
             rollout = planner.read_rollout()
         except (CommandError, StageError):
-            job.remarks.append('Left to migrate: "migrate --pre-deploy" would refuse this release.')
+            job.remarks.append(
+                'Left for migrate: "migrate --pre-deploy" would refuse this release.'
+            )
             return
         fields = select_renamed(rollout)
         owners = {renames.find_owner(rollout, renamed) for renamed in fields}
@@ -184,12 +186,12 @@ class AheadPlanner:
         obstacle = self._find_obstacle_to_backfills(migration, filled)
         for operation in migration.operations:
             if not isinstance(operation, Backfill):
-                job.remarks.append("Left to migrate: it is a data migration.")
+                job.remarks.append("Left for migrate: it is a data migration.")
                 break
             if operation.where is not None:
                 obstacle = 'with "where", it may not be safe to repeat'
             if obstacle:
-                job.remarks.append(f"Left to migrate: {operation.describe()}: {obstacle}.")
+                job.remarks.append(f"Left for migrate: {operation.describe()}: {obstacle}.")
                 break
             backfills.append(operation)
         return job
@@ -278,7 +280,7 @@ class _Selection:
             elif self._is_slow(statement) and (obstacle := self._find_obstacle(statement)):
                 self.earlier.append(statement)
                 if self.database.is_large(statement.table):
-                    self.remarks.append(f"Left to migrate, as {obstacle}: {statement.sql}")
+                    self.remarks.append(f"Left for migrate, as {obstacle}: {statement.sql}")
                 continue
             if column := shadow_columns.find_retyped_column(statement):
                 self._widened_columns.add((statement.get("table"), column))

@@ -151,7 +151,7 @@ def test_primary_key_is_widened_ahead_with_the_keys_that_refer_to_it(books: Book
     books.execute_in_both("INSERT INTO shop_book VALUES (1, 'a', NULL), (2, 'b', 1)")
     books.count_as_large()
     books.add(m.AlterField("Book", "id", BigIntegerField(primary_key=True)))
-    assert "Left to migrate" not in backfill()
+    assert "Left for migrate" not in backfill()
     books.execute_in_both("INSERT INTO shop_book VALUES (3, 'c', 2)")
     assert deploy() == []
     books.assert_same_as_django()
@@ -354,7 +354,7 @@ def test_backfill_operation_runs_only_once_it_is_postponed(large: Books) -> None
         "  Backfill field n on Book... OK",
         "shop.0003_step:",
         "  Backfill field title on Book... OK",
-        '  Left to migrate: Backfill field k on Book: with "where", it may not be safe to repeat.',
+        '  Left for migrate: Backfill field k on Book: with "where", it may not be safe to repeat.',
     ]
     assert (column("n"), column("k")) == ([1, 6], [5, 6])
 

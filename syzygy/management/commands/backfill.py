@@ -85,7 +85,7 @@ class Command(Interruptible):
         for position in range(len(job.backfills)):
             if earlier := planner.find_unfinished_backfill(jobs, job, position):
                 self.stdout.write(
-                    f'  The rest is left to migrate: NULLs remain after "{earlier.describe()}".'
+                    f'  The rest is left for migrate: NULLs remain after "{earlier.describe()}".'
                 )
                 return False
             if not self.queue:
