@@ -85,6 +85,13 @@ def test_column_is_dropped_only_after_the_delay(books: Books, commands: list[lis
     assert query("SELECT id FROM syzygy_temporary_change") == []
 
 
+def test_migrate_alone_makes_a_held_column_optional(books: Books) -> None:
+    books.add(REMOVE_CODE)
+    migrate()
+    insert_as_new_release()
+    assert column("code") == ["abc", ""]
+
+
 def test_undo_finds_the_data_and_restarts_the_delay(books: Books) -> None:
     books.add(
         m.CreateModel(

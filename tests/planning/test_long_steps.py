@@ -128,6 +128,7 @@ def test_stalled_index_names_the_process_and_outlasts_the_timeouts(
         thread.join()
     assert stdout.getvalue().count(f"Process {process_id} has had it open") == 1
     assert "shop_book: waiting for old snapshots, " in stdout.getvalue()
+    assert "Waiting for a lock" not in stdout.getvalue()  # The build was never started again.
     assert query("SHOW statement_timeout") == [("2s",)]
 
 
