@@ -232,7 +232,7 @@ def test_restriction_that_a_later_migration_lifts_is_not_built(large: Books) -> 
 def test_nothing_is_built_past_a_migration_that_it_depends_on(large: Books, earlier: Any) -> None:
     large.add(*earlier)
     large.add(INDEX)
-    assert "to migrate" in backfill()
+    assert "for migrate" in backfill()
     assert prebuilt() == []
 
 

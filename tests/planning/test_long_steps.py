@@ -157,9 +157,11 @@ def test_plan_estimates_from_an_earlier_step_of_the_same_kind(huge: Books) -> No
     execute("UPDATE syzygy_rollout SET timings = jsonb_set(timings, '{0,seconds}', '60')")
     execute("INSERT INTO shop_book (title) SELECT title FROM shop_book; ANALYZE shop_book")
     huge.add(m.AddIndex("Book", Index(fields=["title"], name="by_title")), ADD_CHECK)
-    assert (timing["activity"], timing["rows"]) == ("index build", 2)
-    assert [step["seconds"] for step in read_plan() if step["scans"]] == [120, None]
-    assert "Takes about 0:02:00, at the rate of an earlier index build." in migrate("--plan")
+    index, check = [step for step in read_plan() if step["scans"]]
+    # The server's estimate of the rows depends on when the session has reported its statistics.
+    assert index["seconds"] == pytest.approx(60 * index["rows"] / timing["rows"])
+    assert (timing["activity"], check["seconds"]) == ("index build", None)
+    assert "at the rate of an earlier index build." in migrate("--plan")
 
 
 @only_postgresql

@@ -23,7 +23,7 @@ from tests.simulator.shrink import Shrinker
 from tests.support import ROOT
 
 REGRESSIONS = ROOT / "tests" / "simulator" / "regressions.jsonl"
-# Together these have every type of change. In CI, SQLite runs all batches, and a server runs one.
+# Together these have every type of change. In CI, each batch runs on one database.
 SEEDS = ["1,18,19", "36,39,61", "23,28,33", "66,70,78"]
 
 
