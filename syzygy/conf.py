@@ -263,8 +263,8 @@ def _find_owners(folder: str) -> dict[str, int]:
 def get_quorum_backend() -> Any:
     """Return a new instance of the backend of ``migrate --quorum``; None if none is set.
 
-    The setting is the path of a class, or a dictionary with the path as ``"backend"`` and the
-    arguments of that class.
+    The setting is the path of a class, or a dictionary with the path as ``"backend"``
+    and the arguments of that class.
     """
     value = get("MIGRATION_QUORUM_BACKEND") or get("MIGRATE_QUORUM_BACKEND")
     if value is None:

@@ -51,7 +51,8 @@ class Origin:
 def explained() -> Iterator[None]:
     """Convert an error in a migration file, or an error of the database, to ``CommandError``.
 
-    Other exceptions, such as a bug in a ``RunPython`` function, propagate with their traceback.
+    Other exceptions, such as a bug in a ``RunPython`` function, propagate with their
+    traceback.
     """
     try:
         yield
@@ -73,7 +74,8 @@ def find_origin(error: Exception) -> Origin:
     """Return the migration, the operation and the line of the project that raised an exception."""
     origin = Origin()
     for frame, line in walk_tb(error.__traceback__):
-        # Django's executor, loader and migrations have these objects in local variables.
+        # Django's executor, loader and migrations have these objects in local
+        # variables.
         for name in ("self", "migration", "operation"):
             value = frame.f_locals.get(name)
             if isinstance(value, Operation):
@@ -118,7 +120,12 @@ def _explain_database_error(error: DatabaseError) -> list[str]:
     heading = origin.step
     if origin.location:
         heading += f" ({origin.location})"
-    return [heading, reason, *_get_notes(error), "Correct the cause, and run the command again."]
+    return [
+        heading,
+        reason,
+        *_get_notes(error),
+        "Correct the cause, and run the command again.",
+    ]
 
 
 def _explain_known_error(error: Exception) -> str | None:

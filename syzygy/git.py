@@ -28,8 +28,8 @@ class ChangedFile:
 def find_new(migrations: Collection[Key], ref: str) -> set[Key]:
     """Return the migrations, out of the given ones, whose files aren't in the commit ``ref``.
 
-    Uncommitted files count as new. Ignored files don't, because a virtual environment inside the
-    checkout also contains migrations.
+    Uncommitted files count as new. Ignored files don't, because a virtual environment
+    inside the checkout also contains migrations.
 
     Raises ``CommandError`` if the commit doesn't exist, or outside of a git repository.
     """
@@ -45,16 +45,20 @@ def find_new(migrations: Collection[Key], ref: str) -> set[Key]:
 def find_changed(migrations: Collection[Key], ref: str) -> list[ChangedFile]:
     """Return the migration files that this branch has modified or deleted.
 
-    Only the apps of the given migrations are examined. The comparison starts at the merge base
-    with ``ref``, so that later commits on ``ref`` don't count. If there is no merge base, as in a
-    shallow clone, log a warning and return no files.
+    Only the apps of the given migrations are examined. The comparison starts at the
+    merge base with ``ref``, so that later commits on ``ref`` don't count. If there is
+    no merge base, as in a shallow clone, log a warning and return no files.
     """
     try:
         merge_base = run_git("merge-base", ref, "HEAD").strip()
     except CommandError:
-        logger.warning("Edited migrations aren't checked: git finds no merge base with %s.", ref)
+        logger.warning(
+            "Edited migrations aren't checked: git finds no merge base with %s.", ref
+        )
         return []
-    names = _list_files("diff", "--name-only", "--no-renames", "--diff-filter=DM", merge_base)
+    names = _list_files(
+        "diff", "--name-only", "--no-renames", "--diff-filter=DM", merge_base
+    )
     root = top_level()
     changed_files = []
     for key, name in _select_migration_files(migrations, names).items():
@@ -74,12 +78,16 @@ def run_git(*arguments: str) -> str:
 
     Raises ``CommandError`` with exit status 2 if git fails or isn't installed.
     """
-    # In a hook, git sets variables such as GIT_DIR to paths relative to the repository's root,
-    # which are wrong in any other directory.
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("GIT_")}
+    # In a hook, git sets variables such as GIT_DIR to paths relative to the
+    # repository's root, which are wrong in any other directory.
+    environment = {
+        name: value for name, value in os.environ.items() if not name.startswith("GIT_")
+    }
     command = ["git", *arguments]
     try:
-        process = subprocess.run(command, capture_output=True, check=False, env=environment)  # noqa: S603
+        process = subprocess.run(  # noqa: S603
+            command, capture_output=True, check=False, env=environment
+        )
     except FileNotFoundError as error:
         raise CommandError("git isn't installed.", returncode=2) from error
     if process.returncode != 0:
@@ -92,9 +100,13 @@ def run_git(*arguments: str) -> str:
 def _resolve_commit(ref: str) -> str:
     """Return the hash of the commit that ``ref`` names."""
     try:
-        output = run_git("rev-parse", "--verify", "--end-of-options", f"{ref}^{{commit}}")
+        output = run_git(
+            "rev-parse", "--verify", "--end-of-options", f"{ref}^{{commit}}"
+        )
     except CommandError as error:
-        message = f'--since: there is no commit "{ref}". {_advise_on_missing_commit(ref)}'
+        message = (
+            f'--since: there is no commit "{ref}". {_advise_on_missing_commit(ref)}'
+        )
         raise CommandError(message, returncode=2) from error
     return output.strip()
 
@@ -114,13 +126,17 @@ def _list_files(subcommand: str, *arguments: str) -> set[str]:
     return set(output.split("\0"))
 
 
-def _select_migration_files(migrations: Iterable[Key], names: Iterable[str]) -> dict[Key, str]:
+def _select_migration_files(
+    migrations: Iterable[Key], names: Iterable[str]
+) -> dict[Key, str]:
     """Return the files, out of ``names``, that are migrations of the same apps as ``migrations``.
 
     The names are relative to the root of the repository. The files don't have to exist.
     """
     app_labels = {app_label for app_label, _ in migrations}
-    label_by_directory = {_get_migrations_directory(label): label for label in app_labels}
+    label_by_directory = {
+        _get_migrations_directory(label): label for label in app_labels
+    }
     root = top_level()
     files = {}
     for name in sorted(names):

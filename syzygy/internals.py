@@ -1,7 +1,8 @@
 """Every use of Django's private API, and every temporary patch of Django's objects.
 
-All of it was checked against Django 5.2, 6.0 and 6.1. Read this module again for each new version
-of Django. In the other modules, ruff's rule SLF001 rejects the use of private names.
+All of it was checked against Django 5.2, 6.0 and 6.1. Read this module again for each
+new version of Django. In the other modules, ruff's rule SLF001 rejects the use of
+private names.
 """
 
 import logging
@@ -30,7 +31,8 @@ from django.db.models.sql import Query
 
 # A part of a statement, and its parameters.
 Fragment: TypeAlias = tuple[str, list[Any]]
-# What introspection.get_constraints() returns: the properties of each constraint, by its name.
+# What introspection.get_constraints() returns: the properties of each constraint, by
+# its name.
 Constraints: TypeAlias = dict[str, Any]
 
 schema_logger = logging.getLogger("django.db.backends.schema")
@@ -57,7 +59,9 @@ def get_fetched_relations(row: Model) -> list[str]:
 
 def remove_model_field(model: Any, name: str) -> None:
     """Remove a field from a model class, if it has one of that name."""
-    model._meta.local_fields = [field for field in model._meta.local_fields if field.name != name]
+    model._meta.local_fields = [
+        field for field in model._meta.local_fields if field.name != name
+    ]
     model._meta._expire_cache()
 
 
@@ -109,7 +113,9 @@ class AutodetectorHooks(MigrationAutodetector):
     def _detect_changes(self, *args: Any, **options: Any) -> dict[str, list[Migration]]:
         from_state = self.from_state.clone()  # Django's detection changes the original.
         django: Any = super()
-        return self.revise_migrations(django._detect_changes(*args, **options), from_state)
+        return self.revise_migrations(
+            django._detect_changes(*args, **options), from_state
+        )
 
 
 class ExecutorHooks(MigrationExecutor):
@@ -119,7 +125,9 @@ class ExecutorHooks(MigrationExecutor):
         """Return the state after the applied migrations."""
         raise NotImplementedError
 
-    def _create_project_state(self, with_applied_migrations: bool = False) -> ProjectState:
+    def _create_project_state(
+        self, with_applied_migrations: bool = False
+    ) -> ProjectState:
         if with_applied_migrations:
             return self.get_applied_state()
         return ProjectState(real_apps=self.loader.unmigrated_apps)
@@ -128,12 +136,19 @@ class ExecutorHooks(MigrationExecutor):
 class EditorHooks(BaseDatabaseSchemaEditor):
     """A mixin for Django's schema editors. By default, its hooks keep Django's behaviour."""
 
-    def copy_table(self, run: Callable[[], None], model: Any, new_field: Field | None) -> None:
+    def copy_table(
+        self, run: Callable[[], None], model: Any, new_field: Field | None
+    ) -> None:
         """Alter a table on SQLite by copying it. ``run`` is Django's implementation."""
         run()
 
     def get_default_change(
-        self, build: Callable[[], Fragment], model: Any, fields: tuple[Any, Any], *, drop: bool
+        self,
+        build: Callable[[], Fragment],
+        model: Any,
+        fields: tuple[Any, Any],
+        *,
+        drop: bool,
     ) -> Fragment:
         """Return the clause that changes the default of a column. ``build`` returns Django's."""
         return build()
@@ -175,20 +190,26 @@ class EditorHooks(BaseDatabaseSchemaEditor):
         build = partial(method, model, old_field, new_field, drop)
         return self.get_default_change(build, model, (old_field, new_field), drop=drop)
 
-    def _alter_column_null_sql(self, model: Any, old_field: Any, new_field: Any) -> Fragment | None:
+    def _alter_column_null_sql(
+        self, model: Any, old_field: Any, new_field: Any
+    ) -> Fragment | None:
         fragment = self._django._alter_column_null_sql(model, old_field, new_field)
         if not fragment:
             return None
         sql, params = fragment
         return self.amend_column_change(model, old_field, sql), params
 
-    def _alter_column_type_sql(self, model: Any, old_field: Any, *args: Any, **options: Any) -> Any:
+    def _alter_column_type_sql(
+        self, model: Any, old_field: Any, *args: Any, **options: Any
+    ) -> Any:
         method = self._django._alter_column_type_sql
         (sql, params), other_actions = method(model, old_field, *args, **options)
         return (self.amend_column_change(model, old_field, sql), params), other_actions
 
     def _set_field_new_type(self, field: Any, new_type: str) -> str:
-        return self.amend_column_type(field, self._django._set_field_new_type(field, new_type))
+        return self.amend_column_type(
+            field, self._django._set_field_new_type(field, new_type)
+        )
 
     def _iter_column_sql(self, *args: Any) -> Iterator[str]:
         is_added = args[-1]  # Django passes include_default=True when it adds a column.
@@ -214,7 +235,9 @@ def _patched(target: Any, name: str, value: object) -> Iterator[None]:
             setattr(target, name, original)
 
 
-def using_executor(make_executor: Callable[..., MigrationExecutor]) -> AbstractContextManager[None]:
+def using_executor(
+    make_executor: Callable[..., MigrationExecutor],
+) -> AbstractContextManager[None]:
     """Replace the executor of Django's ``migrate`` command, which has no hook for doing so."""
     from django.core.management.commands import migrate
 
@@ -228,7 +251,9 @@ def using_loader(loader_class: type) -> AbstractContextManager[None]:
     return _patched(makemigrations, "MigrationLoader", loader_class)
 
 
-def rewriting_labels(style: Any, rewrite: Callable[[str], str]) -> AbstractContextManager[None]:
+def rewriting_labels(
+    style: Any, rewrite: Callable[[str], str]
+) -> AbstractContextManager[None]:
     """Rewrite the headings that Django's ``migrate`` command prints."""
     label = style.MIGRATE_LABEL
     return _patched(style, "MIGRATE_LABEL", lambda text: label(rewrite(text)))
@@ -278,31 +303,37 @@ def reading_from(alias: str) -> AbstractContextManager[None]:
 
 def assuming_applied(keys: Collection[tuple[str, str]]) -> AbstractContextManager[None]:
     """Make every loader treat exactly these migrations as applied."""
-    return _patched(MigrationRecorder, "applied_migrations", lambda _: dict.fromkeys(keys))
+    return _patched(
+        MigrationRecorder, "applied_migrations", lambda _: dict.fromkeys(keys)
+    )
 
 
 def finding_history(
     has_table: Callable[[BaseDatabaseWrapper, str], bool],
 ) -> AbstractContextManager[object]:
     """Make Django find ``django_migrations`` with ``has_table``, instead of listing all tables."""
-    known: set[tuple[str, str | None]] = set()  # Aliases and schemas. The table is never dropped.
+    # Aliases and schemas. The table is never dropped.
+    known: set[tuple[str, str | None]] = set()
 
     def has_history(recorder: MigrationRecorder) -> bool:
         connection = recorder.connection
         place = connection.alias, getattr(connection, "schema_name", None)
-        if place not in known and has_table(connection, recorder.Migration._meta.db_table):
+        if place not in known and has_table(
+            connection, recorder.Migration._meta.db_table
+        ):
             known.add(place)
         return place in known
 
-    # _patched() would hold the _patching lock. If a process pool forked from another thread
-    # meanwhile, the child process could never acquire that lock.
+    # _patched() would hold the _patching lock. If a process pool forked from another
+    # thread meanwhile, the child process could never acquire that lock.
     return patch.object(MigrationRecorder, "has_table", has_history)
 
 
-def quick_states() -> AbstractContextManager[None]:
+def skipping_reference_search() -> AbstractContextManager[None]:
     """Skip Django's search for references to a field if the state has no rendered models.
 
-    Django searches all models for each AlterField, which takes a tenth of the time of a command.
+    Django searches all models for each AlterField, which takes a tenth of the time of a
+    command.
     """
 
     def is_referenced(project: ProjectState, *args: Any) -> bool:

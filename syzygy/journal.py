@@ -1,8 +1,9 @@
 """The journal: the record of each rollout, and of each temporary change that it has made.
 
-Its two tables are created on demand, as Django creates ``django_migrations``: in each database,
-and in each tenant's schema. A new database has no rollouts, and gets no tables. The journal holds
-names and parameters. The only SQL in it is what an interrupted operation on MySQL has left to run.
+Its two tables are created on demand, as Django creates ``django_migrations``: in each
+database, and in each tenant's schema. A new database has no rollouts, and gets no
+tables. The journal holds names and parameters. The only SQL in it is what an
+interrupted operation on MySQL has left to run.
 """
 
 from collections.abc import Callable, Mapping
@@ -30,10 +31,13 @@ MigrationKey: TypeAlias = tuple[str, str]  # The app label and the name.
 class Status(Enum):
     """How far a rollout has come."""
 
-    EXPANDING = "expanding"  # "migrate --pre-deploy" has begun, and hasn't succeeded yet.
+    # "migrate --pre-deploy" has begun, and hasn't succeeded yet.
+    EXPANDING = "expanding"
     EXPANDED = "expanded"  # Both releases can run. The rollout waits for "migrate".
-    APPLYING = "applying"  # "migrate" has begun without a preceding "migrate --pre-deploy".
-    HOLDING = "holding"  # It has ended, but MIGRATION_DROP_DELAY holds back some migrations.
+    # "migrate" has begun without a preceding "migrate --pre-deploy".
+    APPLYING = "applying"
+    # It has ended, but MIGRATION_DROP_DELAY holds back some migrations.
+    HOLDING = "holding"
     COMPLETE = "complete"
     UNDOING = "undoing"
     UNDONE = "undone"
@@ -48,8 +52,8 @@ class Status(Enum):
 class Entry:
     """What a rollout knows about one of its migrations.
 
-    ``stage`` is ``None`` if the rollout had only one stage. While a migration is applied in part,
-    ``first_part`` has the positions of the operations that have run.
+    ``stage`` is ``None`` if the rollout had only one stage. While a migration is
+    applied in part, ``first_part`` has the positions of the operations that have run.
     """
 
     stage: Stage | None = None
@@ -61,7 +65,8 @@ class Entry:
 class Rollout:
     """The migrations that went out with one release.
 
-    A postponed migration belongs to the rollout that has postponed it, whenever it is applied.
+    A postponed migration belongs to the rollout that has postponed it, whenever it is
+    applied.
     """
 
     id: int
@@ -93,14 +98,17 @@ class Kind(Enum):
     WIDENED_COLUMN = "widened column"
     SHADOW_COLUMN = "shadow column"  # The other name of a renamed column.
     SYNC_TRIGGER = "sync trigger"
-    HELD_DROP = "held drop"  # Of a column, or of a table if the name of the column is "".
-    # These exist only while a migration runs, after it was interrupted, and after "backfill".
+    # Of a column, or of a table if the name of the column is "".
+    HELD_DROP = "held drop"
+    # These exist only while a migration runs, after it was interrupted, and after
+    # "backfill".
     PREBUILT_INDEX = "prebuilt index"
     PREBUILT_CONSTRAINT = "prebuilt constraint"
     PREBUILT_COLUMN = "prebuilt column"
     RETYPED_COLUMN = "shadow column of a type change"
     UNFINISHED_STATEMENT = "unfinished statement"
-    ENQUEUED_BACKFILL = "enqueued backfill"  # Its ranges of keys, and which of them are done.
+    # Its ranges of keys, and which of them are done.
+    ENQUEUED_BACKFILL = "enqueued backfill"
 
     @property
     def is_prebuilt(self) -> bool:
@@ -119,15 +127,16 @@ class ChangeStatus(Enum):
 
     INTENDED = "intended"  # The statement that makes it may or may not have run.
     DONE = "done"
-    BACKFILLED = "backfilled"  # A sync trigger exists, and the rows before it are converted.
+    # A sync trigger exists, and the rows before it are converted.
+    BACKFILLED = "backfilled"
     ENDING = "ending"  # The statement that ends it may or may not have run.
 
 
 class ChangeKey(NamedTuple):
     """What identifies a temporary change.
 
-    ``column`` is the name of a column, a many-to-many field, a constraint or a trigger. For
-    ``unique_together`` it has the names of the columns, separated by commas.
+    ``column`` is the name of a column, a many-to-many field, a constraint or a trigger.
+    For ``unique_together`` it has the names of the columns, separated by commas.
     """
 
     kind: Kind
@@ -179,7 +188,8 @@ class Journal:
         """
         backend = get_backend(self.connection)
         statements = []
-        # On MySQL an interruption may leave one table. The last one tells that both exist.
+        # On MySQL an interruption may leave one table. The last one tells that both
+        # exist.
         for model in (_get_change_model(), _get_rollout_model()):
             if not backend.has_table(model._meta.db_table):
                 statements += backend.get_create_table_sql(model)
@@ -240,21 +250,36 @@ class Journal:
 
     def get_held_migrations(self) -> set[MigrationKey]:
         """Return the pending migrations that wait for a drop to be due, their own or another."""
-        holding = [rollout for rollout in self.get_open() if rollout.status is Status.HOLDING]
-        return self._select_pending(holding) | {row.owner for row in self.get_held_drops()}
+        holding = [
+            rollout for rollout in self.get_open() if rollout.status is Status.HOLDING
+        ]
+        return self._select_pending(holding) | {
+            row.owner for row in self.get_held_drops()
+        }
 
     def get_held_drops(self) -> list[TemporaryChange]:
         """Return an entry for each column and table that a held migration is going to drop."""
         rows = [row for row in self.get_changes() if row.key.kind is Kind.HELD_DROP]
         if not rows:
             return []
-        staying = [rollout for rollout in self.get_open() if rollout.status is not Status.UNDOING]
+        staying = [
+            rollout
+            for rollout in self.get_open()
+            if rollout.status is not Status.UNDOING
+        ]
         pending = self._select_pending(staying)
         return [row for row in rows if row.owner in pending]
 
     def _select_pending(self, rollouts: list[Rollout]) -> set[MigrationKey]:
-        applied = MigrationRecorder(self.connection).applied_migrations() if rollouts else {}
-        return {key for rollout in rollouts for key in rollout.migrations if key not in applied}
+        applied = (
+            MigrationRecorder(self.connection).applied_migrations() if rollouts else {}
+        )
+        return {
+            key
+            for rollout in rollouts
+            for key in rollout.migrations
+            if key not in applied
+        }
 
     def forget_ended_holds(self) -> None:
         """Delete the entries of the drops that have run, or whose rollout was undone."""
@@ -264,11 +289,15 @@ class Journal:
             if row not in current:
                 self.delete_change(row)
 
-    def get_awaiting(self) -> set[MigrationKey]:
+    def get_postponed_by_deployed(self) -> set[MigrationKey]:
         """Return the postponed migrations of the rollouts whose pre-deploy stage has succeeded."""
         statuses = {Status.EXPANDED, Status.HOLDING}
-        rollouts = [rollout for rollout in self.get_open() if rollout.status in statuses]
-        return {key for rollout in rollouts for key in rollout.migrations} & self.get_postponed()
+        rollouts = [
+            rollout for rollout in self.get_open() if rollout.status in statuses
+        ]
+        return {
+            key for rollout in rollouts for key in rollout.migrations
+        } & self.get_postponed()
 
     def add(self, status: Status, migrations: Mapping[MigrationKey, Entry]) -> Rollout:
         """Record a rollout that begins now."""
@@ -298,7 +327,8 @@ class Journal:
         for rollout in owners:
             rollout.migrations[key].first_part = positions
             self.save(rollout)
-        if positions and not owners:  # "migrate APP NAME --pre-deploy" reverts the other part.
+        # "migrate APP NAME --pre-deploy" reverts the other part.
+        if positions and not owners:
             self.add(Status.UNDOING, {key: Entry(first_part=positions)})
 
     def get_timings(self) -> list[Timing]:
@@ -306,7 +336,9 @@ class Journal:
         if not self.exists():
             return []
         by_rollout = self._rows.order_by("-id").values_list("timings", flat=True)[:100]
-        return [Timing(**timing) for timings in by_rollout for timing in reversed(timings)]
+        return [
+            Timing(**timing) for timings in by_rollout for timing in reversed(timings)
+        ]
 
     def add_timing(self, timing: Timing) -> None:
         """Add a timing to the newest rollout. Without any rollout, it isn't recorded."""
@@ -322,7 +354,9 @@ class Journal:
 
     def find_change(self, key: ChangeKey) -> TemporaryChange | None:
         """Return the temporary change with this key, if there is one."""
-        return next((change for change in self.get_changes() if change.key == key), None)
+        return next(
+            (change for change in self.get_changes() if change.key == key), None
+        )
 
     def add_change(self, change: TemporaryChange) -> TemporaryChange:
         """Record a temporary change. Returns it with its id."""
@@ -347,7 +381,8 @@ class Journal:
         """Call ``update`` on a change's stored definition and save it, if the change exists."""
         rows = self._changes.filter(id=change.id)
         with transaction.atomic(self.connection.alias):
-            rows.update(status=change.status.value)  # It takes the lock, even on SQLite.
+            # It takes the lock, even on SQLite.
+            rows.update(status=change.status.value)
             for definition in rows.values_list("definition", flat=True):
                 update(definition)
                 rows.update(definition=definition)
@@ -364,7 +399,11 @@ class Journal:
         self._changes.filter(id=change.id).delete()
 
     def _get_details(self, change: TemporaryChange) -> dict[str, Any]:
-        rollouts = [rollout.id for rollout in self.get_open() if change.owner in rollout.migrations]
+        rollouts = [
+            rollout.id
+            for rollout in self.get_open()
+            if change.owner in rollout.migrations
+        ]
         return {
             "rollout": rollouts[-1] if rollouts else None,
             "app": change.owner[0],
@@ -384,7 +423,9 @@ class Journal:
     def _read(self, **conditions: Any) -> list[Rollout]:
         if not self.exists():
             return []
-        return [_to_rollout(row) for row in self._rows.filter(**conditions).order_by("id")]
+        return [
+            _to_rollout(row) for row in self._rows.filter(**conditions).order_by("id")
+        ]
 
 
 class DraftJournal(Journal):
@@ -437,7 +478,8 @@ def _get_rollout_model() -> Any:
 def _get_change_model() -> Any:
     class ChangeRow(models.Model):  # noqa: DJ008 - it is never shown
         id = models.BigAutoField(primary_key=True)
-        rollout = models.BigIntegerField(null=True)  # For people: the open one that has the owner.
+        # For people: the open one that has the owner.
+        rollout = models.BigIntegerField(null=True)
         app = models.CharField(max_length=255)
         migration = models.CharField(max_length=255)
         kind = models.CharField(max_length=40)
@@ -458,7 +500,9 @@ def _get_change_model() -> Any:
 def _to_change(row: Any) -> TemporaryChange:
     key = ChangeKey(Kind(row.kind), row.table_name, row.column_name)
     owner = row.app, row.migration
-    return TemporaryChange(key, owner, row.definition, ChangeStatus(row.status), row.since, row.id)
+    return TemporaryChange(
+        key, owner, row.definition, ChangeStatus(row.status), row.since, row.id
+    )
 
 
 def _to_json(migrations: Mapping[MigrationKey, Entry]) -> list[dict[str, Any]]:

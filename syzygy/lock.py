@@ -1,6 +1,7 @@
 """Ensure that one process at a time migrates a database, and that each migration runs once.
 
-The work locks do the same for one piece of slow work, which ``backfill`` may do instead.
+The work locks do the same for one piece of slow work, which ``backfill`` may do
+instead.
 """
 
 import threading
@@ -29,15 +30,18 @@ _LOST_WORK = (
 )
 _RETRY_INTERVAL = 0.3  # Seconds.
 
-# The locks that are held, by the id of the thread and the alias of the database. Each step of a
-# generator tries to acquire its lock, or confirms that it is still held, and yields the result.
+# The locks that are held, by the id of the thread and the alias of the database. Each
+# step of a generator tries to acquire its lock, or confirms that it is still held, and
+# yields the result.
 _held: dict[tuple[int, str], Generator[bool, None, None]] = {}
 # The names of the work locks that each thread has, in the same way.
 _held_work: dict[tuple[int, str], frozenset[str]] = {}
 
 
 @contextmanager
-def migration_lock(connection: BaseDatabaseWrapper, say: Callable[[str], None]) -> Iterator[None]:
+def migration_lock(
+    connection: BaseDatabaseWrapper, say: Callable[[str], None]
+) -> Iterator[None]:
     """Wait until no other process migrates this database, and hold the lock during the block.
 
     ``say`` prints a line of progress. The lock is released if the process dies.
@@ -48,7 +52,9 @@ def migration_lock(connection: BaseDatabaseWrapper, say: Callable[[str], None]) 
     if holder in _held or not conf.get("MIGRATION_LOCK"):
         yield
         return
-    attempts = get_backend(connection).attempt_migration_lock(partial(check_lock, connection))
+    attempts = get_backend(connection).attempt_migration_lock(
+        partial(check_lock, connection)
+    )
     with closing(attempts) as lock:
         if not next(lock):
             say("Another process is migrating this database. Waiting for it to finish.")
@@ -63,7 +69,9 @@ def migration_lock(connection: BaseDatabaseWrapper, say: Callable[[str], None]) 
 
 
 @contextmanager
-def work_locks(connection: BaseDatabaseWrapper, names: Collection[str]) -> Iterator[None]:
+def work_locks(
+    connection: BaseDatabaseWrapper, names: Collection[str]
+) -> Iterator[None]:
     """Wait until no other process has any of these locks, and hold them all.
 
     They are released when the process dies. ``MIGRATION_LOCK = False`` turns them off.
@@ -77,7 +85,8 @@ def work_locks(connection: BaseDatabaseWrapper, names: Collection[str]) -> Itera
             )
             while not attempt():
                 time.sleep(_RETRY_INTERVAL)
-                get_backend(connection).query_value("SELECT 1")  # Or it may be ended as idle.
+                # Or it may be ended as idle.
+                get_backend(connection).query_value("SELECT 1")
         yield
 
 
@@ -116,7 +125,9 @@ def try_work_locks(
     hashes = [sha256(name.encode()).hexdigest() for name in missing]
     digests = sorted(full_hash[:24] for full_hash in hashes)
     try:
-        with closing(get_backend(connection).attempt_work_locks(digests, check)) as lock:
+        with closing(
+            get_backend(connection).attempt_work_locks(digests, check)
+        ) as lock:
             yield attempt
     finally:
         _held_work[holder] = before
@@ -125,16 +136,19 @@ def try_work_locks(
 def claim(recorder: Recorder, migration: Migration, *, is_applied: bool) -> None:
     """Make sure that no other process has applied or reverted a migration, or is about to.
 
-    ``is_applied`` is the state of the migration that the plan expects. Call this at the start of
-    the migration's transaction: it blocks other processes until that transaction ends, even if the
-    migration lock is lost in the meantime. Raises ``CommandError``.
+    ``is_applied`` is the state of the migration that the plan expects. Call this at the
+    start of the migration's transaction: it blocks other processes until that
+    transaction ends, even if the migration lock is lost in the meantime. Raises
+    ``CommandError``.
     """
     connection = recorder.connection
     check_lock(connection)
     get_backend(connection).lock_migration_history()
     if recorder.is_recorded(migration) is not is_applied:
         verb = "reverted" if is_applied else "applied"
-        raise CommandError(f"Another process has {verb} {migration}. Run the command again.")
+        raise CommandError(
+            f"Another process has {verb} {migration}. Run the command again."
+        )
 
 
 def check_lock(connection: BaseDatabaseWrapper) -> None:

@@ -1,7 +1,8 @@
 """Keeps what follows from the migration files alone, while one command migrates many tenants.
 
-Outside of :func:`remembering` nothing is kept, because tests change the files between commands.
-All tenants get the same objects, so a caller must copy what it is going to modify.
+Outside of :func:`remembering` nothing is kept, because tests change the files between
+commands. All tenants get the same objects, so a caller must copy what it is going to
+modify.
 """
 
 from collections.abc import Callable, Hashable, Iterable, Iterator
@@ -13,8 +14,9 @@ from django.db.migrations import Migration
 
 T = TypeVar("T")
 
-# Sizes are counted in model classes, of which 5,000 take about 100 MB. The limit matters because
-# some results are never asked for again, such as a state with a random temporary default.
+# Sizes are counted in model classes, of which 5,000 take about 100 MB. The limit
+# matters because some results are never asked for again, such as a state with a random
+# temporary default.
 CAPACITY = 5000
 _USUAL_SIZE = 100
 
@@ -24,7 +26,9 @@ class _Entry(NamedTuple):
     size: int
 
 
-_entries: ContextVar[dict[Hashable, _Entry] | None] = ContextVar("entries", default=None)
+_entries: ContextVar[dict[Hashable, _Entry] | None] = ContextVar(
+    "entries", default=None
+)
 
 
 @contextmanager
@@ -45,7 +49,8 @@ def is_remembering() -> bool:
 def recall(key: Hashable, compute: Callable[[], T], size: int = _USUAL_SIZE) -> T:
     """Return the result of ``compute``, or of an earlier call with an equal key.
 
-    The key has to cover everything that the result depends on. Errors aren't remembered.
+    The key has to cover everything that the result depends on. Errors aren't
+    remembered.
     """
     entries = _entries.get()
     if entries is None:

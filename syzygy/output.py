@@ -23,7 +23,8 @@ _ERASE_LINE = "\r\x1b[K"
 class _Output:
     """``is_in_step`` is true while a step runs, and ``is_line_open`` while its line has no end.
 
-    ``has_progress_line`` tells that the last line of a terminal is one to be overwritten.
+    ``has_progress_line`` tells that the last line of a terminal is one to be
+    overwritten.
     """
 
     stream: OutputWrapper
@@ -62,7 +63,8 @@ def printing_to(stream: OutputWrapper) -> Iterator[None]:
 def below_open_line() -> Iterator[None]:
     """Indent messages below a line such as "Applying shop.0002...", which has no end yet.
 
-    If the block fails, that line is ended, so that the error begins on a line of its own.
+    If the block fails, that line is ended, so that the error begins on a line of its
+    own.
     """
     output = _current.get()
     if output is None:
@@ -104,7 +106,8 @@ def show_progress(message: str) -> None:
         say(message)
         return
     output.begin_line()
-    width = shutil.get_terminal_size().columns - 1  # A line that wraps couldn't be erased.
+    # A line that wraps couldn't be erased.
+    width = shutil.get_terminal_size().columns - 1
     output.stream.write(f"    {message}"[:width], ending="")
     output.stream.flush()
     output.has_progress_line = True

@@ -1,6 +1,7 @@
 """Reports the progress of a slow statement.
 
-The session that runs the statement is busy until it ends, so a second connection polls the server.
+The session that runs the statement is busy until it ends, so a second connection polls
+the server.
 """
 
 import time
@@ -16,12 +17,15 @@ from syzygy.backends.base import Backend
 from syzygy.backends.errors import get_reason
 from syzygy.output import format_duration, say, show_progress
 
-# Seconds between polls. If a step ends before the first poll, no second connection is opened.
+# Seconds between polls. If a step ends before the first poll, no second connection is
+# opened.
 POLL_SECONDS = 1.0
 
 
 @contextmanager
-def watching(backend: Backend, table: str, expected_seconds: float | None) -> Iterator[None]:
+def watching(
+    backend: Backend, table: str, expected_seconds: float | None
+) -> Iterator[None]:
     """Report the progress of the statements in the block, from a thread with its own connection."""
     watcher = _Watcher(backend, table, expected_seconds)
     thread = Thread(target=copy_context().run, args=[watcher.run], daemon=True)
@@ -30,11 +34,14 @@ def watching(backend: Backend, table: str, expected_seconds: float | None) -> It
         yield
     finally:
         watcher.has_ended.set()
-        thread.join(POLL_SECONDS)  # A connection that hangs must not hold up the migration.
+        # A connection that hangs must not hold up the migration.
+        thread.join(POLL_SECONDS)
 
 
 class _Watcher:
-    def __init__(self, backend: Backend, table: str, expected_seconds: float | None) -> None:
+    def __init__(
+        self, backend: Backend, table: str, expected_seconds: float | None
+    ) -> None:
         self.backend = backend
         self.table = table
         self.expected_seconds = expected_seconds
@@ -52,7 +59,9 @@ class _Watcher:
                     self._report(get_backend(connection))
                     self.has_ended.wait(POLL_SECONDS)
         except Error as error:
-            say(f"The step continues, but its progress can't be read: {get_reason(error)}")
+            say(
+                f"The step continues, but its progress can't be read: {get_reason(error)}"
+            )
 
     def _report(self, observer: Backend) -> None:
         progress = observer.read_progress(self.work_id)

@@ -1,8 +1,9 @@
 """Read replicas: which aliases they are, waiting for them, and slowing down while they lag.
 
-A replica is an alias whose ``TEST["MIRROR"]`` names the database. Its lag is measured in the same
-way on every server: note the position of the primary's log, and ask whether the replica has
-replayed it. A replica that doesn't answer gets one warning, and is left out.
+A replica is an alias whose ``TEST["MIRROR"]`` names the database. Its lag is measured
+in the same way on every server: note the position of the primary's log, and ask whether
+the replica has replayed it. A replica that doesn't answer gets one warning, and is left
+out.
 """
 
 import time
@@ -39,7 +40,8 @@ MAX_LAG_SECONDS = 5
 # Then it pauses for so many seconds before each batch. A batch takes about 0.1 seconds.
 PAUSE_SECONDS = 2
 
-# The settings that select a server and a database. OPTIONS may have a service or a socket.
+# The settings that select a server and a database. OPTIONS may have a service or a
+# socket.
 _ADDRESS = ("HOST", "PORT", "NAME", "OPTIONS")
 
 
@@ -52,7 +54,8 @@ def find_replicas(connection: BaseDatabaseWrapper) -> list[str]:
 
     A test run has no replicas.
     """
-    is_test_run = hasattr(mail, "outbox")  # Django's setup_test_environment() creates it.
+    # Django's setup_test_environment() creates it.
+    is_test_run = hasattr(mail, "outbox")
     if is_test_run or not get_backend(connection).has_replication:
         return []
     return [
@@ -72,12 +75,14 @@ _failed_at: dict[str, float] = {}
 def query(alias: str, read: Callable[[Backend], T]) -> T:
     """Return what ``read`` returns for a new connection to a replica.
 
-    Raises :class:`Unavailable` after an error of the database, or after ``ANSWER_SECONDS``.
+    Raises :class:`Unavailable` after an error of the database, or after
+    ``ANSWER_SECONDS``.
     """
     if alias in _failed_at and time.monotonic() < _failed_at[alias] + RETRY_SECONDS:
         raise Unavailable(alias)
-    # The timeouts of the drivers don't cover every way to hang, such as a name server that doesn't
-    # answer, or a pooler that accepts connections for a dead server. A thread can be left behind.
+    # The timeouts of the drivers don't cover every way to hang, such as a name server
+    # that doesn't answer, or a pooler that accepts connections for a dead server. A
+    # thread can be left behind.
     answer: Future[T] = Future()
     Thread(target=_read_into, args=(answer, alias, read), daemon=True).start()
     try:
@@ -91,14 +96,16 @@ def query(alias: str, read: Callable[[Backend], T]) -> T:
 def _read_into(answer: Future[T], alias: str, read: Callable[[Backend], T]) -> None:
     try:
         connection = connections[alias].copy()
-        connection.settings_dict["OPTIONS"].pop("pool", None)  # A pool keeps reconnecting.
+        # A pool keeps reconnecting.
+        connection.settings_dict["OPTIONS"].pop("pool", None)
         with closing(connection):
             result = read(get_backend(connection))
         answer.set_result(result)
     except Exception as error:  # noqa: BLE001 - the waiting thread raises it
         answer.set_exception(error)
     finally:
-        connections.close_all()  # Receivers of connection_created may have opened this thread's.
+        # Receivers of connection_created may have opened this thread's.
+        connections.close_all()
 
 
 def _warn_once(alias: str, message: str) -> None:
@@ -133,7 +140,9 @@ def _take_checkpoint(connection: BaseDatabaseWrapper) -> _Checkpoint:
     primary = get_backend(connection)
     primary_id = primary.read_server_id()
     # Another address may still lead to the primary.
-    aliases = _select(find_replicas(connection), lambda other: other.read_server_id() != primary_id)
+    aliases = _select(
+        find_replicas(connection), lambda other: other.read_server_id() != primary_id
+    )
     if not aliases:
         return _Checkpoint([])
     try:
@@ -142,7 +151,9 @@ def _take_checkpoint(connection: BaseDatabaseWrapper) -> _Checkpoint:
         if not connection.is_usable():
             raise
         reason = f"the position of the primary's log is unknown: {get_reason(error)}"
-        _warn_once(connection.alias, f"Continuing without the replicas, because {reason}")
+        _warn_once(
+            connection.alias, f"Continuing without the replicas, because {reason}"
+        )
         return _Checkpoint([])
 
 
@@ -159,7 +170,8 @@ def format_aliases(aliases: list[str]) -> str:
 def wait_until_replayed(connection: BaseDatabaseWrapper, limit: float) -> None:
     """Wait until the replicas have replayed all that the primary has committed so far.
 
-    Raises ``CommandError`` if a replica is up, and still behind after ``limit`` seconds.
+    Raises ``CommandError`` if a replica is up, and still behind after ``limit``
+    seconds.
     """
     checkpoint = _take_checkpoint(connection)
     _wait_while(checkpoint.is_missing_on, checkpoint.replicas, limit)
@@ -186,7 +198,9 @@ def _read_applied_migrations(connection: BaseDatabaseWrapper) -> set[tuple[str, 
     return set(get_backend(connection).query_rows(f"SELECT app, name FROM {table}"))
 
 
-def _wait_while(is_behind: Callable[[Backend], bool], aliases: list[str], limit: float) -> None:
+def _wait_while(
+    is_behind: Callable[[Backend], bool], aliases: list[str], limit: float
+) -> None:
     deadline = time.monotonic() + limit
     while aliases := _select(aliases, is_behind):
         if time.monotonic() > deadline:
@@ -212,7 +226,8 @@ class _Throttle:
         self.is_announced = False
 
     def get_pause(self, connection: BaseDatabaseWrapper) -> float:
-        # One batch follows each pause, so that a replica that is stuck can't stop the backfill.
+        # One batch follows each pause, so that a replica that is stuck can't stop the
+        # backfill.
         if self.has_paused:
             self.has_paused = False
             return 0
@@ -223,21 +238,25 @@ class _Throttle:
             self.checkpoint = _take_checkpoint(connection)
             return 0
         if not self.is_announced:
-            say(f"Slowing down for {format_aliases(lagging)}: the lag is over {MAX_LAG_SECONDS} s.")
+            say(
+                f"Slowing down for {format_aliases(lagging)}: the lag is over {MAX_LAG_SECONDS} s."
+            )
             self.is_announced = True
         self.has_paused = True
         return PAUSE_SECONDS
 
 
-# By the alias of the primary. They hold no connection, so a forked process can also use them.
+# By the alias of the primary. They hold no connection, so a forked process can also use
+# them.
 _throttles: dict[str, _Throttle] = {}
 
 
 def get_pause(connection: BaseDatabaseWrapper) -> float:
     """Return for how many seconds a backfill has to sleep before it asks again; 0 to run a batch.
 
-    ``MIGRATION_BACKFILL_PAUSE`` decides if it is set, and otherwise the lag of the replicas. Call
-    this before each batch, outside of the batch's transaction. Most calls send no query.
+    ``MIGRATION_BACKFILL_PAUSE`` decides if it is set, and otherwise the lag of the
+    replicas. Call this before each batch, outside of the batch's transaction. Most
+    calls send no query.
     """
     if conf.is_set("MIGRATION_BACKFILL_PAUSE"):
         path = conf.get("MIGRATION_BACKFILL_PAUSE")

@@ -31,9 +31,12 @@ class RolloutTracker:
         self._forget_deleted(known, has_pending=bool(stages))
         last = self.journal.get_last()
         entries = {key: Entry(stages[key]) for key in self._find_unclaimed(stages)}
-        is_same_release = last is not None and _knows_all(last, known) and bool(last.migrations)
+        is_same_release = (
+            last is not None and _knows_all(last, known) and bool(last.migrations)
+        )
         if last and last.status is Status.EXPANDING and (stages or is_same_release):
-            # No release has gone out since that attempt failed, so this is the same rollout.
+            # No release has gone out since that attempt failed, so this is the same
+            # rollout.
             last.migrations.update(entries)
             last.began = timezone.now()
             self.journal.save(last)
@@ -44,11 +47,18 @@ class RolloutTracker:
             self.current = self._find_owner(stages)
         elif last and is_same_release and last.status is Status.UNDOING:
             self.current = last  # The rollback is called off.
-        elif last and is_same_release and last.status in {Status.COMPLETE, Status.HOLDING}:
-            # A release without migrations. Its rollback must not undo the release before it.
+        elif (
+            last
+            and is_same_release
+            and last.status in {Status.COMPLETE, Status.HOLDING}
+        ):
+            # A release without migrations. Its rollback must not undo the release
+            # before it.
             self.journal.add(Status.COMPLETE, {})
 
-    def _forget_deleted(self, known: Container[MigrationKey], *, has_pending: bool) -> None:
+    def _forget_deleted(
+        self, known: Container[MigrationKey], *, has_pending: bool
+    ) -> None:
         """Take the migrations that were deleted after a failed attempt out of its rollout.
 
         Otherwise that rollout would wait for them, and take in the next release.
@@ -56,7 +66,8 @@ class RolloutTracker:
         last = self.journal.get_last()
         if last is None or last.status not in {Status.EXPANDING, Status.APPLYING}:
             return
-        # An older release, whose pods may run "migrate" too, has none of these migrations.
+        # An older release, whose pods may run "migrate" too, has none of these
+        # migrations.
         if has_pending or any(key in known for key in last.migrations):
             applied = MigrationRecorder(self.journal.connection).applied_migrations()
             last.migrations = {
@@ -91,12 +102,16 @@ class RolloutTracker:
             self.current = self._find_owner(running)
 
     def end_post_deploy(
-        self, applied: Container[MigrationKey], held: Container[MigrationKey], app_label: str | None
+        self,
+        applied: Container[MigrationKey],
+        held: Container[MigrationKey],
+        app_label: str | None,
     ) -> None:
         """End the rollouts that a plain ``migrate``, of one app or of all, has completed.
 
-        ``applied`` has the applied migrations that this release knows, so an older release can't
-        complete the rollout of a newer one. A rollout with ``held`` migrations stays open.
+        ``applied`` has the applied migrations that this release knows, so an older
+        release can't complete the rollout of a newer one. A rollout with ``held``
+        migrations stays open.
         """
         has_later_completed = False
         for rollout in reversed(self.journal.get_open()):
@@ -105,7 +120,8 @@ class RolloutTracker:
             if app_label is not None and not pending:
                 has_ended = self._is_last_app(rollout, app_label)
             has_parts = any(entry.first_part for entry in rollout.migrations.values())
-            # If a later rollout is complete and this one isn't, its release was withdrawn.
+            # If a later rollout is complete and this one isn't, its release was
+            # withdrawn.
             is_superseded = has_later_completed and app_label is None and not has_parts
             if has_ended or is_superseded:
                 is_holding = any(key in held for key in pending)
@@ -167,7 +183,9 @@ class RolloutTracker:
     def _find_unclaimed(self, keys: Collection[MigrationKey]) -> list[MigrationKey]:
         if not keys:
             return []
-        claimed = {key for rollout in self.journal.get_open() for key in rollout.migrations}
+        claimed = {
+            key for rollout in self.journal.get_open() for key in rollout.migrations
+        }
         return [key for key in keys if key not in claimed]
 
     def _find_owner(self, keys: Collection[MigrationKey]) -> Rollout | None:

@@ -1,7 +1,7 @@
 """The report of ``migrate --status``: where a rollout stands, and which command comes next.
 
-It reads the journal and ``django_migrations``, but no migration files. So the code of either
-release gives the same answer, and it takes no lock.
+It reads the journal and ``django_migrations``, but no migration files. So the code of
+either release gives the same answer, and it takes no lock.
 """
 
 from dataclasses import dataclass
@@ -36,9 +36,10 @@ _DESCRIPTIONS = {
 class Report:
     """The state of a database.
 
-    ``rollouts`` has the open ones and the last one, the oldest first. ``lock_holder`` describes
-    the process that is migrating, and is ``None`` if there is none. ``held`` has the columns and
-    tables that wait for their drop, and ``warnings`` the queries that have used them meanwhile.
+    ``rollouts`` has the open ones and the last one, the oldest first. ``lock_holder``
+    describes the process that is migrating, and is ``None`` if there is none. ``held``
+    has the columns and tables that wait for their drop, and ``warnings`` the queries
+    that have used them meanwhile.
     """
 
     alias: str
@@ -61,9 +62,12 @@ class Report:
             for rollout in self.rollouts
             if not rollout.status.is_closed and rollout.status is not Status.HOLDING
         ]
-        # "--undo ID" also reverts all later rollouts, so suggest it only if none has begun since.
+        # "--undo ID" also reverts all later rollouts, so suggest it only if none has
+        # begun since.
         newest_first = reversed(self.rollouts)
-        undoing = list(takewhile(lambda rollout: rollout.status is Status.UNDOING, newest_first))
+        undoing = list(
+            takewhile(lambda rollout: rollout.status is Status.UNDOING, newest_first)
+        )
         if undoing:
             return f"When only the old release is running: migrate --undo {undoing[-1].id}{option}"
         if unfinished and unfinished[-1].status is Status.EXPANDING:
@@ -103,12 +107,21 @@ def read_status(connection: BaseDatabaseWrapper) -> Report:
         rollouts.append(last)
     holder = get_backend(connection).describe_migration_lock_holder()
     listed_apart = {Kind.HELD_DROP, Kind.ENQUEUED_BACKFILL}
-    temporary = [row for row in journal.get_changes() if row.key.kind not in listed_apart]
+    temporary = [
+        row for row in journal.get_changes() if row.key.kind not in listed_apart
+    ]
     held = journal.get_held_drops()
     warnings = list(holds.find_recent_uses(journal))
     enqueued = find_enqueued(journal)
     return Report(
-        connection.alias, rollouts, postponed, temporary, enqueued, holder, held, warnings
+        connection.alias,
+        rollouts,
+        postponed,
+        temporary,
+        enqueued,
+        holder,
+        held,
+        warnings,
     )
 
 
@@ -126,10 +139,14 @@ def as_text(report: Report) -> str:
         lines += [f"  {'.'.join(key)}" for key in report.postponed]
     if report.temporary:
         lines.append("Temporary changes:")
-        lines += [f"  {_describe_temporary_change(change)}" for change in report.temporary]
+        lines += [
+            f"  {_describe_temporary_change(change)}" for change in report.temporary
+        ]
     if report.enqueued:
         lines.append("Enqueued backfills:")
-        lines += [f"  {_describe_enqueued_backfill(backfill)}" for backfill in report.enqueued]
+        lines += [
+            f"  {_describe_enqueued_backfill(backfill)}" for backfill in report.enqueued
+        ]
     if report.held:
         lines.append("Held back by MIGRATION_DROP_DELAY:")
         lines += [f"  {_describe_held_drop(change)}" for change in report.held]

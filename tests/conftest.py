@@ -35,7 +35,8 @@ if VENDOR != "sqlite":  # The database makes no difference to these.
     ]
 if VENDOR != "postgresql":  # django-tenants and others know no other one.
     collect_ignore += ["integration/test_packages.py", "tenants/test_tenants.py"]
-if VENDOR == "mysql":  # It takes long, and finds nothing that it doesn't find on PostgreSQL.
+# It takes long, and finds nothing that it doesn't find on PostgreSQL.
+if VENDOR == "mysql":
     collect_ignore += ["rehearsal/test_rehearse.py"]
 # Where a shell starts the tests in the background, their commands would ignore Ctrl-C.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -71,7 +72,10 @@ def processes() -> Iterator[ForkServer]:
 
 @pytest.fixture
 def project(
-    tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch, processes: ForkServer
+    tmp_path: Path,
+    settings: Any,
+    monkeypatch: pytest.MonkeyPatch,
+    processes: ForkServer,
 ) -> Project:
     monkeypatch.syspath_prepend(tmp_path)
     return Project(tmp_path, settings, processes)

@@ -1,7 +1,8 @@
 """Build the package, and try it as a stranger would.
 
-The first deployment of the documentation runs in a new environment, which has only the wheel and
-what it requires. The test comes from the source distribution, so that has to be complete.
+The first deployment of the documentation runs in a new environment, which has only the
+wheel and what it requires. The test comes from the source distribution, so that has to
+be complete.
 """
 
 import os

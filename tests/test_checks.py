@@ -43,7 +43,9 @@ def shop(project: Project) -> Project:
     fields = [ID, ("title", models.TextField()), ("price", models.IntegerField())]
     project.add("shop", "0001_initial", [migrations.CreateModel("Book", fields)])
     project.add(
-        "shop", "0002_pages", [migrations.AddField("Book", "pages", models.TextField(null=True))]
+        "shop",
+        "0002_pages",
+        [migrations.AddField("Book", "pages", models.TextField(null=True))],
     )
     return project
 
@@ -54,8 +56,12 @@ def shop(project: Project) -> Project:
         pytest.param([ADD], {}, "", id="additions"),
         pytest.param([REMOVE], {}, "", id="removals"),
         pytest.param(MIXED, {}, "title", id="mixed"),
-        pytest.param([migrations.RunSQL("SELECT 1"), REMOVE], {}, "declares no stage", id="code"),
-        pytest.param([migrations.RenameField("Book", "title", "name")], {}, "title", id="unsafe"),
+        pytest.param(
+            [migrations.RunSQL("SELECT 1"), REMOVE], {}, "declares no stage", id="code"
+        ),
+        pytest.param(
+            [migrations.RenameField("Book", "title", "name")], {}, "title", id="unsafe"
+        ),
         pytest.param(
             [
                 migrations.CreateModel("Tag", [ID, ("name", models.TextField())]),
@@ -67,11 +73,16 @@ def shop(project: Project) -> Project:
         ),
         pytest.param(MIXED, {"stage": "post_deploy"}, "", id="declared"),
         pytest.param([ADD], {"stage": "before"}, "before", id="no stage"),
-        pytest.param(MIXED, {"replaces": [("shop", "0003_deployed")]}, "", id="squashed"),
+        pytest.param(
+            MIXED, {"replaces": [("shop", "0003_deployed")]}, "", id="squashed"
+        ),
     ],
 )
 def test_new_migration_without_a_clear_stage_is_an_error(
-    operations: list[Operation], attributes: dict[str, Any], complaint: str, shop: Project
+    operations: list[Operation],
+    attributes: dict[str, Any],
+    complaint: str,
+    shop: Project,
 ) -> None:
     shop.add("shop", "0003_new", operations, **attributes)
     found = check()
@@ -81,7 +92,9 @@ def test_new_migration_without_a_clear_stage_is_an_error(
     assert "BASELINE" not in found  # That would silence it.
 
 
-@pytest.mark.parametrize("setting", ["MIGRATION_STAGES_OVERRIDE", "MIGRATION_STAGES_FALLBACK"])
+@pytest.mark.parametrize(
+    "setting", ["MIGRATION_STAGES_OVERRIDE", "MIGRATION_STAGES_FALLBACK"]
+)
 def test_stage_from_the_settings_resolves_the_error(
     setting: str, shop: Project, settings: Any
 ) -> None:
@@ -118,7 +131,9 @@ def test_migration_may_depend_on_other_apps(shop: Project) -> None:
     assert not check()
 
 
-def test_baseline_is_offered_to_a_project_with_history(shop: Project, settings: Any) -> None:
+def test_baseline_is_offered_to_a_project_with_history(
+    shop: Project, settings: Any
+) -> None:
     shop.add("shop", "0003_old", MIXED)
     shop.add("shop", "0004_price", [migrations.RemoveField("Book", "price")])
     shop.add("press", "0001_initial", [migrations.CreateModel("Writer", [ID])])
@@ -126,7 +141,10 @@ def test_baseline_is_offered_to_a_project_with_history(shop: Project, settings: 
     (line,) = [line.strip() for line in found.splitlines() if "BASELINE =" in line]
     name, value = line.split(" = ")
     setattr(settings, name, eval(value))
-    assert settings.MIGRATION_STAGES_BASELINE == {"press": "0001_initial", "shop": "0004_price"}
+    assert settings.MIGRATION_STAGES_BASELINE == {
+        "press": "0001_initial",
+        "shop": "0004_price",
+    }
     assert not check()
 
     settings.MIGRATION_STAGES_BASELINE = {}
@@ -141,7 +159,10 @@ def test_baseline_exempts_its_ancestors_but_no_branch_merged_later(
     """What the baseline depends on is history; a branch that was merged later isn't."""
     after = {"dependencies": [("shop", "0002_pages")]}
     shop.add("shop", "0003_deployed", MIXED)
-    settings.MIGRATION_STAGES_BASELINE = {"shop": "0003_deployed", "press": "0001_broken"}
+    settings.MIGRATION_STAGES_BASELINE = {
+        "shop": "0003_deployed",
+        "press": "0001_broken",
+    }
     shop.write("press", "0001_broken", "import missing")
     assert not check()
     price = migrations.RemoveField("Book", "price")
@@ -154,8 +175,13 @@ def test_baseline_exempts_its_ancestors_but_no_branch_merged_later(
     assert "shop.0003_branch: (syzygy.E001)" in found
 
 
-def test_baseline_still_applies_after_it_was_squashed(shop: Project, settings: Any) -> None:
-    after = {"dependencies": [("shop", "0003_old")], "replaces": [("shop", "0004_deployed")]}
+def test_baseline_still_applies_after_it_was_squashed(
+    shop: Project, settings: Any
+) -> None:
+    after = {
+        "dependencies": [("shop", "0003_old")],
+        "replaces": [("shop", "0004_deployed")],
+    }
     shop.add("shop", "0003_old", MIXED)
     shop.add("shop", "0004_deployed", [ADD])
     shop.add("shop", "0005_squashed", [ADD], **after)
@@ -163,7 +189,9 @@ def test_baseline_still_applies_after_it_was_squashed(shop: Project, settings: A
     assert not check()
 
 
-MIGRATION = "from django.db import migrations\nclass Migration(migrations.Migration):\n    "
+MIGRATION = (
+    "from django.db import migrations\nclass Migration(migrations.Migration):\n    "
+)
 
 
 @pytest.mark.parametrize(
@@ -194,7 +222,9 @@ def test_migration_that_cannot_be_imported_is_an_error(
     assert complaint in found
 
 
-def test_check_does_not_stop_makemigrations_or_migrate(shop: Project, database: None) -> None:
+def test_check_does_not_stop_makemigrations_or_migrate(
+    shop: Project, database: None
+) -> None:
     branch = {"dependencies": [("shop", "0002_pages")]}
     shop.add("shop", "0003_new", [migrations.RemoveField("Book", "price")])
     shop.add("shop", "0003_other", MIXED, **branch)
@@ -223,7 +253,9 @@ def run_with_package(project: Project, files: dict[str, str]) -> str:
     settings = "from tests.settings import *\nINSTALLED_APPS.insert(0, 'acme')"
     (project.folder / "acme_settings.py").write_text(settings)
     folders = f"{project.environment()['PYTHONPATH']}{os.pathsep}{project.folder}/site-packages"
-    done = project.run("check", DJANGO_SETTINGS_MODULE="acme_settings", PYTHONPATH=folders)
+    done = project.run(
+        "check", DJANGO_SETTINGS_MODULE="acme_settings", PYTHONPATH=folders
+    )
     assert done.returncode == 0, done.stderr
     return done.stderr
 
@@ -232,7 +264,9 @@ def test_conversion_beside_a_relation_to_another_app_passes(shop: Project) -> No
     """The check doesn't load the migrations of that app."""
     user = models.ForeignKey("auth.User", models.CASCADE, null=True)
     shop.add("shop", "0003_user", [migrations.AddField("Book", "user", user)])
-    convert = ConvertFields("Book", {"cost": models.F("price")}, {"price": models.F("cost")})
+    convert = ConvertFields(
+        "Book", {"cost": models.F("price")}, {"price": models.F("cost")}
+    )
     cost = migrations.AddField("Book", "cost", models.FloatField(default=1))
     steps = [cost, convert, migrations.RemoveField("Book", "price")]
     shop.add("shop", "0004_convert", steps)
@@ -240,7 +274,9 @@ def test_conversion_beside_a_relation_to_another_app_passes(shop: Project) -> No
 
 
 def test_third_party_migrations_are_not_imported(project: Project) -> None:
-    assert not run_with_package(project, {"migrations/0001_initial.py": "import missing"})
+    assert not run_with_package(
+        project, {"migrations/0001_initial.py": "import missing"}
+    )
 
 
 @pytest.mark.parametrize(
@@ -262,7 +298,11 @@ def test_app_that_hides_the_migrate_command_gets_a_warning(
     [
         ("MIGRATION_STAGE_OVERRIDE", {}, "Did you mean MIGRATION_STAGES_OVERRIDE?"),
         ("MIGRATION_STAGES_OVERRIDE", {"shp": "pre_deploy"}, '"shp"'),
-        ("MIGRATION_STAGES_FALLBACK", {"shop.0002_page": "pre_deploy"}, "Did you mean 0002_pages?"),
+        (
+            "MIGRATION_STAGES_FALLBACK",
+            {"shop.0002_page": "pre_deploy"},
+            "Did you mean 0002_pages?",
+        ),
         ("MIGRATION_STAGES_BASELINE", {"auth": "0099_new"}, '"0099_new"'),
         ("MIGRATION_STAGES_OVERRIDE", {"auth.0001_initial": "pre_deploy"}, ""),
         ("MIGRATION_MODULE", {}, ""),
@@ -288,7 +328,9 @@ def test_malformed_settings_are_errors(shop: Project, settings: Any) -> None:
     assert found.count("E0") == 3
 
 
-def test_quorum_in_a_local_memory_cache_gets_a_warning(shop: Project, settings: Any) -> None:
+def test_quorum_in_a_local_memory_cache_gets_a_warning(
+    shop: Project, settings: Any
+) -> None:
     settings.MIGRATION_QUORUM_BACKEND = "syzygy.quorum.backends.cache.CacheQuorum"
     assert "syzygy.W004" in check()
 
@@ -296,7 +338,9 @@ def test_quorum_in_a_local_memory_cache_gets_a_warning(shop: Project, settings: 
 def test_untested_version_of_django_gets_a_warning(
     shop: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    versions = re.findall(r"Django :: (\d+)\.(\d+)", (ROOT / "pyproject.toml").read_text())
+    versions = re.findall(
+        r"Django :: (\d+)\.(\d+)", (ROOT / "pyproject.toml").read_text()
+    )
     newest = max((int(major), int(minor)) for major, minor in versions)
     monkeypatch.setattr("django.VERSION", (*newest, 9, "final", 0))
     assert "syzygy.W003" not in check()
@@ -304,7 +348,9 @@ def test_untested_version_of_django_gets_a_warning(
     assert "syzygy.W003" in check()
 
 
-def test_unsupported_database_vendor_gets_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsupported_database_vendor_gets_a_warning(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(connections["other"], "vendor", "oracle")
     monkeypatch.setattr(connections["other"], "display_name", "Oracle")
     output = check(tags=["syzygy"])
@@ -314,7 +360,11 @@ def test_unsupported_database_vendor_gets_a_warning(monkeypatch: pytest.MonkeyPa
 @pytest.mark.parametrize(
     ("backend", "version", "product"),
     [
-        (PostgreSQLBackend, "CockroachDB CCL v25.2.0 (x86_64-pc-linux-gnu)", "CockroachDB"),
+        (
+            PostgreSQLBackend,
+            "CockroachDB CCL v25.2.0 (x86_64-pc-linux-gnu)",
+            "CockroachDB",
+        ),
         (PostgreSQLBackend, "PostgreSQL 18.1 on x86_64-pc-linux-gnu", None),
         (MySQLBackend, "8.0.11-TiDB-v8.5.0", "TiDB"),
         (MySQLBackend, "8.0.40-Vitess", "Vitess"),
@@ -322,11 +372,19 @@ def test_unsupported_database_vendor_gets_a_warning(monkeypatch: pytest.MonkeyPa
     ],
 )
 def test_server_that_poses_as_a_supported_one_gets_a_warning(
-    database: None, monkeypatch: pytest.MonkeyPatch, backend: Any, version: str, product: str | None
+    database: None,
+    monkeypatch: pytest.MonkeyPatch,
+    backend: Any,
+    version: str,
+    product: str | None,
 ) -> None:
     connection.ensure_connection()
     connection.connection.create_function("version", 0, lambda: version)
     monkeypatch.setattr("syzygy.backends.get_backend", backend)
     assert check() == ""  # It doesn't ask the server.
     output = check(databases=["default"])
-    assert f"(syzygy.W006) Syzygy doesn't support {product}" in output if product else not output
+    assert (
+        f"(syzygy.W006) Syzygy doesn't support {product}" in output
+        if product
+        else not output
+    )

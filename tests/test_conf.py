@@ -31,7 +31,9 @@ def test_stage_of_a_migration_takes_precedence_over_that_of_its_app(
     getter: Callable[..., Any], setting: str, settings: Any
 ) -> None:
     assert getter("shop", "0001_initial") is None
-    setattr(settings, setting, {"shop": "pre_deploy", "shop.0002_old": POST, "press": POST})
+    setattr(
+        settings, setting, {"shop": "pre_deploy", "shop.0002_old": POST, "press": POST}
+    )
     assert getter("shop", "0001_initial") is PRE
     assert getter("shop", "0002_old") is POST
     assert getter("press", "0002_old") is POST
@@ -65,9 +67,16 @@ def test_third_party_apps_fall_back_to_pre_deploy_by_default(settings: Any) -> N
     ],
 )
 def test_apps_of_an_installed_project_are_not_third_party(
-    settings_file: str, app: str, expected: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    settings_file: str,
+    app: str,
+    expected: bool,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    records = {"project": "project/settings.py,,\nshop/apps.py,,\n", "pay": "payments/apps.py,,\n"}
+    records = {
+        "project": "project/settings.py,,\nshop/apps.py,,\n",
+        "pay": "payments/apps.py,,\n",
+    }
     for name, record in records.items():
         folder = tmp_path / f"site-packages/{name}-1.0.dist-info"
         folder.mkdir(parents=True)
@@ -87,12 +96,18 @@ def test_lock_timeout_has_a_default_for_each_database(settings: Any) -> None:
     assert postgresql.get_lock_timeout() is None
 
 
-@pytest.mark.parametrize("setting", ["MIGRATION_QUORUM_BACKEND", "MIGRATE_QUORUM_BACKEND"])
-def test_quorum_backend_is_built_from_a_path_or_a_dictionary(setting: str, settings: Any) -> None:
+@pytest.mark.parametrize(
+    "setting", ["MIGRATION_QUORUM_BACKEND", "MIGRATE_QUORUM_BACKEND"]
+)
+def test_quorum_backend_is_built_from_a_path_or_a_dictionary(
+    setting: str, settings: Any
+) -> None:
     assert conf.get_quorum_backend() is None
     setattr(settings, setting, "collections.OrderedDict")
     assert conf.get_quorum_backend() == {}
-    setattr(settings, setting, {"backend": "collections.OrderedDict", "alias": "shared"})
+    setattr(
+        settings, setting, {"backend": "collections.OrderedDict", "alias": "shared"}
+    )
     assert conf.get_quorum_backend() == {"alias": "shared"}
 
 
@@ -110,17 +125,31 @@ def test_quorum_backend_that_cannot_be_built_is_an_error(
     value: Any, complaint: str, settings: Any
 ) -> None:
     settings.MIGRATION_QUORUM_BACKEND = value
-    with pytest.raises(ImproperlyConfigured, match=f"^MIGRATION_QUORUM_BACKEND: .*{complaint}"):
+    with pytest.raises(
+        ImproperlyConfigured, match=f"^MIGRATION_QUORUM_BACKEND: .*{complaint}"
+    ):
         conf.get_quorum_backend()
 
 
 @pytest.mark.parametrize(
     ("setting", "value", "wrong"),
     [
-        ("MIGRATION_STAGES_OVERRIDE", {"shop": PRE, "press": "before"}, "{'press': 'before'}"),
+        (
+            "MIGRATION_STAGES_OVERRIDE",
+            {"shop": PRE, "press": "before"},
+            "{'press': 'before'}",
+        ),
         ("MIGRATION_STAGES_OVERRIDE", {"shop": None}, "{'shop': None}"),
-        ("MIGRATION_STAGES_OVERRIDE", {"shop": ["pre_deploy"]}, "{'shop': ['pre_deploy']}"),
-        ("MIGRATION_STAGES_OVERRIDE", {("shop", "0001_initial"): PRE}, "{('shop', '0001_initial')"),
+        (
+            "MIGRATION_STAGES_OVERRIDE",
+            {"shop": ["pre_deploy"]},
+            "{'shop': ['pre_deploy']}",
+        ),
+        (
+            "MIGRATION_STAGES_OVERRIDE",
+            {("shop", "0001_initial"): PRE},
+            "{('shop', '0001_initial')",
+        ),
         ("MIGRATION_STAGES_FALLBACK", "pre_deploy", "'pre_deploy'"),
         ("MIGRATION_STAGES_FALLBACK", None, "None"),
         ("MIGRATION_THIRD_PARTY_STAGES_FALLBACK", "never", "'never'"),

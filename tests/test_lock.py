@@ -31,14 +31,18 @@ def clusters(project: Project, database: None) -> Iterator[Clusters]:
 
 
 def is_applied() -> bool:
-    return ("shop", "0001_initial") in MigrationRecorder(connection).applied_migrations()
+    return ("shop", "0001_initial") in MigrationRecorder(
+        connection
+    ).applied_migrations()
 
 
 def test_only_one_of_several_processes_migrates(clusters: Clusters) -> None:
     hold = clusters.mark("hold")
     processes = [clusters.start() for _ in range(3)]
     wait_until(lambda: clusters.runs)
-    first, *others = sorted(processes, key=lambda process: process.pid not in clusters.runs)
+    first, *others = sorted(
+        processes, key=lambda process: process.pid not in clusters.runs
+    )
     for process in others:
         process.says(WAITING)
     hold.unlink()
@@ -70,7 +74,10 @@ def test_waiting_process_stops_cleanly_on_sigint(clusters: Clusters) -> None:
     with migration_lock(connection, print):
         process = clusters.start()
         process.says(WAITING)
-        assert process.interrupt(signal.SIGINT) == "\nInterrupted. You can run the command again.\n"
+        assert (
+            process.interrupt(signal.SIGINT)
+            == "\nInterrupted. You can run the command again.\n"
+        )
 
 
 def test_lock_can_be_turned_off(clusters: Clusters) -> None:
@@ -106,7 +113,10 @@ def test_migration_is_recorded_once_if_the_lock_is_lost(
     assert first.end() == 1
     assert "ended the connection that held the migration lock" in first.output
     assert second.end() == is_atomic
-    assert "Another process has applied shop.0001_initial" in second.output or not is_atomic
+    assert (
+        "Another process has applied shop.0001_initial" in second.output
+        or not is_atomic
+    )
     assert MigrationRecorder.Migration.objects.filter(name="0001_initial").count() == 1
 
 
@@ -132,7 +142,9 @@ def test_each_database_has_its_own_lock(clusters: Clusters) -> None:
         assert clusters.start("--database=other").end() == 0
 
 
-def test_migrate_within_a_migration_does_not_deadlock(clusters: Clusters, project: Project) -> None:
+def test_migrate_within_a_migration_does_not_deadlock(
+    clusters: Clusters, project: Project
+) -> None:
     apps = ["syzygy", "tests.shop", "tests.press"]
     assert clusters.start(INSTALLED_APPS=apps).end() == 0
     project.add("press", "0001_initial", [migrations.CreateModel("Article", [])])
@@ -204,7 +216,9 @@ def test_lock_works_through_pgbouncer(clusters: Clusters, tmp_path: Path) -> Non
 def test_lock_outlasts_the_timeout_for_idle_transactions(database: None) -> None:
     name = connection.settings_dict["NAME"]
     with connection.cursor() as cursor:
-        cursor.execute(f"ALTER DATABASE {name} SET idle_in_transaction_session_timeout = 50")
+        cursor.execute(
+            f"ALTER DATABASE {name} SET idle_in_transaction_session_timeout = 50"
+        )
     connection.close()
     with migration_lock(connection, print):
         time.sleep(0.2)
@@ -214,4 +228,6 @@ def test_lock_outlasts_the_timeout_for_idle_transactions(database: None) -> None
                 "WHERE locktype = 'advisory' AND datname = current_database()"
             )
             assert cursor.fetchone() == (1,)
-            cursor.execute(f"ALTER DATABASE {name} RESET idle_in_transaction_session_timeout")
+            cursor.execute(
+                f"ALTER DATABASE {name} RESET idle_in_transaction_session_timeout"
+            )

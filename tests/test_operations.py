@@ -52,7 +52,9 @@ def try_to_lock(product: Any) -> str:
     key = getattr(product, "pk", product)
     with closing(connection.copy()) as other, other.cursor() as cursor:
         try:
-            cursor.execute(f"SELECT 1 FROM shop_product WHERE id = {key} FOR UPDATE NOWAIT")
+            cursor.execute(
+                f"SELECT 1 FROM shop_product WHERE id = {key} FOR UPDATE NOWAIT"
+            )
         except DatabaseError:
             return "locked"
         return "free"
@@ -72,7 +74,9 @@ def pause_once(connection: Any, pauses: Any = iter([0.01])) -> float:  # noqa: B
 
 
 def migrate(target: str = "", **options: Any) -> None:
-    call_command("migrate", "shop", *([target] if target else []), verbosity=0, **options)
+    call_command(
+        "migrate", "shop", *([target] if target else []), verbosity=0, **options
+    )
 
 
 def run(sql: str) -> list[Any]:
@@ -122,7 +126,9 @@ def test_backfill_fills_rows_in_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(batches, "SMALLEST_BATCH", size)
-    products.add("shop", "0002_fill", [Backfill("Product", "slug", **options)], atomic=False)
+    products.add(
+        "shop", "0002_fill", [Backfill("Product", "slug", **options)], atomic=False
+    )
     migrate()
     assert slugs() == expected
 
@@ -131,7 +137,9 @@ def test_interrupted_backfill_resumes_where_it_stopped(
     products: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batches, "SMALLEST_BATCH", 2)
-    products.add("shop", "0002_fill", [Backfill("Product", "slug", from_row=slug)], atomic=False)
+    products.add(
+        "shop", "0002_fill", [Backfill("Product", "slug", from_row=slug)], atomic=False
+    )
     monkeypatch.setattr("tests.test_operations.BROKEN", {"d"})
     with pytest.raises(RuntimeError, match="d"):
         migrate()
@@ -141,25 +149,40 @@ def test_interrupted_backfill_resumes_where_it_stopped(
     assert slugs() == ["old", "b!", "c!", "d!", "e!"]
 
 
-@pytest.mark.skipif(VENDOR == "sqlite", reason="It has neither lengths nor connections to lose.")
-@pytest.mark.parametrize(("compute", "row"), [(make_too_long, "Row 4 of "), (lose_connection, "")])
+@pytest.mark.skipif(
+    VENDOR == "sqlite", reason="It has neither lengths nor connections to lose."
+)
+@pytest.mark.parametrize(
+    ("compute", "row"), [(make_too_long, "Row 4 of "), (lose_connection, "")]
+)
 def test_only_a_row_that_the_database_refuses_is_named(
     products: Project, compute: Any, row: str
 ) -> None:
-    products.add("shop", "0002_fill", [Backfill("Product", "slug", from_row=compute)], atomic=False)
+    products.add(
+        "shop",
+        "0002_fill",
+        [Backfill("Product", "slug", from_row=compute)],
+        atomic=False,
+    )
     with pytest.raises(CommandError) as error:
         migrate()
     assert re.findall(r"Row \d+ of ", str(error.value)) == [row] * bool(row)
 
 
-def test_batches_grow_slowly(products: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batches_grow_slowly(
+    products: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """One that is quick by chance isn't followed by a big one, for which others have to wait."""
     monkeypatch.setattr(batches, "SMALLEST_BATCH", 1)
     products.add("shop", "0002_fill", [Backfill("Product", "slug", "x")], atomic=False)
     with CaptureQueriesContext(connection) as queries:
         migrate()
     assert (
-        sum(query["sql"].startswith("UPDATE") and "shop_" in query["sql"] for query in queries) == 4
+        sum(
+            query["sql"].startswith("UPDATE") and "shop_" in query["sql"]
+            for query in queries
+        )
+        == 4
     )
 
 
@@ -178,12 +201,17 @@ def test_related_rows_are_fetched_together(products: Project, settings: Any) -> 
     brand = models.ForeignKey("shop.Brand", models.CASCADE, null=True)
     key, name = models.BigAutoField(primary_key=True), models.CharField(max_length=20)
     steps = [CreateModel("Brand", [("id", key), ("name", name)])]
-    products.add("shop", "0002_brand", [*steps, django.AddField("Product", "brand", brand)])
+    products.add(
+        "shop", "0002_brand", [*steps, django.AddField("Product", "brand", brand)]
+    )
     migrate()
     run("INSERT INTO shop_brand (name) SELECT name FROM shop_product")
     run("UPDATE shop_product SET brand_id = id")
     products.add(
-        "shop", "0003_fill", [Backfill("Product", "slug", from_row=get_brand)], atomic=False
+        "shop",
+        "0003_fill",
+        [Backfill("Product", "slug", from_row=get_brand)],
+        atomic=False,
     )
     with CaptureQueriesContext(connection) as queries:
         migrate()
@@ -297,7 +325,9 @@ def test_table_without_a_model_is_filled_in_batches(
     rows = [(n, n % 3) if key == "a" else (n % 3, n) for n in range(40)]
     run(f"INSERT INTO pair (a, b) VALUES {str(rows)[1:-1]}")
     table = connection.ops.quote_name("pair")
-    batches.fill_table(connection, table[1:-1], "c = a + b % 2", "c IS NULL AND a % 2 = 0")
+    batches.fill_table(
+        connection, table[1:-1], "c = a + b % 2", "c IS NULL AND a % 2 = 0"
+    )
     expected = [(a, b, a + b % 2 if a % 2 == 0 else None) for a, b in sorted(rows)]
     assert run("SELECT * FROM pair ORDER BY a, b") == expected
 
@@ -312,11 +342,15 @@ def test_backfill_refuses_to_run_in_one_transaction(products: Project) -> None:
 class OnlyDefault:
     """A router that has the tables in the default database alone."""
 
-    def allow_migrate(self, db: str, app_label: str, model_name: str = "", **hints: Any) -> bool:
+    def allow_migrate(
+        self, db: str, app_label: str, model_name: str = "", **hints: Any
+    ) -> bool:
         return db == "default" or model_name != "product"
 
 
-def test_backfill_skips_a_database_that_a_router_excludes(products: Project, settings: Any) -> None:
+def test_backfill_skips_a_database_that_a_router_excludes(
+    products: Project, settings: Any
+) -> None:
     settings.DATABASE_ROUTERS = [OnlyDefault()]
     products.add("shop", "0002_fill", [Backfill("Product", "slug", "x")], atomic=False)
     call_command("backfill", database="other")
@@ -375,7 +409,9 @@ FIELDS = [
 
 def relevant(field: Any) -> dict[str, Any]:
     options = field.deconstruct()[3]
-    return {k: v for k, v in options.items() if k in {"null", "db_default", "db_constraint"}}
+    return {
+        k: v for k, v in options.items() if k in {"null", "db_default", "db_constraint"}
+    }
 
 
 @pytest.mark.parametrize(("field", "expected"), FIELDS)
@@ -414,16 +450,36 @@ def test_a_field_with_a_db_default_needs_nothing_before_it_is_removed() -> None:
 
 EXISTING: list[tuple[Any, type[Operation], Stage, str | None]] = [
     (operations.AddField("book", "x", SIZE), django.AddField, PRE, "book_x"),
-    (operations.PostAddField("book", "x", SIZE), django.AlterField, POST, "drop_db_default_book_x"),
-    (operations.PreRemoveField("book", "x", SIZE), django.AlterField, PRE, "set_db_default_book_x"),
-    (operations.RenameField("book", "x", "y", POST), django.RenameField, POST, "rename_x_book_y"),
+    (
+        operations.PostAddField("book", "x", SIZE),
+        django.AlterField,
+        POST,
+        "drop_db_default_book_x",
+    ),
+    (
+        operations.PreRemoveField("book", "x", SIZE),
+        django.AlterField,
+        PRE,
+        "set_db_default_book_x",
+    ),
+    (
+        operations.RenameField("book", "x", "y", POST),
+        django.RenameField,
+        POST,
+        "rename_x_book_y",
+    ),
     (
         operations.RenameModel("Book", "Tome", stage=PRE),
         django.RenameModel,
         PRE,
         "rename_book_tome",
     ),
-    (operations.AlterField("book", "x", SIZE, PRE, False), django.AlterField, PRE, "alter_book_x"),
+    (
+        operations.AlterField("book", "x", SIZE, PRE, False),
+        django.AlterField,
+        PRE,
+        "alter_book_x",
+    ),
     (
         Backfill("Book", "x", 1, where=Q(x=2), stage=PRE),
         django.RunPython,
@@ -461,4 +517,9 @@ def test_squashed_no_default_is_left_over() -> None:
     steps = [op for op, *_ in EXISTING[:2]]
     (squashed,) = MigrationOptimizer().optimize(steps, "library")
     assert type(squashed) is django.AddField
-    assert MigrationOptimizer().optimize([*steps, django.RemoveField("book", "x")], "library") == []
+    assert (
+        MigrationOptimizer().optimize(
+            [*steps, django.RemoveField("book", "x")], "library"
+        )
+        == []
+    )

@@ -73,17 +73,23 @@ class Site:
     def configure(self, more_settings: str = "", **replica: Any) -> None:
         """Write the settings. The keywords replace those of the replica."""
         mirror = {"PORT": self.replication.replica_port, "TEST": {"MIRROR": "default"}}
-        databases = {"default": self.primary, "replica": {**self.primary, **mirror, **replica}}
+        databases = {
+            "default": self.primary,
+            "replica": {**self.primary, **mirror, **replica},
+        }
         source = SETTINGS.format(databases=databases) + more_settings
         (self.project.folder / "site_settings.py").write_text(source)
-        # Python would reuse the bytecode of a file that has the same size and the same second.
+        # Python would reuse the bytecode of a file that has the same size and the same
+        # second.
         shutil.rmtree(self.project.folder / "__pycache__", ignore_errors=True)
 
     def start(self, *arguments: str) -> Process:
         self.log.write_text("")
         environment = self.project.environment(DJANGO_SETTINGS_MODULE="site_settings")
         outputs: tuple[Path, Path] = (self.log, self.log)
-        return self.project.processes.start(*arguments, environment=environment, outputs=outputs)
+        return self.project.processes.start(
+            *arguments, environment=environment, outputs=outputs
+        )
 
     def run(self, *arguments: str, code: int = 0) -> str:
         """Run a command, check its exit code, and return its output."""
@@ -101,7 +107,9 @@ class Site:
         """Write a migration that fills the codes, in several batches."""
         rows = ", ".join(["(NULL)"] * 500)
         self.on_primary(f"INSERT INTO shop_book (code) VALUES {rows}")
-        self.project.add("shop", "0002_fill", [Backfill("Book", "code", "a")], atomic=False)
+        self.project.add(
+            "shop", "0002_fill", [Backfill("Book", "code", "a")], atomic=False
+        )
 
 
 @pytest.fixture
@@ -111,10 +119,15 @@ def site(project: Project, replication: Replication) -> Iterator[Site]:
     replication.execute(replication.primary_port, f"CREATE DATABASE {site.name}")
     if VENDOR == "postgresql":
         site.on_primary("CREATE EXTENSION pg_stat_statements")
-    fields: list[Any] = [("id", BigAutoField(primary_key=True)), ("code", char(null=True))]
+    fields: list[Any] = [
+        ("id", BigAutoField(primary_key=True)),
+        ("code", char(null=True)),
+    ]
     project.add("shop", "0001_initial", [m.CreateModel("Book", fields)])
     site.run("migrate")
-    wait_until(lambda: replication.has_on_replica(site.name, "SELECT 1 FROM django_migrations"))
+    wait_until(
+        lambda: replication.has_on_replica(site.name, "SELECT 1 FROM django_migrations")
+    )
     yield site
     replication.resume()
 
@@ -139,10 +152,14 @@ def test_pre_deploy_ends_when_the_replica_has_the_column(site: Site) -> None:
     "operation",
     [
         pytest.param(ADD_PAGES, id="applied"),
-        pytest.param(m.RemoveField("Book", "code"), id="postponed", marks=only_postgresql),
+        pytest.param(
+            m.RemoveField("Book", "code"), id="postponed", marks=only_postgresql
+        ),
     ],
 )
-def test_each_run_fails_until_the_replica_has_caught_up(site: Site, operation: Any) -> None:
+def test_each_run_fails_until_the_replica_has_caught_up(
+    site: Site, operation: Any
+) -> None:
     site.project.add("shop", "0002_change", [operation])
     site.replication.pause()
     for _ in range(2):
@@ -164,18 +181,23 @@ def test_mirror_that_is_the_primary_is_not_waited_for(site: Site) -> None:
     site.project.add("shop", "0002_pages", [ADD_PAGES])
     site.configure(PORT=site.primary["PORT"])
     assert WAITING not in site.run("migrate", "--pre-deploy", "--plan")
-    site.configure(PORT=str(site.primary["PORT"]))  # Only the server can tell that it is the same.
+    # Only the server can tell that it is the same.
+    site.configure(PORT=str(site.primary["PORT"]))
     assert "WARNING" not in site.run("migrate", "--pre-deploy", "--wait", "0.1")
 
 
-def test_a_test_run_has_no_replicas(database: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_test_run_has_no_replicas(
+    database: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(connections.settings["other"]["TEST"], "MIRROR", "default")
     assert replicas.find_replicas(connection) == []
     monkeypatch.delattr("django.core.mail.outbox")
     assert replicas.find_replicas(connection) == ["other"]
 
 
-@pytest.mark.parametrize("failure", ["refuses", pytest.param("hangs", marks=only_postgresql)])
+@pytest.mark.parametrize(
+    "failure", ["refuses", pytest.param("hangs", marks=only_postgresql)]
+)
 def test_replica_that_is_down_gives_one_warning(site: Site, failure: str) -> None:
     site.add_backfill()
     site.project.add("shop", "0003_remove", [m.RemoveField("Book", "code")])
@@ -185,7 +207,9 @@ def test_replica_that_is_down_gives_one_warning(site: Site, failure: str) -> Non
         for command in (["migrate", "--pre-deploy"], ["backfill"], ["migrate"]):
             wait = ["--wait", "0.1"] if "migrate" in command else []
             output = site.run(*command, *wait)
-            assert output.count('WARNING: Continuing without the replica "replica": ') == 1
+            assert (
+                output.count('WARNING: Continuing without the replica "replica": ') == 1
+            )
     assert "Applying shop.0003_remove" in output
 
 
@@ -209,7 +233,10 @@ def test_wait_sees_the_queries_on_the_replica(site: Site) -> None:
 
     wait_until(is_over_despite_report)
     assert process.end() == 1
-    assert 'shop_book.code is still in use on the replica "replica": ' in site.log.read_text()
+    assert (
+        'shop_book.code is still in use on the replica "replica": '
+        in site.log.read_text()
+    )
 
 
 def test_backfill_slows_down_while_the_replica_lags_and_still_ends(site: Site) -> None:
@@ -226,7 +253,9 @@ def test_backfill_slows_down_while_the_replica_lags_and_still_ends(site: Site) -
 
 
 @only_postgresql
-def test_pauses_alternate_with_batches_until_the_replica_has_caught_up(site: Site) -> None:
+def test_pauses_alternate_with_batches_until_the_replica_has_caught_up(
+    site: Site,
+) -> None:
     site.configure(IMPATIENT)
     site.replication.pause()
     site.on_primary("INSERT INTO shop_book (code) VALUES ('a')")
@@ -245,14 +274,18 @@ def test_pauses_alternate_with_batches_until_the_replica_has_caught_up(site: Sit
 @only_postgresql
 def test_waiting_needs_no_privilege(site: Site) -> None:
     site.project.add("shop", "0002_pages", [ADD_PAGES])
-    site.on_primary(f"CREATE ROLE {site.name} LOGIN; GRANT ALL ON SCHEMA public TO {site.name}")
+    site.on_primary(
+        f"CREATE ROLE {site.name} LOGIN; GRANT ALL ON SCHEMA public TO {site.name}"
+    )
     for table in ("shop_book", "django_migrations"):
         site.on_primary(f"ALTER TABLE {table} OWNER TO {site.name}")
     wait_until(lambda: site.on_replica(f"SELECT to_regrole('{site.name}')"))
     site.primary["USER"] = site.name
     site.configure()
     site.replication.pause()
-    assert "Gave up waiting" in site.run("migrate", "--pre-deploy", "--wait", "0.1", code=1)
+    assert "Gave up waiting" in site.run(
+        "migrate", "--pre-deploy", "--wait", "0.1", code=1
+    )
 
 
 @only_mysql
@@ -262,7 +295,9 @@ def test_waits_by_gtids(site: Site) -> None:
         replication.enable_gtids()
     site.project.add("shop", "0002_pages", [ADD_PAGES])
     replication.pause()
-    assert "Gave up waiting" in site.run("migrate", "--pre-deploy", "--wait", "0.1", code=1)
+    assert "Gave up waiting" in site.run(
+        "migrate", "--pre-deploy", "--wait", "0.1", code=1
+    )
     replication.resume()
     assert "WARNING" not in site.run("migrate", "--pre-deploy")
     assert site.on_replica("SELECT count(pages) FROM shop_book") == 0

@@ -27,7 +27,9 @@ from tests.support.books import (
 PRE = "--pre-deploy"
 CONVERSION = (
     m.AddField("Book", "n", IntegerField(null=True)),
-    ConvertFields("Book", {"n": Cast("code", IntegerField())}, {"code": Cast("n", char())}),
+    ConvertFields(
+        "Book", {"n": Cast("code", IntegerField())}, {"code": Cast("n", char())}
+    ),
     m.RemoveField("Book", "code"),
 )
 
@@ -93,10 +95,14 @@ def test_each_step_prints_the_command_that_undoes_it(books: Books) -> None:
     assert "--undo" not in migrate()
 
 
-def test_undo_reverts_the_last_rollout_and_never_goes_further(two_rollouts: Books) -> None:
+def test_undo_reverts_the_last_rollout_and_never_goes_further(
+    two_rollouts: Books,
+) -> None:
     roll_back()
     assert applied() == ["0001", "0002"]
-    assert "To undo an earlier rollout, specify its id. Rollout 1 began at" in roll_back()
+    assert (
+        "To undo an earlier rollout, specify its id. Rollout 1 began at" in roll_back()
+    )
     assert applied() == ["0001", "0002"]
 
 
@@ -107,11 +113,15 @@ def test_undo_with_an_id_reverts_the_later_rollouts_too(two_rollouts: Books) -> 
 
 def test_unknown_id_is_refused(two_rollouts: Books) -> None:
     for argument in ("0", "3"):
-        with pytest.raises(CommandError, match=f"no rollout {argument}. The last one is 2."):
+        with pytest.raises(
+            CommandError, match=f"no rollout {argument}. The last one is 2."
+        ):
             migrate("--undo", argument)
 
 
-def test_rollback_of_a_release_without_migrations_reverts_nothing(two_rollouts: Books) -> None:
+def test_rollback_of_a_release_without_migrations_reverts_nothing(
+    two_rollouts: Books,
+) -> None:
     roll_out()
     assert "No migration of rollout 3 is applied" in roll_back()
     assert applied() == ["0001", "0002", "0003"]
@@ -167,7 +177,9 @@ def test_undo_keeps_the_temporary_changes_of_an_earlier_rollout(books: Books) ->
     assert column("length") == [1, 2]
 
 
-def test_undo_restores_a_column_of_a_rollout_that_has_applied_nothing(books: Books) -> None:
+def test_undo_restores_a_column_of_a_rollout_that_has_applied_nothing(
+    books: Books,
+) -> None:
     books.deploy(code=char())
     books.add(m.RemoveField("Book", "code"))
     migrate(PRE)
@@ -201,7 +213,9 @@ def test_undo_leaves_a_migration_that_was_recorded_by_hand(books: Books) -> None
     assert applied() == ["0001", "0002"]
 
 
-def test_older_release_does_not_complete_the_rollout_of_a_newer_one(books: Books) -> None:
+def test_older_release_does_not_complete_the_rollout_of_a_newer_one(
+    books: Books,
+) -> None:
     books.deploy()
     add_nullable(books, "size")
     migrate(PRE)
@@ -226,7 +240,9 @@ def test_refusal_names_a_forgotten_migrate(books: Books) -> None:
     books.add(m.RemoveField("Book", "code"))
     migrate(PRE)
     books.add(m.AddField("Book", "code", IntegerField(null=True)))
-    with pytest.raises(CommandError, match=r'Rollout 1 isn\'t complete.* run "migrate" with'):
+    with pytest.raises(
+        CommandError, match=r'Rollout 1 isn\'t complete.* run "migrate" with'
+    ):
         migrate(PRE)
 
 

@@ -15,12 +15,21 @@ from django.db.models import CompositePrimaryKey, IntegerField, UUIDField
 
 from syzygy.operations import Backfill
 from tests.settings import VENDOR
-from tests.support.books import Books, applied, column, execute, migrate, only_servers, query
+from tests.support.books import (
+    Books,
+    applied,
+    column,
+    execute,
+    migrate,
+    only_servers,
+    query,
+)
 from tests.support.processes import Process, wait_until
 
 APPS = "syzygy django_tasks_db tests.shop tests.press"
 ROWS = 250  # Three ranges.
-# The test controls each row by a file: "wait-KEY" keeps it waiting, "fail-KEY" lets it fail.
+# The test controls each row by a file: "wait-KEY" keeps it waiting, "fail-KEY" lets it
+# fail.
 MIGRATION = """
 import time
 from pathlib import Path
@@ -42,7 +51,9 @@ class Migration(migrations.Migration):
     dependencies = [("shop", "0001_step")]
     operations = [Backfill("Book", "n", from_row=compute)]
 """
-only_sqlite = pytest.mark.skipif(VENDOR != "sqlite", reason="The database makes no difference.")
+only_sqlite = pytest.mark.skipif(
+    VENDOR != "sqlite", reason="The database makes no difference."
+)
 FILLED = [key * 2 for key in range(1, ROWS + 1)]
 
 
@@ -63,13 +74,17 @@ class Queue:
         return result.stdout
 
     def work(self, *arguments: str) -> None:
-        self.run("db_worker", "--batch", "--no-startup-delay", "--interval=0.01", *arguments)
+        self.run(
+            "db_worker", "--batch", "--no-startup-delay", "--interval=0.01", *arguments
+        )
 
     def start(self, *arguments: str) -> tuple[Process, Path]:
         output = self.folder / f"{arguments[0]}-{len(self.started)}.out"
         environment = self.project.environment(SYZYGY_TEST_APPS=APPS)
         start = self.project.processes.start
-        self.started.append(start(*arguments, environment=environment, outputs=(output, output)))
+        self.started.append(
+            start(*arguments, environment=environment, outputs=(output, output))
+        )
         return self.started[-1], output
 
     def start_worker_that_waits(self, key: int) -> Process:
@@ -102,7 +117,9 @@ def read_progress() -> dict[str, int]:
 
 def test_range_of_a_killed_worker_is_filled_by_another(queue: Queue) -> None:
     worker = queue.start_worker_that_waits(50)
-    assert "shop_book.n, for shop.0002_fill: 0 of 3 ranges done, 1 started" in migrate("--status")
+    assert "shop_book.n, for shop.0002_fill: 0 of 3 ranges done, 1 started" in migrate(
+        "--status"
+    )
     worker.signal(signal.SIGKILL)
     worker.end()
     (queue.folder / "wait-50").unlink()
@@ -165,7 +182,10 @@ def test_worker_with_other_code_fails_and_changes_nothing(queue: Queue) -> None:
     queue.work()
     results = query("SELECT status, traceback FROM django_tasks_database_dbtaskresult")
     assert [status for status, _ in results] == ["FAILED"] * 3
-    assert all("doesn't have shop.0002_fill, or its code differs" in text for _, text in results)
+    assert all(
+        "doesn't have shop.0002_fill, or its code differs" in text
+        for _, text in results
+    )
     assert set(column("n")) == {None}
 
 
@@ -174,7 +194,9 @@ def test_tasks_do_nothing_after_a_rollback(queue: Queue) -> None:
     migrate("--pre-deploy", "--undo")
     assert "Enqueued" not in migrate("--status")
     queue.work()
-    assert set(query("SELECT status FROM django_tasks_database_dbtaskresult")) == {("SUCCESSFUL",)}
+    assert set(query("SELECT status FROM django_tasks_database_dbtaskresult")) == {
+        ("SUCCESSFUL",)
+    }
     assert queue.get_calls() == []
 
 

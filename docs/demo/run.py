@@ -3,8 +3,9 @@
     python docs/demo/run.py
 
 A shop takes orders. Release 2 replaces release 1: both are real processes on one SQLite
-database, and clients send them requests all the time. The deployment happens twice, with Syzygy
-and with plain Django. The exit status is 0 if no request failed with Syzygy, and some did without.
+database, and clients send them requests all the time. The deployment happens twice,
+with Syzygy and with plain Django. The exit status is 0 if no request failed with
+Syzygy, and some did without.
 """
 
 from __future__ import annotations
@@ -73,7 +74,8 @@ class Shop:
             "DEMO_APPS": apps,
             "DEMO_DATABASE": f"{folder}/shop.db",
             "DJANGO_SETTINGS_MODULE": "settings",
-            # The first path is this folder, and the last one has Syzygy, if it isn't installed.
+            # The first path is this folder, and the last one has Syzygy, if it isn't
+            # installed.
             "PYTHONPATH": os.pathsep.join([*sys.path, str(HERE.parents[1])]),
             "PYTHONUNBUFFERED": "1",
         }
@@ -117,7 +119,9 @@ class Shop:
         with self.step(f"Release {release} starts"):
             if release == 1:
                 self.command(1, "migrate")
-            server = self.start(release, "runserver", "--noreload", "--skip-checks", "127.0.0.1:0")
+            server = self.start(
+                release, "runserver", "--noreload", "--skip-checks", "127.0.0.1:0"
+            )
             self.servers[release] = server
             output = ""
             for line in server.stdout or ():
@@ -172,7 +176,9 @@ def deploy(apps: str, steps: Callable[[Shop], None]) -> int:
     """Deploy to a new shop, and return how many requests failed."""
     with tempfile.TemporaryDirectory() as folder, closing(Shop(folder, apps)) as shop:
         steps(shop)
-    print(f"\n{len(shop.errors)} requests failed.", *sorted(set(shop.errors)), sep="\n  ")
+    print(
+        f"\n{len(shop.errors)} requests failed.", *sorted(set(shop.errors)), sep="\n  "
+    )
     return len(shop.errors)
 
 
@@ -181,7 +187,9 @@ def main() -> int:
         sys.exit(f"Django isn't installed. Run: {sys.executable} -m pip install Django")
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: interrupted.set())
-    print("Release 1 of a shop is running. Release 2 has three more pull requests, each with a")
+    print(
+        "Release 1 of a shop is running. Release 2 has three more pull requests, each with a"
+    )
     print("migration: orders get a currency, lose their coupon, and can be gifts.")
     print("\nWITH SYZYGY")
     failed = deploy("syzygy shop", with_syzygy)

@@ -1,7 +1,7 @@
 """All SQL that is specific to a database server: catalog queries, locks, online DDL and triggers.
 
-The other packages ask :func:`get_backend` for a :class:`~syzygy.backends.base.Backend`, whose
-methods document the questions that each server has to answer.
+The other packages ask :func:`get_backend` for a :class:`~syzygy.backends.base.Backend`,
+whose methods document the questions that each server has to answer.
 """
 
 from django.db.backends.base.base import BaseDatabaseWrapper

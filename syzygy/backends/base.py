@@ -14,7 +14,8 @@ from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Access, Blocks, Lock, Statement, TableSize, Work
 from syzygy.internals import Constraints
 
-# A smaller table is altered in milliseconds, which isn't worth the statements of online DDL.
+# A smaller table is altered in milliseconds, which isn't worth the statements of online
+# DDL.
 LARGE_TABLE_BYTES = 1_000_000
 # How the names of objects begin that are built ahead of their migration.
 PREBUILT_PREFIX = "syzygy_ahead_"
@@ -25,7 +26,8 @@ PROBE_TABLE = "syzygy_probe"
 
 ROW_LOCKS = Lock(Blocks.CHANGED_ROWS, "row locks")
 NO_LOCK = Lock(Blocks.NOTHING, "")  # It sorts before every other lock.
-# A query that may read any table. It prolongs the locks that its transaction holds already.
+# A query that may read any table. It prolongs the locks that its transaction holds
+# already.
 UNKNOWN_WORK = Access("", NO_LOCK, Work.SCAN, "a query runs while the lock is held")
 
 
@@ -42,7 +44,8 @@ class Column:
 class Progress:
     """How far a statement has come, as far as the server tells. ``fraction`` is of its ``phase``.
 
-    ``blocker`` describes the session that it waits for, and ``blocker_id`` is the number of that.
+    ``blocker`` describes the session that it waits for, and ``blocker_id`` is the
+    number of that.
     """
 
     phase: str = ""
@@ -62,8 +65,9 @@ class Table(NamedTuple):
 class SyncedSide:
     """The columns that one release writes, as the SQL of a sync trigger refers to them.
 
-    ``assignments`` computes them from the other side. ``was_written`` is the condition that an
-    UPDATE has written them, and ``is_missing`` that an INSERT has left them out.
+    ``assignments`` computes them from the other side. ``was_written`` is the condition
+    that an UPDATE has written them, and ``is_missing`` that an INSERT has left them
+    out.
     """
 
     assignments: str
@@ -78,15 +82,17 @@ class FilePosition(NamedTuple):
     offset: int
 
 
-# How far a primary has written its log. The text is PostgreSQL's LSN, or a set of GTIDs.
+# How far a primary has written its log. The text is PostgreSQL's LSN, or a set of
+# GTIDs.
 LogPosition: TypeAlias = str | FilePosition
 
 
 class Backend:
     """Queries and statements for one connection.
 
-    This class is the backend of servers that Syzygy doesn't support: migrations run there as Django
-    writes them. Names of tables and columns are unquoted, unless a method says otherwise.
+    This class is the backend of servers that Syzygy doesn't support: migrations run
+    there as Django writes them. Names of tables and columns are unquoted, unless a
+    method says otherwise.
     """
 
     editor_class: type[Editor] = Editor
@@ -94,13 +100,16 @@ class Backend:
     has_lock_timeout = False
     # The default of MIGRATION_LOCK_TIMEOUT, in seconds.
     default_lock_timeout: float | None = None
-    # Whether the NULLs of a large table are replaced in batches before it gets NOT NULL.
+    # Whether the NULLs of a large table are replaced in batches before it gets NOT
+    # NULL.
     backfills_online = False
     # Whether indexes, constraints and type changes are built ahead of their migration.
     builds_online = False
-    # Whether a statement can demand to run online, so that the server refuses it otherwise.
+    # Whether a statement can demand to run online, so that the server refuses it
+    # otherwise.
     enforces_online_ddl = False
-    # Whether an interrupted operation has to be completed, as the server can't roll it back.
+    # Whether an interrupted operation has to be completed, as the server can't roll it
+    # back.
     resumes_operations = False
     # Whether a trigger can fill a column before NOT NULL is checked.
     has_before_triggers = True
@@ -117,20 +126,23 @@ class Backend:
     # Whether the server can have replicas.
     has_replication = False
 
-    # The kinds of change that lock a table while the server scans or rewrites it, if Django's SQL
-    # runs unchanged. check_migrations estimates locks from these when it has no plan. A kind is the
-    # code of a rule, the kind of a change in a RunSQL, or "code" for a RunPython in a transaction.
+    # The kinds of change that lock a table while the server scans or rewrites it, if
+    # Django's SQL runs unchanged. check_migrations estimates locks from these when it
+    # has no plan. A kind is the code of a rule, the kind of a change in a RunSQL, or
+    # "code" for a RunPython in a transaction.
     blocking_changes: frozenset[str] = frozenset()
     # Those of the blocking changes for which migrate has online DDL.
     online_changes: frozenset[str] = frozenset()
 
-    # How a trigger compares two values, how it sets a column, and what separates two assignments.
+    # How a trigger compares two values, how it sets a column, and what separates two
+    # assignments.
     sql_is_same = "{} IS NOT DISTINCT FROM {}"
     sql_assign = "NEW.{} = {}"
     sql_assignment_separator = ", "
     # The default that gives each row a random UUID, by the type of the column.
     sql_random_uuid: Mapping[str, str] = {}
-    # What to tell before the columns and triggers of a conversion change on a large table.
+    # What to tell before the columns and triggers of a conversion change on a large
+    # table.
     conversion_warning: str | None = None
     # How to change a table without a long lock, where Syzygy can't.
     long_lock_advice = ""
@@ -188,17 +200,23 @@ class Backend:
     def editing(self, options: EditorOptions) -> Iterator[None]:
         """Make the connection's schema editors follow these options.
 
-        Meanwhile Django doesn't see prebuilt objects, which it would mistake for its own.
+        Meanwhile Django doesn't see prebuilt objects, which it would mistake for its
+        own.
         """
         original = self.connection.SchemaEditorClass
-        editor = original(self.connection)  # Some templates depend on the version of the server.
+        # Some templates depend on the version of the server.
+        editor = original(self.connection)
         attributes: dict[str, Any] = {"syzygy_options": options}
         for name in PLAIN_TEMPLATES:
             attributes[name] = Template(getattr(editor, name))
         if options.separates_constraints:
             attributes["sql_create_column_inline_fk"] = None
         # The mixin is in place already if a data migration calls "migrate".
-        bases = (original,) if issubclass(original, Editor) else (self.editor_class, original)
+        bases = (
+            (original,)
+            if issubclass(original, Editor)
+            else (self.editor_class, original)
+        )
         with (
             internals.using_editor(self.connection, type("Editor", bases, attributes)),
             internals.filtering_constraints(self.connection, self.select_constraints),
@@ -232,23 +250,29 @@ class Backend:
     def can_enclose_migrations(self) -> bool:
         """Return whether an atomic migration may run inside a transaction that Syzygy begins.
 
-        A schema editor with its own online DDL needs to be outside of any. It either begins none,
-        or commits its own halfway. The latter can't be seen, but such an editor can't have
-        Syzygy's lock timeouts either, which repeat the whole transaction.
+        A schema editor with its own online DDL needs to be outside of any. It either
+        begins none, or commits its own halfway. The latter can't be seen, but such an
+        editor can't have Syzygy's lock timeouts either, which repeat the whole
+        transaction.
         """
         if not self.connection.features.can_rollback_ddl:
             return False
         editor_class = type(self.connection).SchemaEditorClass
-        if conf.get("MIGRATION_ONLINE_DDL") or editor_class.__module__.startswith("django."):
+        if conf.get("MIGRATION_ONLINE_DDL") or editor_class.__module__.startswith(
+            "django."
+        ):
             return True
         has_transaction = editor_class(self.connection).atomic_migration
         return has_transaction and self.get_lock_timeout() is not None
 
-    def get_exchange_sql(self, editor: Any, table: str, column: str, other: str) -> list[str]:
+    def get_exchange_sql(
+        self, editor: Any, table: str, column: str, other: str
+    ) -> list[str]:
         """Return the statements that exchange the names of two columns. All names are quoted."""
         renames = [(other, "syzygy_name"), (column, other), ("syzygy_name", column)]
         return [
-            editor.sql_rename_column % {"table": table, "old_column": old, "new_column": new}
+            editor.sql_rename_column
+            % {"table": table, "old_column": old, "new_column": new}
             for old, new in renames
         ]
 
@@ -273,7 +297,9 @@ class Backend:
         by_name = {column.name: column for column in columns}
         return Table(by_name, self.select_constraints(lambda: constraints, table))
 
-    def select_constraints(self, read: Callable[[], Constraints], table: str) -> Constraints:
+    def select_constraints(
+        self, read: Callable[[], Constraints], table: str
+    ) -> Constraints:
         """Return those of a table's constraints that Django may take for its own."""
         return {
             name: constraint
@@ -314,7 +340,10 @@ class Backend:
     def find_key_columns(self, table: str) -> list[str]:
         """Return the columns of a table's primary key."""
         with self.connection.cursor() as cursor:
-            return self.connection.introspection.get_primary_key_columns(cursor, table) or []
+            return (
+                self.connection.introspection.get_primary_key_columns(cursor, table)
+                or []
+            )
 
     def find_views(self, table: str, column: str | None) -> list[str]:
         """Return the views that use a column, or any part of a table if ``column`` is ``None``."""
@@ -325,7 +354,8 @@ class Backend:
 
         The reason is a clause about the table, such as "it has row-level security".
         """
-        # Outside of PostgreSQL, only a trigger can depend on the rows and the columns of a table.
+        # Outside of PostgreSQL, only a trigger can depend on the rows and the columns
+        # of a table.
         for name in self.find_triggers(table):
             if not name.startswith("syzygy_"):
                 return f"it has the trigger {name}"
@@ -381,7 +411,9 @@ class Backend:
         """Return the columns that the server sets to the current time whenever a row changes."""
         return []
 
-    def get_is_stored_sql(self, column: str, value: str, cast: str, *, is_text: bool) -> str:
+    def get_is_stored_sql(
+        self, column: str, value: str, cast: str, *, is_text: bool
+    ) -> str:
         """Return the condition that a column holds a value. ``cast`` is the value in its type."""
         return self.sql_is_same.format(column, f"({cast})")
 
@@ -390,7 +422,9 @@ class Backend:
 
         ``columns`` has the definition of each column, by its quoted name.
         """
-        definitions = ", ".join(f"{name} {definition}" for name, definition in columns.items())
+        definitions = ", ".join(
+            f"{name} {definition}" for name, definition in columns.items()
+        )
         self.execute(f"DROP TABLE IF EXISTS {PROBE_TABLE}")
         self.execute(f"CREATE TEMPORARY TABLE {PROBE_TABLE} ({definitions})")
         self.execute(f"INSERT INTO {PROBE_TABLE} ({', '.join(columns)}) {query}")
@@ -415,7 +449,8 @@ class Backend:
     ) -> list[str]:
         """Return the statements that create the triggers which compute each side from the other.
 
-        The last one creates the trigger that :meth:`find_triggers` lists under ``name``.
+        The last one creates the trigger that :meth:`find_triggers` lists under
+        ``name``.
         """
         raise self._unsupported("sync triggers")
 
@@ -441,10 +476,13 @@ class Backend:
         timeout: float | None = conf.get("MIGRATION_LOCK_TIMEOUT")
         return timeout
 
-    def limiting_lock_waits(self, seconds: float, statement: str) -> AbstractContextManager[object]:
+    def limiting_lock_waits(
+        self, seconds: float, statement: str
+    ) -> AbstractContextManager[object]:
         """Make each statement in the block fail if it waits longer than this for a lock.
 
-        The caller has begun a transaction. ``statement`` is the one that is about to run.
+        The caller has begun a transaction. ``statement`` is the one that is about to
+        run.
         """
         return nullcontext()
 
@@ -452,12 +490,14 @@ class Backend:
         """Return which session holds a lock that a statement needs, or ``None`` if none does."""
         return None
 
-    def read_query_statistics(self, pattern: str, seconds: int) -> dict[str, int] | None:
+    def read_query_statistics(
+        self, pattern: str, seconds: int
+    ) -> dict[str, int] | None:
         """Return how often each query has run whose text matches a regular expression.
 
-        With ``has_recent_query_statistics``, only the queries of the last ``seconds`` are listed.
-        Returns ``None`` if the server keeps no statistics. Raises ``DatabaseError`` if this user
-        may not read them.
+        With ``has_recent_query_statistics``, only the queries of the last ``seconds``
+        are listed. Returns ``None`` if the server keeps no statistics. Raises
+        ``DatabaseError`` if this user may not read them.
         """
         return None
 
@@ -465,11 +505,14 @@ class Backend:
         """Return how to see more of a query if the statistics have cut it off, or else ``None``."""
         return None
 
-    def attempt_migration_lock(self, check: Callable[[], None]) -> Generator[bool, None, None]:
+    def attempt_migration_lock(
+        self, check: Callable[[], None]
+    ) -> Generator[bool, None, None]:
         """Try to take the migration lock, and yield whether each attempt has succeeded.
 
-        After a success, each further value tells whether the lock is still held. Closing the
-        generator releases it. ``check`` raises an error if the lock is lost.
+        After a success, each further value tells whether the lock is still held.
+        Closing the generator releases it. ``check`` raises an error if the lock is
+        lost.
         """
         while True:
             yield True
@@ -504,14 +547,16 @@ class Backend:
     def read_log_position(self) -> LogPosition:
         """Return a position in this primary's log that follows all committed transactions.
 
-        Raises ``DatabaseError`` if the server has no such log, or this user may not see it.
+        Raises ``DatabaseError`` if the server has no such log, or this user may not see
+        it.
         """
         raise self._unsupported("replicas")
 
     def has_replayed(self, position: LogPosition) -> bool:
         """Return whether this replica has replayed its primary's log up to a position.
 
-        Raises ``DatabaseError`` if the server replays no log, or this user may not see how far.
+        Raises ``DatabaseError`` if the server replays no log, or this user may not see
+        how far.
         """
         raise self._unsupported("replicas")
 

@@ -45,25 +45,30 @@ class Template(str):
 class EditorOptions:
     """How a schema editor treats one migration.
 
-    ``find_views`` returns the views that use a column, or a table if the column is ``None``.
-    ``is_temporary`` tells that the editor makes or ends a temporary change, which must keep all
-    that SQL has added to a table. With ``separates_constraints``, a new column gets its constraints
-    by statements of their own, so that they can be built online.
+    ``find_views`` returns the views that use a column, or a table if the column is
+    ``None``. ``is_temporary`` tells that the editor makes or ends a temporary change,
+    which must keep all that SQL has added to a table. With ``separates_constraints``, a
+    new column gets its constraints by statements of their own, so that they can be
+    built online.
 
-    ``is_guarded`` tells whether the server is to refuse a statement rather than lock a table for
-    long. Only MySQL and MariaDB can do that.
+    ``is_guarded`` tells whether the server is to refuse a statement rather than lock a
+    table for long. Only MySQL and MariaDB can do that.
 
-    ``replacements`` has a function for each statement whose work was done ahead, by the statement's
-    key. It returns what runs instead, or ``None`` if the statement has to run after all.
+    ``replacements`` has a function for each statement whose work was done ahead, by the
+    statement's key. It returns what runs instead, or ``None`` if the statement has to
+    run after all.
 
-    While SQL is collected, the statements are added to ``collected`` and to ``forecast``.
+    While SQL is collected, the statements are added to ``collected`` and to
+    ``forecast``.
     """
 
     find_views: Callable[[str, str | None], list[str]] | None = None
     is_temporary: bool = False
     separates_constraints: bool = False
     is_guarded: Callable[[str], bool] = lambda table: False
-    replacements: Mapping[str, Callable[[], Iterable[str] | None]] = field(default_factory=dict)
+    replacements: Mapping[str, Callable[[], Iterable[str] | None]] = field(
+        default_factory=dict
+    )
     collected: list[Statement] = field(default_factory=list)
     forecast: Forecast = field(default_factory=Forecast)
 
@@ -95,7 +100,9 @@ class Editor(EditorHooks):
                 sql=text.strip().removesuffix(";"),
                 key=str(sql),
                 template=getattr(sql, "template", ""),
-                parts={name: str(part) for name, part in getattr(sql, "parts", {}).items()},
+                parts={
+                    name: str(part) for name, part in getattr(sql, "parts", {}).items()
+                },
             )
             self.syzygy_options.collected.append(statement)
             self.syzygy_options.forecast.add(statement)
@@ -119,7 +126,8 @@ class Editor(EditorHooks):
 
     def delete_model(self, model: Any, **options: Any) -> None:
         """Drop a table. Raises ``CommandError`` if a view uses it."""
-        # SQLite's editor also drops a table that it has just copied, and passes this option then.
+        # SQLite's editor also drops a table that it has just copied, and passes this
+        # option then.
         if options.get("handle_autom2m", True):
             self._refuse_if_used_by_view(model._meta.db_table, None)
         super().delete_model(model, **options)
@@ -129,9 +137,13 @@ class Editor(EditorHooks):
         if field.column and not field.many_to_many:
             self._refuse_if_used_by_view(model._meta.db_table, field.column)
         super().remove_field(model, field)
-        self.syzygy_options.forecast.dropped_columns.add((model._meta.db_table, field.column))
+        self.syzygy_options.forecast.dropped_columns.add(
+            (model._meta.db_table, field.column)
+        )
 
-    def alter_field(self, model: Any, old_field: Any, new_field: Any, strict: bool = False) -> None:
+    def alter_field(
+        self, model: Any, old_field: Any, new_field: Any, strict: bool = False
+    ) -> None:
         """Alter a column."""
         super().alter_field(model, old_field, new_field, strict)
         if old_field.column != new_field.column:
@@ -139,8 +151,9 @@ class Editor(EditorHooks):
             dropped_columns.add((model._meta.db_table, old_field.column))
 
     def _refuse_if_used_by_view(self, table: str, column: str | None) -> None:
-        # On PostgreSQL, Django drops tables with CASCADE, and before version 6.0 columns as well,
-        # so the view would vanish. MySQL and SQLite would keep a view that no longer works.
+        # On PostgreSQL, Django drops tables with CASCADE, and before version 6.0
+        # columns as well, so the view would vanish. MySQL and SQLite would keep a view
+        # that no longer works.
         find_views = self.syzygy_options.find_views
         if find_views and (views := find_views(table, column)):
             what = f"column {table}.{column}" if column else f"table {table}"

@@ -1,15 +1,15 @@
 """Recognizes tables and columns in the queries that a server lists in its statistics.
 
-The texts are those of PostgreSQL's pg_stat_statements and of the Performance Schema of MySQL and
-MariaDB, so they have no literals. This isn't a full SQL parser: it is exact for the queries of
-Django's ORM, and makes a good guess for other queries.
+The texts are those of PostgreSQL's pg_stat_statements and of the Performance Schema of
+MySQL and MariaDB, so they have no literals. This isn't a full SQL parser: it is exact
+for the queries of Django's ORM, and makes a good guess for other queries.
 """
 
 import re
 from dataclasses import dataclass
 
-# The statements that count as using a table. This excludes DDL and backups: pg_dump uses COPY, and
-# mysqldump uses SELECT SQL_NO_CACHE.
+# The statements that count as using a table. This excludes DDL and backups: pg_dump
+# uses COPY, and mysqldump uses SELECT SQL_NO_CACHE.
 _USES_ROWS = re.compile(
     r"\(*(WITH|SELECT(?! SQL_NO_CACHE)|INSERT|UPDATE|DELETE|DECLARE)\b", re.IGNORECASE
 )
@@ -23,8 +23,9 @@ _TABLE = re.compile(
 _COLUMN = re.compile(r"(?<!:)\b(?:(?P<qualifier>\w+)\.)?(?P<column>\w+)\b(?! ?\()")
 _LABEL = re.compile(r" AS (\w+)", re.IGNORECASE)
 _INSERT_WITH_COLUMNS = re.compile(r"INSERT [^(]*\([^()]*\)", re.IGNORECASE)
-# Django's introspection sends this to PostgreSQL. pg_stat_statements keeps one text for all queries
-# that read the same columns, so this text may stand for a query of the ORM that names each column.
+# Django's introspection sends this to PostgreSQL. pg_stat_statements keeps one text for
+# all queries that read the same columns, so this text may stand for a query of the ORM
+# that names each column.
 _INTROSPECTION = re.compile(r"SELECT \* FROM \w+ LIMIT \$1")
 
 
@@ -32,9 +33,9 @@ _INTROSPECTION = re.compile(r"SELECT \* FROM \w+ LIMIT \$1")
 class Query:
     """What a query refers to. ``columns`` has pairs of a table and a column.
 
-    ``tables`` and ``columns`` may also contain SQL keywords that were mistaken for names. Use them
-    only for membership tests.
-    ``main_table`` is the first table in the text, which is the one that an INSERT writes to.
+    ``tables`` and ``columns`` may also contain SQL keywords that were mistaken for
+    names. Use them only for membership tests. ``main_table`` is the first table in the
+    text, which is the one that an INSERT writes to.
     """
 
     main_table: str = ""
@@ -60,7 +61,8 @@ class Query:
 def parse_query(text: str) -> Query:
     """Return what a query refers to. One that neither reads nor writes rows refers to nothing."""
     text = " ".join(text.split())
-    text = text.replace(" . ", ".")  # The Performance Schema puts spaces around each token.
+    # The Performance Schema puts spaces around each token.
+    text = text.replace(" . ", ".")
     text = _NOISE.sub("", text)
     if not _USES_ROWS.match(text):
         return Query()
@@ -74,12 +76,14 @@ def parse_query(text: str) -> Query:
             columns.add((tables_by_alias.get(qualifier, qualifier), column))
         elif column not in labels:
             columns.add((main_table, column))
-    # The server may have truncated the text before FROM, so also take tables from column prefixes.
+    # The server may have truncated the text before FROM, so also take tables from
+    # column prefixes.
     tables = {table for table, _ in [*sources, *columns]}
     return Query(
         main_table,
         frozenset(tables),
-        # Ignore case: the Performance Schema uppercases an unquoted name if it is a keyword.
+        # Ignore case: the Performance Schema uppercases an unquoted name if it is a
+        # keyword.
         frozenset((table, column.lower()) for table, column in columns),
         reads_all_columns=bool(_INTROSPECTION.fullmatch(text)),
         is_insert_with_columns=bool(_INSERT_WITH_COLUMNS.match(text)),

@@ -24,9 +24,15 @@ from syzygy.backends.statements import Access, Blocks, Lock, Statement, TableSiz
 
 DATABASE_LOCK = Lock(Blocks.WRITES, "database lock")
 
-_FIND_OBJECTS = "SELECT type, name, sql FROM sqlite_master WHERE tbl_name = %s AND sql IS NOT NULL"
-_FIND_COLUMN = 'SELECT NOT "notnull", dflt_value FROM pragma_table_xinfo(%s) WHERE name = %s'
-_FIND_SYNC_TRIGGERS = "SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND name LIKE %s || '%%'"
+_FIND_OBJECTS = (
+    "SELECT type, name, sql FROM sqlite_master WHERE tbl_name = %s AND sql IS NOT NULL"
+)
+_FIND_COLUMN = (
+    'SELECT NOT "notnull", dflt_value FROM pragma_table_xinfo(%s) WHERE name = %s'
+)
+_FIND_SYNC_TRIGGERS = (
+    "SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND name LIKE %s || '%%'"
+)
 _FIND_BYTES = """
     SELECT sum(pgsize) FROM dbstat JOIN sqlite_master USING (name) WHERE tbl_name = %s
 """
@@ -34,7 +40,9 @@ _LITERAL = re.compile(r"-?\d+|'(?:[^']|'')*'")
 # How Django ends the name of an index for db_index, unique_together or index_together.
 _GENERATED_NAME = re.compile(r"[0-9a-f]{8}(_uniq|_idx)?$")
 # A string, a quoted name, a comment, a word, or any other character.
-_TOKEN = re.compile(r"""'[^']*'|"[^"]*"|`[^`]*`|\[[^\]]*\]|--[^\n]*|/\*.*?\*/|\w+|.""", re.DOTALL)
+_TOKEN = re.compile(
+    r"""'[^']*'|"[^"]*"|`[^`]*`|\[[^\]]*\]|--[^\n]*|/\*.*?\*/|\w+|.""", re.DOTALL
+)
 
 
 class _UnknownColumn(Field):
@@ -49,10 +57,11 @@ class _UnknownColumn(Field):
 class SQLiteEditor(Editor):
     """Keeps what a table has beyond its model when Django copies the table.
 
-    SQLite alters most columns by creating the table again from the model, and Django loses
-    everything else in the process. A rollout must not lose its sync triggers that way. A temporary
-    change, for which Django wouldn't have copied the table at all, also keeps the columns and
-    indexes that the model doesn't declare: SQL or a newer release has added them.
+    SQLite alters most columns by creating the table again from the model, and Django
+    loses everything else in the process. A rollout must not lose its sync triggers that
+    way. A temporary change, for which Django wouldn't have copied the table at all,
+    also keeps the columns and indexes that the model doesn't declare: SQL or a newer
+    release has added them.
     """
 
     def __enter__(self) -> Self:
@@ -79,15 +88,23 @@ class SQLiteEditor(Editor):
     ) -> None:
         """Copy a table, and restore its triggers and the indexes that Django doesn't know."""
         table = model._meta.db_table
-        unknown = self._find_unknown_columns(model) if self.syzygy_options.is_temporary else []
+        unknown = (
+            self._find_unknown_columns(model)
+            if self.syzygy_options.is_temporary
+            else []
+        )
         kept = {
             name: sql
             for kind, name, sql in self._query_rows(_FIND_OBJECTS, table)
-            if kind == "trigger" or (kind == "index" and self._keeps_index(model, name, unknown))
+            if kind == "trigger"
+            or (kind == "index" and self._keeps_index(model, name, unknown))
         }
         if self.collect_sql:
-            kept = self._foresee_kept_objects(table, kept, has_unknown_columns=bool(unknown))
-        if new_field:  # Another field may have added it. SQLite would copy a missing column.
+            kept = self._foresee_kept_objects(
+                table, kept, has_unknown_columns=bool(unknown)
+            )
+        # Another field may have added it. SQLite would copy a missing column.
+        if new_field:
             internals.remove_model_field(model, new_field.name)
         with _with_fields(model, unknown), self._ignoring_views():
             run()
@@ -102,7 +119,9 @@ class SQLiteEditor(Editor):
     ) -> dict[str, str]:
         """Return the objects that outlast the planned statements, and note what is uncertain."""
         forecast = self.syzygy_options.forecast
-        dropped_triggers = {name for name, exists in forecast.triggers.items() if not exists}
+        dropped_triggers = {
+            name for name, exists in forecast.triggers.items() if not exists
+        }
         kept = {name: sql for name, sql in kept.items() if name not in dropped_triggers}
         planned = forecast.statements.get(table, ())
         adds_objects = any(
@@ -111,7 +130,9 @@ class SQLiteEditor(Editor):
         )
         has_extras = kept or has_unknown_columns
         if adds_objects or (planned and has_extras):
-            forecast.add_caveat(f"the triggers and indexes of {table} are looked up later")
+            forecast.add_caveat(
+                f"the triggers and indexes of {table} are looked up later"
+            )
         return kept
 
     def _query_rows(self, sql: str, *params: object) -> list[Any]:
@@ -126,10 +147,14 @@ class SQLiteEditor(Editor):
         finally:
             self.connection.connection.execute("PRAGMA legacy_alter_table = OFF")
 
-    def _keeps_index(self, model: type[Model], name: str, unknown: list[_UnknownColumn]) -> bool:
+    def _keeps_index(
+        self, model: type[Model], name: str, unknown: list[_UnknownColumn]
+    ) -> bool:
         if name.startswith(SHADOW_INDEX_PREFIX):
             return True
-        declared = {index.name for index in (*model._meta.indexes, *model._meta.constraints)}
+        declared = {
+            index.name for index in (*model._meta.indexes, *model._meta.constraints)
+        }
         if not self.syzygy_options.is_temporary or name in declared:
             return False
         columns = self._query_rows("SELECT name FROM pragma_index_info(%s)", name)
@@ -140,12 +165,17 @@ class SQLiteEditor(Editor):
         table = model._meta.db_table
         known = {field.column.lower() for field in model._meta.local_concrete_fields}
         dropped = self.syzygy_options.forecast.dropped_columns
-        columns = self._query_rows("SELECT name, hidden FROM pragma_table_xinfo(%s)", table)
+        columns = self._query_rows(
+            "SELECT name, hidden FROM pragma_table_xinfo(%s)", table
+        )
         objects = self._query_rows(_FIND_OBJECTS, table)
         create = next((sql for kind, _, sql in objects if kind == "table"), "")
         fields = []
-        # The columns come first in CREATE TABLE, and the table's constraints after them.
-        for (name, is_generated), definition in zip(columns, _split_columns(create), strict=False):
+        # The columns come first in CREATE TABLE, and the table's constraints after
+        # them.
+        for (name, is_generated), definition in zip(
+            columns, _split_columns(create), strict=False
+        ):
             if name.lower() not in known and (table, name) not in dropped:
                 field: Any = _UnknownColumn(db_column=name)
                 field.definition = definition
@@ -163,7 +193,9 @@ class SQLiteBackend(Backend):
     sql_is_same = "{} IS {}"
     sql_assign = "{} = {}"
     sql_random_uuid = {"char(32)": "lower(hex(randomblob(16)))"}
-    conversion_warning = "No client can write to the database while SQLite copies {table}."
+    conversion_warning = (
+        "No client can write to the database while SQLite copies {table}."
+    )
     scratch_database = "file:syzygy_rehearsal_{}?mode=memory&cache=shared"
 
     @contextmanager
@@ -171,7 +203,8 @@ class SQLiteBackend(Backend):
         if self.connection.in_atomic_block:
             yield
             return
-        # The schema editor needs the foreign key checks disabled before any transaction begins.
+        # The schema editor needs the foreign key checks disabled before any transaction
+        # begins.
         with (
             self.connection.constraint_checks_disabled(),
             transaction.atomic(self.connection.alias),
@@ -180,7 +213,9 @@ class SQLiteBackend(Backend):
 
     def read_column(self, table: str, name: str) -> Column | None:
         for is_nullable, default in self.query_rows(_FIND_COLUMN, table, name):
-            return Column(bool(is_nullable), None if default == "NULL" else default, is_sql=True)
+            return Column(
+                bool(is_nullable), None if default == "NULL" else default, is_sql=True
+            )
         return None
 
     def read_default(self, table: str, name: str, field: Field) -> Column | None:
@@ -208,8 +243,12 @@ class SQLiteBackend(Backend):
 
     def find_views(self, table: str, column: str | None) -> list[str]:
         views = []
-        for (view,) in self.query_rows("SELECT name FROM sqlite_master WHERE type = 'view'"):
-            columns = {name for owner, name in self._find_read_columns(view) if owner == table}
+        for (view,) in self.query_rows(
+            "SELECT name FROM sqlite_master WHERE type = 'view'"
+        ):
+            columns = {
+                name for owner, name in self._find_read_columns(view) if owner == table
+            }
             if column in columns or (columns and column is None):
                 views.append(view)
         return sorted(views)
@@ -246,7 +285,9 @@ class SQLiteBackend(Backend):
             work = Work.SCAN
         return [Access(table, DATABASE_LOCK, work)]
 
-    def get_is_stored_sql(self, column: str, value: str, cast: str, *, is_text: bool) -> str:
+    def get_is_stored_sql(
+        self, column: str, value: str, cast: str, *, is_text: bool
+    ) -> str:
         # A cast doesn't always give what an assignment stores.
         return f"({column} IS ({value}) OR {column} IS ({cast}))"
 
@@ -277,7 +318,9 @@ class SQLiteBackend(Backend):
             f"CREATE TRIGGER {name} AFTER UPDATE ON {table} BEGIN {on_update} END",
         ]
 
-    def attempt_migration_lock(self, check: Callable[[], None]) -> Generator[bool, None, None]:
+    def attempt_migration_lock(
+        self, check: Callable[[], None]
+    ) -> Generator[bool, None, None]:
         return self.attempt_work_locks(["migrate"], check)
 
     def attempt_work_locks(
@@ -302,7 +345,8 @@ class SQLiteBackend(Backend):
 
     def _get_lock_path(self, name: str) -> Path:
         _, _, database = self.query_rows("PRAGMA database_list")[0]
-        if not database:  # It is in memory, so only the threads of this process can use it.
+        # It is in memory, so only the threads of this process can use it.
+        if not database:
             name_in_process = f"{os.getpid()}-{self.connection.alias}"
             database = f"{tempfile.gettempdir()}/{name_in_process}"
         return Path(f"{database}-{name}-lock")

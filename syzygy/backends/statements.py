@@ -21,9 +21,10 @@ _QUOTED = re.compile(r"""'(?:[^']|'')*'|"[^"]*"|`[^`]*`""")
 class Statement:
     """A statement of a step. ``sql`` is its text, with the parameters in it.
 
-    If Django has built it from a ``template``, ``parts`` has the SQL that fills the template.
-    ``key`` is then the text without parameters, which is the same each time that Django builds it.
-    ``is_prepared`` tells that earlier steps have read the rows for it, so that it takes no time.
+    If Django has built it from a ``template``, ``parts`` has the SQL that fills the
+    template. ``key`` is then the text without parameters, which is the same each time
+    that Django builds it. ``is_prepared`` tells that earlier steps have read the rows
+    for it, so that it takes no time.
     """
 
     sql: str
@@ -91,8 +92,8 @@ class Work(IntEnum):
 class Access:
     """What a statement does to a table.
 
-    ``assumption`` says why ``work`` is only the worst case, and ``reason`` why the server has no
-    way to do the work without blocking.
+    ``assumption`` says why ``work`` is only the worst case, and ``reason`` why the
+    server has no way to do the work without blocking.
     """
 
     table: str

@@ -1,7 +1,7 @@
 """Lock timeouts and retries.
 
-A statement that waits for the lock of a table blocks every query that comes after it. So it waits
-only briefly, and is tried again.
+A statement that waits for the lock of a table blocks every query that comes after it.
+So it waits only briefly, and is tried again.
 """
 
 import random
@@ -37,7 +37,8 @@ class LockNotGranted(CommandError):
 class LockTimeouts:
     """An execute wrapper that gives a lock timeout to each statement that locks a table.
 
-    ``statement`` is the last such statement, by which the session that blocks it is found.
+    ``statement`` is the last such statement, by which the session that blocks it is
+    found.
     """
 
     def __init__(self, backend: Backend) -> None:
@@ -58,7 +59,8 @@ class LockTimeouts:
                 return execute(sql, *args)
 
         in_transaction = self.connection.in_atomic_block
-        if in_transaction and not self._is_retrying:  # Nothing would try the transaction again.
+        # Nothing would try the transaction again.
+        if in_transaction and not self._is_retrying:
             return run()
         self.statement = sql
         if in_transaction and self.connection.features.can_rollback_ddl:
@@ -106,7 +108,9 @@ class LockTimeouts:
                     raise
                 blocker = self._describe_blocker()
                 if time.monotonic() > deadline:
-                    raise LockNotGranted(f"Gave up waiting for a lock. {blocker}") from error
+                    raise LockNotGranted(
+                        f"Gave up waiting for a lock. {blocker}"
+                    ) from error
             attempts += 1
             if attempts == 1:
                 say(f"Waiting for a lock. {blocker}")
@@ -118,7 +122,11 @@ class LockTimeouts:
             description = self.backend.describe_blocker(self.statement)
         except DatabaseError as error:
             return f"The session that holds the lock is unknown: {errors.get_reason(error)}"
-        return " ".join(description.split()) if description else "The table is constantly in use."
+        return (
+            " ".join(description.split())
+            if description
+            else "The table is constantly in use."
+        )
 
 
 def lock_timeouts(backend: Backend) -> AbstractContextManager[object]:

@@ -1,7 +1,7 @@
 """What each kind of operation needs while two releases use the database.
 
-There is one module for each kind, with a subclass of :class:`~syzygy.changes.base.Change`. These
-return operations, and never run them.
+There is one module for each kind, with a subclass of
+:class:`~syzygy.changes.base.Change`. These return operations, and never run them.
 
 ================  =========================  ===========================  =================
 Operation         ``migrate --pre-deploy``   While both releases run      ``migrate``
@@ -28,7 +28,12 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.changes.add_field import AddFieldChange
 from syzygy.changes.alter_field import AlterFieldChange
-from syzygy.changes.base import Change, Relaxation, Rollout, follow_renamed_models
+from syzygy.changes.base import (
+    Change,
+    PlannedRollout,
+    Relaxation,
+    follow_renamed_models,
+)
 from syzygy.changes.constraints import (
     AddConstraintChange,
     AlterUniqueTogetherChange,
@@ -60,10 +65,13 @@ _CHANGES: dict[type[Operation], type[Change]] = {
 }
 
 
-def get_change(operation: Operation, app_label: str, model: ModelKey | None = None) -> Change:
+def get_change(
+    operation: Operation, app_label: str, model: ModelKey | None = None
+) -> Change:
     """Return the change for an operation. ``model`` is by default the one that it names.
 
-    An operation of another kind runs as it is. :mod:`syzygy.stages` has decided when that is safe.
+    An operation of another kind runs as it is. :mod:`syzygy.stages` has decided when
+    that is safe.
     """
     model = model or model_key(operation, app_label) or (app_label, "")
     for operation_class, change_class in _CHANGES.items():
@@ -72,7 +80,7 @@ def get_change(operation: Operation, app_label: str, model: ModelKey | None = No
     return Change(operation, model)
 
 
-def validate(rollout: Rollout) -> None:
+def validate(rollout: PlannedRollout) -> None:
     """Raise ``CommandError`` if an operation can't run while both releases use the database."""
     for migration in rollout.migrations:
         for operation in flatten(migration.operations):
@@ -80,7 +88,9 @@ def validate(rollout: Rollout) -> None:
 
 
 def relax(
-    migrations: Iterable[Migration], models: ProjectState, connection: BaseDatabaseWrapper
+    migrations: Iterable[Migration],
+    models: ProjectState,
+    connection: BaseDatabaseWrapper,
 ) -> Parts:
     """Return the parts of the models that these migrations change, as both releases can write."""
     operations = follow_renamed_models(
@@ -98,6 +108,10 @@ def relax(
     for model, operation in operations:
         if model is None or model not in models.models:
             continue
-        if operation.allow_migrate_model(connection.alias, models.apps.get_model(*model)):
-            relaxation.parts.update(get_change(operation, model[0], model).relax(relaxation))
+        if operation.allow_migrate_model(
+            connection.alias, models.apps.get_model(*model)
+        ):
+            relaxation.parts.update(
+                get_change(operation, model[0], model).relax(relaxation)
+            )
     return relaxation.parts

@@ -18,8 +18,8 @@ from syzygy.transitional.parts import copy_models
 class Adapter:
     """Adapts one migration that is about to be applied or reverted.
 
-    ``context`` has the states before the migration. After :meth:`adapt`, ``destroys_data`` tells
-    whether the migration does.
+    ``context`` has the states before the migration. After :meth:`adapt`,
+    ``destroys_data`` tells whether the migration does.
     """
 
     def __init__(self, context: Context, *, is_backward: bool) -> None:
@@ -38,10 +38,14 @@ class Adapter:
     def adapt(self, migration: Migration) -> Migration:
         """Return a copy of the migration, with operations that fit the database."""
         adapted = copy(migration)
-        adapted.operations = self.adapt_operations(migration.operations, migration.app_label)
+        adapted.operations = self.adapt_operations(
+            migration.operations, migration.app_label
+        )
         return adapted
 
-    def adapt_operations(self, operations: Sequence[Operation], app_label: str) -> list[Operation]:
+    def adapt_operations(
+        self, operations: Sequence[Operation], app_label: str
+    ) -> list[Operation]:
         """Return the operations that take the place of these, and move the states past them."""
         adapted = []
         for position, operation in enumerate(operations):
@@ -53,7 +57,9 @@ class Adapter:
             adapted += replacements
         return adapted
 
-    def _adapt(self, operation: Operation, app_label: str, context: Context) -> list[Operation]:
+    def _adapt(
+        self, operation: Operation, app_label: str, context: Context
+    ) -> list[Operation]:
         if isinstance(operation, SeparateDatabaseAndState):
             return [self._adapt_separate(operation, app_label)]
         change = get_change(operation, app_label)
@@ -68,7 +74,9 @@ class Adapter:
             return change.expand(context)
         return change.contract(context)
 
-    def _adapt_separate(self, operation: SeparateDatabaseAndState, app_label: str) -> Operation:
+    def _adapt_separate(
+        self, operation: SeparateDatabaseAndState, app_label: str
+    ) -> Operation:
         if not operation.database_operations:
             return operation
         # As in Django, the database operations have a state of their own.

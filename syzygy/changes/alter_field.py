@@ -8,7 +8,12 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.changes.base import Change, Context, Relaxation, with_field
 from syzygy.stages.fields import change, find_common, find_field, get_kind, widen
-from syzygy.transitional.defaults import Purpose, get_purpose, is_null_default, with_default
+from syzygy.transitional.defaults import (
+    Purpose,
+    get_purpose,
+    is_null_default,
+    with_default,
+)
 from syzygy.transitional.parts import Parts, keep_relaxations
 
 
@@ -60,11 +65,15 @@ class AlterFieldChange(Change):
             return [with_field(operation, change(field, db_default=actual.db_default))]
         if is_omitted and (fills_nulls or actual.has_db_default()):
             # This default is also the one for existing NULLs.
-            field = with_default(field, context.connection, get_purpose(actual) or Purpose.NEW)
+            field = with_default(
+                field, context.connection, get_purpose(actual) or Purpose.NEW
+            )
         operations: list[Operation] = [with_field(operation, field)]
         if keeps_default and not field.has_db_default():
             # Separately, or Django would replace the NULLs with the temporary default.
-            operations.append(with_field(operation, change(field, db_default=actual.db_default)))
+            operations.append(
+                with_field(operation, change(field, db_default=actual.db_default))
+            )
         return operations
 
 
@@ -81,8 +90,8 @@ def _can_keep_temporary_default(declared: Any, actual: Any, altered: Any) -> boo
 def find_early_defaults(migration: Migration, actual: ProjectState) -> Parts:
     """Return the nullable columns that an adapted migration makes required, with their defaults.
 
-    A large table gets the NOT NULL check before the migration's transaction. From then on an
-    INSERT that omits the column needs the default.
+    A large table gets the NOT NULL check before the migration's transaction. From then
+    on an INSERT that omits the column needs the default.
     """
     parts: Parts = {}
     for operation in migration.operations:

@@ -14,7 +14,7 @@ from syzygy.constants import Stage
 from syzygy.operations import ConvertFields
 from syzygy.stages.fields import ModelKey
 from syzygy.stages.ordering import flatten
-from syzygy.stages.rules import New, model_key
+from syzygy.stages.rules import ReleaseChanges, model_key
 from syzygy.transitional.parts import PartKey, Parts
 from syzygy.transitional.schema import TransitionalSchema
 
@@ -22,17 +22,17 @@ FieldDefinition = TypeVar("FieldDefinition", AddField, AlterField)
 
 
 @dataclass(frozen=True)
-class Rollout:
+class PlannedRollout:
     """The migrations that go out together, or that are reverted together.
 
-    ``schema`` is the database before them. ``state`` has the models while both releases run, and
-    ``new`` what only the new release knows.
+    ``schema`` is the database before them. ``state`` has the models while both releases
+    run, and ``new`` what only the new release knows.
     """
 
     schema: TransitionalSchema
     migrations: Sequence[Migration]
     state: ProjectState
-    new: New
+    new: ReleaseChanges
     is_backward: bool
 
     def get_operations(self, model: ModelKey) -> list[Any]:
@@ -63,10 +63,10 @@ class Relaxation:
 class Context:
     """The situation just before an operation, in the order in which migrations are applied.
 
-    ``declared`` is the state as the files have it, and ``actual`` as the database has it.
-    ``following`` are the later operations of the same migration. ``conversions`` are those that
-    have yet to end, each with the label of its app. ``dropped`` has the constraints that the
-    transitional schema omits when the migration is reverted.
+    ``declared`` is the state as the files have it, and ``actual`` as the database has
+    it. ``following`` are the later operations of the same migration. ``conversions``
+    are those that have yet to end, each with the label of its app. ``dropped`` has the
+    constraints that the transitional schema omits when the migration is reverted.
     """
 
     connection: BaseDatabaseWrapper
@@ -81,11 +81,12 @@ class Context:
 class Change:
     """An operation on a model. As it is, this class lets the operation run as Django wrote it.
 
-    Django computes the SQL of an operation from the difference between two states. During a rollout
-    the database is less strict than the models declare, so an unchanged operation could undo what
-    the transitional schema provides, or drop a constraint that is already gone. :meth:`expand`,
-    :meth:`contract` and :meth:`abort` return the operations that run in its place. They change what
-    the original changes, and never modify the original.
+    Django computes the SQL of an operation from the difference between two states.
+    During a rollout the database is less strict than the models declare, so an
+    unchanged operation could undo what the transitional schema provides, or drop a
+    constraint that is already gone. :meth:`expand`, :meth:`contract` and :meth:`abort`
+    return the operations that run in its place. They change what the original changes,
+    and never modify the original.
     """
 
     def __init__(self, operation: Any, model: ModelKey) -> None:
@@ -93,7 +94,7 @@ class Change:
         self.model = model
         self.app_label = model[0]
 
-    def validate(self, rollout: Rollout) -> None:
+    def validate(self, rollout: PlannedRollout) -> None:
         """Raise ``CommandError`` if it can't be done while both releases run. Changes nothing."""
 
     def relax(self, relaxation: Relaxation) -> Parts:
@@ -140,5 +141,8 @@ def follow_renamed_models(
     renames += [(new, old) for old, new in reversed(renames)]
     for name, other_name in renames:
         if name not in models.models:
-            copies = [(other_name if key == name else key, operation) for key, operation in copies]
+            copies = [
+                (other_name if key == name else key, operation)
+                for key, operation in copies
+            ]
     return copies

@@ -52,7 +52,8 @@ class AlterUniqueTogetherChange(Change):
     def relax(self, relaxation: Relaxation) -> Parts:
         """Drop the sets of fields that the operation removes.
 
-        A declared set that the operation lists is kept, even if an earlier operation removed it.
+        A declared set that the operation lists is kept, even if an earlier operation
+        removed it.
         """
         kept = self.operation.option_value or ()
         return {

@@ -1,9 +1,10 @@
 """``ConvertFields``. Each release writes its own fields, and sync triggers compute the others.
 
-``migrate --pre-deploy`` tries to convert all rows, adds the new fields, creates the triggers, and
-backfills. ``migrate`` lets the server confirm that the new fields hold the data, and drops the
-triggers and the old fields. In a rollback, it is the old fields that are added and backfilled, and
-the new ones that are dropped. :mod:`syzygy.planning.conversions` has the surrounding steps.
+``migrate --pre-deploy`` tries to convert all rows, adds the new fields, creates the
+triggers, and backfills. ``migrate`` lets the server confirm that the new fields hold
+the data, and drops the triggers and the old fields. In a rollback, it is the old fields
+that are added and backfilled, and the new ones that are dropped.
+:mod:`syzygy.planning.conversions` has the surrounding steps.
 """
 
 from collections.abc import Iterable
@@ -13,7 +14,7 @@ from django.core.management import CommandError
 from django.db.migrations import AddField, Migration
 from django.db.migrations.operations.base import Operation
 
-from syzygy.changes.base import Change, Context, Relaxation, Rollout
+from syzygy.changes.base import Change, Context, PlannedRollout, Relaxation
 from syzygy.constants import Stage
 from syzygy.operations import ConvertFields
 from syzygy.stages.fields import find_field
@@ -26,7 +27,7 @@ class ConvertFieldsChange(Change):
 
     operation: ConvertFields
 
-    def validate(self, rollout: Rollout) -> None:
+    def validate(self, rollout: PlannedRollout) -> None:
         """Refuse it if the old release already has the new fields."""
         if self.has_old_release_both_sides(rollout):
             names = ", ".join(self.operation.forwards)
@@ -46,7 +47,9 @@ class ConvertFieldsChange(Change):
         for name in self.operation.forwards:
             purposes[name] = Purpose.NEW if has_old_fields else Purpose.LEAVING
         return {
-            (*self.model, name): with_default(fields[name], relaxation.connection, purpose, NULL)
+            (*self.model, name): with_default(
+                fields[name], relaxation.connection, purpose, NULL
+            )
             for name, purpose in purposes.items()
             if name in fields
         }
@@ -54,25 +57,32 @@ class ConvertFieldsChange(Change):
     def contract(self, context: Context) -> list[Operation]:
         """End the conversion, once the new fields hold the data."""
         conversion = copy(self.operation)
-        # Until a step has verified it, it may backfill rows that later statements depend on.
-        conversion.is_plain = False
+        # Until a step has verified it, it may backfill rows that later statements
+        # depend on.
+        conversion.is_schema_only = False
         fields = {
-            name: find_field(context.declared, *self.model, name) for name in conversion.forwards
+            name: find_field(context.declared, *self.model, name)
+            for name in conversion.forwards
         }
-        conversion.required = [name for name, field in fields.items() if field and not field.null]
+        conversion.required = [
+            name for name, field in fields.items() if field and not field.null
+        ]
         return [conversion]
 
     def abort(self, context: Context) -> list[Operation]:
         """Backfill the old fields. Before a rollback, a later step does so in batches."""
         conversion = copy(self.operation)
-        conversion.is_pre_deploy = conversion.is_plain = context.stage is Stage.PRE_DEPLOY
+        conversion.is_pre_deploy = conversion.is_schema_only = (
+            context.stage is Stage.PRE_DEPLOY
+        )
         return [conversion]
 
-    def has_old_release_both_sides(self, rollout: Rollout) -> bool:
+    def has_old_release_both_sides(self, rollout: PlannedRollout) -> bool:
         """Return whether a new field wasn't added for this conversion.
 
-        The triggers tell the releases apart by the fields that they write. An old release that has
-        both sides would overwrite the old fields with whatever it holds in the new ones.
+        The triggers tell the releases apart by the fields that they write. An old
+        release that has both sides would overwrite the old fields with whatever it
+        holds in the new ones.
         """
         if rollout.is_backward:
             return not self.are_new_fields_added_by(rollout.migrations)
@@ -85,8 +95,14 @@ class ConvertFieldsChange(Change):
             for row in rollout.schema.journal.get_changes()
             if row.key.table == table and row.definition.get("is_null")
         }
-        older = rollout.schema.backend.read_table(table).columns.keys() - added_for_conversion
-        return any(model._meta.get_field(name).column in older for name in self.operation.forwards)
+        older = (
+            rollout.schema.backend.read_table(table).columns.keys()
+            - added_for_conversion
+        )
+        return any(
+            model._meta.get_field(name).column in older
+            for name in self.operation.forwards
+        )
 
     def are_new_fields_added_by(self, migrations: Iterable[Migration]) -> bool:
         """Return whether these migrations add all new fields."""

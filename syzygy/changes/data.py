@@ -18,7 +18,8 @@ from syzygy.transitional.parts import copy_models
 
 _NAME = r"""["`]?(\w+)["`]?"""
 _ALTER_TABLE = re.compile(
-    rf"ALTER\s+TABLE\s+(?:IF\s+EXISTS\s+)?(?:ONLY\s+)?(?:\S+\.)?{_NAME}([^;]*)", re.IGNORECASE
+    rf"ALTER\s+TABLE\s+(?:IF\s+EXISTS\s+)?(?:ONLY\s+)?(?:\S+\.)?{_NAME}([^;]*)",
+    re.IGNORECASE,
 )
 _ALTER_DEFAULT = re.compile(
     rf"ALTER\s+(?:COLUMN\s+)?{_NAME}\s+(?:SET|DROP)\s+DEFAULT", re.IGNORECASE
@@ -33,13 +34,18 @@ class RunSQLChange(Change):
     def contract(self, context: Context) -> list[Operation]:
         """Forget the temporary defaults that the SQL replaces, so that its own aren't dropped.
 
-        The catalog can't tell: the SQL usually sets the very value that the column has already.
+        The catalog can't tell: the SQL usually sets the very value that the column has
+        already.
         """
         columns = self._find_columns_with_new_default()
         forgotten: list[Operation] = []
-        for key, difference in find_differences(context.declared, context.actual).items():
+        for key, difference in find_differences(
+            context.declared, context.actual
+        ).items():
             app_label, model_name = difference.model
-            is_default = key.kind is Kind.TEMPORARY_DEFAULT and app_label == self.app_label
+            is_default = (
+                key.kind is Kind.TEMPORARY_DEFAULT and app_label == self.app_label
+            )
             if not is_default or (key.table.lower(), key.column.lower()) not in columns:
                 continue
             for name, field in context.actual.models[difference.model].fields.items():
@@ -48,7 +54,10 @@ class RunSQLChange(Change):
                     forgotten.append(ops.AlterField(model_name, name, plain))
         if not forgotten:
             return [self.operation]
-        return [ops.SeparateDatabaseAndState(state_operations=forgotten), self.operation]
+        return [
+            ops.SeparateDatabaseAndState(state_operations=forgotten),
+            self.operation,
+        ]
 
     def destroys_data(self, context: Context, *, is_backward: bool) -> bool:
         """Return whether the SQL drops a table or a column, or deletes rows."""
@@ -56,7 +65,9 @@ class RunSQLChange(Change):
         kinds = (schema_change.kind for schema_change in schema_changes(sql))
         if any(kind in {"drop_table", "drop_column"} for kind in kinds):
             return True
-        return any(text.upper().startswith(("DELETE", "TRUNCATE")) for text in statements(sql))
+        return any(
+            text.upper().startswith(("DELETE", "TRUNCATE")) for text in statements(sql)
+        )
 
     def _find_columns_with_new_default(self) -> set[tuple[str, str]]:
         """Return the tables and columns in lower case."""
@@ -75,9 +86,9 @@ class RunSQLChange(Change):
 def with_historical_models(migration: Migration, state: ProjectState) -> Migration:
     """Return a copy of a migration whose ``RunPython`` operations get the models of this state.
 
-    ``state`` is the one that the migration follows in Django's order. With the state of the
-    database, code would see temporary defaults, and would cascade a deletion along a foreign key
-    whose removal is only postponed.
+    ``state`` is the one that the migration follows in Django's order. With the state of
+    the database, code would see temporary defaults, and would cascade a deletion along
+    a foreign key whose removal is only postponed.
     """
     state = copy_models(state)
     adapted = copy(migration)
@@ -88,14 +99,21 @@ def with_historical_models(migration: Migration, state: ProjectState) -> Migrati
     return adapted
 
 
-def _with_models(operation: Operation, app_label: str, state: ProjectState) -> Operation:
+def _with_models(
+    operation: Operation, app_label: str, state: ProjectState
+) -> Operation:
     if isinstance(operation, ops.SeparateDatabaseAndState):
         inner = Migration("database_operations", app_label)
         inner.operations = operation.database_operations
         operation = copy(operation)
         operation.database_operations = with_historical_models(inner, state).operations
-    elif isinstance(operation, ops.RunPython) and operation.code is not ops.RunPython.noop:
+    elif (
+        isinstance(operation, ops.RunPython)
+        and operation.code is not ops.RunPython.noop
+    ):
         code, historical = operation.code, copy_models(state)
         operation = copy(operation)
-        operation.code = lambda apps, schema_editor: code(historical.apps, schema_editor)
+        operation.code = lambda apps, schema_editor: code(
+            historical.apps, schema_editor
+        )
     return operation

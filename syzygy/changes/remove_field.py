@@ -7,7 +7,7 @@ from django.db.migrations import RemoveField
 from django.db.models import NOT_PROVIDED
 
 from syzygy.changes.base import Change, Context, Relaxation
-from syzygy.stages.fields import change, find_own, get_kind
+from syzygy.stages.fields import change, find_custom_classes, get_kind
 from syzygy.transitional.defaults import EMPTY, Purpose, with_default
 from syzygy.transitional.parts import Parts
 
@@ -15,8 +15,8 @@ from syzygy.transitional.parts import Parts
 class RemoveFieldChange(Change):
     """Drops a column after the rollout.
 
-    Django's operation runs unchanged in both directions. If it is reverted before a rollback, the
-    column comes back optional, as :meth:`relax` defines it.
+    Django's operation runs unchanged in both directions. If it is reverted before a
+    rollback, the column comes back optional, as :meth:`relax` defines it.
     """
 
     operation: RemoveField
@@ -26,7 +26,11 @@ class RemoveFieldChange(Change):
         field = relaxation.get_field(self.model, self.operation.name)
         if field is None:
             return {}
-        return {(*self.model, self.operation.name): make_optional(field, relaxation.connection)}
+        return {
+            (*self.model, self.operation.name): make_optional(
+                field, relaxation.connection
+            )
+        }
 
     def destroys_data(self, context: Context, *, is_backward: bool) -> bool:
         """Return whether the column is dropped."""
@@ -43,7 +47,9 @@ def make_optional(field: Any, connection: BaseDatabaseWrapper) -> Any:
     if field.many_to_many or field.primary_key or field.generated or field.null:
         return field
     # A custom field class may be unable to read any other value than its default.
-    is_readable = field.has_default() or not find_own(field, ("db_type", "from_db_value"))
+    is_readable = field.has_default() or not find_custom_classes(
+        field, ("db_type", "from_db_value")
+    )
     # All rows would get the same default, which rules it out for a unique column.
     if is_readable and not field.remote_field and not field.unique:
         empty = EMPTY.get(get_kind(field).split()[0])

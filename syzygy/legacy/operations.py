@@ -33,7 +33,9 @@ class AddField(operations.AddField):
 
     def reduce(self, operation: Operation, app_label: str) -> bool | list[Operation]:
         """Optimize the operation as Django's ``AddField``, which replaces it when squashing."""
-        plain = operations.AddField(self.model_name, self.name, self.field, self.preserve_default)
+        plain = operations.AddField(
+            self.model_name, self.name, self.field, self.preserve_default
+        )
         return plain.reduce(operation, app_label)
 
 
@@ -87,7 +89,9 @@ def _relaxed(field: Field) -> Field:
     """Return a copy of a field that an INSERT may omit: with a ``db_default``, or nullable."""
     relaxed = field.clone()
     has_constant_default = (
-        field.has_default() and field.default is not None and not callable(field.default)
+        field.has_default()
+        and field.default is not None
+        and not callable(field.default)
     )
     if has_constant_default and not field.unique and not field.remote_field:
         relaxed.db_default = field.default

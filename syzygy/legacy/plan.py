@@ -1,8 +1,9 @@
 """The functions of ``syzygy.plan`` in Syzygy 1.x.
 
-These functions determine stages only from the operations and migrations that are passed to them.
-They read neither migration files nor a database. They raise :class:`AmbiguousStage` if no stage is
-safe, and :class:`AmbiguousPlan` if no order of the migrations is safe.
+These functions determine stages only from the operations and migrations that are passed
+to them. They read neither migration files nor a database. They raise
+:class:`AmbiguousStage` if no stage is safe, and :class:`AmbiguousPlan` if no order of
+the migrations is safe.
 """
 
 from collections.abc import Iterable
@@ -39,11 +40,13 @@ def get_migration_stage(migration: Migration) -> Stage | None:
     return verdict.stage
 
 
-def must_post_deploy_migration(migration: Migration, backward: bool = False) -> bool | None:
+def must_post_deploy_migration(
+    migration: Migration, backward: bool = False
+) -> bool | None:
     """Return whether a migration has to run after the rollout.
 
-    With ``backward``, the answer is for reverting the migration. Return ``None`` if the migration
-    changes nothing in the database.
+    With ``backward``, the answer is for reverting the migration. Return ``None`` if the
+    migration changes nothing in the database.
     """
     stage = get_migration_stage(migration)
     if stage is None:
@@ -62,9 +65,10 @@ def get_pre_deploy_plan(plan: Plan) -> Plan:
 
     judged_migrations = []
     for judged in judge_migrations(migrations, None):
-        # Keep two behaviors of 1.x. Clearing "first" prevents a migration from being split across
-        # the stages. Clearing the rule's identifier, "code", hides data migrations from
-        # make_schedule(), which would otherwise revert them before the rollout.
+        # Keep two behaviors of 1.x. Clearing "first" prevents a migration from being
+        # split across the stages. Clearing the rule's identifier, "code", hides data
+        # migrations from make_schedule(), which would otherwise revert them before the
+        # rollout.
         verdict = judged.verdict._replace(code="")
         judged_migrations.append(judged._replace(first=[], verdict=verdict))
 
@@ -74,7 +78,7 @@ def get_pre_deploy_plan(plan: Plan) -> Plan:
         for dependency in judged.migration.dependencies:
             if dependency in graph.nodes:
                 graph.add_dependency(judged.migration, judged.key, dependency)
-    return make_schedule(graph, judged_migrations, is_backward=is_backward).now
+    return make_schedule(graph, judged_migrations, is_backward=is_backward).plan
 
 
 def partition_operations(
@@ -86,7 +90,9 @@ def partition_operations(
     pre_deploy_positions = find_first_part(judged_operations, app_label)
     is_safe = all(verdict.safe for _, verdict in judged_operations)
     if pre_deploy_positions is None or not is_safe:
-        reason = "The operations can't be divided into a pre-deploy and a post-deploy stage."
+        reason = (
+            "The operations can't be divided into a pre-deploy and a post-deploy stage."
+        )
         raise AmbiguousStage(migration, reason, "Deploy them in two rollouts.")
 
     pre_deploy = []

@@ -18,16 +18,18 @@ from syzygy.exceptions import QuorumDissolved
 class QuorumBase:
     """The interface of a quorum backend.
 
-    A project's own backend overrides :meth:`join`, :meth:`poll` and :meth:`sever`. ``CacheQuorum``
-    inherits them, and implements :meth:`read` and :meth:`increment` instead.
+    A project's own backend overrides :meth:`join`, :meth:`poll` and :meth:`sever`.
+    ``CacheQuorum`` inherits them, and implements :meth:`read` and :meth:`increment`
+    instead.
 
-    The parties that wait for each other share a namespace. A counter gives each party a ticket.
-    For a quorum of 3, the tickets 1 to 3 form the first group, and 4 to 6 the second. A group is
-    identified by its last ticket.
+    The parties that wait for each other share a namespace. A counter gives each party a
+    ticket. For a quorum of 3, the tickets 1 to 3 form the first group, and 4 to 6 the
+    second. A group is identified by its last ticket.
     """
 
     def __init__(self) -> None:
-        # The group that each thread has joined last, by the namespace and the id of the thread.
+        # The group that each thread has joined last, by the namespace and the id of the
+        # thread.
         self._thread_groups: dict[tuple[str, int], int] = {}
         # The group that any thread has joined last, by the namespace.
         self._latest_groups: dict[str, int] = {}
@@ -80,7 +82,8 @@ class QuorumBase:
     def _get_last_ticket(self, namespace: str, quorum: int) -> int:
         """Return the last ticket of the group that this thread has joined.
 
-        Fall back to the group that any thread joined most recently, and then to the first group.
+        Fall back to the group that any thread joined most recently, and then to the
+        first group.
         """
         latest_group = self._latest_groups.get(namespace, quorum)
         return self._thread_groups.get((namespace, get_ident()), latest_group)
@@ -93,7 +96,9 @@ QuorumDisolved = QuorumDissolved  # As 1.x spelled it.
 def _get_backend() -> QuorumBase:
     backend: QuorumBase | None = conf.get_quorum_backend()
     if backend is None:
-        raise ImproperlyConfigured("Set MIGRATION_QUORUM_BACKEND, for example to a CacheQuorum.")
+        raise ImproperlyConfigured(
+            "Set MIGRATION_QUORUM_BACKEND, for example to a CacheQuorum."
+        )
     return backend
 
 

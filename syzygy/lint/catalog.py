@@ -1,8 +1,8 @@
 """The checks that ``check_migrations`` runs on each operation.
 
-The docstring of a check is its documentation, which ``--explain`` also prints. The examples in it
-are bodies of a ``Migration`` class. The tests verify that the check reports the bad example and
-accepts the good one.
+The docstring of a check is its documentation, which ``--explain`` also prints. The
+examples in it are bodies of a ``Migration`` class. The tests verify that the check
+reports the bad example and accepts the good one.
 """
 
 import inspect
@@ -20,7 +20,7 @@ from syzygy.lint import edited, missing
 from syzygy.lint.reporters import Finding
 from syzygy.lint.source import read_lines
 from syzygy.lint.subject import Subject
-from syzygy.stages.ordering import is_plain
+from syzygy.stages.ordering import is_schema_only
 from syzygy.stages.rules import DECLARED, OPAQUE, UNKNOWN, model_key
 
 Check: TypeAlias = Callable[[Subject], Iterator[Finding]]
@@ -49,8 +49,9 @@ def get_explanations() -> dict[str, str]:
 
 # Stages
 
-# The rules whose operations always break a release if they run in the wrong stage. The other
-# operations break it only if it writes certain values, so they get a warning instead of an error.
+# The rules whose operations always break a release if they run in the wrong stage. The
+# other operations break it only if it writes certain values, so they get a warning
+# instead of an error.
 ALWAYS_BREAKING_RULES = {
     "add-default",
     "add-field",
@@ -75,20 +76,23 @@ RESTRICTING_SQL = {
 def check_unsafe(subject: Subject) -> Iterator[Finding]:
     """The operation breaks the old release or the new release, whichever stage it runs in.
 
-    The finding says what to write instead, and has the code of the rule: ``add-unique-field``,
-    ``alter-generated``, ``alter-join-table``, ``alter-order``, ``alter-target``, ``alter-type``,
-    ``both-stages``, ``existing-table``, ``no-constraint``, ``primary-key``, ``rename-by-sql``,
-    ``rename-column``, ``rename-field``, ``rename-model``, ``rename-table`` or ``replace-field``.
+    The finding says what to write instead, and has the code of the rule:
+    ``add-unique-field``, ``alter-generated``, ``alter-join-table``, ``alter-order``,
+    ``alter-target``, ``alter-type``, ``both-stages``, ``existing-table``,
+    ``no-constraint``, ``primary-key``, ``rename-by-sql``, ``rename-column``,
+    ``rename-field``, ``rename-model``, ``rename-table`` or ``replace-field``.
 
-    Operations that are safe individually can also conflict. ``ambiguous-stage`` means that one
-    migration contains both pre-deploy and post-deploy operations. ``ambiguous-plan`` means that a
-    pre-deploy migration needs a post-deploy migration of the same rollout.
+    Operations that are safe individually can also conflict. ``ambiguous-stage`` means
+    that one migration contains both pre-deploy and post-deploy operations.
+    ``ambiguous-plan`` means that a pre-deploy migration needs a post-deploy migration
+    of the same rollout.
 
     Bad::
 
         operations = [migrations.RenameField("product", "stock", "rest")]
 
-    Good, because ``rest = IntegerField(db_column="stock")`` keeps the name of the column::
+    Good, because ``rest = IntegerField(db_column="stock")`` keeps the name of the
+    column::
 
         operations = [
             migrations.AlterField("product", "stock", models.IntegerField(db_column="stock")),
@@ -98,17 +102,21 @@ def check_unsafe(subject: Subject) -> Iterator[Finding]:
     verdict = subject.verdict
     if verdict.safe:
         return
-    # Only a fallback setting gives a stage to a migration that is unsafe and declares none.
+    # Only a fallback setting gives a stage to a migration that is unsafe and declares
+    # none.
     migration_verdict = subject.judged.verdict
     has_fallback = migration_verdict.safe and not migration_verdict.is_declared
-    yield Finding(verdict.reason, verdict.fix, is_error=not has_fallback, code=verdict.code)
+    yield Finding(
+        verdict.reason, verdict.fix, is_error=not has_fallback, code=verdict.code
+    )
 
 
 @check("wrong-stage")
 def check_wrong_stage(subject: Subject) -> Iterator[Finding]:
     """The migration runs in a stage in which the operation breaks a release.
 
-    This includes pre-deploy SQL that adds a restriction which the old release may violate.
+    This includes pre-deploy SQL that adds a restriction which the old release may
+    violate.
 
     Bad::
 
@@ -127,7 +135,10 @@ def check_wrong_stage(subject: Subject) -> Iterator[Finding]:
 
 def _check_declared_stage(subject: Subject) -> Iterator[Finding]:
     verdict = subject.verdict
-    if not subject.judged.verdict.is_declared or verdict.code in {OPAQUE.code, DECLARED}:
+    if not subject.judged.verdict.is_declared or verdict.code in {
+        OPAQUE.code,
+        DECLARED,
+    }:
         return
     declared_stage = subject.judged.verdict.stage
     required_stage = verdict.needs
@@ -153,12 +164,13 @@ def _check_pre_deploy_sql(subject: Subject) -> Iterator[Finding]:
 def check_undeclared_stage(subject: Subject) -> Iterator[Finding]:
     """The migration contains ``RunPython`` or ``RunSQL``, and doesn't declare a stage.
 
-    By default, such a migration runs before the rollout. The old release has to be compatible with
-    its result, and the migration misses the rows that the old release writes afterwards. Choose
-    ``Stage.PRE_DEPLOY`` if the new release needs the result, and ``Stage.POST_DEPLOY`` otherwise.
+    By default, such a migration runs before the rollout. The old release has to be
+    compatible with its result, and the migration misses the rows that the old release
+    writes afterwards. Choose ``Stage.PRE_DEPLOY`` if the new release needs the result,
+    and ``Stage.POST_DEPLOY`` otherwise.
 
-    The finding is an error if the next migration is post-deploy, and changes a model that the
-    Python code or SQL mentions.
+    The finding is an error if the next migration is post-deploy, and changes a model
+    that the Python code or SQL mentions.
 
     Bad::
 
@@ -200,9 +212,15 @@ def _check_stage_of_previous_migration(subject: Subject) -> Iterator[Finding]:
     """Report a data migration without a stage that may prepare for this post-deploy operation."""
     migration = subject.migration
     model = model_key(subject.operation, migration.app_label)
-    if model is None or not subject.table or subject.verdict.needs is not Stage.POST_DEPLOY:
+    if (
+        model is None
+        or not subject.table
+        or subject.verdict.needs is not Stage.POST_DEPLOY
+    ):
         return
-    candidates = [other for other in subject.earlier if other.migration is not migration]
+    candidates = [
+        other for other in subject.earlier if other.migration is not migration
+    ]
     if not candidates:
         return
     previous = candidates[-1]
@@ -260,8 +278,9 @@ def check_nulls_not_filled(subject: Subject) -> Iterator[Finding]:
 def check_duplicate_default(subject: Subject) -> Iterator[Finding]:
     """A nullable field becomes required and unique, and all its NULLs get the same default.
 
-    Django evaluates the default once, even if it is a callable such as ``uuid4``. The migration
-    then fails as soon as two rows are NULL. Give each row its own value first.
+    Django evaluates the default once, even if it is a callable such as ``uuid4``. The
+    migration then fails as soon as two rows are NULL. Give each row its own value
+    first.
 
     Bad::
 
@@ -318,8 +337,8 @@ def _suggest_backfill(operation: AlterField, goal: str) -> str:
 def check_rename_content_type(subject: Subject) -> Iterator[Finding]:
     """Django renames the model's content type, which the old release still looks up by name.
 
-    For the rest of the rollout, users of the old release lose their permissions on the model, and
-    the old release can't follow generic relations to it.
+    For the rest of the rollout, users of the old release lose their permissions on the
+    model, and the old release can't follow generic relations to it.
 
     Bad, even if the table keeps its name::
 
@@ -333,7 +352,11 @@ def check_rename_content_type(subject: Subject) -> Iterator[Finding]:
         return
     if subject.operation not in subject.migration.operations:
         return  # Django doesn't rename content types inside SeparateDatabaseAndState.
-    if subject.verdict.safe and subject.table and apps.is_installed("django.contrib.contenttypes"):
+    if (
+        subject.verdict.safe
+        and subject.table
+        and apps.is_installed("django.contrib.contenttypes")
+    ):
         yield Finding(
             reason="The old release loses the model's permissions and generic relations.",
             fix="If the old release needs them, keep the class name, and set verbose_name.",
@@ -350,18 +373,18 @@ PYTHON_IN_TRANSACTION = "code"
 def check_long_lock(subject: Subject) -> Iterator[Finding]:
     """The table is locked while the database scans or rewrites all its rows.
 
-    That happens when a constraint is validated or a column changes its type. On PostgreSQL it also
-    happens when an index is built or a column becomes NOT NULL. There, ``migrate`` avoids the lock
-    with online DDL, unless the migration contains ``RunPython`` or ``RunSQL``, or has
-    ``atomic = False``. A ``RunPython`` also holds the locks of earlier operations in its
-    transaction until it has finished.
+    That happens when a constraint is validated or a column changes its type. On
+    PostgreSQL it also happens when an index is built or a column becomes NOT NULL.
+    There, ``migrate`` avoids the lock with online DDL, unless the migration contains
+    ``RunPython`` or ``RunSQL``, or has ``atomic = False``. A ``RunPython`` also holds
+    the locks of earlier operations in its transaction until it has finished.
 
-    This finding is only a warning, but ``migrate`` refuses the lock if the table is larger than
-    ``MIGRATION_LONG_LOCK_LIMIT``. To accept the lock, run ``migrate --allow-long-locks``, or set
-    ``allow_long_locks = True`` in the migration.
+    This finding is only a warning, but ``migrate`` refuses the lock if the table is
+    larger than ``MIGRATION_LONG_LOCK_LIMIT``. To accept the lock, run
+    ``migrate --allow-long-locks``, or set ``allow_long_locks = True`` in the migration.
 
-    On MySQL you can alter the column with pt-online-schema-change, and record the migration with
-    ``migrate --fake``. MariaDB 11.2 and later only needs that for keys.
+    On MySQL you can alter the column with pt-online-schema-change, and record the
+    migration with ``migrate --fake``. MariaDB 11.2 and later only needs that for keys.
 
     Bad::
 
@@ -377,7 +400,9 @@ def check_long_lock(subject: Subject) -> Iterator[Finding]:
     if _can_run_online(subject):
         blocking_kinds -= backend.online_changes
     changes = _find_table_changes(subject)
-    kind_by_table = {table: kind for table, kind in changes if table and kind in blocking_kinds}
+    kind_by_table = {
+        table: kind for table, kind in changes if table and kind in blocking_kinds
+    }
 
     for table, kind in kind_by_table.items():
         if kind in backend.online_changes:
@@ -397,13 +422,14 @@ def _can_run_online(subject: Subject) -> bool:
     # Such as AddIndexConcurrently and AddConstraintNotValid.
     if type(subject.operation).__module__.startswith("django.contrib.postgres."):
         return True
-    return bool(conf.get("MIGRATION_ONLINE_DDL")) and is_plain(subject.migration)
+    return bool(conf.get("MIGRATION_ONLINE_DDL")) and is_schema_only(subject.migration)
 
 
 def _find_table_changes(subject: Subject) -> Iterator[tuple[str, str]]:
     """Yield each table that an operation locks, with the kind of change.
 
-    See ``Backend.blocking_changes`` for the kinds. The table is "" if it isn't in use yet.
+    See ``Backend.blocking_changes`` for the kinds. The table is "" if it isn't in use
+    yet.
     """
     for change in subject.sql_changes:
         if not change.online:

@@ -1,7 +1,7 @@
 """The ``edited-migration`` check, which compares a migration with its version in git.
 
-It compares syntax trees. The old version is never executed, because the modules that it imports
-may no longer exist.
+It compares syntax trees. The old version is never executed, because the modules that it
+imports may no longer exist.
 """
 
 import ast
@@ -28,12 +28,15 @@ The check runs with ``--since``. It compares the operations, and the functions a
 same file that they use. Imports, comments, formatting, ``dependencies`` and ``stage`` may change.
 You can delete the migrations that a squashed migration replaces."""
 
-# How many characters of an operation a finding quotes, in total and before the first difference.
+# How many characters of an operation a finding quotes, in total and before the first
+# difference.
 EXCERPT_LENGTH = 90
 EXCERPT_CONTEXT = 40
 
 
-def find_edited_migrations(migrations: Mapping[Key, Migration], ref: str) -> Iterator[Finding]:
+def find_edited_migrations(
+    migrations: Mapping[Key, Migration], ref: str
+) -> Iterator[Finding]:
     """Yield a warning for each migration that was edited or deleted since the commit ``ref``.
 
     ``migrations`` are those on disk. Only their apps are examined.
@@ -63,12 +66,16 @@ def _parse_old_versions(files: list[ChangedFile]) -> dict[ChangedFile, ast.Modul
     return trees
 
 
-def _report_edits(file: ChangedFile, old_tree: ast.Module, migration: Migration) -> list[Finding]:
+def _report_edits(
+    file: ChangedFile, old_tree: ast.Module, migration: Migration
+) -> list[Finding]:
     new_tree = ast.parse(file.path.read_bytes())
     differences = list(_describe_differences(_outline(old_tree), _outline(new_tree)))
     if not differences:
         return []
-    summary = "Its operations were edited. Databases that have applied it don't get the edit."
+    summary = (
+        "Its operations were edited. Databases that have applied it don't get the edit."
+    )
     finding = Finding(
         reason="\n".join([summary, *differences]),
         fix="Restore the migration, and make the change in a new one.",
@@ -100,10 +107,15 @@ def _read_replaces(tree: ast.Module) -> set[Key]:
     """Return the migrations that a file lists literally in ``replaces``."""
     keys = set()
     for statement in _get_statements(tree):
-        if isinstance(statement, ast.Assign) and _get_defined_name(statement) == "replaces":
+        if (
+            isinstance(statement, ast.Assign)
+            and _get_defined_name(statement) == "replaces"
+        ):
             for node in ast.walk(statement.value):
                 match node:
-                    case ast.Tuple([ast.Constant(str(app_label)), ast.Constant(str(name))]):
+                    case ast.Tuple(
+                        [ast.Constant(str(app_label)), ast.Constant(str(name))]
+                    ):
                         keys.add((app_label, name))
     return keys
 
@@ -142,7 +154,9 @@ def _get_defined_name(statement: ast.stmt) -> str | None:
     match statement:
         case ast.FunctionDef(name=name) | ast.ClassDef(name=name):
             return name
-        case ast.Assign(targets=[ast.Name(name)]) | ast.AnnAssign(target=ast.Name(name)):
+        case (
+            ast.Assign(targets=[ast.Name(name)]) | ast.AnnAssign(target=ast.Name(name))
+        ):
             return name
     return None
 
@@ -185,7 +199,9 @@ class _Normalizer(ast.NodeTransformer):
         return self.generic_visit(node)
 
 
-def _describe_differences(old_outline: list[str], new_outline: list[str]) -> Iterator[str]:
+def _describe_differences(
+    old_outline: list[str], new_outline: list[str]
+) -> Iterator[str]:
     """Yield the lines of a short diff."""
     matcher = SequenceMatcher(a=old_outline, b=new_outline, autojunk=False)
     for tag, old_start, old_end, new_start, new_end in matcher.get_opcodes():
@@ -193,8 +209,12 @@ def _describe_differences(old_outline: list[str], new_outline: list[str]) -> Ite
             continue
         old_sources = old_outline[old_start:old_end]
         new_sources = new_outline[new_start:new_end]
-        for old_source, new_source in zip_longest(old_sources, new_sources, fillvalue=""):
-            start = max(_find_first_difference(old_source, new_source) - EXCERPT_CONTEXT, 0)
+        for old_source, new_source in zip_longest(
+            old_sources, new_sources, fillvalue=""
+        ):
+            start = max(
+                _find_first_difference(old_source, new_source) - EXCERPT_CONTEXT, 0
+            )
             if old_source:
                 yield f"- {_excerpt(old_source, start)}"
             if new_source:
@@ -202,7 +222,9 @@ def _describe_differences(old_outline: list[str], new_outline: list[str]) -> Ite
 
 
 def _find_first_difference(old_source: str, new_source: str) -> int:
-    for index, (old_character, new_character) in enumerate(zip_longest(old_source, new_source)):
+    for index, (old_character, new_character) in enumerate(
+        zip_longest(old_source, new_source)
+    ):
         if old_character != new_character:
             return index
     return 0

@@ -26,7 +26,8 @@ UNKNOWN_LOCKS = "depends on its Python code or SQL"
 def read_steps(connection: BaseDatabaseWrapper) -> dict[Key, list[PlannedStep]]:
     """Return the steps that the two stages would run for each pending migration."""
     steps: dict[Key, list[PlannedStep]] = defaultdict(list)
-    # Both plans start from the current database, so the second one repeats these migrations.
+    # Both plans start from the current database, so the second one repeats these
+    # migrations.
     completed: set[Key | None] = set()
     for planner_class in (PreDeployPlanner, Planner):
         planner = planner_class(connection, Request())
@@ -39,8 +40,10 @@ def read_steps(connection: BaseDatabaseWrapper) -> dict[Key, list[PlannedStep]]:
             owner = planned.step.owner
             if owner and owner not in completed:
                 steps[owner].append(planned)
-        completed = {planned.step.owner for planned in plan if planned.step.migration_run}
-        for migration in planner.schedule.waiting:
+        completed = {
+            planned.step.owner for planned in plan if planned.step.migration_run
+        }
+        for migration in planner.schedule.postponed:
             completed.discard((migration.app_label, migration.name))
     return steps
 
@@ -56,7 +59,9 @@ def revise_findings(
     planned_tables = set(long_locks)
     if not any(planned.caveats for planned in steps):
         for planned in steps:
-            planned_tables.update(effect.table for effect in planned.effects if effect.size)
+            planned_tables.update(
+                effect.table for effect in planned.effects if effect.size
+            )
 
     for finding in findings:
         if finding.locked_table not in planned_tables:
@@ -90,7 +95,9 @@ def describe_planned_locks(steps: Sequence[PlannedStep]) -> list[str]:
     return _without_duplicates(lines)
 
 
-def describe_estimated_locks(judged: JudgedMigration, findings: Sequence[Finding]) -> list[str]:
+def describe_estimated_locks(
+    judged: JudgedMigration, findings: Sequence[Finding]
+) -> list[str]:
     """Return a line for each lock of a migration, judging by its operations and its findings."""
     long_locks = {}
     for finding in findings:
@@ -98,7 +105,9 @@ def describe_estimated_locks(judged: JudgedMigration, findings: Sequence[Finding
             long_locks[finding.locked_table] = finding.reason
     lines = list(long_locks.values())
     effective_operations = [
-        operation for operation, verdict in judged.operations if verdict.code != NO_EFFECT.code
+        operation
+        for operation, verdict in judged.operations
+        if verdict.code != NO_EFFECT.code
     ]
     for operation in flatten(effective_operations):
         table = find_table(operation, judged)
@@ -108,7 +117,9 @@ def describe_estimated_locks(judged: JudgedMigration, findings: Sequence[Finding
         elif table and table not in long_locks:
             lines.append(f"{table}, briefly")
         if table and is_conversion:
-            lines.append(f"the rows of {table}, in batches: a million rows may take minutes")
+            lines.append(
+                f"the rows of {table}, in batches: a million rows may take minutes"
+            )
     return _without_duplicates(lines)
 
 

@@ -43,13 +43,17 @@ def find_missing_migrations() -> Iterator[Finding]:
 
 
 def _detect_changes() -> dict[str, list[Migration]]:
-    # Projects and third-party apps can give makemigrations an autodetector of their own.
+    # Projects and third-party apps can give makemigrations an autodetector of their
+    # own.
     command = load_command_class(get_commands()["makemigrations"], "makemigrations")
     autodetector_class = getattr(command, "autodetector", MigrationAutodetector)
-    # Like makemigrations, turn translation off, so that a translated verbose_name isn't a change.
+    # Like makemigrations, turn translation off, so that a translated verbose_name isn't
+    # a change.
     with translation.override(None):
         loader = MigrationLoader(None)
-        autodetector = autodetector_class(loader.project_state(), ProjectState.from_apps(apps))
+        autodetector = autodetector_class(
+            loader.project_state(), ProjectState.from_apps(apps)
+        )
         return autodetector.changes(graph=loader.graph)
 
 
@@ -68,7 +72,9 @@ def _report(operation: Operation, app_config: AppConfig) -> Iterator[Finding]:
         )
 
 
-def _find_source(operation: Operation, app_config: AppConfig) -> tuple[str, int, list[str]]:
+def _find_source(
+    operation: Operation, app_config: AppConfig
+) -> tuple[str, int, list[str]]:
     """Return the file, the first line number and the source lines of the operation's model."""
     if isinstance(operation, CreateModel):
         model_name = operation.name_lower

@@ -15,7 +15,8 @@ class Finding:
     reason: str
     fix: str
     is_error: bool = False
-    # The table, if the problem is a lock. Such a finding is dropped if the table is small.
+    # The table, if the problem is a lock. Such a finding is dropped if the table is
+    # small.
     locked_table: str = ""
     # The linter fills in the code of the check, unless the check has set another one.
     code: str = ""
@@ -113,7 +114,9 @@ def as_github(report: Report) -> str:
     return "\n".join(annotate_for_github(report.findings))
 
 
-def annotate_for_github(findings: Sequence[Finding], notices: Sequence[str] = ()) -> list[str]:
+def annotate_for_github(
+    findings: Sequence[Finding], notices: Sequence[str] = ()
+) -> list[str]:
     """Return a GitHub workflow command for each finding and each notice."""
     commands = []
     for finding in findings:
@@ -131,7 +134,8 @@ def as_gitlab(report: Report) -> str:
         {
             "description": finding.message,
             "check_name": finding.code,
-            # Without the line, so that GitLab recognizes the finding after the file is edited.
+            # Without the line, so that GitLab recognizes the finding after the file is
+            # edited.
             "fingerprint": f"{finding.migration} {finding.code} {finding.operation}",
             "severity": "critical" if finding.is_error else "minor",
             "location": {

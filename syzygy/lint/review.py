@@ -85,13 +85,19 @@ class _Review:
     """Collects the findings and the summaries of migrations."""
 
     def __init__(
-        self, connection: BaseDatabaseWrapper, graph: MigrationGraph, *, has_old_release: bool
+        self,
+        connection: BaseDatabaseWrapper,
+        graph: MigrationGraph,
+        *,
+        has_old_release: bool,
     ) -> None:
         self.connection = connection
         self.graph = graph
-        # The order of the migrations matters only if an old release runs during the rollout.
+        # The order of the migrations matters only if an old release runs during the
+        # rollout.
         self.has_old_release = has_old_release
-        # These stay empty without a database. Locks are then estimated from the operations.
+        # These stay empty without a database. Locks are then estimated from the
+        # operations.
         self.existing_tables: Collection[str] = ()
         self.planned_steps: Mapping[Key, list[PlannedStep]] = {}
         self.report = Report(findings=[], summaries=[])

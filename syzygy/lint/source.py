@@ -27,8 +27,8 @@ def locate(
 ) -> Iterator[Finding]:
     """Yield the findings with their file and line, except for those that a comment ignores.
 
-    ``position`` is the index of the operation that the findings are about, or ``None`` if they are
-    about the whole migration.
+    ``position`` is the index of the operation that the findings are about, or ``None``
+    if they are about the whole migration.
     """
     if not findings:
         return
@@ -54,7 +54,11 @@ def locate(
     for finding in findings:
         if finding.code not in ignored_codes:
             yield replace(
-                finding, operation=description, migration=str(migration), path=path, line=line
+                finding,
+                operation=description,
+                migration=str(migration),
+                path=path,
+                line=line,
             )
 
 
@@ -89,7 +93,8 @@ def _find_class_line(tree: ast.Module) -> int:
 def _find_operation_spans(tree: ast.Module, operation_count: int) -> list[_Span]:
     """Return the span of each operation, or no spans if the source can't be matched with them.
 
-    That is the case if the list is computed, or has an element such as ``*more_operations``.
+    That is the case if the list is computed, or has an element such as
+    ``*more_operations``.
     """
     for node in ast.walk(tree):
         match node:

@@ -11,7 +11,7 @@ from syzygy.constants import Stage
 from syzygy.sql import SchemaChange, schema_changes
 from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.fields import get_table
-from syzygy.stages.ordering import Effect, find_code
+from syzygy.stages.ordering import Effect, get_effect
 from syzygy.stages.rules import NO_EFFECT, Verdict, model_key
 
 
@@ -60,7 +60,9 @@ class Subject:
     @property
     def runs_custom_code(self) -> bool:
         """Whether the operation runs Python code or SQL whose effects Syzygy can't know."""
-        return self.has_effect and is_custom_code(self.operation, self.migration.app_label)
+        return self.has_effect and is_custom_code(
+            self.operation, self.migration.app_label
+        )
 
     @property
     def follows_post_deploy_data_migration(self) -> bool:
@@ -74,7 +76,7 @@ class Subject:
 
 def is_custom_code(operation: Operation, app_label: str) -> bool:
     """Return whether an operation is a ``RunPython``, a ``RunSQL`` or a third-party operation."""
-    return find_code(operation, app_label) is not Effect.KNOWN
+    return get_effect(operation, app_label) is not Effect.KNOWN
 
 
 def find_table(operation: Operation, judged: JudgedMigration) -> str:

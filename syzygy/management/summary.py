@@ -25,8 +25,9 @@ from syzygy.stages.split import get_key
 class Summary:
     """Prints the summary of one run of ``migrate``, or of ``migrate --plan``.
 
-    ``options`` are those of the command. ``database_option`` is appended to each suggested command,
-    so that it selects the same database. It is empty for the default database.
+    ``options`` are those of the command. ``database_option`` is appended to each
+    suggested command, so that it selects the same database. It is empty for the default
+    database.
     """
 
     stdout: OutputWrapper
@@ -44,7 +45,8 @@ class Summary:
                 self._print_selected_rollouts(self.planner.undo)
             if not self.planner.schedule.planned:
                 self._explain_empty_undo(self.planner.undo)
-        if not is_preview:  # The plan includes the skipped operations and the fallbacks.
+        # The plan includes the skipped operations and the fallbacks.
+        if not is_preview:
             self._print_skipped_operations()
         if self.planner.stage is Stage.PRE_DEPLOY:
             if not is_preview:
@@ -82,13 +84,17 @@ class Summary:
         """Print why ``--undo`` reverts no migration."""
         if not undo.rollouts:
             since = "" if undo.argument == LAST else f" since {undo.argument}"
-            self.stdout.write(f"No rollout is on record{since}, so there is nothing to revert.")
+            self.stdout.write(
+                f"No rollout is on record{since}, so there is nothing to revert."
+            )
             return
         first_id = undo.rollouts[0].id
         self.stdout.write(f"No migration of {undo.describe()} is applied.")
         if self.planner.stage is Stage.PRE_DEPLOY and undo.entries:
             command = f"migrate --undo {first_id}{self.database_option}"
-            self.stdout.write(f"When only the old release is running, finish the undo: {command}")
+            self.stdout.write(
+                f"When only the old release is running, finish the undo: {command}"
+            )
             return
         earlier = self.executor.journal.get_last(before=first_id)
         if earlier and undo.argument == LAST:
@@ -119,20 +125,24 @@ class Summary:
         is_backward = self.planner.schedule.is_backward
         if is_backward:
             command = self._get_final_undo_command()
-            heading = f"When only the old release is running, finish the undo: {command}"
+            heading = (
+                f"When only the old release is running, finish the undo: {command}"
+            )
         else:
             heading = 'After the rollout, "migrate" will apply:'
         self.stdout.write(heading, self.style.MIGRATE_HEADING)
         width = max(len(str(migration)) for migration in postponed)
         for migration in postponed:
-            description = ", ".join(operation.describe() for operation in migration.operations)
+            description = ", ".join(
+                operation.describe() for operation in migration.operations
+            )
             self.stdout.write(f"  {migration!s:{width}}    {description}")
             if not is_backward:
                 self._print_violations(migration.app_label, migration.operations)
 
     def _find_postponed_migrations(self) -> list[Migration]:
         """Return the postponed migrations that ``MIGRATION_DROP_DELAY`` doesn't hold back."""
-        postponed = self.planner.schedule.waiting
+        postponed = self.planner.schedule.postponed
         if not postponed:
             return []
         held = self.executor.journal.get_held_migrations()
@@ -147,9 +157,13 @@ class Summary:
             arguments += " --fake"
         return f"migrate {arguments}{self.database_option}"
 
-    def _print_violations(self, app_label: str, operations: Sequence[Operation]) -> None:
+    def _print_violations(
+        self, app_label: str, operations: Sequence[Operation]
+    ) -> None:
         planner = self.planner
-        for line in describe_violations(app_label, operations, planner.state, planner.connection):
+        for line in describe_violations(
+            app_label, operations, planner.state, planner.connection
+        ):
             self.stdout.write(f"      {line}", self.style.WARNING)
 
     def _print_changes_of_newer_release(self) -> None:
@@ -162,10 +176,12 @@ class Summary:
                     self.stdout.write(f"  {change.describe()}")
             for _, last_name in self.executor.loader.graph.leaf_nodes(app_label):
                 command = f"migrate {app_label} {last_name}{self.database_option}"
-                self.stdout.write(f'If you have abandoned that release, run "{command}".')
+                self.stdout.write(
+                    f'If you have abandoned that release, run "{command}".'
+                )
 
     def _print_orphaned_migrations(self) -> None:
-        if not self.planner.is_final:
+        if not self.planner.is_last_release:
             return
         orphans = self.executor.find_orphans()
         if orphans:
@@ -178,7 +194,9 @@ class Summary:
 
     def _print_holds(self) -> None:
         if self.planner.holds:
-            self.stdout.write("Held back by MIGRATION_DROP_DELAY:", self.style.MIGRATE_HEADING)
+            self.stdout.write(
+                "Held back by MIGRATION_DROP_DELAY:", self.style.MIGRATE_HEADING
+            )
         for hold in self.planner.holds:
             self.stdout.write(f"  {hold.describe()}")
 
@@ -186,12 +204,16 @@ class Summary:
         """Print how to undo this run or, if it has reverted migrations, how to apply them again."""
         schedule = self.planner.schedule
         if schedule.is_backward and schedule.running:
-            self.stdout.write(f"To go forward again: migrate --pre-deploy{self.database_option}")
+            self.stdout.write(
+                f"To go forward again: migrate --pre-deploy{self.database_option}"
+            )
             return
         rollout = self.executor.rollouts.current
         if rollout is None:
             return
         command = f"migrate --pre-deploy --undo {rollout.id}{self.database_option}"
         is_last = len(self.executor.journal.get_since(rollout.id)) == 1
-        scope = "it" if is_last else f"rollout {rollout.id}, and with it ALL LATER ROLLOUTS"
+        scope = (
+            "it" if is_last else f"rollout {rollout.id}, and with it ALL LATER ROLLOUTS"
+        )
         self.stdout.write(f"To undo {scope}: {command}")

@@ -19,7 +19,7 @@ from syzygy.planning.online import Preparation, forget_adopted_columns
 from syzygy.planning.resume import resumed, skip_done
 from syzygy.planning.steps import Database, MigrationRun, Source, Step, StepKind, Steps
 from syzygy.stages.fields import find_field, get_table
-from syzygy.stages.ordering import flatten, is_plain
+from syzygy.stages.ordering import flatten, is_schema_only
 from syzygy.stages.rules import model_key
 from syzygy.transitional.defaults import get_purpose
 from syzygy.transitional.differences import Differences, locate
@@ -30,12 +30,14 @@ from syzygy.transitional.recording import recorded
 class Alteration:
     """Runs the operations of ``migration``, which are adapted to the database already.
 
-    ``state`` is the state of the database without the migration. ``before`` and ``after`` are the
-    temporary changes that it finds, and those that it leaves. ``owner`` is the migration that it is
-    for, and which owns any new temporary change unless ``only_ends_changes``.
+    ``state`` is the state of the database without the migration. ``before`` and
+    ``after`` are the temporary changes that it finds, and those that it leaves.
+    ``owner`` is the migration that it is for, and which owns any new temporary change
+    unless ``only_ends_changes``.
 
-    ``migration_run`` is set for a project's migration. Then ``claim`` makes sure that no other
-    process has run it, and ``run_and_record`` is the method of Django's executor that does.
+    ``migration_run`` is set for a project's migration. Then ``claim`` makes sure that
+    no other process has run it, and ``run_and_record`` is the method of Django's
+    executor that does.
     """
 
     database: Database
@@ -68,9 +70,12 @@ class Alteration:
     def steps(self) -> Steps:
         """Yield the steps that do the slow work ahead, and then the one that runs the migration."""
         database = self.database
-        # Alike in a preview and a run: the order of rendering decides that of SQLite's columns.
+        # Alike in a preview and a run: the order of rendering decides that of SQLite's
+        # columns.
         self.state.apps  # noqa: B018
-        yield from forget_adopted_columns(database, lambda row: locate(self.state, row.key))
+        yield from forget_adopted_columns(
+            database, lambda row: locate(self.state, row.key)
+        )
         obstacle = self._find_obstacle()
         is_possible = database.backend.backfills_online and obstacle is None
         has_large_table = database.is_in_use and database.backend.has_large_table()
@@ -80,7 +85,9 @@ class Alteration:
             find_views=database.backend.find_views if database.is_in_use else None,
             is_temporary=self.migration_run is None,
             separates_constraints=is_online and database.backend.builds_online,
-            is_guarded=partial(database.is_guarded, allows_long_locks=self._allows_long_locks),
+            is_guarded=partial(
+                database.is_guarded, allows_long_locks=self._allows_long_locks
+            ),
         )
         preparation = Preparation(database, self.owner)
         collected = CollectedSQL()
@@ -88,7 +95,9 @@ class Alteration:
         if database.is_preview or has_large_table or preparation.has_leftovers():
             collector = Collector(database, options)
             remaining = skip_done(database.journal, self.migration_run, self.migration)
-            collected = collector.collect(remaining, self.state, is_backward=self.is_backward)
+            collected = collector.collect(
+                remaining, self.state, is_backward=self.is_backward
+            )
         try:
             if is_online:
                 yield from preparation.steps(collected, self.get_resulting_state())
@@ -111,16 +120,22 @@ class Alteration:
         """Collect statistics for new indexes on expressions. Autovacuum waits for changed rows."""
         database, tables = self.database, set()
         for operation in flatten(self.migration.operations):
-            added = getattr(operation, "index", None) or getattr(operation, "constraint", None)
+            added = getattr(operation, "index", None) or getattr(
+                operation, "constraint", None
+            )
             key = model_key(operation, self.migration.app_label)
             if key and getattr(added, "contains_expressions", False):
                 state = self.get_resulting_state()
                 model = state.apps.get_model(*key) if key in state.models else None
-                if model and operation.allow_migrate_model(database.connection.alias, model):
+                if model and operation.allow_migrate_model(
+                    database.connection.alias, model
+                ):
                     tables.add(model._meta.db_table)
         for table in sorted(tables):
             if statements := database.backend.get_analyze_sql(table):
-                yield database.make_sql_step(f"Analyze {table}", statements, self.owner, table)
+                yield database.make_sql_step(
+                    f"Analyze {table}", statements, self.owner, table
+                )
 
     @property
     def _allows_long_locks(self) -> bool:
@@ -135,7 +150,10 @@ class Alteration:
 
         Then its file has been edited since. A column that the models get may be in use.
         """
-        if self.is_backward or leftover.owner != (self.migration.app_label, self.migration.name):
+        if self.is_backward or leftover.owner != (
+            self.migration.app_label,
+            self.migration.name,
+        ):
             return False
         is_column = leftover.key.kind is Kind.PREBUILT_COLUMN
         return not (is_column and locate(self.get_resulting_state(), leftover.key))
@@ -148,7 +166,7 @@ class Alteration:
             return "the command runs inside a transaction"
         if not self.migration.atomic:
             return "its migration has atomic = False"
-        if not is_plain(self.migration):
+        if not is_schema_only(self.migration):
             return "its migration also runs Python code or SQL"
         return None
 
@@ -159,8 +177,13 @@ class Alteration:
         options: EditorOptions,
         obstacle: str | None,
     ) -> Step:
-        is_atomic = self.migration.atomic and self.database.backend.can_enclose_migrations()
-        prologue = [*preparation.get_lock_sql(collected.statements), *self._get_refresh_sql()]
+        is_atomic = (
+            self.migration.atomic and self.database.backend.can_enclose_migrations()
+        )
+        prologue = [
+            *preparation.get_lock_sql(collected.statements),
+            *self._get_refresh_sql(),
+        ]
         prologue = prologue if is_atomic else []
         options = replace(options, replacements=preparation.get_replacements())
         statements = [Statement(sql, is_prepared=True) for sql in prologue]
@@ -266,12 +289,15 @@ class Alteration:
         journal = self.database.journal
         if self.claim:
             self.claim()
-        # Reverse SQL and custom operations don't follow the state, so the catalog has to confirm.
+        # Reverse SQL and custom operations don't follow the state, so the catalog has
+        # to confirm.
         outcome = ChangeStatus.INTENDED if self.is_backward else ChangeStatus.DONE
         migration = copy(self.migration)
         with (
             recorded(journal, self.before, self.after, self._owner_of_changes, outcome),
-            resumed(journal, self.migration_run, self.owner, migration.operations) as operations,
+            resumed(
+                journal, self.migration_run, self.owner, migration.operations
+            ) as operations,
         ):
             migration.operations = list(operations)
             if self.run_and_record:

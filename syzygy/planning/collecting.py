@@ -24,15 +24,15 @@ from syzygy.internals import Constraints
 from syzygy.operations import Backfill, ConvertFields
 from syzygy.planning.steps import Database
 from syzygy.stages.fields import get_table
-from syzygy.stages.ordering import find_code
+from syzygy.stages.ordering import get_effect
 
 
 @dataclass
 class CollectedSQL:
     """The statements of a migration, and the ``accesses`` of its backfills.
 
-    ``caveats`` says why they may be incomplete, or differ when they run. ``failure`` is the error
-    of an operation that couldn't write its SQL.
+    ``caveats`` says why they may be incomplete, or differ when they run. ``failure`` is
+    the error of an operation that couldn't write its SQL.
     """
 
     statements: list[Statement] = field(default_factory=list)
@@ -49,7 +49,9 @@ class Collector:
         self.database = database
         self.forecast = database.forecast.copy()
         self.result = CollectedSQL(caveats=self.forecast.caveats)
-        self.options = replace(options, collected=self.result.statements, forecast=self.forecast)
+        self.options = replace(
+            options, collected=self.result.statements, forecast=self.forecast
+        )
 
     def collect(
         self, migration: Migration, state: ProjectState, *, is_backward: bool
@@ -57,14 +59,19 @@ class Collector:
         """Return the SQL that applies or reverts a migration. ``state`` is the one before it."""
         guarded: Any = copy(migration)
         guarded.atomic = False
-        guarded.operations = [self._guard(operation) for operation in migration.operations]
-        if self.database.backend.resumes_operations:  # There, each operation is complete in itself.
+        guarded.operations = [
+            self._guard(operation) for operation in migration.operations
+        ]
+        # There, each operation is complete in itself.
+        if self.database.backend.resumes_operations:
             flush = RunPython(_flush_deferred_sql, _flush_deferred_sql)
             pairs = [(operation, flush) for operation in guarded.operations]
             guarded.operations = list(chain.from_iterable(pairs))
         with (
             self.database.backend.collecting(self.options) as editor,
-            internals.filtering_constraints(self.database.connection, self._look_up_constraints),
+            internals.filtering_constraints(
+                self.database.connection, self._look_up_constraints
+            ),
         ):
             if is_backward:
                 guarded.unapply(state.clone(), editor)
@@ -72,7 +79,9 @@ class Collector:
                 guarded.apply(state.clone(), editor)
         return self.result
 
-    def _look_up_constraints(self, read: Callable[[], Constraints], table: str) -> Constraints:
+    def _look_up_constraints(
+        self, read: Callable[[], Constraints], table: str
+    ) -> Constraints:
         if self.forecast.changes_constraints(table):
             self.forecast.add_caveat(f"the constraints of {table} are looked up later")
             if not self.database.backend.has_table(table):
@@ -83,34 +92,56 @@ class Collector:
         """Return a copy of an operation that does nothing but collect its SQL."""
         guarded: Any = copy(operation)
         if type(operation) is SeparateDatabaseAndState:
-            guarded.database_operations = list(map(self._guard, operation.database_operations))
+            guarded.database_operations = list(
+                map(self._guard, operation.database_operations)
+            )
         else:
-            guarded.database_forwards = partial(self._collect, operation, is_backward=False)
-            guarded.database_backwards = partial(self._collect, operation, is_backward=True)
+            guarded.database_forwards = partial(
+                self._collect, operation, is_backward=False
+            )
+            guarded.database_backwards = partial(
+                self._collect, operation, is_backward=True
+            )
         return guarded  # type: ignore[no-any-return]
 
-    def _collect(self, operation: Operation, app_label: str, *args: Any, is_backward: bool) -> None:
+    def _collect(
+        self, operation: Operation, app_label: str, *args: Any, is_backward: bool
+    ) -> None:
         _, from_state, _ = args
         if isinstance(operation, RunPython):
             self._note_python(operation, app_label, from_state, is_backward=is_backward)
             return
         is_known = type(operation) is RunSQL or isinstance(operation, ConvertFields)
-        if not is_known and find_code(operation, app_label):
-            self.forecast.add_caveat(f"it runs the Python code of {type(operation).__name__}")
+        if not is_known and get_effect(operation, app_label):
+            self.forecast.add_caveat(
+                f"it runs the Python code of {type(operation).__name__}"
+            )
             self.result.runs_python = True
             return
-        if isinstance(operation, ConvertFields) and not operation.is_plain:
-            table = get_table((app_label, operation.model_name_lower), from_state.models)
+        if isinstance(operation, ConvertFields) and not operation.is_schema_only:
+            table = get_table(
+                (app_label, operation.model_name_lower), from_state.models
+            )
             self.result.accesses.append(Access(table, ROW_LOCKS, Work.SCAN))
-        own_copy = copy(operation)  # Some of Django's operations change themselves for a moment.
-        method = own_copy.database_backwards if is_backward else own_copy.database_forwards
+        # Some of Django's operations change themselves for a moment.
+        own_copy = copy(operation)
+        method = (
+            own_copy.database_backwards if is_backward else own_copy.database_forwards
+        )
         connection = self.database.connection
-        needs_savepoint = connection.in_atomic_block and connection.features.can_rollback_ddl
+        needs_savepoint = (
+            connection.in_atomic_block and connection.features.can_rollback_ddl
+        )
         try:
-            with transaction.atomic(connection.alias) if needs_savepoint else nullcontext():
+            with (
+                transaction.atomic(connection.alias)
+                if needs_savepoint
+                else nullcontext()
+            ):
                 method(app_label, *args)
         except (CommandError, DatabaseError, ObjectDoesNotExist, ValueError) as error:
-            # It may need what an earlier statement changes. If not, it fails again when it runs.
+            # It may need what an earlier statement changes. If not, it fails again when
+            # it runs.
             self.result.failure = get_reason(error).rstrip(".")
             self.forecast.add_caveat(
                 f'"{operation.describe()}" would fail on the database as it is now: '
@@ -118,7 +149,12 @@ class Collector:
             )
 
     def _note_python(
-        self, operation: RunPython, app_label: str, state: ProjectState, *, is_backward: bool
+        self,
+        operation: RunPython,
+        app_label: str,
+        state: ProjectState,
+        *,
+        is_backward: bool,
     ) -> None:
         if isinstance(operation, Backfill) and not is_backward:
             table = get_table((app_label, operation.model_name.lower()), state.models)

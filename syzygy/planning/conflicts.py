@@ -1,7 +1,8 @@
 """Which statements invalidate an index, a constraint or a shadow column that is built ahead.
 
-``backfill`` doesn't build what a pending statement invalidates, and ``migrate`` drops what one of
-its own statements does. ``editor`` is a class of schema editors, which has Django's templates.
+``backfill`` doesn't build what a pending statement invalidates, and ``migrate`` drops
+what one of its own statements does. ``editor`` is a class of schema editors, which has
+Django's templates.
 """
 
 import re
@@ -22,20 +23,33 @@ def find_changed_columns(editor: Any, statement: Statement) -> set[str]:
     """Return the columns that a statement adds, drops, alters or backfills."""
     if statement.template == editor.sql_alter_column:
         return find_names(statement.get("changes"))
-    templates = {editor.sql_create_column, editor.sql_delete_column, editor.sql_update_with_default}
-    return find_names(statement.get("column")) if statement.template in templates else set()
+    templates = {
+        editor.sql_create_column,
+        editor.sql_delete_column,
+        editor.sql_update_with_default,
+    }
+    return (
+        find_names(statement.get("column"))
+        if statement.template in templates
+        else set()
+    )
 
 
 def redefines_table(editor: Any, statement: Statement, table: str) -> bool:
     """Return whether the name of a table, or of any column, may stand for another one afterwards.
 
-    That has to be assumed of DDL that Django hasn't built from a template, such as ``RunSQL``.
+    That has to be assumed of DDL that Django hasn't built from a template, such as
+    ``RunSQL``.
     """
     if not statement.template:
         pattern = rf"\b{re.escape(table)}\b"
         is_named = re.search(pattern, statement.sql, re.IGNORECASE) is not None
         return is_named and statement.matches(r"\b(CREATE|ALTER|DROP) TABLE\b")
-    templates = {editor.sql_rename_column, editor.sql_rename_table, editor.sql_delete_table}
+    templates = {
+        editor.sql_rename_column,
+        editor.sql_rename_table,
+        editor.sql_delete_table,
+    }
     tables = {statement.table, unquote(statement.get("new_table"))}
     return statement.template in templates and table in tables
 
@@ -68,7 +82,8 @@ def invalidates_object(editor: Any, statement: Statement, row: TemporaryChange) 
         is_moved = statement.template == editor.sql_rename_table
         return statement.table == table and (new_name == name or is_moved)
     if redefines_table(editor, statement, table):
-        return True  # An index would be adopted on the wrong column, and a trigger would fail.
+        # An index would be adopted on the wrong column, and a trigger would fail.
+        return True
     if kind is Kind.RETYPED_COLUMN:
         changed = find_changed_columns(editor, statement)
         return statement.table == table and row.definition["name"] in changed
@@ -81,6 +96,10 @@ def _may_drop_original(statement: Statement, row: TemporaryChange) -> bool:
     if not statement.template:
         return original in statement.sql and statement.matches(r"\bDROP\b")
     if row.key.kind is Kind.PREBUILT_INDEX:
-        return drops_constraint(statement) and unquote(statement.get("name")) == original
+        return (
+            drops_constraint(statement) and unquote(statement.get("name")) == original
+        )
     # The copy of a foreign key has another name than the original.
-    return statement.table == row.key.table and statement.matches(r"\bDROP CONSTRAINT\b")
+    return statement.table == row.key.table and statement.matches(
+        r"\bDROP CONSTRAINT\b"
+    )

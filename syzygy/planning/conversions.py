@@ -1,7 +1,8 @@
 """The steps of ``ConvertFields`` that lie outside of its migration.
 
-Before the rollout these are the trial of all rows, the sync triggers and the backfill. Before the
-conversion ends, it is the verification, which must not hold the migration's locks.
+Before the rollout these are the trial of all rows, the sync triggers and the backfill.
+Before the conversion ends, it is the verification, which must not hold the migration's
+locks.
 """
 
 from collections.abc import Callable, Collection
@@ -12,11 +13,11 @@ from django.db.migrations import Migration, RunPython, RunSQL
 from django.db.migrations.state import ProjectState
 
 from syzygy.backends.statements import Statement
-from syzygy.changes.base import Rollout
+from syzygy.changes.base import PlannedRollout
 from syzygy.changes.convert_fields import ConvertFieldsChange
 from syzygy.journal import ChangeKey, ChangeStatus, Kind, MigrationKey, TemporaryChange
 from syzygy.loader import Loader
-from syzygy.operations import ConvertFields, EndBackwards, find_conversions
+from syzygy.operations import ConvertFields, RevertConversion, find_conversions
 from syzygy.planning.steps import (
     Database,
     Record,
@@ -44,22 +45,32 @@ def has_triggers(database: Database, conversion: Conversion) -> bool:
 
 def is_in_sync(database: Database, conversion: Conversion) -> bool:
     """Return whether the triggers exist and the backfill is complete after the steps so far."""
-    return conversion.is_backfilled(database.journal) and has_triggers(database, conversion)
+    return conversion.is_backfilled(database.journal) and has_triggers(
+        database, conversion
+    )
 
 
 def synchronize(
-    database: Database, conversion: Conversion, side: Side, owner: MigrationKey, *, only_empty: bool
+    database: Database,
+    conversion: Conversion,
+    side: Side,
+    owner: MigrationKey,
+    *,
+    only_empty: bool,
 ) -> Steps:
     """Yield the steps that keep both sides in sync from now on, and backfill one ``side``.
 
-    The journal records the end of the backfill: after it, a NULL is a value that a release has
-    written. With ``only_empty``, the rows that have a value already keep it.
+    The journal records the end of the backfill: after it, a NULL is a value that a
+    release has written. With ``only_empty``, the rows that have a value already keep
+    it.
     """
     if is_in_sync(database, conversion):
         return
     journal, table = database.journal, conversion.table
     key = ChangeKey(Kind.SYNC_TRIGGER, table, conversion.find_trigger_name())
-    row = conversion.find_record(journal) or TemporaryChange(key, owner, {}, ChangeStatus.INTENDED)
+    row = conversion.find_record(journal) or TemporaryChange(
+        key, owner, {}, ChangeStatus.INTENDED
+    )
     columns = ", ".join(conversion.get_columns(side))
     if not has_triggers(database, conversion):
         row = replace(row, owner=owner, status=ChangeStatus.INTENDED)
@@ -72,13 +83,20 @@ def synchronize(
     yield Record(partial(journal.put_change, replace(row, status=ChangeStatus.DONE)))
     backfill = partial(conversion.backfill, side, only_empty=only_empty)
     update = conversion.get_backfill_sql(side)
-    yield make_backfill_step(f"Backfill {table}.{columns}", backfill, owner, table, update)
+    yield make_backfill_step(
+        f"Backfill {table}.{columns}", backfill, owner, table, update
+    )
     yield make_verification(conversion, conversion.get_other_side(side), owner)
-    yield Record(partial(journal.put_change, replace(row, status=ChangeStatus.BACKFILLED)))
+    yield Record(
+        partial(journal.put_change, replace(row, status=ChangeStatus.BACKFILLED))
+    )
 
 
 def make_verification(
-    conversion: Conversion, dropped: Side, owner: MigrationKey, required: Collection[str] = ()
+    conversion: Conversion,
+    dropped: Side,
+    owner: MigrationKey,
+    required: Collection[str] = (),
 ) -> Step:
     """Return the step that confirms that the other side holds the data of the ``dropped`` one."""
     kept = ", ".join(conversion.get_columns(conversion.get_other_side(dropped)))
@@ -108,36 +126,50 @@ class Synchronizer:
         self._selected: set[ConvertFields] = set()  # Those that get sync triggers.
         self._tried: set[ConvertFields] = set()  # Those that can convert every row.
 
-    def select(self, rollout: Rollout) -> None:
+    def select(self, rollout: PlannedRollout) -> None:
         """Choose the conversions that get sync triggers: the old release has only one side."""
         migrations = [*self.loader.get_unapplied(), *self.schedule.planned]
         for app_label, operation in find_conversions(migrations):
-            if not _get_change(app_label, operation).has_old_release_both_sides(rollout):
+            if not _get_change(app_label, operation).has_old_release_both_sides(
+                rollout
+            ):
                 self._selected.add(operation)
 
     def try_rows(self) -> Steps:
         """Yield the steps that fail if a row can't be converted, before anything is changed.
 
-        If a data migration runs first, it may correct the rows. Then :meth:`begin` tries them.
+        If a data migration runs first, it may correct the rows. Then :meth:`begin`
+        tries them.
         """
-        running = flatten(op for migration in self.schedule.running for op in migration.operations)
+        running = flatten(
+            op for migration in self.schedule.running for op in migration.operations
+        )
         if any(isinstance(operation, (RunPython, RunSQL)) for operation in running):
             return
         for migration in self.schedule.planned:
             for app_label, operation in find_conversions([migration]):
-                state = self.get_state(self.schedule.now)
-                if conversion := operation.bind(self.database.connection, app_label, state):
+                state = self.get_state(self.schedule.plan)
+                if conversion := operation.bind(
+                    self.database.connection, app_label, state
+                ):
                     yield from self._try(operation, conversion, get_key(migration))
 
-    def _try(self, operation: ConvertFields, conversion: Conversion, owner: MigrationKey) -> Steps:
+    def _try(
+        self, operation: ConvertFields, conversion: Conversion, owner: MigrationKey
+    ) -> Steps:
         self._tried.add(operation)
-        if not self.database.is_preview:  # That reads no rows, and may have another role.
+        # That reads no rows, and may have another role.
+        if not self.database.is_preview:
             conversion.require_visible_rows()
         side = self._get_added_side(conversion)
         sources = conversion.get_columns(conversion.get_other_side(side))
         existing = self.database.backend.read_table(conversion.table).columns
-        if existing.keys() >= set(sources) and not is_in_sync(self.database, conversion):
-            description = f"Check that {conversion.table}.{', '.join(sources)} can be converted"
+        if existing.keys() >= set(sources) and not is_in_sync(
+            self.database, conversion
+        ):
+            description = (
+                f"Check that {conversion.table}.{', '.join(sources)} can be converted"
+            )
             run = partial(conversion.try_rows, side)
             yield make_check_step(description, run, owner, conversion.table)
 
@@ -147,7 +179,9 @@ class Synchronizer:
             for app_label, operation in find_conversions([migration]):
                 if operation not in self._selected or self._follows_running(migration):
                     continue
-                conversion = operation.bind(self.database.connection, app_label, self.get_state([]))
+                conversion = operation.bind(
+                    self.database.connection, app_label, self.get_state([])
+                )
                 if conversion is None:
                     continue
                 owner = get_key(migration)
@@ -162,27 +196,34 @@ class Synchronizer:
     def verify(self, adapted: Migration, state: ProjectState) -> Steps:
         """Yield the steps that verify the conversions which an adapted migration ends.
 
-        ``state`` is the current one. Without sync triggers, the operation verifies its own result.
+        ``state`` is the current one. Without sync triggers, the operation verifies its
+        own result.
         """
         for app_label, operation in find_conversions([adapted]):
-            if isinstance(operation, EndBackwards) != self.schedule.is_backward:
+            if isinstance(operation, RevertConversion) != self.schedule.is_backward:
                 continue
             operation.is_unused = self._is_added_now(app_label, operation)
             conversion = operation.bind(self.database.connection, app_label, state)
             if conversion and is_in_sync(self.database, conversion):
                 dropped = conversion.get_other_side(self._get_added_side(conversion))
-                yield make_verification(conversion, dropped, get_key(adapted), operation.required)
-                operation.is_verified = operation.is_plain = True
+                yield make_verification(
+                    conversion, dropped, get_key(adapted), operation.required
+                )
+                operation.is_verified = operation.is_schema_only = True
 
     def _get_added_side(self, conversion: Conversion) -> Side:
         """Return the side of the release that is starting."""
-        return conversion.backwards if self.schedule.is_backward else conversion.forwards
+        return (
+            conversion.backwards if self.schedule.is_backward else conversion.forwards
+        )
 
     def _is_added_now(self, app_label: str, operation: ConvertFields) -> bool:
         """Return whether this command adds the new fields of a conversion."""
         if self.schedule.is_backward:
             return False
-        return _get_change(app_label, operation).are_new_fields_added_by(self.schedule.running)
+        return _get_change(app_label, operation).are_new_fields_added_by(
+            self.schedule.running
+        )
 
     def _follows_running(self, migration: Migration) -> bool:
         """Return whether a migration follows one that this command has yet to apply."""
@@ -190,7 +231,9 @@ class Synchronizer:
             return False
         running = {(other.app_label, other.name) for other in self.schedule.running}
         pending = running - self.loader.applied_migrations.keys()
-        ancestors = self.loader.graph.forwards_plan((migration.app_label, migration.name))
+        ancestors = self.loader.graph.forwards_plan(
+            (migration.app_label, migration.name)
+        )
         return not pending.isdisjoint(ancestors)
 
 

@@ -1,8 +1,9 @@
 """The work locks that keep ``migrate`` and ``backfill`` from doing the same work concurrently.
 
-Each table has a lock for its indexes, constraints and shadow columns. Each migration has a lock for
-its ``Backfill`` operations. Each range of keys that was enqueued for workers also has a lock. A
-deployment therefore waits only for a process that works on the same table, migration or range.
+Each table has a lock for its indexes, constraints and shadow columns. Each migration
+has a lock for its ``Backfill`` operations. Each range of keys that was enqueued for
+workers also has a lock. A deployment therefore waits only for a process that works on
+the same table, migration or range.
 """
 
 from collections.abc import Collection, Iterator
@@ -60,21 +61,31 @@ def _adds_plain_column(operation: Operation) -> bool:
 def excluding_backfill(planner: Planner, state: ProjectState) -> Iterator[None]:
     """Hold the work locks of the tables and migrations that a ``migrate`` command works on.
 
-    ``state`` is the project state of the applied migrations. If the block succeeds, also delete the
-    journal entries of enqueued backfills whose migrations are no longer postponed.
+    ``state`` is the project state of the applied migrations. If the block succeeds,
+    also delete the journal entries of enqueued backfills whose migrations are no longer
+    postponed.
     """
     database, schedule = planner.database, planner.schedule
     if not database.is_in_use or database.is_test:
         yield
         return
-    # A running Backfill doesn't interfere with a rollback, so a rollback doesn't wait for it.
+    # A running Backfill doesn't interfere with a rollback, so a rollback doesn't wait
+    # for it.
     applying = [] if schedule.is_backward else schedule.running
-    backfilling = {get_key(migration) for migration in applying if _has_backfill(migration)}
-    names = {*map(name_migration_lock, backfilling), *_find_all_table_locks(planner, state)}
+    backfilling = {
+        get_key(migration) for migration in applying if _has_backfill(migration)
+    }
+    names = {
+        *map(name_migration_lock, backfilling),
+        *_find_all_table_locks(planner, state),
+    }
     with holding(database.journal, names, backfilling):
         yield
     if entries := find_enqueued(database.journal):
-        pending = database.journal.get_awaiting() - planner.loader.applied_migrations.keys()
+        pending = (
+            database.journal.get_postponed_by_deployed()
+            - planner.loader.applied_migrations.keys()
+        )
         for entry in entries:
             if entry.row.owner not in pending:
                 # Without the entry, the tasks that are still in the queue do nothing.
@@ -87,15 +98,19 @@ def holding(
 ) -> Iterator[None]:
     """Hold the work locks in ``names``.
 
-    Also lock the unfinished ranges that were enqueued for the migrations in ``backfilling``, so
-    that no worker backfills those ranges during the block.
+    Also lock the unfinished ranges that were enqueued for the migrations in
+    ``backfilling``, so that no worker backfills those ranges during the block.
     """
     with work_locks(journal.connection, names):
-        # Read the ranges after taking the locks: "backfill --enqueue" may have added ranges while
-        # this process was waiting.
+        # Read the ranges after taking the locks: "backfill --enqueue" may have added
+        # ranges while this process was waiting.
         enqueued = find_enqueued(journal) if backfilling else []
         entries = [entry for entry in enqueued if entry.row.owner in backfilling]
-        ranges = {entry.name_lock(index) for entry in entries for index in entry.unfinished}
+        ranges = {
+            entry.get_lock_name(index)
+            for entry in entries
+            for index in entry.unfinished
+        }
         with work_locks(journal.connection, ranges):
             yield
 
@@ -103,7 +118,7 @@ def holding(
 def _find_all_table_locks(planner: Planner, state: ProjectState) -> set[str]:
     backend = planner.database.backend
     names = {name_table_lock(row.key.table) for row in planner.find_obsolete_prebuilt()}
-    if planner.is_final or planner.schedule.planned:
+    if planner.is_last_release or planner.schedule.planned:
         names.update(_find_shadow_locks(planner, state))
     affected = list(_find_affected(planner))
     if affected and backend.backfills_online and backend.has_large_table():
@@ -118,7 +133,11 @@ def _find_shadow_locks(planner: Planner, state: ProjectState) -> set[str]:
     if not any(row.key.kind is Kind.SHADOW_COLUMN for row in rows):
         return set()
     schema = planner.database.read_schema(state)
-    dropped = schema.shadows if planner.is_final else planner.find_obsolete_shadows(schema)
+    dropped = (
+        schema.shadows
+        if planner.is_last_release
+        else planner.find_obsolete_shadows(schema)
+    )
     return {name_table_lock(schema.shadows[renamed].key.table) for renamed in dropped}
 
 
@@ -129,15 +148,16 @@ def _has_backfill(migration: Migration) -> bool:
 def _find_affected(planner: Planner) -> Iterator[Migration]:
     """Yield the migrations whose tables a command may alter.
 
-    These are the migrations that the command runs, those that it postpones for the first time
-    (they may need temporary changes), and the pending migrations that it abandons.
+    These are the migrations that the command runs, those that it postpones for the
+    first time (they may need temporary changes), and the pending migrations that it
+    abandons.
     """
     yield from planner.schedule.running
     if planner.stage is Stage.PRE_DEPLOY:
-        postponed = planner.database.journal.get_awaiting()
+        postponed = planner.database.journal.get_postponed_by_deployed()
         yield from (
             migration
-            for migration in planner.schedule.waiting
+            for migration in planner.schedule.postponed
             if get_key(migration) not in postponed
         )
     yield from (

@@ -1,8 +1,9 @@
 """Holds back the migrations that drop columns and tables, for ``MIGRATION_DROP_DELAY``.
 
-A held migration is a postponed migration that ``migrate`` also postpones. So its columns keep their
-temporary defaults, and later migrations overtake it. The journal has an entry for each column and
-table that it is going to drop, whose age is the time since the rollout ended.
+A held migration is a postponed migration that ``migrate`` also postpones. So its
+columns keep their temporary defaults, and later migrations overtake it. The journal has
+an entry for each column and table that it is going to drop, whose age is the time since
+the rollout ended.
 """
 
 from collections import defaultdict
@@ -45,8 +46,8 @@ from syzygy.transitional.parts import copy_models
 class Hold:
     """A migration that ``migrate`` leaves pending.
 
-    Either it would drop ``names``, which are kept ``until`` a time, or it ``follows`` another
-    held migration. ``is_new`` tells that the delay begins with this command.
+    Either it would drop ``names``, which are kept ``until`` a time, or it ``follows``
+    another held migration. ``is_new`` tells that the delay begins with this command.
     """
 
     migration: Migration
@@ -80,7 +81,8 @@ class HoldPolicy:
     def select(self, migrations: Sequence[Migration]) -> list[Hold]:
         """Return the holds for the migrations of a plan, which are in the order of applying them.
 
-        Raises ``CommandError`` if the release needs a migration that would have to be held.
+        Raises ``CommandError`` if the release needs a migration that would have to be
+        held.
         """
         drops = self._find_drops(migrations)
         since = {row.owner: row.since for row in self.database.journal.get_held_drops()}
@@ -94,12 +96,16 @@ class HoldPolicy:
             elif blockers := find_blockers(self.loader.graph, key, holds):
                 blocker = blockers[-1]
                 holds[key] = Hold(migration, follows=holds[blocker].follows or blocker)
-        held_names: dict[Key, Collection[Name]] = {key: hold.names for key, hold in holds.items()}
+        held_names: dict[Key, Collection[Name]] = {
+            key: hold.names for key, hold in holds.items()
+        }
         self._refuse_reused_names(migrations, held_names)
         self._refuse_needed(migrations, holds)
         return list(holds.values())
 
-    def check_pre_deploy(self, migrations: Sequence[Migration], held: Collection[Key]) -> None:
+    def check_pre_deploy(
+        self, migrations: Sequence[Migration], held: Collection[Key]
+    ) -> None:
         """Raise ``CommandError`` if one of these migrations needs the name of a held drop."""
         drops = self._find_drops(migrations)
         self._refuse_reused_names(migrations, {key: drops[key] for key in held})
@@ -129,33 +135,48 @@ class HoldPolicy:
                 reason = f"This release needs the name {format_name(name)}."
                 raise make_refusal(self.loader, key, reason)
 
-    def _refuse_needed(self, migrations: Sequence[Migration], holds: dict[Key, Hold]) -> None:
+    def _refuse_needed(
+        self, migrations: Sequence[Migration], holds: dict[Key, Hold]
+    ) -> None:
         """Refuse to hold a migration without which the release can't work."""
         for key, hold in holds.items():
-            if _renames(hold.migration):  # The transitional schema doesn't have the new name.
+            # The transitional schema doesn't have the new name.
+            if _renames(hold.migration):
                 reason = f"This release needs the rename in {hold.migration} now."
                 raise make_refusal(self.loader, hold.follows or key, reason)
         unproven = holds.keys() - self.database.journal.get_postponed()
-        for judged in judge_migrations(migrations, copy_models(self.state)) if unproven else ():
+        for judged in (
+            judge_migrations(migrations, copy_models(self.state)) if unproven else ()
+        ):
             verdict = judged.verdict
-            can_wait = verdict.safe and not judged.first and verdict.needs is not Stage.PRE_DEPLOY
+            can_wait = (
+                verdict.safe
+                and not judged.first
+                and verdict.needs is not Stage.PRE_DEPLOY
+            )
             if judged.key in unproven and not can_wait:
                 reason = f"This release needs {judged.migration} now."
                 if judged.first:
                     reason += ' "migrate --pre-deploy" would apply only the part that it needs.'
-                raise make_refusal(self.loader, holds[judged.key].follows or judged.key, reason)
+                raise make_refusal(
+                    self.loader, holds[judged.key].follows or judged.key, reason
+                )
 
 
 def make_refusal(loader: Loader, held: Key, reason: str) -> CommandError:
     """Return the error for a command that can't run while a migration is held."""
-    return CommandError(f"{reason} Nothing was applied.\n{advise_drop_now(loader, held)}")
+    return CommandError(
+        f"{reason} Nothing was applied.\n{advise_drop_now(loader, held)}"
+    )
 
 
 def advise_drop_now(loader: Loader, held: Key) -> str:
     """Return how to apply a held migration before it is due."""
     name = ".".join(held)
     ancestors = loader.graph.forwards_plan(held)[:-1]
-    earlier = [".".join(key) for key in ancestors if key not in loader.applied_migrations]
+    earlier = [
+        ".".join(key) for key in ancestors if key not in loader.applied_migrations
+    ]
     others = f", and to apply {', '.join(earlier)} before it" if earlier else ""
     option = name_database(loader.connection.alias) if loader.connection else ""
     return (
@@ -166,7 +187,9 @@ def advise_drop_now(loader: Loader, held: Key) -> str:
 
 def _renames(migration: Migration) -> bool:
     operations = flatten(migration.operations)
-    return any(isinstance(operation, RenameField | RenameModel) for operation in operations)
+    return any(
+        isinstance(operation, RenameField | RenameModel) for operation in operations
+    )
 
 
 class _DropFinder:
@@ -188,7 +211,9 @@ class _DropFinder:
         """Yield what these operations drop, and move ``state`` past them."""
         for operation in operations:
             if isinstance(operation, SeparateDatabaseAndState):
-                yield from self.find(operation.database_operations, app_label, copy_models(state))
+                yield from self.find(
+                    operation.database_operations, app_label, copy_models(state)
+                )
             elif isinstance(operation, CreateModel):
                 self.new_models.add((app_label, operation.name_lower))
             elif isinstance(operation, RenameModel):
@@ -205,15 +230,24 @@ class _DropFinder:
         self, operation: DeleteModel | RemoveField, app_label: str, state: ProjectState
     ) -> Iterator[Name]:
         is_field = isinstance(operation, RemoveField)
-        model_key = app_label, getattr(operation, "model_name_lower", operation.name_lower)
-        is_exempt = is_field and (*model_key, operation.name_lower) in self.exempt_fields
+        model_key = (
+            app_label,
+            getattr(operation, "model_name_lower", operation.name_lower),
+        )
+        is_exempt = (
+            is_field and (*model_key, operation.name_lower) in self.exempt_fields
+        )
         if is_exempt or model_key in self.new_models:
             return
         model = state.apps.get_model(*model_key)
         if not operation.allow_migrate_model(self.alias, model):
             return
         options = model._meta
-        fields = [options.get_field(operation.name)] if is_field else options.local_many_to_many
+        fields = (
+            [options.get_field(operation.name)]
+            if is_field
+            else options.local_many_to_many
+        )
         if not is_field:
             yield options.db_table, ""
         for field in fields:
@@ -228,7 +262,9 @@ def may_drop(migrations: Iterable[Migration]) -> bool:
     operations = flatten(
         operation for migration in migrations for operation in migration.operations
     )
-    return any(isinstance(operation, DeleteModel | RemoveField) for operation in operations)
+    return any(
+        isinstance(operation, DeleteModel | RemoveField) for operation in operations
+    )
 
 
 def begin(database: Database, holds: Iterable[Hold]) -> Steps:
@@ -245,10 +281,13 @@ def _record(database: Database, hold: Hold) -> None:
     journal, owner = database.journal, get_key(hold.migration)
     for name in sorted(hold.names):
         key = ChangeKey(Kind.HELD_DROP, *name)
-        if stale := journal.find_change(key):  # Of a hold that was interrupted or undone.
+        # Of a hold that was interrupted or undone.
+        if stale := journal.find_change(key):
             journal.delete_change(stale)
         calls = {use.id: use.calls for use in usage.read_uses(database.backend, name)}
-        journal.add_change(TemporaryChange(key, owner, {"calls": calls}, ChangeStatus.DONE))
+        journal.add_change(
+            TemporaryChange(key, owner, {"calls": calls}, ChangeStatus.DONE)
+        )
 
 
 def find_recent_uses(journal: Journal) -> Iterator[str]:
@@ -258,7 +297,8 @@ def find_recent_uses(journal: Journal) -> Iterator[str]:
         name = row.key.table, row.key.column
         for use in usage.read_uses(backend, name):
             before = row.definition["calls"].get(use.id, 0)
-            calls = use.calls - before if use.calls >= before else use.calls  # They were reset.
+            # They were reset.
+            calls = use.calls - before if use.calls >= before else use.calls
             if calls:
                 times = "once" if calls == 1 else f"{calls:,} times"
                 yield f"{format_name(name)} was used {times} since its rollout ended: {use.excerpt}"

@@ -26,7 +26,8 @@ class LongLockGuard:
         try:
             plan = make_plan(planner)
         except (CommandError, IrreversibleError):
-            return  # The command is about to fail with this error, if the preview is right.
+            # The command is about to fail with this error, if the preview is right.
+            return
         self._check(plan, outcome="Nothing was applied.")
 
     def check_step(self, planned: PlannedStep) -> None:
@@ -42,7 +43,10 @@ class LongLockGuard:
         ]
         if refused:
             heading = "A step would block a table that is larger than MIGRATION_LONG_LOCK_LIMIT:"
-            advice = self.database.backend.long_lock_advice or "Remove the cause, if you can."
+            advice = (
+                self.database.backend.long_lock_advice
+                or "Remove the cause, if you can."
+            )
             acceptance = (
                 'To accept the lock, run the command with "--allow-long-locks" while few clients '
                 'use the table, or add "allow_long_locks = True" to the class of the migration.'
@@ -59,20 +63,23 @@ class LongLockGuard:
 def describe_postponed_locks(pre_deploy: Planner) -> Iterator[str]:
     """Yield a warning for each long lock that the command after the rollout is going to take.
 
-    ``pre_deploy`` is the planner of a ``migrate --pre-deploy`` that has run, or has been previewed.
+    ``pre_deploy`` is the planner of a ``migrate --pre-deploy`` that has run, or has
+    been previewed.
     """
     database, schedule = pre_deploy.database, pre_deploy.schedule
-    if not (schedule.waiting and database.backend.has_large_table()):
+    if not (schedule.postponed and database.backend.has_large_table()):
         return
     # A held migration also takes its lock, only later.
-    planner = Planner(database.connection, replace(pre_deploy.request, ignores_drop_delay=True))
+    planner = Planner(
+        database.connection, replace(pre_deploy.request, ignores_drop_delay=True)
+    )
     try:
         planner.select(pre_deploy.targets)
         plan = make_plan(planner, validates=False)
     except (CommandError, IrreversibleError) as error:
         yield f"The steps after the rollout can't be planned yet: {error}"
         return
-    postponed = set(map(get_key, schedule.waiting))
+    postponed = set(map(get_key, schedule.postponed))
     for planned in plan:
         for lock in planned.long_locks if planned.step.owner in postponed else ():
             warning = f"After the rollout, {_get_title(planned)}: {lock.sentence}"

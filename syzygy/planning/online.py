@@ -1,8 +1,9 @@
 """The steps that do the slow part of a migration on a large table ahead, without a long lock.
 
-They replace NULLs in batches, and on PostgreSQL build indexes, validate constraints, and fill
-shadow columns for new types. The remaining SQL then replaces Django's statements. Each object
-is in the journal until the migration adopts it, so that the next run resumes after an interruption.
+They replace NULLs in batches, and on PostgreSQL build indexes, validate constraints,
+and fill shadow columns for new types. The remaining SQL then replaces Django's
+statements. Each object is in the journal until the migration adopts it, so that the
+next run resumes after an interruption.
 
 The names of tables and columns are quoted here, as they come from Django's statements.
 """
@@ -36,20 +37,28 @@ from syzygy.journal import ChangeKey, ChangeStatus, Kind, MigrationKey, Temporar
 from syzygy.output import format_bytes, name_database, say
 from syzygy.planning import conflicts
 from syzygy.planning.collecting import CollectedSQL
-from syzygy.planning.steps import Database, Record, Steps, make_backfill_step, make_check_step
+from syzygy.planning.steps import (
+    Database,
+    Record,
+    Steps,
+    make_backfill_step,
+    make_check_step,
+)
 from syzygy.rows import nulls
 from syzygy.rows.batches import fill_table
 from syzygy.rows.verification import find_unverified_row
 from syzygy.transitional.differences import locate
 
-# For how many seconds the cleanup after a failure retries to get a lock. The error waits meanwhile.
+# For how many seconds the cleanup after a failure retries to get a lock. The error
+# waits meanwhile.
 CLEANUP_SECONDS = 20
 
 
 class _Replacement(NamedTuple):
     """What runs in place of a statement: the ``planned`` SQL, which ``confirm`` returns in the end.
 
-    ``confirm`` is called in the migration's transaction. ``None`` lets Django's statement run.
+    ``confirm`` is called in the migration's transaction. ``None`` lets Django's
+    statement run.
     """
 
     planned: list[str]
@@ -59,7 +68,8 @@ class _Replacement(NamedTuple):
 class Preparation:
     """Does ahead what takes long of one migration. ``obstacle`` says why a part of it can't be.
 
-    ``ahead`` is set by ``backfill``. It is the first stage in which the objects may exist.
+    ``ahead`` is set by ``backfill``. It is the first stage in which the objects may
+    exist.
     """
 
     def __init__(
@@ -69,16 +79,20 @@ class Preparation:
         self.backend = database.backend
         self.owner = owner
         self.ahead = ahead
-        self.editor: Any = type(database.connection).SchemaEditorClass  # It has the templates.
+        # It has the templates.
+        self.editor: Any = type(database.connection).SchemaEditorClass
         self.obstacle = ""
         self.caveats: list[str] = []
         self._statements: list[Statement] = []
         self._replacements: dict[str, _Replacement] = {}
-        self._blocked: set[str] = set()  # The tables that Django's own statements alter.
+        # The tables that Django's own statements alter.
+        self._blocked: set[str] = set()
         self._prebuilt: dict[ChangeKey, TemporaryChange] = {}
-        self._harmless: set[ChangeKey] = set()  # The prebuilt objects that can't reject a write.
+        # The prebuilt objects that can't reject a write.
+        self._harmless: set[ChangeKey] = set()
         self._partitions: set[str] = set()  # Unquoted, as the journal has them.
-        self._locked_first: set[str] = set()  # Partitioned tables, and those that they refer to.
+        # Partitioned tables, and those that they refer to.
+        self._locked_first: set[str] = set()
         # The following are by table and column.
         self._shadow_columns: dict[tuple[str, str], str] = {}
         self._new_columns: dict[tuple[str, str], Statement] = {}
@@ -87,7 +101,9 @@ class Preparation:
 
     def steps(self, collected: CollectedSQL, state: ProjectState) -> Steps:
         """Yield the steps for the SQL of a migration, which leaves the database in ``state``."""
-        statements = [statement for statement in collected.statements if statement.template]
+        statements = [
+            statement for statement in collected.statements if statement.template
+        ]
         self._statements = statements
         # In a preview, the earlier steps that the failed operation needs haven't run.
         if collected.failure and not self.database.forecast.statements:
@@ -112,7 +128,9 @@ class Preparation:
 
     def get_replacements(self) -> dict[str, Callable[[], Iterable[str] | None]]:
         """Return the ``replacements`` for the migration's schema editor."""
-        return {key: replacement.confirm for key, replacement in self._replacements.items()}
+        return {
+            key: replacement.confirm for key, replacement in self._replacements.items()
+        }
 
     def replace(self, statements: Sequence[Statement]) -> Iterator[Statement]:
         """Yield the statements that the migration runs in place of Django's."""
@@ -121,13 +139,15 @@ class Preparation:
                 yield statement
                 continue
             for sql in self._replacements[statement.key].planned:
-                yield Statement(sql, parts={"table": statement.get("table")}, is_prepared=True)
+                yield Statement(
+                    sql, parts={"table": statement.get("table")}, is_prepared=True
+                )
 
     def get_lock_sql(self, statements: Sequence[Statement]) -> list[str]:
         """Return what locks the altered tables before their columns or partitions are altered.
 
-        Tables that others refer to come first. Releases also write to them in that order, and in
-        another order each would wait for the other.
+        Tables that others refer to come first. Releases also write to them in that
+        order, and in another order each would wait for the other.
         """
         if not (self._shadow_columns or self._locked_first):
             return []
@@ -151,13 +171,19 @@ class Preparation:
         self.obstacle = self.obstacle or obstacle
 
     def _is_online(self, table: str) -> bool:
-        return bool(table) and table not in self._blocked and self.database.is_large(unquote(table))
+        return (
+            bool(table)
+            and table not in self._blocked
+            and self.database.is_large(unquote(table))
+        )
 
     def _is_partitioned(self, table: str) -> bool:
         return partitions.is_partitioned(self.backend, self._get_current_name(table))
 
     def _get_current_name(self, table: str) -> str:
-        return self.backend.quote(self.database.forecast.get_current_name(unquote(table)))
+        return self.backend.quote(
+            self.database.forecast.get_current_name(unquote(table))
+        )
 
     def _block_replaced_tables(self) -> None:
         """Rule out the tables whose rows say nothing about the migration's later statements."""
@@ -191,14 +217,20 @@ class Preparation:
             except shadow_columns.CannotReplace as error:
                 self._block(table, str(error))  # The new type may change the values.
             except CannotProbe as error:
-                self.obstacle = f"the new type can't be tried on a temporary table: {error}"
+                self.obstacle = (
+                    f"the new type can't be tried on a temporary table: {error}"
+                )
             else:
                 name = unquote(table)
                 is_changed = any(
                     forecast.mentions(name, shadow.column) for shadow in change.columns
                 )
-                if is_changed or (change.columns and forecast.changes_constraints(name)):
-                    self.caveats.append(f"what depends on the columns of {name} is looked up later")
+                if is_changed or (
+                    change.columns and forecast.changes_constraints(name)
+                ):
+                    self.caveats.append(
+                        f"what depends on the columns of {name} is looked up later"
+                    )
                 if change.columns:
                     yield change
 
@@ -213,8 +245,12 @@ class Preparation:
         yield make_backfill_step(
             f"Backfill the shadow columns of {table}", run, self.owner, table, sql
         )
-        analyze = online.get_analyze_sql(change.table, [shadow.name for shadow in change.columns])
-        yield self.database.make_sql_step(f"Analyze {table}", [analyze], self.owner, table)
+        analyze = online.get_analyze_sql(
+            change.table, [shadow.name for shadow in change.columns]
+        )
+        yield self.database.make_sql_step(
+            f"Analyze {table}", [analyze], self.owner, table
+        )
         finish: dict[str, list[str]] = {shadow.key: [] for shadow in change.columns}
         recipes = shadow_columns.get_recipes(
             self.backend, self.editor, change, self._shadow_columns
@@ -225,7 +261,9 @@ class Preparation:
             finish[shadow.key] += recipe.finish
         for shadow in change.columns:
             self._shadow_columns[change.table, shadow.column] = shadow.name
-            planned = shadow_columns.get_swap_sql(self.backend, shadow, finish[shadow.key])
+            planned = shadow_columns.get_swap_sql(
+                self.backend, shadow, finish[shadow.key]
+            )
             confirm = partial(self._confirm_swap, shadow, finish[shadow.key])
             self._replacements[shadow.key] = _Replacement(planned, confirm)
         for statement in change.late_drops:
@@ -240,26 +278,39 @@ class Preparation:
         yield Record(partial(self.database.journal.put_change, row))
         if not shadow_columns.is_in_sync(self.backend, shadow):
             stale = online.find_objects(self.backend, shadow.table, shadow.name)
-            size = self.backend.read_size(self.database.forecast.get_current_name(table))
+            size = self.backend.read_size(
+                self.database.forecast.get_current_name(table)
+            )
             disk = format_bytes(size.total_bytes or 0) if size else "as much"
             description = (
                 f"Add a shadow column for the new type of {table}.{column} "
                 f"(this may need {disk} of disk for a while)"
             )
-            statements = [*(leftover.drop_sql for leftover in stale), *shadow.create_sql]
-            yield self.database.make_sql_step(description, statements, self.owner, table)
+            statements = [
+                *(leftover.drop_sql for leftover in stale),
+                *shadow.create_sql,
+            ]
+            yield self.database.make_sql_step(
+                description, statements, self.owner, table
+            )
         yield self._record_done(row)
 
     def _verify_shadow_columns(self, change: TypeChange) -> Steps:
         table = unquote(change.table)
         for shadow in change.columns:
-            description = f"Verify the shadow column of {table}.{unquote(shadow.column)}"
-            yield make_check_step(description, partial(self._verify, shadow), self.owner, table)
+            description = (
+                f"Verify the shadow column of {table}.{unquote(shadow.column)}"
+            )
+            yield make_check_step(
+                description, partial(self._verify, shadow), self.owner, table
+            )
 
     def _verify(self, shadow: ShadowColumn) -> None:
         table = unquote(shadow.table)
         keys = self.backend.find_key_columns(table)
-        key = find_unverified_row(self.database.connection, table, keys, shadow.is_equal_sql)
+        key = find_unverified_row(
+            self.database.connection, table, keys, shadow.is_equal_sql
+        )
         if key is not None:
             raise CommandError(
                 f"In row {key} of {shadow.table}, the shadow column of {shadow.column} doesn't "
@@ -287,10 +338,17 @@ class Preparation:
                 by_table.setdefault(statement.get("table"), []).append(statement)
         for table, backfills in by_table.items():
             values = self._find_backfill_values(table, backfills, state)
-            if not self.backend.find_key_columns(unquote(self._get_current_name(table))):
-                self._block(table, "it has no primary key, by which a backfill finds its batches")
+            if not self.backend.find_key_columns(
+                unquote(self._get_current_name(table))
+            ):
+                self._block(
+                    table,
+                    "it has no primary key, by which a backfill finds its batches",
+                )
             elif values is None:
-                self._block(table, "its backfill depends on another statement of the migration")
+                self._block(
+                    table, "its backfill depends on another statement of the migration"
+                )
             else:
                 yield from self._check_backfill(table, values)
             if table not in self._blocked:
@@ -311,7 +369,11 @@ class Preparation:
         values = {}
         for backfill in backfills:
             field = fields.get(backfill.get("column"))
-            if field is None or field in values or self._needs_earlier_statement(backfill, field):
+            if (
+                field is None
+                or field in values
+                or self._needs_earlier_statement(backfill, field)
+            ):
                 return None
             values[field] = _get_backfill_value(backfill)
         return values
@@ -335,7 +397,9 @@ class Preparation:
                     _get_backfill_value(backfill),
                     field.db_type(self.backend.connection),
                 )
-                if not shadow_columns.fits_current_type(self.backend, backfill, value, new_type):
+                if not shadow_columns.fits_current_type(
+                    self.backend, backfill, value, new_type
+                ):
                     return True
         return False
 
@@ -345,7 +409,9 @@ class Preparation:
         description = f"Check that the constraints of {unquote(table)} accept the default for NULL"
         try:
             if self.database.forecast.changes_constraints(unquote(table)):
-                self.caveats.append(f"the constraints of {unquote(table)} are checked later")
+                self.caveats.append(
+                    f"the constraints of {unquote(table)} are checked later"
+                )
             elif not self.database.forecast.changes(unquote(table)):
                 check(reads_rows=False)
             yield make_check_step(
@@ -353,16 +419,22 @@ class Preparation:
             )
         except nulls.CannotCheck as error:
             self._block(
-                table, f"Syzygy can't tell whether the constraint {error} accepts the default"
+                table,
+                f"Syzygy can't tell whether the constraint {error} accepts the default",
             )
         except DatabaseError as error:
-            # A constraint involves a column or a table that the migration has yet to change.
+            # A constraint involves a column or a table that the migration has yet to
+            # change.
             is_undefined = (
-                errors.get_code(error) in errors.UNDEFINED_COLUMN | errors.UNDEFINED_TABLE
+                errors.get_code(error)
+                in errors.UNDEFINED_COLUMN | errors.UNDEFINED_TABLE
             )
             if not (is_undefined or isinstance(error, (DataError, ProgrammingError))):
                 raise
-            self._block(table, f"its backfill can't be checked first: {errors.get_reason(error)}")
+            self._block(
+                table,
+                f"its backfill can't be checked first: {errors.get_reason(error)}",
+            )
 
     def _follows_backfill(self, statement: Statement) -> bool:
         """Return whether a statement replaces NULLs ahead, or involves such a column."""
@@ -378,7 +450,9 @@ class Preparation:
         assignment = f"{column} = {_get_backfill_value(backfill)}"
         count = partial(self._count_filled, backfill)
         connection = self.database.connection
-        run = partial(fill_table, connection, table, assignment, f"{column} IS NULL", count)
+        run = partial(
+            fill_table, connection, table, assignment, f"{column} IS NULL", count
+        )
         description = f"Replace the NULLs in {table}.{unquote(column)}"
         yield make_backfill_step(description, run, self.owner, table, backfill.sql)
 
@@ -390,7 +464,9 @@ class Preparation:
         def run() -> None:
             self._count_filled(backfill, self.backend.execute(backfill.sql))
 
-        description = f"Replace the NULLs written to {table}.{column} since the backfill"
+        description = (
+            f"Replace the NULLs written to {table}.{column} since the backfill"
+        )
         retried = partial(timeouts.retry, self.database.connection, run)
         yield make_backfill_step(description, retried, self.owner, table, backfill.sql)
 
@@ -409,16 +485,21 @@ class Preparation:
             return
         elif self._is_online(table):
             if (target := statement.get("to_table")) and self._is_created(target):
-                self.obstacle = f"its migration also creates {unquote(target)}, which it refers to"
+                self.obstacle = (
+                    f"its migration also creates {unquote(target)}, which it refers to"
+                )
                 return
             try:
                 yield from self._prebuild(statement)
-            except ProgrammingError as error:  # It needs what another statement creates.
+            except ProgrammingError as error:
+                # It needs what another statement creates.
                 self.obstacle = f"it can't be built ahead: {errors.get_reason(error)}"
 
     def _prebuild(self, statement: Statement) -> Steps:
         parts = statement.parts
-        recipe = online.get_recipe(self.editor, statement.template, parts, self._shadow_columns)
+        recipe = online.get_recipe(
+            self.editor, statement.template, parts, self._shadow_columns
+        )
         if recipe is None:
             return
         for (table, column), addition in self._new_columns.items():
@@ -434,13 +515,19 @@ class Preparation:
             recipe = partitions.validate_one_by_one(recipe, leaves)
         backfill = None
         for build in recipe.builds:
-            backfill = self._backfills.get((build.table, build.name.removesuffix(" IS NOT NULL")))
+            backfill = self._backfills.get(
+                (build.table, build.name.removesuffix(" IS NOT NULL"))
+            )
             backfill = backfill if build.not_null_column else None
             yield from self._build(build, backfill)
 
         finish = partial(self._finish, recipe)
-        if statement.get("to_table") and self._is_partitioned(statement.get("to_table")):
-            self.caveats.append("the constraints for the referenced partitions are looked up later")
+        if statement.get("to_table") and self._is_partitioned(
+            statement.get("to_table")
+        ):
+            self.caveats.append(
+                "the constraints for the referenced partitions are looked up later"
+            )
             finish = partial(self._finish_reference_to_partitions, recipe)
         self._replacements[statement.key] = _Replacement(recipe.finish, finish)
         if backfill:
@@ -459,20 +546,28 @@ class Preparation:
         finish = self._finish(recipe)
         if finish is None:
             return None
-        return [*finish, *partitions.get_rename_derived_sql(self.backend, recipe.builds[0])]
+        return [
+            *finish,
+            *partitions.get_rename_derived_sql(self.backend, recipe.builds[0]),
+        ]
 
     def _prebuild_on_partitions(self, statement: Statement, leaves: list[str]) -> Steps:
         """Build an index or a foreign key on each partition, for Django's statement to attach."""
         table = statement.get("table")
-        recipes = [partitions.get_recipe(self.editor, statement, leaf) for leaf in leaves]
+        recipes = [
+            partitions.get_recipe(self.editor, statement, leaf) for leaf in leaves
+        ]
         self._partitions.update(map(unquote, leaves))
         for recipe in recipes:
             yield from self._build(recipe.builds[0])
         attachments = [sql for recipe in recipes for sql in recipe.finish]
-        if attachments:  # A writer locks the table before the partition, and so must this.
+        # A writer locks the table before the partition, and so must this.
+        if attachments:
             self._locked_first.update(filter(None, [table, statement.get("to_table")]))
         if not statement.get("to_table"):
-            self.caveats.append(f"the names of the indexes of {unquote(table)} are chosen later")
+            self.caveats.append(
+                f"the names of the indexes of {unquote(table)} are chosen later"
+            )
 
         def finish() -> Iterator[str]:
             for recipe in recipes:
@@ -481,7 +576,9 @@ class Preparation:
             yield statement.sql
             yield from partitions.get_rename_indexes_sql(self.backend, table)
 
-        self._replacements[statement.key] = _Replacement([*attachments, statement.sql], finish)
+        self._replacements[statement.key] = _Replacement(
+            [*attachments, statement.sql], finish
+        )
 
     def _add_column(self, addition: Statement) -> Steps:
         """Add a new column ahead, so that its index or its constraint can be built."""
@@ -493,7 +590,8 @@ class Preparation:
         self._harmless.add(row.key)
         self._replacements[addition.key] = _Replacement([], list)
         earlier = journal.find_change(row.key)
-        # The column of another migration may have constraints that this one doesn't know.
+        # The column of another migration may have constraints that this one doesn't
+        # know.
         is_own = earlier is not None and earlier.owner == row.owner
         is_same = earlier is not None and earlier.definition["statement"] == digest
         if is_own and is_same and self.backend.read_column(table, column):
@@ -507,13 +605,17 @@ class Preparation:
                 self.backend.execute_ddl(addition.sql)
                 number = online.find_column_number(self.backend, table, column)
                 definition = {**row.definition, "number": number}
-                journal.put_change(replace(row, definition=definition, status=ChangeStatus.DONE))
+                journal.put_change(
+                    replace(row, definition=definition, status=ChangeStatus.DONE)
+                )
 
         step = self.database.make_sql_step(
             f"Add {table}.{column}", [addition.sql], self.owner, table
         )
         try:
-            yield replace(step, run=partial(timeouts.retry, self.database.connection, run))
+            yield replace(
+                step, run=partial(timeouts.retry, self.database.connection, run)
+            )
         except ProgrammingError:
             del self._replacements[addition.key]
             raise
@@ -530,25 +632,36 @@ class Preparation:
         existing = online.find_objects(self.backend, build.table, build.temporary_name)
         if not (existing and existing[0].is_valid):
             if build.preparation and not existing:
-                description = (
-                    f"Add the constraint {name} to {_for_people(table)}, for new rows only"
+                description = f"Add the constraint {name} to {_for_people(table)}, for new rows only"
+                yield replace(
+                    make_step(description, [build.preparation]), caveats=self.caveats
                 )
-                yield replace(make_step(description, [build.preparation]), caveats=self.caveats)
             if backfill:
                 yield from self._backfill_latest(backfill)
             for partition in build.partitions:
                 sql = online.get_validation_sql(partition, build.temporary_name)
-                description = f"Validate the constraint {name} on {_for_people(partition)}"
+                description = (
+                    f"Validate the constraint {name} on {_for_people(partition)}"
+                )
                 step = make_step(description, [sql], table=unquote(partition))
-                yield replace(step, run=partial(self._validate, replace(build, validation=sql)))
+                yield replace(
+                    step, run=partial(self._validate, replace(build, validation=sql))
+                )
             description = f"Validate the constraint {name} on {_for_people(table)}"
             statements = [build.validation]
             if build.is_index:
-                description = f"Build the index {name} on {_for_people(table)} concurrently"
-                statements = [*(leftover.drop_sql for leftover in existing), build.validation]
+                description = (
+                    f"Build the index {name} on {_for_people(table)} concurrently"
+                )
+                statements = [
+                    *(leftover.drop_sql for leftover in existing),
+                    build.validation,
+                ]
             step = make_step(description, statements)
             if build.partitions:  # All rows have been read by now.
-                step = replace(step, statements=[replace(step.statements[0], is_prepared=True)])
+                step = replace(
+                    step, statements=[replace(step.statements[0], is_prepared=True)]
+                )
             run = partial(self._validate, build)
             yield replace(step, run=run, is_atomic=False, caveats=self.caveats)
         yield self._record_done(row)
@@ -567,7 +680,9 @@ class Preparation:
             timeouts.retry(self.database.connection, attempt)
         except IntegrityError as error:  # It has the temporary name.
             name = build.name.replace('"', "")
-            raise IntegrityError(str(error).replace(build.temporary_name, name)) from error
+            raise IntegrityError(
+                str(error).replace(build.temporary_name, name)
+            ) from error
 
     # The journal, and cleaning up.
 
@@ -578,7 +693,9 @@ class Preparation:
         owner = self.owner or ("", "")
         if self.ahead:
             definition = {**definition, "ahead": self.ahead.value}
-        self._prebuilt[key] = TemporaryChange(key, owner, definition, ChangeStatus.INTENDED)
+        self._prebuilt[key] = TemporaryChange(
+            key, owner, definition, ChangeStatus.INTENDED
+        )
         return self._prebuilt[key]
 
     def _record_done(self, row: TemporaryChange) -> Record:
@@ -593,8 +710,11 @@ class Preparation:
         """Delete the entries of the objects that the migration has just made its own."""
         for row in self._get_own_rows():
             if row.key.table in self._partitions:
-                continue  # There may be hundreds, and the table is locked. drop_unused() follows.
-            if row.key.kind is Kind.PREBUILT_COLUMN or not _get_drop_sql(self.database, row):
+                # There may be hundreds, and the table is locked. drop_unused() follows.
+                continue
+            if row.key.kind is Kind.PREBUILT_COLUMN or not _get_drop_sql(
+                self.database, row
+            ):
                 self.database.journal.delete_change(row)
 
     def forget_all(self) -> None:
@@ -611,7 +731,9 @@ class Preparation:
         return self.database.is_in_use and bool(_find_prebuilt(self.database))
 
     def drop_conflicting_leftovers(
-        self, statements: Sequence[Statement], is_obsolete: Callable[[TemporaryChange], bool]
+        self,
+        statements: Sequence[Statement],
+        is_obsolete: Callable[[TemporaryChange], bool],
     ) -> Steps:
         """Drop what other runs have built, if it is obsolete or the statements invalidate it."""
         rows = _find_prebuilt(self.database) if self.database.is_in_use else []
@@ -620,7 +742,9 @@ class Preparation:
             row
             for row in leftovers
             if is_obsolete(row)
-            or any(conflicts.invalidates_object(self.editor, s, row) for s in statements)
+            or any(
+                conflicts.invalidates_object(self.editor, s, row) for s in statements
+            )
         ]
         # The foreign key of another table may refer to a shadow column.
         owners = {row.owner for row in invalid if row.key.kind is Kind.RETYPED_COLUMN}
@@ -629,13 +753,15 @@ class Preparation:
             for row in leftovers
             if row.owner in owners and row.key.kind is Kind.PREBUILT_CONSTRAINT
         ]
-        yield from drop_prebuilt(self.database, [row for row in leftovers if row in invalid])
+        yield from drop_prebuilt(
+            self.database, [row for row in leftovers if row in invalid]
+        )
 
     def abort(self, error: BaseException) -> Steps:
         """Drop what was built for a migration that has failed, so that it rejects no write.
 
-        After a full disk, a timeout, a lost connection or Ctrl+C, the objects that can't reject a
-        write stay, and the next run reuses them.
+        After a full disk, a timeout, a lost connection or Ctrl+C, the objects that
+        can't reject a write stay, and the next run reuses them.
         """
         for (table, column), count in (+self._filled_rows).items():
             error.add_note(
@@ -643,7 +769,9 @@ class Preparation:
                 f"{table}.{column}. These rows keep the default."
             )
         keys = set(self._prebuilt)
-        if isinstance(error, (OperationalError, timeouts.LockNotGranted, KeyboardInterrupt)):
+        if isinstance(
+            error, (OperationalError, timeouts.LockNotGranted, KeyboardInterrupt)
+        ):
             keys -= self._harmless
         if not keys or self.database.is_preview:
             return
@@ -684,7 +812,9 @@ def drop_prebuilt(database: Database, rows: Sequence[TemporaryChange]) -> Steps:
 
 
 def clean_up(
-    database: Database, models: ProjectState, is_abandoned: Callable[[TemporaryChange], bool]
+    database: Database,
+    models: ProjectState,
+    is_abandoned: Callable[[TemporaryChange], bool],
 ) -> Steps:
     """Drop what was built for abandoned migrations, and name what interrupted ones have left.
 

@@ -1,8 +1,9 @@
 """Decides which temporary changes a ``migrate`` without ``--pre-deploy`` ends.
 
-Each change in the journal names the migration that it is for. A command owns the changes of its
-targets and their ancestors, and leaves all others alone: they belong to another app, to an earlier
-rollout, or to a newer release. Only ``--undo`` and a named target give up later migrations too.
+Each change in the journal names the migration that it is for. A command owns the
+changes of its targets and their ancestors, and leaves all others alone: they belong to
+another app, to an earlier rollout, or to a newer release. Only ``--undo`` and a named
+target give up later migrations too.
 """
 
 from collections.abc import Collection, Iterable
@@ -20,8 +21,9 @@ from syzygy.stages.split import get_key
 class Ownership:
     """The owners whose changes a command ends.
 
-    These are the ``migrations``, and all migrations of the ``abandoned_apps``, even those that this
-    release has no files for. The changes of the migrations in ``kept`` stay in any case.
+    These are the ``migrations``, and all migrations of the ``abandoned_apps``, even
+    those that this release has no files for. The changes of the migrations in ``kept``
+    stay in any case.
     """
 
     migrations: Collection[Key] = field(default_factory=set)
@@ -49,7 +51,9 @@ def for_undo(undo: Undo, journal: Journal) -> Ownership:
     undone = {rollout.id for rollout in undo.rollouts}
     earlier = [rollout for rollout in journal.get_open() if rollout.id not in undone]
     return Ownership(
-        migrations={change.owner for change in journal.get_changes()}.union(undo.entries),
+        migrations={change.owner for change in journal.get_changes()}.union(
+            undo.entries
+        ),
         kept={key for rollout in earlier for key in rollout.migrations},
     )
 
@@ -63,7 +67,7 @@ def for_app(loader: Loader, schedule: Schedule, targets: Iterable[Key]) -> Owner
                 ancestors.update([key, *loader.get_node(key).replaces])
     # The release of the targets still needs what a postponed ancestor has relaxed.
     pending = set(map(get_key, loader.get_unapplied()))
-    running = {get_key(migration) for migration, _ in schedule.now}
+    running = {get_key(migration) for migration, _ in schedule.plan}
     return Ownership(migrations=ancestors, kept=ancestors & (pending - running))
 
 
@@ -75,7 +79,8 @@ def for_target(
     abandoned_apps = {app_label for app_label, _ in targets}
     kept = set(of_app.kept)
     if schedule.is_backward:
-        abandoned_apps.update(migration.app_label for migration, _ in schedule.now)
-    elif moves_forward:  # It goes forward step by step, and the later migrations may follow.
+        abandoned_apps.update(migration.app_label for migration, _ in schedule.plan)
+    elif moves_forward:
+        # It goes forward step by step, and the later migrations may follow.
         kept.update(loader.get_known().difference(of_app.migrations))
     return Ownership(of_app.migrations, abandoned_apps, kept)

@@ -47,9 +47,9 @@ class WriteWhilePlanning(DatabaseError):
 class TableEffect:
     """What a step does to one table: its strongest lock, and how much of the table it reads.
 
-    ``size`` is ``None`` if the table doesn't exist yet. ``long_lock`` is the lock that blocks other
-    clients for as long as the step scans or rewrites a table, if there is one. For ``assumption``
-    and ``reason``, see ``Access``.
+    ``size`` is ``None`` if the table doesn't exist yet. ``long_lock`` is the lock that
+    blocks other clients for as long as the step scans or rewrites a table, if there is
+    one. For ``assumption`` and ``reason``, see ``Access``.
     """
 
     table: str
@@ -66,7 +66,8 @@ class TableEffect:
 class LongLock:
     """A lock that blocks the clients of a table while a step goes through a large table.
 
-    ``sentence`` names the table and the reason. With ``is_refused``, ``migrate`` doesn't take it.
+    ``sentence`` names the table and the reason. With ``is_refused``, ``migrate``
+    doesn't take it.
     """
 
     table: str
@@ -82,7 +83,8 @@ class Activity(Enum):
     REWRITE = "rewrite"
     VALIDATION = "validation"
     VERIFICATION = "verification"
-    UNKNOWN = "unknown"  # Python code, or a statement for which the plan assumes the worst.
+    # Python code, or a statement for which the plan assumes the worst.
+    UNKNOWN = "unknown"
 
 
 @dataclass(frozen=True)
@@ -113,15 +115,19 @@ class PlannedStep:
 def make_plan(planner: Planner, *, validates: bool = True) -> list[PlannedStep]:
     """Return the steps that a command would run. Changes nothing, and needs no write privilege.
 
-    Raises the errors with which the command would be refused, unless ``validates`` is false.
+    Raises the errors with which the command would be refused, unless ``validates`` is
+    false.
     """
     preview = planner.for_preview()
-    return [assess(preview.database, step) for step in _preview(preview, validates=validates)]
+    return [
+        assess(preview.database, step)
+        for step in _preview(preview, validates=validates)
+    ]
 
 
 def has_pending_changes(planner: Planner) -> bool:
     """Return whether a command would apply a migration, or change a table or a row."""
-    if planner.schedule.now:
+    if planner.schedule.plan:
         return True
     with closing(_preview(planner.for_preview(), validates=False)) as steps:
         return any(step.is_pending_change for step in steps)
@@ -149,7 +155,8 @@ def _preview(planner: Planner, *, validates: bool) -> Any:
         except (CommandError, IrreversibleError):
             raise
         except Exception as error:
-            # The default of a field may be any function, and may need what an earlier step does.
+            # The default of a field may be any function, and may need what an earlier
+            # step does.
             if not (is_behind or isinstance(error, WriteWhilePlanning)):
                 raise
             reason = f"{type(error).__name__}: {get_reason(error)}"
@@ -168,19 +175,25 @@ def _list_remaining_migrations(planner: Planner, reason: str) -> Iterator[Step]:
     caveats = [f"it can't be planned before the earlier steps have run: {reason}"]
     state = planner.get_state()
     context = Context(planner.connection, planner.stage, state, state, conversions=())
-    for migration, is_backward in planner.schedule.now:
-        is_applied = (migration.app_label, migration.name) in planner.loader.applied_migrations
+    for migration, is_backward in planner.schedule.plan:
+        is_applied = (
+            migration.app_label,
+            migration.name,
+        ) in planner.loader.applied_migrations
         if is_applied != is_backward:
             continue
         operations = flatten(migration.operations)
-        changes = [get_change(operation, migration.app_label) for operation in operations]
+        changes = [
+            get_change(operation, migration.app_label) for operation in operations
+        ]
         yield Step(
             StepKind.MIGRATION,
             "; ".join(operation.describe() for operation in migration.operations),
             _do_nothing,
             get_key(migration),
             is_destructive=any(
-                change.destroys_data(context, is_backward=is_backward) for change in changes
+                change.destroys_data(context, is_backward=is_backward)
+                for change in changes
             ),
             caveats=caveats,
             migration_run=MigrationRun(migration, is_backward),
@@ -196,7 +209,9 @@ def _do_nothing() -> None:
 def assess(database: Database, step: Step) -> PlannedStep:
     """Find out what a step does to its tables. The forecast has the steps before it."""
     effects = _find_effects(database, step)
-    ordered = sorted(effects.values(), key=lambda effect: _rank(effect, step), reverse=True)
+    ordered = sorted(
+        effects.values(), key=lambda effect: _rank(effect, step), reverse=True
+    )
     caveats = _find_caveats(database, step, ordered)
     long_locks = list(_find_long_locks(database, step, ordered))
     slow_work = _find_slow_work(database, step, ordered)
@@ -221,7 +236,11 @@ def _find_effects(database: Database, step: Step) -> dict[str, TableEffect]:
                 effect = effects.get(table) or _measure(database, table, names)
                 effects[table] = _add_access(effect, access)
                 held[table] = max(held.get(table, NO_LOCK), access.lock)
-        if any(access.work and effects[access.table].size for access in accesses if access.table):
+        if any(
+            access.work and effects[access.table].size
+            for access in accesses
+            if access.table
+        ):
             for table, lock in _select_blocking(held):
                 effects[table] = replace(effects[table], long_lock=lock)
     if step.runs_python:
@@ -229,7 +248,9 @@ def _find_effects(database: Database, step: Step) -> dict[str, TableEffect]:
     return effects
 
 
-def _assume_the_worst(effects: dict[str, TableEffect], held: dict[str, Lock], why: str) -> None:
+def _assume_the_worst(
+    effects: dict[str, TableEffect], held: dict[str, Lock], why: str
+) -> None:
     """Count work of an unknown duration as a scan of each table that is locked meanwhile."""
     for table, lock in _select_blocking(held):
         worst = Access(table, lock, Work.SCAN, why)
@@ -240,8 +261,12 @@ def _add_online_clauses(database: Database, step: Step) -> Iterator[Statement]:
     """Yield the statements of a step as they are sent. See ``Database.is_guarded``."""
     forecast = database.forecast.copy()
     for statement in step.statements:
-        if database.is_guarded(statement.table, allows_long_locks=step.allows_long_locks):
-            yield replace(statement, sql=database.backend.get_online_sql(statement, forecast))
+        if database.is_guarded(
+            statement.table, allows_long_locks=step.allows_long_locks
+        ):
+            yield replace(
+                statement, sql=database.backend.get_online_sql(statement, forecast)
+            )
         else:
             yield statement
         forecast.add(statement)
@@ -250,7 +275,9 @@ def _add_online_clauses(database: Database, step: Step) -> Iterator[Statement]:
 def _find_slow_work(
     database: Database, step: Step, effects: Sequence[TableEffect]
 ) -> SlowWork | None:
-    sizes = {effect: effect.size.rows for effect in effects if effect.work and effect.size}
+    sizes = {
+        effect: effect.size.rows for effect in effects if effect.work and effect.size
+    }
     if not sizes:
         return None
     effect = max(sizes, key=sizes.__getitem__)
@@ -289,13 +316,16 @@ def _find_long_locks(
     scanned = [effect for effect in effects if effect.is_large and effect.work]
     locked = [effect for effect in effects if effect.long_lock and effect.size]
     pairs = [(effect, effect) for effect in scanned if effect in locked]
-    if scanned and not pairs:  # A transaction keeps the locks of its earlier statements.
+    # A transaction keeps the locks of its earlier statements.
+    if scanned and not pairs:
         pairs = [(effect, scanned[0]) for effect in locked]
     is_accepted = database.accepts_long_locks or step.allows_long_locks
     for effect, slow in pairs:
         subject = "it" if slow is effect else slow.table
         verb = "rewritten" if slow.work is Work.REWRITE else "scanned"
-        reason = slow.reason or step.obstacle or slow.assumption or "it has no online form"
+        reason = (
+            slow.reason or step.obstacle or slow.assumption or "it has no online form"
+        )
         sentence = f"{effect.table} is locked while {subject} is {verb}: {reason}."
         is_refused = not is_accepted and is_above_lock_limit(slow.size)
         yield LongLock(effect.table, sentence, is_refused)
@@ -310,14 +340,20 @@ def _analyze(database: Database, step: Step) -> Iterator[list[Access]]:
 
 
 def _select_blocking(locks: dict[str, Lock]) -> list[tuple[str, Lock]]:
-    return [(table, lock) for table, lock in locks.items() if lock.blocks >= Blocks.WRITES]
+    return [
+        (table, lock) for table, lock in locks.items() if lock.blocks >= Blocks.WRITES
+    ]
 
 
 def _split(statements: Sequence[Statement]) -> Iterator[Statement]:
     """Yield single statements. On PostgreSQL, Django sends a whole ``RunSQL`` in one piece."""
     for statement in statements:
         is_ours = statement.template or statement.parts or statement.is_prepared
-        if is_ours or statement.matches(r"^CREATE TRIGGER\b") or not statement.matches(r";|--|/\*"):
+        if (
+            is_ours
+            or statement.matches(r"^CREATE TRIGGER\b")
+            or not statement.matches(r";|--|/\*")
+        ):
             yield statement
         else:
             yield from map(Statement, sql.statements(statement.sql))
@@ -326,7 +362,9 @@ def _split(statements: Sequence[Statement]) -> Iterator[Statement]:
 def _measure(database: Database, table: str, forecast: Forecast) -> TableEffect:
     current_name = forecast.get_current_name(table)
     size = database.backend.read_size(current_name)
-    return TableEffect(table, size, size is not None and database.backend.is_large(current_name))
+    return TableEffect(
+        table, size, size is not None and database.backend.is_large(current_name)
+    )
 
 
 def _add_access(effect: TableEffect, access: Access) -> TableEffect:
@@ -340,10 +378,16 @@ def _add_access(effect: TableEffect, access: Access) -> TableEffect:
 
 
 def _rank(effect: TableEffect, step: Step) -> tuple[object, ...]:
-    return effect.is_large and bool(effect.long_lock), effect.table == step.table, effect.work
+    return (
+        effect.is_large and bool(effect.long_lock),
+        effect.table == step.table,
+        effect.work,
+    )
 
 
-def _find_caveats(database: Database, step: Step, effects: Sequence[TableEffect]) -> list[str]:
+def _find_caveats(
+    database: Database, step: Step, effects: Sequence[TableEffect]
+) -> list[str]:
     if step.kind is StepKind.CHECK:
         return []
     forecast = database.forecast

@@ -10,7 +10,7 @@ from django.db.migrations.state import ProjectState
 
 from syzygy import changes, replicas
 from syzygy.changes.alter_field import find_early_defaults
-from syzygy.changes.base import Rollout
+from syzygy.changes.base import PlannedRollout
 from syzygy.constants import Stage
 from syzygy.exceptions import StageError
 from syzygy.journal import Kind, Status, TemporaryChange
@@ -21,7 +21,7 @@ from syzygy.planning.steps import Step, StepKind, Steps
 from syzygy.planning.undo import check_columns
 from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import ADDITIONS, Key, find_blockers, flatten
-from syzygy.stages.rules import New, model_key
+from syzygy.stages.rules import ReleaseChanges, model_key
 from syzygy.stages.schedule import Plan, refuse_destructive_sql
 from syzygy.stages.split import get_key, is_applied
 from syzygy.transitional.schema import TransitionalSchema
@@ -57,7 +57,7 @@ class PreDeployPlanner(Planner):
         for key in self.schedule.verdicts:
             if is_applied(key, applied):  # On the way back, it was split just now.
                 applied[key] = self.loader.graph.nodes[key]
-        return self.schedule.now
+        return self.schedule.plan
 
     def _select_holds(self) -> list[holds.Hold]:
         return []  # This stage postpones these migrations anyway.
@@ -75,8 +75,14 @@ class PreDeployPlanner(Planner):
 
     def _note_held_blockers(self, refusal: Exception, held: set[Key]) -> None:
         """Add to a refusal the held migrations that a migration of this release can't overtake."""
-        new = set(map(get_key, self.order)) - self.database.journal.get_held_migrations()
-        blockers = {other for key in new for other in find_blockers(self.loader.graph, key, held)}
+        new = (
+            set(map(get_key, self.order)) - self.database.journal.get_held_migrations()
+        )
+        blockers = {
+            other
+            for key in new
+            for other in find_blockers(self.loader.graph, key, held)
+        }
         for blocker in sorted(blockers):
             refusal.add_note(holds.advise_drop_now(self.loader, blocker))
 
@@ -86,12 +92,20 @@ class PreDeployPlanner(Planner):
         aliases = replicas.find_replicas(self.connection)
         if not aliases or not self.request.wait or self.database.is_test:
             return
-        # Without any pending migration, lag alone mustn't hold up a deployment. But an earlier run
-        # may have applied migrations that a replica hasn't replayed.
+        # Without any pending migration, lag alone mustn't hold up a deployment. But an
+        # earlier run may have applied migrations that a replica hasn't replayed.
         has_rollout = self.schedule.planned or self.loader.get_unapplied()
-        wait = replicas.wait_until_replayed if has_rollout else replicas.wait_until_migrated
+        wait = (
+            replicas.wait_until_replayed
+            if has_rollout
+            else replicas.wait_until_migrated
+        )
         run = partial(wait, self.connection, self.request.wait)
-        yield Step(StepKind.CHECK, f"Wait for {replicas.format_aliases(aliases)} to catch up", run)
+        yield Step(
+            StepKind.CHECK,
+            f"Wait for {replicas.format_aliases(aliases)} to catch up",
+            run,
+        )
 
     def validate(self, schema: TransitionalSchema) -> None:
         """Raise ``CommandError`` also if a release couldn't use the tables during the rollout."""
@@ -111,23 +125,28 @@ class PreDeployPlanner(Planner):
             return
         pending = set(map(get_key, self.order))
         for rollout in self.database.journal.get_open():
-            if rollout.status is Status.EXPANDED and not pending <= rollout.migrations.keys():
+            if (
+                rollout.status is Status.EXPANDED
+                and not pending <= rollout.migrations.keys()
+            ):
                 refusal.add_note(
                     f"Rollout {rollout.id} isn't complete, which may be the cause. If its release "
                     f'is live, run "migrate{name_database(self.connection.alias)}" with the code '
                     "of that release, and then this command again."
                 )
 
-    def read_rollout(self) -> Rollout:
+    def read_rollout(self) -> PlannedRollout:
         """Return the rollout of the schedule. Raises ``CommandError`` if it would be refused."""
         schema = self.database.read_schema(self.get_state())
         self.validate(schema)
         return self._get_rollout(schema, self.schedule.planned)
 
-    def _get_rollout(self, schema: TransitionalSchema, migrations: Sequence[Migration]) -> Rollout:
-        new = self.schedule.judged[-1].new if self.schedule.judged else New()
-        state = self.get_state(self.schedule.now)
-        return Rollout(schema, migrations, state, new, self.schedule.is_backward)
+    def _get_rollout(
+        self, schema: TransitionalSchema, migrations: Sequence[Migration]
+    ) -> PlannedRollout:
+        new = self.schedule.judged[-1].new if self.schedule.judged else ReleaseChanges()
+        state = self.get_state(self.schedule.plan)
+        return PlannedRollout(schema, migrations, state, new, self.schedule.is_backward)
 
     def _check(self, schema: TransitionalSchema) -> Steps:
         if self.schedule.planned or self.loader.get_unapplied():
@@ -143,7 +162,7 @@ class PreDeployPlanner(Planner):
             return []
         known, postponed, models = (
             self.loader.get_known(),
-            journal.get_awaiting(),
+            journal.get_postponed_by_deployed(),
             self.get_state().models,
         )
         altered = {
@@ -157,41 +176,53 @@ class PreDeployPlanner(Planner):
         owners = {
             row.owner
             for row in rows
-            if row.key.table in altered or row.owner not in known or self.withdraws(row.owner)
+            if row.key.table in altered
+            or row.owner not in known
+            or self.withdraws(row.owner)
         }
         return [row for row in rows if row.owner in owners]
 
     def _prepare(self, schema: TransitionalSchema) -> Steps:
         yield from online.drop_prebuilt(self.database, self.find_obsolete_prebuilt())
         if self.schedule.judged:
-            earlier = self._get_state_without_planned() if self.schedule.is_backward else None
+            earlier = (
+                self._get_state_without_planned() if self.schedule.is_backward else None
+            )
             rollout = self._get_rollout(schema, self.schedule.planned)
             yield from renames.add_shadow_columns(self.database, rollout, earlier)
-        if self.schedule.now and not self.schedule.is_backward:
-            # The data migrations that run now can omit the columns that are about to be dropped.
+        if self.schedule.plan and not self.schedule.is_backward:
+            # The data migrations that run now can omit the columns that are about to be
+            # dropped.
             yield from self._relax(schema)
 
     def _finish(self, schema: TransitionalSchema) -> Steps:
-        if self.schedule.is_backward and self.schedule.judged:  # A renamed field may be back.
-            rollout = self._get_rollout(schema, self.schedule.waiting)
+        # A renamed field may be back.
+        if self.schedule.is_backward and self.schedule.judged:
+            rollout = self._get_rollout(schema, self.schedule.postponed)
             yield from renames.add_shadow_columns(self.database, rollout)
         yield from self._relax(schema)
 
     def _relax(self, schema: TransitionalSchema) -> Steps:
         """Yield the steps after which both releases can write to all columns."""
         yield from relaxing.relax(self.database, schema, self._get_postponed())
-        # The old release keeps inserting such rows, so "--check" can't wait for the last one.
+        # The old release keeps inserting such rows, so "--check" can't wait for the
+        # last one.
         keys = schema.changed_keys
-        yield from temporary.fill_unique_fields(self.database, schema, keys, is_optional=True)
+        yield from temporary.fill_unique_fields(
+            self.database, schema, keys, is_optional=True
+        )
         yield from self.synchronizer.begin()
 
     def _get_postponed(self) -> list[Migration]:
         """Return the migrations that only one of the two releases has."""
-        if self.schedule.is_backward:  # They are in the order in which they are reverted.
-            return [*reversed(self.schedule.waiting), *self.loader.get_unapplied()]
-        return self.schedule.waiting
+        # They are in the order in which they are reverted.
+        if self.schedule.is_backward:
+            return [*reversed(self.schedule.postponed), *self.loader.get_unapplied()]
+        return self.schedule.postponed
 
-    def _precede_migration(self, migration: Migration, state: ProjectState) -> StepsToState:
+    def _precede_migration(
+        self, migration: Migration, state: ProjectState
+    ) -> StepsToState:
         """Give a default to each column of a large table that is about to become required."""
         backend = self.database.backend
         parts = find_early_defaults(migration, state) if backend.builds_online else {}
@@ -200,7 +231,9 @@ class PreDeployPlanner(Planner):
         schema = TransitionalSchema(self.database.journal, self._declared, {})
         schema.state = state
         for alteration in list(schema.compare(parts)):
-            yield from temporary.alter(self.database, schema, alteration, get_key(migration))
+            yield from temporary.alter(
+                self.database, schema, alteration, get_key(migration)
+            )
         return schema.state
 
     def _follow_migration(self, migration: Migration, state: ProjectState) -> Steps:

@@ -17,7 +17,9 @@ from syzygy.transitional.parts import PartKey, Parts, get_part, keep_relaxations
 from syzygy.transitional.schema import TransitionalSchema
 
 
-def relax(database: Database, schema: TransitionalSchema, postponed: Sequence[Migration]) -> Steps:
+def relax(
+    database: Database, schema: TransitionalSchema, postponed: Sequence[Migration]
+) -> Steps:
     """Yield the steps that make the temporary changes for these migrations, and update ``schema``.
 
     The temporary changes that exist already stay.
@@ -25,7 +27,9 @@ def relax(database: Database, schema: TransitionalSchema, postponed: Sequence[Mi
     relaxed_parts = changes.relax(postponed, schema.models, database.connection)
     for key, part in _add_current_relaxations(schema, relaxed_parts).items():
         for alteration in schema.compare({key: part}):
-            owner = _find_owner(database, postponed, schema.models, key, relaxed_parts[key])
+            owner = _find_owner(
+                database, postponed, schema.models, key, relaxed_parts[key]
+            )
             yield from temporary.alter(database, schema, alteration, owner)
 
 

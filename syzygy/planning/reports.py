@@ -22,7 +22,9 @@ def as_text(plan: Sequence[PlannedStep], *, shows_sql: bool) -> Iterator[str]:
     """Yield the lines of a plan."""
     width = len(str(len(plan)))
     for number, planned in enumerate(plan, start=1):
-        title = ": ".join(filter(None, [planned.step.migration, planned.step.description]))
+        title = ": ".join(
+            filter(None, [planned.step.migration, planned.step.description])
+        )
         yield f"  {number:{width}}. {title}"
         for line in _describe_step(planned, shows_sql=shows_sql):
             yield f"{'':{width + 6}}{line}"
@@ -83,7 +85,9 @@ def as_json(plan: Sequence[PlannedStep]) -> list[dict[str, Any]]:
     steps = []
     for planned in plan:
         step = planned.step
-        main_effect = planned.effects[0] if planned.effects else TableEffect("", None, False)
+        main_effect = (
+            planned.effects[0] if planned.effects else TableEffect("", None, False)
+        )
         steps.append(
             {
                 "migration": step.migration,

@@ -26,7 +26,8 @@ class StepKind(Enum):
     BACKFILL = "backfill"  # It updates rows, in batches that each have a transaction.
     HOLD = "hold"  # It records that the delay of a drop begins.
     CHECK = "check"  # It only reads.
-    JOURNAL = "journal"  # It creates or drops the tables in which migrations are recorded.
+    # It creates or drops the tables in which migrations are recorded.
+    JOURNAL = "journal"
 
 
 @dataclass(frozen=True)
@@ -51,11 +52,12 @@ class Source:
 class Step:
     """One unit of work. The executor calls ``run``.
 
-    ``owner`` is the migration that the step is for. ``statements`` is its SQL, and ``accesses`` has
-    what it does to tables by other means. With ``is_atomic`` it holds each lock until its end.
-    ``caveats`` says why the SQL may differ when it runs, and ``obstacle`` why it can't run online.
-    An ``is_optional`` step doesn't count for ``migrate --check``. With ``runs_python`` it calls
-    code of the project, which may take any time. ``allows_long_locks`` comes from its migration.
+    ``owner`` is the migration that the step is for. ``statements`` is its SQL, and
+    ``accesses`` has what it does to tables by other means. With ``is_atomic`` it holds
+    each lock until its end. ``caveats`` says why the SQL may differ when it runs, and
+    ``obstacle`` why it can't run online. An ``is_optional`` step doesn't count for
+    ``migrate --check``. With ``runs_python`` it calls code of the project, which may
+    take any time. ``allows_long_locks`` comes from its migration.
     """
 
     kind: StepKind
@@ -83,7 +85,9 @@ class Step:
     @property
     def is_pending_change(self) -> bool:
         """Whether the command has work to do as long as this step is in its plan."""
-        return self.kind not in {StepKind.CHECK, StepKind.JOURNAL} and not self.is_optional
+        return (
+            self.kind not in {StepKind.CHECK, StepKind.JOURNAL} and not self.is_optional
+        )
 
 
 @dataclass(frozen=True)
@@ -97,7 +101,8 @@ class Begin:
     """Tells the executor that all checks have passed, so that it records the rollout."""
 
 
-# If a step fails, the executor raises its error at the yield, where the planner can handle it.
+# If a step fails, the executor raises its error at the yield, where the planner can
+# handle it.
 Steps: TypeAlias = Generator[Step | Record | Begin, None, None]
 
 
@@ -105,10 +110,11 @@ Steps: TypeAlias = Generator[Step | Record | Begin, None, None]
 class Database:
     """The database that a plan is for.
 
-    In a preview no step runs, and ``forecast`` has what the earlier steps would have changed.
-    ``is_in_use`` is false for a new database, which no release uses yet, and ``is_test`` true for
-    that of a test run. ``accepts_long_locks`` is the option ``--allow-long-locks``, and
-    ``accepting_migrations`` are those with ``allow_long_locks = True``.
+    In a preview no step runs, and ``forecast`` has what the earlier steps would have
+    changed. ``is_in_use`` is false for a new database, which no release uses yet, and
+    ``is_test`` true for that of a test run. ``accepts_long_locks`` is the option
+    ``--allow-long-locks``, and ``accepting_migrations`` are those with
+    ``allow_long_locks = True``.
     """
 
     journal: Journal
@@ -126,7 +132,9 @@ class Database:
 
     def read_schema(self, models: ProjectState) -> TransitionalSchema:
         """Return the schema of the database, whose applied migrations declare these models."""
-        return TransitionalSchema(self.journal, models, self.forecast.defaults).read_journal()
+        return TransitionalSchema(
+            self.journal, models, self.forecast.defaults
+        ).read_journal()
 
     def is_large(self, table: str) -> bool:
         """Return whether a table is too large to lock while the server reads all of it."""
@@ -135,7 +143,9 @@ class Database:
     def exceeds_lock_limit(self, table: str) -> bool:
         """Return whether a table is larger than ``MIGRATION_LONG_LOCK_LIMIT``."""
         name = self.forecast.get_current_name(table)
-        return self.is_large(table) and is_above_lock_limit(self.backend.read_size(name))
+        return self.is_large(table) and is_above_lock_limit(
+            self.backend.read_size(name)
+        )
 
     def is_guarded(self, table: str, *, allows_long_locks: bool) -> bool:
         """Return whether the server is told to refuse a statement that takes a long lock.
@@ -144,11 +154,17 @@ class Database:
         """
         if allows_long_locks or self.accepts_long_locks or not self.is_in_use:
             return False
-        is_enabled = self.backend.enforces_online_ddl and conf.get("MIGRATION_ONLINE_DDL")
+        is_enabled = self.backend.enforces_online_ddl and conf.get(
+            "MIGRATION_ONLINE_DDL"
+        )
         return is_enabled and self.exceeds_lock_limit(table)
 
     def make_sql_step(
-        self, description: str, statements: Sequence[str], owner: MigrationKey | None, table: str
+        self,
+        description: str,
+        statements: Sequence[str],
+        owner: MigrationKey | None,
+        table: str,
     ) -> Step:
         """Return a step that runs DDL in one transaction, and retries after a lock timeout."""
         run = partial(self.backend.execute_all, statements)
@@ -172,12 +188,18 @@ def is_above_lock_limit(size: TableSize | None) -> bool:
 
 
 def make_backfill_step(
-    description: str, run: Callable[[], object], owner: MigrationKey | None, table: str, sql: str
+    description: str,
+    run: Callable[[], object],
+    owner: MigrationKey | None,
+    table: str,
+    sql: str,
 ) -> Step:
     """Return a step that updates rows in batches. ``sql`` omits the range of keys of a batch."""
     statement = Statement(sql, parts={"table": table})
     accesses = [Access(table, ROW_LOCKS, Work.SCAN)]
-    return Step(StepKind.BACKFILL, description, run, owner, table, [statement], accesses)
+    return Step(
+        StepKind.BACKFILL, description, run, owner, table, [statement], accesses
+    )
 
 
 def make_check_step(

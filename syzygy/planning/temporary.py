@@ -33,12 +33,19 @@ from syzygy.transitional.schema import TransitionalSchema
 # An operation that alters the transitional schema, with the label of its app.
 Alter = tuple[str, Operation]
 
-# The descriptions of the step that creates a temporary change, and of the step that removes it.
+# The descriptions of the step that creates a temporary change, and of the step that
+# removes it.
 _DESCRIPTIONS = {
-    Kind.TEMPORARY_DEFAULT: ("give {} a temporary default", "drop the temporary default of {}"),
+    Kind.TEMPORARY_DEFAULT: (
+        "give {} a temporary default",
+        "drop the temporary default of {}",
+    ),
     Kind.DROPPED_NOT_NULL: ("allow NULL in {}", "restore NOT NULL on {}"),
     Kind.DROPPED_UNIQUE: ("allow duplicates in {}", "restore UNIQUE on {}"),
-    Kind.DROPPED_FOREIGN_KEY: ("drop the foreign key of {}", "restore the foreign key of {}"),
+    Kind.DROPPED_FOREIGN_KEY: (
+        "drop the foreign key of {}",
+        "restore the foreign key of {}",
+    ),
     Kind.DROPPED_CONSTRAINT: ("drop the constraint {}", "restore the constraint {}"),
     Kind.DROPPED_UNIQUE_TOGETHER: ("allow duplicates in {}", "restore UNIQUE on {}"),
     Kind.WIDENED_COLUMN: ("widen {}", "restore the type of {}"),
@@ -67,7 +74,14 @@ def alter(  # noqa: PLR0913 - the last two are optional
     after = find_differences(schema.models, state)
     description = description or _describe(before, after) or operation.describe()
     yield from Alteration(
-        database, description, migration, schema.state, owner, before, after, only_ends_changes
+        database,
+        description,
+        migration,
+        schema.state,
+        owner,
+        before,
+        after,
+        only_ends_changes,
     ).steps()
     schema.state = state
 
@@ -94,7 +108,8 @@ def restore(
         failed = yield from attempt(part)
         rejected += failed
         if failed and isinstance(key[2], str) and not part.many_to_many:
-            # Restore the field except for NOT NULL. If that also fails, restore only its default.
+            # Restore the field except for NOT NULL. If that also fails, restore only
+            # its default.
             current = find_field(schema.state, *key)
             failed_with_null = yield from attempt(change(part, null=current.null))
             if failed_with_null:
@@ -115,15 +130,20 @@ def _try_part(
     for alteration in schema.compare({key: part}):
         kinds = {row.key.kind for changed, row in schema.changes if changed == key}
         if kinds != {Kind.TEMPORARY_DEFAULT}:
-            database.forecast.add_caveat("constraints that existing rows violate are not restored")
+            database.forecast.add_caveat(
+                "constraints that existing rows violate are not restored"
+            )
         try:
             yield from _check_rounding(database, schema, alteration, owner)
-            yield from alter(database, schema, alteration, owner, only_ends_changes=True)
+            yield from alter(
+                database, schema, alteration, owner, only_ends_changes=True
+            )
         except DatabaseError as error:
             if not is_caused_by_rows(error):
                 raise
             rejected.append(alteration)
-            if not database.connection.features.can_rollback_ddl:  # Some statements have run.
+            # Some statements have run.
+            if not database.connection.features.can_rollback_ddl:
                 database.forecast.defaults.clear()
                 current = database.read_schema(schema.models)
                 yield Record(current.settle_journal)
@@ -132,7 +152,10 @@ def _try_part(
 
 
 def _check_rounding(
-    database: Database, schema: TransitionalSchema, alteration: Alter, owner: MigrationKey | None
+    database: Database,
+    schema: TransitionalSchema,
+    alteration: Alter,
+    owner: MigrationKey | None,
 ) -> Iterator[Step]:
     """Yield a step that fails if a column has values which the server would round silently."""
     app_label, operation = alteration
@@ -157,7 +180,11 @@ def _check_rounding(
 
 
 def fill_unique_fields(
-    database: Database, schema: TransitionalSchema, keys: Iterable[PartKey], *, is_optional: bool
+    database: Database,
+    schema: TransitionalSchema,
+    keys: Iterable[PartKey],
+    *,
+    is_optional: bool,
 ) -> Steps:
     """Yield the steps that give each row a distinct value in these fields, if they need one."""
     owners = {key: row.owner for key, row in schema.changes}
@@ -165,7 +192,9 @@ def fill_unique_fields(
         field = find_field(schema.models, *key)
         if field and has_own_values(field):
             model = schema.state.apps.get_model(*key[:2])
-            for step in fill_unique_field(database, model, key[2], field, owners.get(key)):
+            for step in fill_unique_field(
+                database, model, key[2], field, owners.get(key)
+            ):
                 yield replace(step, is_optional=is_optional)
 
 

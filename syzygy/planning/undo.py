@@ -50,8 +50,15 @@ class Undo:
 
     def is_withdrawn(self, key: Key) -> bool:
         """Return whether the rollouts of a migration are only pre-deployed, or being undone."""
-        statuses = {rollout.status for rollout in self.rollouts if key in rollout.migrations}
-        return statuses <= {Status.EXPANDING, Status.EXPANDED, Status.UNDOING, Status.UNDONE}
+        statuses = {
+            rollout.status for rollout in self.rollouts if key in rollout.migrations
+        }
+        return statuses <= {
+            Status.EXPANDING,
+            Status.EXPANDED,
+            Status.UNDOING,
+            Status.UNDONE,
+        }
 
     def describe(self) -> str:
         """Name the rollouts, such as "rollout 7" or "rollouts 7, 8"."""
@@ -64,8 +71,9 @@ class Undo:
 def select_rollouts(journal: Journal, argument: str) -> Undo:
     """Return the rollouts that an argument of ``--undo`` names.
 
-    That is the last rollout, even if it is undone already, or all from an id or a time on. Raises
-    ``CommandError`` for an unknown id, and for a time that is malformed or in the future.
+    That is the last rollout, even if it is undone already, or all from an id or a time
+    on. Raises ``CommandError`` for an unknown id, and for a time that is malformed or
+    in the future.
     """
     if argument == LAST:
         last = journal.get_last()
@@ -76,13 +84,16 @@ def select_rollouts(journal: Journal, argument: str) -> Undo:
     if not rollouts or rollouts[0].id != int(argument):
         last = journal.get_last()
         known = f"The last one is {last.id}." if last else "None is on record."
-        raise CommandError(f"This database has no rollout {argument}. {known}", returncode=2)
+        raise CommandError(
+            f"This database has no rollout {argument}. {known}", returncode=2
+        )
     return Undo(argument, rollouts)
 
 
 def _read_time(text: str) -> datetime:
     try:
-        time = datetime.fromisoformat(text).astimezone()  # Django sets the zone of the process.
+        # Django sets the zone of the process.
+        time = datetime.fromisoformat(text).astimezone()
     except ValueError as error:
         raise CommandError(
             f'--undo "{text}" isn\'t a time such as "2026-12-23 18:00", or the id of a rollout.',
@@ -92,15 +103,18 @@ def _read_time(text: str) -> datetime:
         time = time.replace(tzinfo=None)
     if time > timezone.now():
         current_time = format_time(timezone.now())
-        raise CommandError(f'--undo "{text}" is in the future: it is {current_time}.', returncode=2)
+        raise CommandError(
+            f'--undo "{text}" is in the future: it is {current_time}.', returncode=2
+        )
     return time
 
 
 def plan_undo(undo: Undo, loader: MigrationLoader, full_plan: Plan) -> Plan:
     """Return the plan that reverts these rollouts. ``full_plan`` lists all migrations.
 
-    Raises ``CommandError`` if that would also revert a migration of an earlier rollout, or if this
-    release is missing a migration of a rollout that is complete, and whose undo hasn't begun.
+    Raises ``CommandError`` if that would also revert a migration of an earlier rollout,
+    or if this release is missing a migration of a rollout that is complete, and whose
+    undo hasn't begun.
     """
     nodes: dict[Any, Any] = loader.graph.nodes
     entries = undo.entries
@@ -135,7 +149,9 @@ def plan_undo(undo: Undo, loader: MigrationLoader, full_plan: Plan) -> Plan:
     ]
 
 
-def _find_replacement(key: Key, entries: dict[Key, Entry], loader: MigrationLoader) -> Key | None:
+def _find_replacement(
+    key: Key, entries: dict[Key, Entry], loader: MigrationLoader
+) -> Key | None:
     """Return the squashed migration that has replaced one since its rollout, if there is one."""
     for squashed_key, squashed in loader.replacements.items():
         if key not in squashed.replaces:
@@ -188,7 +204,8 @@ def _find_newer_migrations(
     records: dict[Key, Any] = MigrationRecorder(connection).applied_migrations()
     known = loader.graph.nodes.keys() | loader.disk_migrations.keys()
     in_applied_order = sorted(records, key=lambda key: records[key].pk)
-    last_names = dict(in_applied_order)  # A later migration of an app replaces an earlier one.
+    # A later migration of an app replaces an earlier one.
+    last_names = dict(in_applied_order)
     return {
         app_label: f"{app_label}.{name}"
         for app_label, name in last_names.items()
@@ -206,10 +223,13 @@ def _find_column_problem(
     declared = {field.column for field in model._meta.local_concrete_fields}
     if dropped := declared - columns.keys():
         return f"the column {min(dropped)} was dropped"
-    if has_shadow_columns:  # Sync triggers compute a renamed column from its shadow column.
+    # Sync triggers compute a renamed column from its shadow column.
+    if has_shadow_columns:
         return None
     required = {
-        name for name, column in columns.items() if not column.null_ok and column.default is None
+        name
+        for name, column in columns.items()
+        if not column.null_ok and column.default is None
     }
     if omitted := required - declared:
         return f"the column {min(omitted)} is required"

@@ -1,8 +1,8 @@
 """The step that waits until no client relies on the columns and defaults that ``migrate`` drops.
 
-The servers count the queries of all their clients: PostgreSQL in pg_stat_statements, MySQL and
-MariaDB in the Performance Schema. A query is in use if its count grows between two readings. Each
-replica has statistics of its own.
+The servers count the queries of all their clients: PostgreSQL in pg_stat_statements,
+MySQL and MariaDB in the Performance Schema. A query is in use if its count grows
+between two readings. Each replica has statistics of its own.
 """
 
 import re
@@ -36,7 +36,8 @@ POLL_SECONDS = 0.5
 EXCERPT_LENGTH = 200
 _TEN_YEARS = 10 * 365 * 86_400  # In seconds: since the server began to count.
 
-Name: TypeAlias = tuple[str, str]  # A table and a column. For the whole table, the column is "".
+# A table and a column. For the whole table, the column is "".
+Name: TypeAlias = tuple[str, str]
 Names: TypeAlias = set[Name]
 
 
@@ -47,11 +48,14 @@ class Losses(NamedTuple):
     defaults: Names
 
 
-def find_losses(schema: TransitionalSchema, parts: Parts, after: ProjectState) -> Losses:
+def find_losses(
+    schema: TransitionalSchema, parts: Parts, after: ProjectState
+) -> Losses:
     """Return what clients lose when the models become as in ``after``.
 
-    ``parts`` has the columns that become as strict as they are declared. A column that no longer
-    allows NULL also loses its default. This changes ``schema``, so pass a copy.
+    ``parts`` has the columns that become as strict as they are declared. A column that
+    no longer allows NULL also loses its default. This changes ``schema``, so pass a
+    copy.
     """
     columns_before = _find_columns(schema.state)
     required_before = _find_required_columns(schema.state)
@@ -63,7 +67,9 @@ def find_losses(schema: TransitionalSchema, parts: Parts, after: ProjectState) -
         (table, column if table in tables_after else "")
         for table, column in columns_before.keys() - columns_after.keys()
     }
-    return Losses(dropped, newly_required & columns_before.keys() & columns_after.keys())
+    return Losses(
+        dropped, newly_required & columns_before.keys() & columns_after.keys()
+    )
 
 
 def _find_columns(state: ProjectState) -> dict[Name, Field]:
@@ -84,7 +90,11 @@ def find_names(state: ProjectState) -> Names:
 def _find_required_columns(state: ProjectState) -> Names:
     """Return the columns that an INSERT can't omit."""
     columns = _find_columns(state)
-    return {name for name, field in columns.items() if not (field.null or field.has_db_default())}
+    return {
+        name
+        for name, field in columns.items()
+        if not (field.null or field.has_db_default())
+    }
 
 
 def find_used_names(query: str, names: Iterable[Name]) -> Names:
@@ -110,7 +120,8 @@ class Use(NamedTuple):
 def read_uses(backend: Backend, name: Name) -> list[Use]:
     """Return each query that has used a name, on the primary and on its replicas.
 
-    The list is empty if the servers keep no statistics, or if this user may not read them.
+    The list is empty if the servers keep no statistics, or if this user may not read
+    them.
     """
     table, column = name
 
@@ -130,14 +141,19 @@ def read_uses(backend: Backend, name: Name) -> list[Use]:
     for alias, calls_by_query in readings.items():
         for query, calls in calls_by_query.items():
             parsed = parse_query(query)
-            if parsed.uses(*name) and not parsed.reads_all_columns:  # That is "migrate" itself.
+            # That is "migrate" itself.
+            if parsed.uses(*name) and not parsed.reads_all_columns:
                 identity = f"{alias} {query}".encode()
                 digest = sha256(identity).hexdigest()[:12]
-                uses.append(Use(digest, int(calls), _get_excerpt(query, column or table)))
+                uses.append(
+                    Use(digest, int(calls), _get_excerpt(query, column or table))
+                )
     return uses
 
 
-def wait_until_unused(database: Database, dropped: Names, defaults: Names, limit: float) -> Steps:
+def wait_until_unused(
+    database: Database, dropped: Names, defaults: Names, limit: float
+) -> Steps:
     """Yield the step that waits until no client relies on these, if a server keeps statistics.
 
     The step raises ``CommandError`` if a client still does after ``limit`` seconds.
@@ -180,7 +196,9 @@ class _Watcher:
         except DatabaseError as error:
             if get_code(error) not in ACCESS_DENIED:
                 raise
-            say(f"Not waiting for running queries, as they can't be read: {get_reason(error)}")
+            say(
+                f"Not waiting for running queries, as they can't be read: {get_reason(error)}"
+            )
         return self.reads_primary or bool(self._read_replicas())
 
     def wait(self, limit: float) -> None:
@@ -223,7 +241,11 @@ class _Watcher:
 
     def _read(self, backend: Backend, replica: str = "") -> _Reading | None:
         calls = backend.read_query_statistics(self.pattern, QUIET_SECONDS)
-        return None if calls is None else _Reading(replica, backend.read_server_id(), calls)
+        return (
+            None
+            if calls is None
+            else _Reading(replica, backend.read_server_id(), calls)
+        )
 
     def _read_replicas(self) -> list[_Reading]:
         readings = []
@@ -236,13 +258,18 @@ class _Watcher:
                 readings.append(reading)
                 continue
             self.replicas.remove(alias)
-            # Don't warn if the primary has no statistics either: the project doesn't use them.
+            # Don't warn if the primary has no statistics either: the project doesn't
+            # use them.
             if self.reads_primary:
-                say(f'WARNING: The replica "{alias}" keeps no query statistics, so it is ignored.')
+                say(
+                    f'WARNING: The replica "{alias}" keeps no query statistics, so it is ignored.'
+                )
         return readings
 
     def _get_listed_queries(self) -> list[str]:
-        return [query for reading in self.last_readings.values() for query in reading.calls]
+        return [
+            query for reading in self.last_readings.values() for query in reading.calls
+        ]
 
     def _is_known_to_be_quiet(self) -> bool:
         """Return whether the statistics themselves tell that no recent query needs the losses."""

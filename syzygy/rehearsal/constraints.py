@@ -50,4 +50,7 @@ def get_literals(constraint: BaseConstraint) -> Iterator[object]:
 
 def is_constrained(model: type[Model], field_name: str) -> bool:
     """Return whether any constraint of a model refers to a field."""
-    return any(field_name in get_field_names(constraint) for constraint in get_constraints(model))
+    return any(
+        field_name in get_field_names(constraint)
+        for constraint in get_constraints(model)
+    )

@@ -46,9 +46,9 @@ class _ModelConstraint(NamedTuple):
 class RowFactory:
     """Inserts rows of any model, along with the rows that their foreign keys refer to.
 
-    If a row violates a constraint, the factory tries other values at random: the literals in the
-    constraints, and values next to them. Where that isn't enough, a project can supply values with
-    ``register_values()``.
+    If a row violates a constraint, the factory tries other values at random: the
+    literals in the constraints, and values next to them. Where that isn't enough, a
+    project can supply values with ``register_values()``.
     """
 
     def __init__(self, alias: str) -> None:
@@ -68,9 +68,10 @@ class RowFactory:
     ) -> Model:
         """Insert a row, and return it.
 
-        With ``full``, optional fields get values as well. Rows with the same ``number`` differ only
-        in fields that a constraint refers to. The row also satisfies the constraints of
-        ``other_model``, which is the other release's model of the same table.
+        With ``full``, optional fields get values as well. Rows with the same ``number``
+        differ only in fields that a constraint refers to. The row also satisfies the
+        constraints of ``other_model``, which is the other release's model of the same
+        table.
 
         Raises ``CannotMakeRow`` if no valid row is found.
         """
@@ -90,7 +91,9 @@ class RowFactory:
     def _build(self, kind: _RowKind, number: int) -> Model:
         """Return an unsaved row with a first value for each field."""
         # This ends the recursion if required foreign keys form a cycle.
-        self._obstacles[kind] = f"the first row of {kind.model._meta.label} would need another one"
+        self._obstacles[kind] = (
+            f"the first row of {kind.model._meta.label} would need another one"
+        )
         values = {}
         try:
             for field in get_written_fields(kind.model):
@@ -111,7 +114,8 @@ class RowFactory:
         """Return a value for a foreign key, and insert the row that it refers to if necessary."""
         related_model = field.remote_field.model
         if not router.allow_migrate_model(self.alias, related_model):
-            return value_for(field.target_field, number)  # The row is in another database.
+            # The row is in another database.
+            return value_for(field.target_field, number)
         related_row = None
         if not is_constrained(field.model, field.name):
             related_row = related_model._base_manager.using(self.alias).first()
@@ -129,7 +133,9 @@ class RowFactory:
             if violated is None:
                 return
             names = get_field_names(violated)
-            fields = [field for field in get_written_fields(model) if field.name in names]
+            fields = [
+                field for field in get_written_fields(model) if field.name in names
+            ]
             if not fields:
                 raise _unsatisfiable(violated, f"{model._meta.label}.<field>")
             if attempt == MAX_ATTEMPTS:
@@ -161,18 +167,25 @@ class RowFactory:
                 return constraint
         return None
 
-    def _satisfies(self, row: Model, model: type[Model], constraint: BaseConstraint) -> bool:
+    def _satisfies(
+        self, row: Model, model: type[Model], constraint: BaseConstraint
+    ) -> bool:
         # The other release's model may have fields that the row doesn't have.
         unknown_fields = {
-            field.name for field in model._meta.concrete_fields if not hasattr(row, field.attname)
+            field.name
+            for field in model._meta.concrete_fields
+            if not hasattr(row, field.attname)
         }
         try:
             with transaction.atomic(using=self.alias):
-                constraint.validate(model, row, exclude=unknown_fields, using=self.alias)
+                constraint.validate(
+                    model, row, exclude=unknown_fields, using=self.alias
+                )
         except ValidationError:
             return False
         except (DatabaseError, FieldError):
-            # Django can't evaluate this constraint for an unsaved row. The INSERT will check it.
+            # Django can't evaluate this constraint for an unsaved row. The INSERT will
+            # check it.
             return True
         return True
 
@@ -192,7 +205,8 @@ def _needs_value(field: Field) -> bool:
     if field.null:
         return False
     if field.is_relation:
-        return True  # Its default may refer to a row that the scratch database doesn't have.
+        # Its default may refer to a row that the scratch database doesn't have.
+        return True
     return not field.has_default() and not field.has_db_default()
 
 

@@ -16,15 +16,17 @@ from syzygy.backends import get_backend
 def scratch_database(alias: str) -> Iterator[None]:
     """Point an alias at a new, empty database on the same server, and drop it at the end.
 
-    Django's code for test databases creates and drops it. Inside the block, any attempt to use a
-    configured database fails. Raises ``CommandError`` if the database can't be created.
+    Django's code for test databases creates and drops it. Inside the block, any attempt
+    to use a configured database fails. Raises ``CommandError`` if the database can't be
+    created.
     """
     name_template = get_backend(connections[alias]).scratch_database
     name = name_template.format(secrets.token_hex(5))
     settings_dict = connections.settings[alias].copy()
     settings_dict["NAME"] = name
     settings_dict["TEST"] = {**settings_dict["TEST"], "NAME": name}
-    # Django shares one pool for each alias, whose connections lead to the configured database.
+    # Django shares one pool for each alias, whose connections lead to the configured
+    # database.
     settings_dict["OPTIONS"] = settings_dict["OPTIONS"].copy()
     settings_dict["OPTIONS"].pop("pool", None)
 
@@ -55,4 +57,6 @@ def _create_database(connection: BaseDatabaseWrapper) -> None:
             "Can't create a scratch database. Check that the database user may create databases."
         ) from error
     if "django_migrations" in connection.introspection.table_names():
-        raise CommandError("The scratch database isn't empty. Check ENGINE, OPTIONS and TEST.")
+        raise CommandError(
+            "The scratch database isn't empty. Check ENGINE, OPTIONS and TEST."
+        )

@@ -29,9 +29,10 @@ class CannotMakeRow(ValueError):
 def register_values(key: str | type[Field]) -> Callable[[ValueMaker], ValueMaker]:
     """Register a function that generates valid values of a field for ``rehearse``.
 
-    ``key`` is the label of a field, such as ``"shop.Book.isbn"``, or a field class. A label takes
-    precedence over a class, and a subclass over its base class. The function receives the field and
-    a positive integer, and must return a different value for each integer.
+    ``key`` is the label of a field, such as ``"shop.Book.isbn"``, or a field class. A
+    label takes precedence over a class, and a subclass over its base class. The
+    function receives the field and a positive integer, and must return a different
+    value for each integer.
     """
     if isinstance(key, str):
         key = key.lower()
@@ -46,8 +47,8 @@ def register_values(key: str | type[Field]) -> Callable[[ValueMaker], ValueMaker
 def value_for(field: Field, number: int) -> object:
     """Return a valid value of a field. Different numbers give different values where possible.
 
-    A negative number gives a negative value if the field accepts one. Raises ``CannotMakeRow`` if
-    the type of the field is unknown.
+    A negative number gives a negative value if the field accepts one. Raises
+    ``CannotMakeRow`` if the type of the field is unknown.
     """
     label = _get_label(field)
     if label.lower() in _MAKERS:
@@ -93,7 +94,8 @@ def _make_decimal(field: DecimalField, number: int) -> Decimal:
 def _make_datetime(field: DateField, number: int) -> dt.datetime:
     timezone = dt.UTC if settings.USE_TZ else None
     if field.auto_now or field.auto_now_add:
-        # Django saves the current time instead, and a constraint may compare other fields with it.
+        # Django saves the current time instead, and a constraint may compare other
+        # fields with it.
         start = dt.datetime.now(timezone)
     else:
         start = dt.datetime(2001, 1, 1, tzinfo=timezone)
@@ -124,14 +126,16 @@ def _make_array(field: "ArrayField", number: int) -> list[object]:
 
 
 def _make_range(field: "RangeField[Any]", number: int) -> object:
-    base_field = cast("Field", field.base_field)  # RangeField.__init__() instantiates the class.
+    # RangeField.__init__() instantiates the class.
+    base_field = cast("Field", field.base_field)
     lower = value_for(base_field, 10 * number)
     upper = value_for(base_field, 10 * number + 5)
     return field.range_type(lower, upper, "[)")
 
 
-# A key is a lowercase field label, a field class, or the name of a class. Django's fields are
-# listed by name, because those for PostgreSQL can't be imported without its driver.
+# A key is a lowercase field label, a field class, or the name of a class. Django's
+# fields are listed by name, because those for PostgreSQL can't be imported without its
+# driver.
 _MAKERS: dict[str | type, ValueMaker] = {
     "ArrayField": _make_array,
     "BinaryField": lambda field, number: str(number).encode(),

@@ -1,7 +1,7 @@
 """Updates rows in batches, so that no client has to wait long for a row lock.
 
-Each batch has its own transaction. After an interruption, call the same function again: it
-continues with the remaining rows.
+Each batch has its own transaction. After an interruption, call the same function again:
+it continues with the remaining rows.
 """
 
 import time
@@ -32,10 +32,12 @@ from syzygy.rows.verification import format_key, require_visible_rows
 
 Rows: TypeAlias = "QuerySet[Any]"
 
-# The seconds that a batch should take. A client may have to wait that long for one of its rows.
+# The seconds that a batch should take. A client may have to wait that long for one of
+# its rows.
 BATCH_SECONDS = 0.1
 SMALLEST_BATCH = 100
-# The most by which a batch exceeds the previous one, which may have been quick only by chance.
+# The most by which a batch exceeds the previous one, which may have been quick only by
+# chance.
 GROWTH = 1.2
 # The most rows that one query searches for the next batch, so that no query is slow.
 STRETCH = 50_000
@@ -87,9 +89,10 @@ def fill(
 ) -> None:
     """Call ``change`` with each batch of ``rows``, in the order of their primary keys.
 
-    A batch has as many rows as change in ``BATCH_SECONDS``. ``smallest`` is its minimum size; 0
-    means ``SMALLEST_BATCH``. If a client has locked one of its rows, the batch is rolled back and
-    retried. ``on_commit`` is called with the number of rows in each batch.
+    A batch has as many rows as change in ``BATCH_SECONDS``. ``smallest`` is its minimum
+    size; 0 means ``SMALLEST_BATCH``. If a client has locked one of its rows, the batch
+    is rolled back and retried. ``on_commit`` is called with the number of rows in each
+    batch.
 
     Raises ``CommandError`` with the first row that the database rejects.
     """
@@ -103,7 +106,8 @@ def fill(
     table = rows.model._meta.db_table.strip('"`')
     minimum = smallest or SMALLEST_BATCH
     size = _BatchSize(minimum, minimum)
-    # The end is fixed now. Otherwise the loop might never catch up with a release that inserts.
+    # The end is fixed now. Otherwise the loop might never catch up with a release that
+    # inserts.
     last_key = _get_keys(all_rows).last()
     position = None  # All rows up to this key are done.
     stretch_end = None  # The search for the next batch stops at this key.
@@ -133,7 +137,9 @@ def fill(
                 raise
             if len(keys) == 1:
                 key = format_key(keys[0])
-                raise CommandError(f"Row {key} of {table} can't be changed: {error}") from error
+                raise CommandError(
+                    f"Row {key} of {table} can't be changed: {error}"
+                ) from error
             size.bisect(len(keys))
             continue
         on_commit(len(keys))
@@ -145,13 +151,16 @@ def fill(
 def _find_stretch_end(all_rows: Rows, position: object, last_key: object) -> object:
     """Return the key that is ``STRETCH`` rows after ``position``, but at most ``last_key``.
 
-    ``all_rows`` has no other conditions, so the query reads only the index of the primary key.
+    ``all_rows`` has no other conditions, so the query reads only the index of the
+    primary key.
     """
     keys = _get_keys(_between(all_rows, position, last_key))
     return next(iter(keys[STRETCH - 1 : STRETCH]), last_key)
 
 
-def _describe_progress(table: str, done: int, total: int, elapsed: float, pause: float) -> str:
+def _describe_progress(
+    table: str, done: int, total: int, elapsed: float, pause: float
+) -> str:
     text = f"{table}: {done:,} of {total:,} rows"
     if done:
         remaining_seconds = elapsed * max(0, total / done - 1)
@@ -164,14 +173,18 @@ def _describe_progress(table: str, done: int, total: int, elapsed: float, pause:
 def backfill(rows: Rows, name: str, value: object, within: KeyRange = ALL_KEYS) -> None:
     """Set the field ``name`` to a constant or an expression, in batches.
 
-    Raises ``CommandError`` if the session can't see all rows, or if a row stays as it was.
+    Raises ``CommandError`` if the session can't see all rows, or if a row stays as it
+    was.
     """
     _require_visible_rows(rows, name)
     fill(rows, partial(_set_value, name=name, value=value), within=within)
 
 
 def backfill_each(
-    rows: Rows, name: str, compute: Callable[[Model], object], within: KeyRange = ALL_KEYS
+    rows: Rows,
+    name: str,
+    compute: Callable[[Model], object],
+    within: KeyRange = ALL_KEYS,
 ) -> None:
     """Set the field ``name`` to what ``compute`` returns for each row, as :func:`backfill` does."""
     _require_visible_rows(rows, name)
@@ -183,7 +196,9 @@ def fill_defaults(
 ) -> None:
     """Replace each NULL in the model's field ``name`` with a new default value of ``field``."""
     if Operation().allow_migrate_model(connection.alias, model):
-        rows = model._base_manager.using(connection.alias).filter(**{f"{name}__isnull": True})
+        rows = model._base_manager.using(connection.alias).filter(
+            **{f"{name}__isnull": True}
+        )
         backfill_each(rows, name, lambda row: field.get_default())
 
 
@@ -207,7 +222,9 @@ def _find_timestamps(batch: Rows, model: Any, assigned: Collection[str]) -> list
 
     The server leaves such a column alone if the UPDATE assigns it to itself.
     """
-    columns = get_backend(connections[batch.db]).find_automatic_timestamps(model._meta.db_table)
+    columns = get_backend(connections[batch.db]).find_automatic_timestamps(
+        model._meta.db_table
+    )
     if not columns:
         return []
     assigned_columns = {model._meta.get_field(name).column for name in assigned}
@@ -225,15 +242,19 @@ def _lock(batch: Rows, *parents: str) -> Rows:
     """Lock rows as an UPDATE does. On PostgreSQL, rows that refer to them can still be inserted."""
     features = connections[batch.db].features
     tables = ("self", *parents) if features.has_select_for_update_of else ()
-    return batch.select_for_update(no_key=features.has_select_for_no_key_update, of=tables)
+    return batch.select_for_update(
+        no_key=features.has_select_for_no_key_update, of=tables
+    )
 
 
 def _set_value(batch: Rows, name: str, value: Any) -> None:
     locked = _lock(batch)
-    # The field comes first, as Django can't lock rows whose first column is a composite key.
+    # The field comes first, as Django can't lock rows whose first column is a composite
+    # key.
     if hasattr(value, "resolve_expression"):
         expression = ExpressionWrapper(value, output_field=Field())
-        # The UPDATE evaluates Random() again, so its result is unknown and can't be verified.
+        # The UPDATE evaluates Random() again, so its result is unknown and can't be
+        # verified.
         is_random = any(isinstance(part, Random) for part in expression.flatten())
         assignments = [
             _Assignment(key, old_value, old_value if is_random else new_value)
@@ -241,15 +262,19 @@ def _set_value(batch: Rows, name: str, value: Any) -> None:
         ]
     else:
         assignments = [
-            _Assignment(key, old_value, value) for old_value, key in locked.values_list(name, "pk")
+            _Assignment(key, old_value, value)
+            for old_value, key in locked.values_list(name, "pk")
         ]
     changed = update(batch, {name: value})
     _require_changed(batch, name, changed, assignments)
 
 
-def _set_computed_values(batch: Rows, name: str, compute: Callable[[Model], object]) -> None:
+def _set_computed_values(
+    batch: Rows, name: str, compute: Callable[[Model], object]
+) -> None:
     field = batch.model._meta.get_field(name)
-    # The rows are locked, so that no write of a release is lost between reading and updating.
+    # The rows are locked, so that no write of a release is lost between reading and
+    # updating.
     links = batch.model._meta.get_path_to_parent(field.model)
     parent = "__".join(link.join_field.name for link in links)
     rows = list(_lock(batch, parent) if parent else _lock(batch))
@@ -261,8 +286,11 @@ def _set_computed_values(batch: Rows, name: str, compute: Callable[[Model], obje
         attribute = field.name if isinstance(value, Model) else field.attname
         setattr(row, attribute, value)
         if row is rows[0]:
-            # Fetch the relations that the function has followed for all other rows at once.
-            models.prefetch_related_objects(rows[1:], *internals.get_fetched_relations(row))
+            # Fetch the relations that the function has followed for all other rows at
+            # once.
+            models.prefetch_related_objects(
+                rows[1:], *internals.get_fetched_relations(row)
+            )
     changed = _save_field(batch, name, rows)
     assignments = [
         _Assignment(row.pk, old_value, getattr(row, field.attname))
@@ -294,7 +322,9 @@ def _save_field(batch: Rows, name: str, rows: Sequence[Model]) -> int:
     key_columns = [quote(key.column) for key in options.pk_fields]
     where = " AND ".join(f"{column} = %s" for column in key_columns)
     with connection.cursor() as cursor:
-        cursor.executemany(f"UPDATE {table} SET {', '.join(clauses)} WHERE {where}", params)
+        cursor.executemany(
+            f"UPDATE {table} SET {', '.join(clauses)} WHERE {where}", params
+        )
         return int(cursor.rowcount)
 
 
@@ -364,7 +394,9 @@ def fill_table(
     change = f"UPDATE {backend.quote(table)} SET {values} WHERE ".replace("%", "%%")
 
     def update_batch(batch: Rows) -> None:
-        condition, params = batch.query.get_compiler(batch.db).compile(batch.query.where)
+        condition, params = batch.query.get_compiler(batch.db).compile(
+            batch.query.where
+        )
         backend.execute(change + condition, *params)
 
     rows = model._base_manager.using(connection.alias)
@@ -402,4 +434,6 @@ def _get_keys(rows: Rows) -> QuerySet[Any, Any]:
 def _between(rows: Rows, after: object, end: object) -> Rows:
     """Return those of the rows that come after one key, up to another; ``None`` is no limit."""
     limits = {"pk__gt": after, "pk__lte": end}
-    return rows.filter(**{limit: key for limit, key in limits.items() if key is not None})
+    return rows.filter(
+        **{limit: key for limit, key in limits.items() if key is not None}
+    )

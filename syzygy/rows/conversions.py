@@ -1,8 +1,8 @@
 """Two sets of columns in one table, of which each is computed from the other.
 
-The old release knows one side of a conversion, the new release the other. Sync triggers compute
-whichever side a release doesn't write, from Django's expressions. A renamed column and its shadow
-column are the simplest case.
+The old release knows one side of a conversion, the new release the other. Sync triggers
+compute whichever side a release doesn't write, from Django's expressions. A renamed
+column and its shadow column are the simplest case.
 """
 
 from collections.abc import Collection, Iterator, Mapping
@@ -44,7 +44,8 @@ _NULL = (
 class Conversion:
     """A conversion on one database. ``model`` has the fields of both sides.
 
-    ``forwards`` has an expression for each new field, ``backwards`` one for each old field.
+    ``forwards`` has an expression for each new field, ``backwards`` one for each old
+    field.
     """
 
     connection: BaseDatabaseWrapper
@@ -117,10 +118,14 @@ class Conversion:
         return [*self.backend.get_drop_triggers_sql(name), *create]
 
     def _quote_columns(self, side: Side, prefix: str = "") -> list[str]:
-        return [prefix + self.backend.quote(column) for column in self.get_columns(side)]
+        return [
+            prefix + self.backend.quote(column) for column in self.get_columns(side)
+        ]
 
     def _is_missing_sql(self, side: Side) -> str:
-        return " AND ".join(f"{value} IS NULL" for value in self._quote_columns(side, "NEW."))
+        return " AND ".join(
+            f"{value} IS NULL" for value in self._quote_columns(side, "NEW.")
+        )
 
     def _describe_side(self, side: Side, is_missing: str) -> SyncedSide:
         backend = self.backend
@@ -128,8 +133,11 @@ class Conversion:
         values = self._compile(side, "new")
         assignments = map(backend.sql_assign.format, self._quote_columns(side), values)
         new_values = self._quote_columns(side, "NEW.")
-        is_as_before = " AND ".join(map(is_same, new_values, self._quote_columns(side, "OLD.")))
-        # What follows from the other side was computed: by a trigger, or by the backfill.
+        is_as_before = " AND ".join(
+            map(is_same, new_values, self._quote_columns(side, "OLD."))
+        )
+        # What follows from the other side was computed: by a trigger, or by the
+        # backfill.
         computed_values = self._compile(as_stored(side, self.model), "new")
         is_computed = " AND ".join(map(is_same, new_values, computed_values))
         return SyncedSide(
@@ -166,7 +174,9 @@ class Conversion:
                 definition = f"{definition} CHECK ({check})"
             columns[backend.quote(field.column)] = str(definition)
         values = ", ".join(self._compile(side, self.table))
-        where = batch.query.get_compiler(connection=connection).compile(batch.query.where)
+        where = batch.query.get_compiler(connection=connection).compile(
+            batch.query.where
+        )
         rows = f"{backend.quote(self.table)} WHERE {backend.interpolate(*where)}"
         backend.store_temporarily(columns, f"SELECT {values} FROM {rows}")
 
@@ -180,22 +190,29 @@ class Conversion:
     def get_backfill_sql(self, side: Side) -> str:
         """Return the UPDATE of :meth:`backfill`, without the conditions that select a batch."""
         values = self._compile(side, self.table)
-        assignments = ", ".join(map("{} = {}".format, self._quote_columns(side), values))
+        assignments = ", ".join(
+            map("{} = {}".format, self._quote_columns(side), values)
+        )
         return f"UPDATE {self.backend.quote(self.table)} SET {assignments}"
 
     def verify(self, dropped: Side, required: Collection[str] = ()) -> None:
         """Verify on the server that, in each row, one side follows from the other.
 
-        ``dropped`` is the side that is going to be dropped, and ``required`` has the fields that
-        must not be NULL. Raises ``CommandError`` with the key of a row in which the other side
-        doesn't hold the data.
+        ``dropped`` is the side that is going to be dropped, and ``required`` has the
+        fields that must not be NULL. Raises ``CommandError`` with the key of a row in
+        which the other side doesn't hold the data.
         """
-        conditions = [self._follows_sql(self.forwards), self._follows_sql(self.backwards)]
+        conditions = [
+            self._follows_sql(self.forwards),
+            self._follows_sql(self.backwards),
+        ]
         if not self.is_in_sync():
-            # An interrupted run may not have backfilled the side. An empty side has no data.
+            # An interrupted run may not have backfilled the side. An empty side has no
+            # data.
             is_empty = (f"{column} IS NULL" for column in self._quote_columns(dropped))
             conditions.insert(0, " AND ".join(is_empty))
-        # Unlike OR, CASE evaluates no expression that it doesn't need, and which might fail.
+        # Unlike OR, CASE evaluates no expression that it doesn't need, and which might
+        # fail.
         cases = " ".join(f"WHEN {condition} THEN TRUE" for condition in conditions)
         key = self._find_row_without(f"CASE {cases} END")
         if key is not None:
@@ -204,11 +221,14 @@ class Conversion:
                 "kept": ", ".join(self.get_columns(self.get_other_side(dropped))),
             }
             raise CommandError(_MISMATCH.format(key=key, table=self.table, **names))
-        # The column allows NULL until the end, and then its default would take the data's place.
+        # The column allows NULL until the end, and then its default would take the
+        # data's place.
         for column in self.get_columns(required):
             key = self._find_row_without(f"{self.backend.quote(column)} IS NOT NULL")
             if key is not None:
-                raise CommandError(_NULL.format(key=key, table=self.table, column=column))
+                raise CommandError(
+                    _NULL.format(key=key, table=self.table, column=column)
+                )
 
     def _find_row_without(self, condition: str) -> str | None:
         keys = [field.column for field in self.model._meta.pk_fields]
@@ -223,7 +243,9 @@ class Conversion:
             field = self.model._meta.get_field(name)
             column = self.backend.quote(field.column)
             is_text = get_kind(field) == "text"
-            conditions.append(self.backend.get_is_stored_sql(column, value, cast, is_text=is_text))
+            conditions.append(
+                self.backend.get_is_stored_sql(column, value, cast, is_text=is_text)
+            )
         return " AND ".join(conditions)
 
     def _compile(self, side: Side, alias: str) -> Iterator[str]:
@@ -232,7 +254,9 @@ class Conversion:
         if (table := query.get_initial_alias()) != alias:
             query.change_aliases({table: alias})
         for expression in side.values():
-            resolved = expression.resolve_expression(query, allow_joins=False, for_save=True)
+            resolved = expression.resolve_expression(
+                query, allow_joins=False, for_save=True
+            )
             compiled = query.get_compiler(connection=self.connection).compile(resolved)
             yield f"({self.backend.interpolate(*compiled)})"
 
@@ -242,6 +266,7 @@ def as_stored(side: Side, model: Any) -> Side:
     stored = {}
     for name, value in side.items():
         field = model._meta.get_field(name)
-        is_exact = isinstance(field, (BinaryField, BooleanField))  # MySQL has no cast for these.
+        # MySQL has no cast for these.
+        is_exact = isinstance(field, (BinaryField, BooleanField))
         stored[name] = value if is_exact else Cast(value, field)
     return stored

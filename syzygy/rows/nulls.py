@@ -1,8 +1,9 @@
 """Checks a backfill of NULLs before it runs outside of its migration's transaction.
 
-When a column of a large table becomes required, its NULLs are replaced in batches, and each batch
-commits. If a constraint rejected the result afterwards, nothing could bring the NULLs back. So the
-constraints are first evaluated on the rows as they are going to be.
+When a column of a large table becomes required, its NULLs are replaced in batches, and
+each batch commits. If a constraint rejected the result afterwards, nothing could bring
+the NULLs back. So the constraints are first evaluated on the rows as they are going to
+be.
 """
 
 from collections.abc import Iterator, Mapping
@@ -33,13 +34,18 @@ class CannotCheck(Exception):
 
 
 def check_backfill(
-    connection: BaseDatabaseWrapper, model: Any, values: Mapping[Any, str], *, reads_rows: bool
+    connection: BaseDatabaseWrapper,
+    model: Any,
+    values: Mapping[Any, str],
+    *,
+    reads_rows: bool,
 ) -> None:
     """Raise ``IntegrityError`` if replacing NULLs would violate a constraint. Changes nothing.
 
-    ``model`` is as the migration leaves it. ``values`` maps fields of the model to the SQL that
-    replaces their NULLs. Raises :class:`CannotCheck` for a constraint of an unknown class. Without
-    ``reads_rows``, it only finds out whether the server accepts the queries.
+    ``model`` is as the migration leaves it. ``values`` maps fields of the model to the
+    SQL that replaces their NULLs. Raises :class:`CannotCheck` for a constraint of an
+    unknown class. Without ``reads_rows``, it only finds out whether the server accepts
+    the queries.
     """
     table = model._base_manager.using(connection.alias).order_by()
     if not reads_rows:
@@ -49,12 +55,16 @@ def check_backfill(
         output_field = field.target_field if field.is_relation else field
         column = field.get_col(rows.query.get_initial_alias())
         value = Coalesce(column, _as_expression(sql), output_field=output_field)
-        # Conditions and F() look for an annotation first, so it takes the place of the field.
+        # Conditions and F() look for an annotation first, so it takes the place of the
+        # field.
         for name in {field.name, field.attname}:
             rows.query.add_annotation(value, name, select=False)
     names = {name for field in values for name in (field.name, field.attname)}
-    # Nothing takes the place of a generated field, and MySQL's COALESCE turns JSON into text.
-    opaque = {field.name for field in model._meta.local_fields if _is_derived(field, names)}
+    # Nothing takes the place of a generated field, and MySQL's COALESCE turns JSON into
+    # text.
+    opaque = {
+        field.name for field in model._meta.local_fields if _is_derived(field, names)
+    }
     if get_backend(connection).coalesces_json_to_text:
         opaque |= {field.name for field in values if isinstance(field, JSONField)}
     for description, _ in _find_violations(table, opaque):
@@ -71,7 +81,9 @@ def _is_derived(field: Any, names: set[str]) -> bool:
     """Return whether a field is generated from one of the fields with these names."""
     if not field.generated:
         return False
-    return not names.isdisjoint(Q(ExpressionList(field.expression)).referenced_base_fields)
+    return not names.isdisjoint(
+        Q(ExpressionList(field.expression)).referenced_base_fields
+    )
 
 
 def _find_violations(rows: Rows, names: set[str]) -> Iterator[tuple[str, Rows]]:
@@ -89,7 +101,10 @@ def _find_violations(rows: Rows, names: set[str]) -> Iterator[tuple[str, Rows]]:
         if names.isdisjoint(referenced):
             continue
         if isinstance(constraint, CheckConstraint):
-            yield constraint.name, rows.alias(syzygy_holds=condition).filter(syzygy_holds=False)
+            yield (
+                constraint.name,
+                rows.alias(syzygy_holds=condition).filter(syzygy_holds=False),
+            )
         elif isinstance(constraint, UniqueConstraint):
             nulls_distinct = constraint.nulls_distinct is not False
             yield (
@@ -103,17 +118,26 @@ def _find_violations(rows: Rows, names: set[str]) -> Iterator[tuple[str, Rows]]:
 def _get_expressions(constraint: Any) -> list[Any]:
     """Return what a constraint compares between rows, without any ordering or operators."""
     expressions = []
-    for part in (*getattr(constraint, "fields", ()), *getattr(constraint, "expressions", ())):
+    for part in (
+        *getattr(constraint, "fields", ()),
+        *getattr(constraint, "expressions", ()),
+    ):
         expression = part[0] if isinstance(part, (list, tuple)) else part
-        # An ordering and an operator class wrap the expression, and are only valid in an index.
+        # An ordering and an operator class wrap the expression, and are only valid in
+        # an index.
         while isinstance(expression, OrderBy) or type(expression).__name__ == "OpClass":
             expression = expression.get_source_expressions()[0]
         expressions.append(F(expression) if isinstance(expression, str) else expression)
     return expressions
 
 
-def _find_duplicates(rows: Rows, expressions: list[Any], nulls_distinct: bool = True) -> Rows:
-    keys = {f"syzygy_key_{number}": expression for number, expression in enumerate(expressions)}
+def _find_duplicates(
+    rows: Rows, expressions: list[Any], nulls_distinct: bool = True
+) -> Rows:
+    keys = {
+        f"syzygy_key_{number}": expression
+        for number, expression in enumerate(expressions)
+    }
     rows = rows.annotate(**keys)
     if nulls_distinct:
         rows = rows.filter(**{f"{key}__isnull": False for key in keys})
@@ -121,7 +145,9 @@ def _find_duplicates(rows: Rows, expressions: list[Any], nulls_distinct: bool = 
     return groups.filter(syzygy_count__gt=1)  # type: ignore[no-any-return]
 
 
-def _check_value(connection: BaseDatabaseWrapper, table: Rows, field: Any, sql: str) -> str | None:
+def _check_value(
+    connection: BaseDatabaseWrapper, table: Rows, field: Any, sql: str
+) -> str | None:
     """Return the constraint of a field's own column that rejects its default, if one does."""
     empty = table.filter(**{f"{field.attname}__isnull": True})
     if field.is_relation and field.db_constraint:
@@ -142,7 +168,9 @@ def _as_expression(sql: str) -> RawSQL:
     return RawSQL(sql.replace("%", "%%"), ())
 
 
-def _violation(model: type[Model], values: Mapping[Any, str], constraint: str) -> IntegrityError:
+def _violation(
+    model: type[Model], values: Mapping[Any, str], constraint: str
+) -> IntegrityError:
     table = model._meta.db_table
     columns = ", ".join(f"{table}.{field.column}" for field in values)
     return IntegrityError(

@@ -9,11 +9,19 @@ from typing import Any, Self
 from django.core.management import CommandError
 from django.core.serializers.json import DjangoJSONEncoder
 
-from syzygy.journal import ChangeKey, ChangeStatus, Journal, Kind, MigrationKey, TemporaryChange
+from syzygy.journal import (
+    ChangeKey,
+    ChangeStatus,
+    Journal,
+    Kind,
+    MigrationKey,
+    TemporaryChange,
+)
 from syzygy.rows import batches
 from syzygy.rows.batches import KeyRange, Rows
 
-# Each range is a task, has a lock, and loads all migrations. More of them wouldn't be faster.
+# Each range is a task, has a lock, and loads all migrations. More of them wouldn't be
+# faster.
 MAX_RANGES = 200
 
 
@@ -34,7 +42,13 @@ class EnqueuedBackfill:
 
     @classmethod
     def create(  # noqa: PLR0913, PLR0917
-        cls, journal: Journal, owner: MigrationKey, position: int, code: str, rows: Rows, name: str
+        cls,
+        journal: Journal,
+        owner: MigrationKey,
+        position: int,
+        code: str,
+        rows: Rows,
+        name: str,
     ) -> Self:
         """Divide the ``rows`` for a backfill of the field ``name``, and record the ranges."""
         bounds = _find_bounds(rows)
@@ -45,8 +59,14 @@ class EnqueuedBackfill:
             "ranges": [RangeStatus.QUEUED.value] * (len(bounds) + 1),
         }
         options = rows.model._meta
-        key = ChangeKey(Kind.ENQUEUED_BACKFILL, options.db_table, options.get_field(name).column)
-        return cls(journal.add_change(TemporaryChange(key, owner, definition, ChangeStatus.DONE)))
+        key = ChangeKey(
+            Kind.ENQUEUED_BACKFILL, options.db_table, options.get_field(name).column
+        )
+        return cls(
+            journal.add_change(
+                TemporaryChange(key, owner, definition, ChangeStatus.DONE)
+            )
+        )
 
     @property
     def position(self) -> int:
@@ -72,7 +92,11 @@ class EnqueuedBackfill:
     @property
     def unfinished(self) -> list[int]:
         """The indexes of the ranges that aren't done."""
-        return [n for n, status in enumerate(self.statuses) if status is not RangeStatus.DONE]
+        return [
+            n
+            for n, status in enumerate(self.statuses)
+            if status is not RangeStatus.DONE
+        ]
 
     def count(self) -> dict[str, int]:
         """Return the number of ranges with each status."""
@@ -87,7 +111,7 @@ class EnqueuedBackfill:
                 progress += f", {counts[status]} {status}"
         return progress
 
-    def name_lock(self, index: int) -> str:
+    def get_lock_name(self, index: int) -> str:
         """Return the name of the work lock of a range."""
         _, table, column = self.row.key
         return f"range {index + 1} of {table}.{column}"
@@ -104,10 +128,14 @@ class EnqueuedBackfill:
 def find_enqueued(journal: Journal) -> list[EnqueuedBackfill]:
     """Return the entries of all enqueued backfills."""
     rows = journal.get_changes()
-    return [EnqueuedBackfill(row) for row in rows if row.key.kind is Kind.ENQUEUED_BACKFILL]
+    return [
+        EnqueuedBackfill(row) for row in rows if row.key.kind is Kind.ENQUEUED_BACKFILL
+    ]
 
 
-def find_entry(journal: Journal, owner: MigrationKey, position: int) -> EnqueuedBackfill | None:
+def find_entry(
+    journal: Journal, owner: MigrationKey, position: int
+) -> EnqueuedBackfill | None:
     """Return the entry for the operation at a position in a migration, if it is enqueued."""
     for entry in find_enqueued(journal):
         if (entry.row.owner, entry.position) == (owner, position):

@@ -1,7 +1,8 @@
 """Lets the server confirm that a copy is complete, before the original is dropped.
 
-A verification is a SELECT. It changes no row and rejects no write, and neither a rule nor a
-trigger can hide a row from it. Row-level security can, so that is ruled out first.
+A verification is a SELECT. It changes no row and rejects no write, and neither a rule
+nor a trigger can hide a row from it. Row-level security can, so that is ruled out
+first.
 """
 
 from collections.abc import Sequence
@@ -25,12 +26,15 @@ def require_visible_rows(connection: BaseDatabaseWrapper, table: str) -> None:
 
 
 def find_unverified_row(
-    connection: BaseDatabaseWrapper, table: str, key_columns: Sequence[str], condition: str
+    connection: BaseDatabaseWrapper,
+    table: str,
+    key_columns: Sequence[str],
+    condition: str,
 ) -> str | None:
     """Return the primary key of a row for which an SQL condition isn't true, or ``None``.
 
-    The key is returned as text, such as "17". Raises ``CommandError`` if the session may not see
-    all rows.
+    The key is returned as text, such as "17". Raises ``CommandError`` if the session
+    may not see all rows.
     """
     require_visible_rows(connection, table)
     backend = get_backend(connection)

@@ -25,11 +25,12 @@ from django.db.models.functions import Length, Round
 
 from syzygy.backends import get_backend
 from syzygy.backends.errors import STATEMENT_TIMEOUT, get_code, get_reason
-from syzygy.stages.fields import get_kind, has_room
+from syzygy.stages.fields import can_hold, get_kind
 from syzygy.stages.ordering import flatten
 from syzygy.stages.rules import model_key
 
-# The statement timeout of a count, in seconds, so that a large table doesn't delay the rollout.
+# The statement timeout of a count, in seconds, so that a large table doesn't delay the
+# rollout.
 COUNT_TIMEOUT = 3
 
 Rows: TypeAlias = QuerySet[Model, object]
@@ -98,14 +99,19 @@ def _get_violations(operation: Operation, model: type[Model]) -> Iterator[Violat
     elif isinstance(operation, AlterUniqueTogether):
         new_sets = set(operation.option_value or ())
         for names in new_sets.difference(model._meta.unique_together):
-            yield Violation(f"Duplicates of {', '.join(names)}", _find_duplicates(rows, names))
+            yield Violation(
+                f"Duplicates of {', '.join(names)}", _find_duplicates(rows, names)
+            )
     elif isinstance(operation, AddConstraint):
         yield from _get_constraint_violations(operation.constraint, rows)
 
 
-def _get_constraint_violations(constraint: BaseConstraint, rows: Rows) -> Iterator[Violation]:
+def _get_constraint_violations(
+    constraint: BaseConstraint, rows: Rows
+) -> Iterator[Violation]:
     if isinstance(constraint, CheckConstraint):
-        # A check passes if its condition is NULL, so exclude() would find too many rows.
+        # A check passes if its condition is NULL, so exclude() would find too many
+        # rows.
         failing_rows = rows.annotate(holds=constraint.condition).filter(holds=False)
         yield Violation(f"Rows violating {constraint.name}", failing_rows.values("pk"))
     elif isinstance(constraint, UniqueConstraint) and constraint.fields:
@@ -114,7 +120,9 @@ def _get_constraint_violations(constraint: BaseConstraint, rows: Rows) -> Iterat
         yield Violation(f"Duplicates violating {constraint.name}", duplicates)
 
 
-def _get_field_violations(old_field: Field, new_field: Field, rows: Rows) -> Iterator[Violation]:
+def _get_field_violations(
+    old_field: Field, new_field: Field, rows: Rows
+) -> Iterator[Violation]:
     name = old_field.name
     column = old_field.column
     if old_field.null and not new_field.null and not _can_replace_nulls(new_field):
@@ -125,9 +133,13 @@ def _get_field_violations(old_field: Field, new_field: Field, rows: Rows) -> Ite
     rounded_rows = find_rounded(old_field, new_field, rows)
     if rounded_rows is not None:
         places = _get_decimal_places(new_field)
-        yield Violation(f"Values of {column} with more than {places} decimal places", rounded_rows)
-    if get_kind(new_field) == "text" and not has_room(new_field, old_field):
-        long_rows = rows.annotate(length=Length(name)).filter(length__gt=new_field.max_length)
+        yield Violation(
+            f"Values of {column} with more than {places} decimal places", rounded_rows
+        )
+    if get_kind(new_field) == "text" and not can_hold(new_field, old_field):
+        long_rows = rows.annotate(length=Length(name)).filter(
+            length__gt=new_field.max_length
+        )
         yield Violation(f"Values too long for {column}", long_rows.values("pk"))
 
 
@@ -146,7 +158,9 @@ def _find_duplicates(rows: Rows, names: Sequence[str]) -> Rows:
     return duplicates
 
 
-def _describe(violation: Violation, table: str, connection: BaseDatabaseWrapper) -> Iterator[str]:
+def _describe(
+    violation: Violation, table: str, connection: BaseDatabaseWrapper
+) -> Iterator[str]:
     """Count the rows of a violation. Yield a line unless there are none."""
     backend = get_backend(connection)
     rows = violation.rows.using(connection.alias).order_by()

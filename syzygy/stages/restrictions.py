@@ -1,8 +1,9 @@
 """Restrictions that one migration of a rollout adds, and a later one lifts.
 
-Neither release has such a restriction, so both may write rows that violate it. There is no moment
-at which the operation that adds it can run safely. :mod:`~syzygy.stages.schedule` skips the
-operation if it only adds a constraint, and refuses the rollout otherwise.
+Neither release has such a restriction, so both may write rows that violate it. There is
+no moment at which the operation that adds it can run safely.
+:mod:`~syzygy.stages.schedule` skips the operation if it only adds a constraint, and
+refuses the rollout otherwise.
 """
 
 from collections import defaultdict
@@ -16,7 +17,13 @@ from django.db.migrations.state import ProjectState
 from django.db.models import Field
 from django.db.models.options import normalize_together
 
-from syzygy.stages.fields import ModelKey, find_field, get_options, has_constraint, has_room
+from syzygy.stages.fields import (
+    ModelKey,
+    can_hold,
+    find_field,
+    get_options,
+    has_constraint,
+)
 
 # The entries of unique_together, each a tuple of field names.
 UniqueSets: TypeAlias = set[tuple[str, ...]]
@@ -43,7 +50,7 @@ def find_restrictions(old: Field, new: Field) -> set[Restriction]:
         restrictions.add(Restriction.FOREIGN_KEY)
     if old.has_db_default() and not new.has_db_default():
         restrictions.add(Restriction.NO_DEFAULT)
-    if not new.is_relation and not has_room(new, old):
+    if not new.is_relation and not can_hold(new, old):
         restrictions.add(Restriction.SMALLER_TYPE)
     return restrictions
 
@@ -67,20 +74,24 @@ class Reversal:
 class RestrictionLog:
     """Follows the operations of a rollout, in the order in which Django applies them.
 
-    ``reversals`` maps each operation whose restriction the new release doesn't have to the
-    :class:`Reversal` that lifts it.
+    ``reversals`` maps each operation whose restriction the new release doesn't have to
+    the :class:`Reversal` that lifts it.
     """
 
     def __init__(self) -> None:
         self.reversals: dict[Operation, Reversal] = {}
         # The operations that have added restrictions so far, and what each has added.
-        self._fields: dict[tuple[ModelKey, str], dict[ops.AlterField, set[Restriction]]] = (
-            defaultdict(dict)
+        self._fields: dict[
+            tuple[ModelKey, str], dict[ops.AlterField, set[Restriction]]
+        ] = defaultdict(dict)
+        self._unique_sets: dict[ModelKey, dict[Operation, UniqueSets]] = defaultdict(
+            dict
         )
-        self._unique_sets: dict[ModelKey, dict[Operation, UniqueSets]] = defaultdict(dict)
         self._constraints: dict[tuple[ModelKey, str], Operation] = {}
 
-    def record(self, operation: Operation, model: ModelKey, state: ProjectState) -> None:
+    def record(
+        self, operation: Operation, model: ModelKey, state: ProjectState
+    ) -> None:
         """Record an operation on a model. ``state`` is the state before the operation."""
         if isinstance(operation, ops.AlterField):
             self._alter_field(operation, model, state)
@@ -100,7 +111,9 @@ class RestrictionLog:
             if addition:
                 self.reversals[addition] = Reversal(operation, is_complete=True)
 
-    def _alter_field(self, operation: ops.AlterField, model: ModelKey, state: ProjectState) -> None:
+    def _alter_field(
+        self, operation: ops.AlterField, model: ModelKey, state: ProjectState
+    ) -> None:
         earlier_operations = self._fields[model, operation.name]
         for earlier, restrictions in earlier_operations.items():
             lifted = restrictions & find_restrictions(operation.field, earlier.field)
@@ -108,27 +121,35 @@ class RestrictionLog:
                 is_complete = lifted == restrictions
                 self.reversals.setdefault(earlier, Reversal(operation, is_complete))
             else:
-                # The new release has the restriction, even if another operation had lifted it.
+                # The new release has the restriction, even if another operation had
+                # lifted it.
                 self.reversals.pop(earlier, None)
         old_field = find_field(state, *model, operation.name)
         if old_field is not None:
-            earlier_operations[operation] = find_restrictions(old_field, operation.field)
+            earlier_operations[operation] = find_restrictions(
+                old_field, operation.field
+            )
 
     def _remove_field(self, operation: ops.RemoveField, model: ModelKey) -> None:
         earlier_operations = self._fields.pop((model, operation.name), {})
         for earlier, restrictions in earlier_operations.items():
             # The new release omits the column, and its default fits into any type.
             if restrictions - {Restriction.SMALLER_TYPE}:
-                self.reversals.setdefault(earlier, Reversal(operation, is_complete=False))
+                self.reversals.setdefault(
+                    earlier, Reversal(operation, is_complete=False)
+                )
 
     def _delete_model(self, operation: ops.DeleteModel, model: ModelKey) -> None:
-        # The new release doesn't write to the table, but it deletes rows that the table refers to.
+        # The new release doesn't write to the table, but it deletes rows that the table
+        # refers to.
         field_names = [name for owner, name in self._fields if owner == model]
         for name in field_names:
             earlier_operations = self._fields.pop((model, name))
             for earlier, restrictions in earlier_operations.items():
                 if Restriction.FOREIGN_KEY in restrictions:
-                    self.reversals.setdefault(earlier, Reversal(operation, is_complete=False))
+                    self.reversals.setdefault(
+                        earlier, Reversal(operation, is_complete=False)
+                    )
 
     def _alter_unique_together(
         self, operation: ops.AlterUniqueTogether, model: ModelKey, state: ProjectState

@@ -1,8 +1,9 @@
 """The only operations that Syzygy skips: adding a constraint, and removing it in the same rollout.
 
-``migrate --pre-deploy`` applies the migration that removes the constraint, and postpones the one
-that adds it. That order is also the record: a later ``migrate`` finds the removal applied, and
-skips the addition. Without ``--pre-deploy`` that order never occurs, and nothing is skipped.
+``migrate --pre-deploy`` applies the migration that removes the constraint, and
+postpones the one that adds it. That order is also the record: a later ``migrate`` finds
+the removal applied, and skips the addition. Without ``--pre-deploy`` that order never
+occurs, and nothing is skipped.
 """
 
 from collections.abc import Container, Iterator
@@ -32,30 +33,46 @@ class Skipped(ops.SeparateDatabaseAndState):
 
 def removes_constraint_of(later: Operation, earlier: Operation) -> bool:
     """Return whether an operation removes a constraint that an earlier one of its app declares."""
-    if isinstance(earlier, ops.AddConstraint) and isinstance(later, ops.RemoveConstraint):
+    if isinstance(earlier, ops.AddConstraint) and isinstance(
+        later, ops.RemoveConstraint
+    ):
         is_same_model = earlier.model_name_lower == later.model_name_lower
         return is_same_model and earlier.constraint.name == later.name
-    if isinstance(earlier, ops.AlterUniqueTogether) and isinstance(later, ops.AlterUniqueTogether):
+    if isinstance(earlier, ops.AlterUniqueTogether) and isinstance(
+        later, ops.AlterUniqueTogether
+    ):
         is_same_model = earlier.name_lower == later.name_lower
         remaining = get_unique_sets(later.option_value)
         return is_same_model and remaining < get_unique_sets(earlier.option_value)
     if isinstance(earlier, ops.AlterField) and isinstance(later, ops.AlterField):
         removes_unique = earlier.field.unique and not later.field.unique
-        removes_foreign_key = has_constraint(earlier.field) and not has_constraint(later.field)
-        return earlier.is_same_field_operation(later) and (removes_unique or removes_foreign_key)
+        removes_foreign_key = has_constraint(earlier.field) and not has_constraint(
+            later.field
+        )
+        return earlier.is_same_field_operation(later) and (
+            removes_unique or removes_foreign_key
+        )
     return False
 
 
 def skip(
-    graph: MigrationGraph, adding: Key, addition: Operation, removing: Key, removal: Operation
+    graph: MigrationGraph,
+    adding: Key,
+    addition: Operation,
+    removing: Key,
+    removal: Operation,
 ) -> None:
     """Replace two migrations in the graph with copies that never create the constraint.
 
-    ``addition`` is an operation of the migration ``adding``, and ``removal`` one of ``removing``.
+    ``addition`` is an operation of the migration ``adding``, and ``removal`` one of
+    ``removing``.
     """
     removing_migration = get_migration(graph, removing)
-    _replace(graph, adding, Skipped(addition, f"{removing_migration} removes the constraint"))
-    # The other kinds of removal set a definition, and work whether the constraint exists or not.
+    _replace(
+        graph, adding, Skipped(addition, f"{removing_migration} removes the constraint")
+    )
+    # The other kinds of removal set a definition, and work whether the constraint
+    # exists or not.
     if isinstance(removal, ops.RemoveConstraint):
         _replace(graph, removing, Skipped(removal, "the constraint is never created"))
 

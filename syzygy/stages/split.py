@@ -1,7 +1,8 @@
 """Migrations that run in two parts: the first part before the rollout, the rest after it.
 
-Such a migration belongs to a third-party app, or converts fields. In the graph, the first part is a
-migration of its own. It has no row in ``django_migrations``: the journal records its operations.
+Such a migration belongs to a third-party app, or converts fields. In the graph, the
+first part is a migration of its own. It has no row in ``django_migrations``: the
+journal records its operations.
 """
 
 from collections.abc import Collection, Container
@@ -12,14 +13,16 @@ from django.db.migrations.graph import MigrationGraph
 
 from syzygy.stages.ordering import Key, get_migration
 
-# A prefix rather than a suffix, so that "migrate APP 0003" matches only the whole migration.
+# A prefix rather than a suffix, so that "migrate APP 0003" matches only the whole
+# migration.
 _PREFIX = "first part of "
 
 
 class FirstPart(Migration):
     """The pre-deploy part of the migration ``whole``: its operations at ``positions``."""
 
-    stage = "pre_deploy"  # Declared, so that the part isn't split again when it is reverted.
+    # Declared, so that the part isn't split again when it is reverted.
+    stage = "pre_deploy"
 
     def __init__(self, whole: Migration, positions: Collection[int]) -> None:
         super().__init__(f"{_PREFIX}{whole.name}", whole.app_label)
@@ -35,8 +38,9 @@ class FirstPart(Migration):
 def split(graph: MigrationGraph, key: Key, positions: Collection[int]) -> Key:
     """Split a migration of the graph in two, and return the key of the first part.
 
-    The first part gets the operations at ``positions``. A copy of the migration with the remaining
-    operations takes its place in the graph, and depends on the first part.
+    The first part gets the operations at ``positions``. A copy of the migration with
+    the remaining operations takes its place in the graph, and depends on the first
+    part.
     """
     migration = get_migration(graph, key)
     first_part = FirstPart(migration, positions)

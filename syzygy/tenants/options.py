@@ -15,7 +15,9 @@ from syzygy.tenants import schema
 def get_schema_command_class() -> type[schema.Command]:
     """Return the command for one schema. A project may have a subclass with more options."""
     command_class: type = get_tenant_base_migrate_command_class()
-    return command_class if issubclass(command_class, schema.Command) else schema.Command
+    return (
+        command_class if issubclass(command_class, schema.Command) else schema.Command
+    )
 
 
 def find_own_options(*, is_command_line: bool) -> list[Action]:
@@ -46,14 +48,17 @@ def add_own_options(parser: ArgumentParser, *, is_command_line: bool) -> None:
 
 def as_arguments(options: dict[str, Any]) -> list[str]:
     """Return the part of a command line that ``--executor=subprocess`` doesn't pass on itself."""
-    arguments = [options[name] for name in ("app_label", "migration_name") if options[name]]
+    arguments = [
+        options[name] for name in ("app_label", "migration_name") if options[name]
+    ]
     for option in find_own_options(is_command_line=True):
         name, value = option.option_strings[0], options[option.dest]
         if value == option.default:
             continue
         if value == option.const:
             arguments.append(name)
-        elif option.nargs == 0:  # Another option with this destination has set the value.
+        elif option.nargs == 0:
+            # Another option with this destination has set the value.
             continue
         elif option.nargs in {"+", "*"}:
             arguments += [name, *map(str, value)]

@@ -21,7 +21,8 @@ _STARTED, _FINISHED = "started", "finished"
 class ProgressFile:
     """Where all processes of an executor note which schemas they have started and finished.
 
-    The executors of django-tenants stop at an error, and don't tell how far they have come.
+    The executors of django-tenants stop at an error, and don't tell how far they have
+    come.
     """
 
     path: Path
@@ -46,7 +47,9 @@ class ProgressFile:
     def read(self, event: str) -> set[str]:
         """Return the names of the schemas that have an event."""
         lines = self.path.read_text(encoding="utf-8").split("\n")
-        return {line.removeprefix(f"{event} ") for line in lines if line.startswith(event)}
+        return {
+            line.removeprefix(f"{event} ") for line in lines if line.startswith(event)
+        }
 
 
 @contextmanager
@@ -54,7 +57,8 @@ def create_progress_file() -> Iterator[ProgressFile]:
     """Provide an empty progress file, and delete it afterwards."""
     try:
         parent = gettempdir()
-    except FileNotFoundError:  # A container with a read-only file system still has shared memory.
+    except FileNotFoundError:
+        # A container with a read-only file system still has shared memory.
         parent = "/dev/shm"  # noqa: S108 - the folder in it gets a random name
     with TemporaryDirectory(prefix="syzygy-", dir=parent) as folder:
         path = Path(folder, "progress")
@@ -63,12 +67,15 @@ def create_progress_file() -> Iterator[ProgressFile]:
 
 
 def run_tenants(
-    executor: Any, tenants: Sequence[Schema], progress: ProgressFile, say: Callable[[str], None]
+    executor: Any,
+    tenants: Sequence[Schema],
+    progress: ProgressFile,
+    say: Callable[[str], None],
 ) -> list[Schema]:
     """Migrate all tenants, and return those that have failed.
 
-    Raises the executor's error if no tenant is to blame, and ``DatabaseError`` if the server can't
-    be reached any more.
+    Raises the executor's error if no tenant is to blame, and ``DatabaseError`` if the
+    server can't be reached any more.
     """
     remaining = list(tenants)
     failed: list[Schema] = []
@@ -76,7 +83,8 @@ def run_tenants(
         try:
             with progress.recording():
                 _execute(executor, remaining)
-        except (Exception, SystemExit) as error:  # The latter tells that a subprocess has failed.
+        except (Exception, SystemExit) as error:
+            # The latter tells that a subprocess has failed.
             started = progress.read(_STARTED)
             unfinished = started - progress.read(_FINISHED)
             culprits = [tenant for tenant in remaining if tenant.name in unfinished]
@@ -84,7 +92,8 @@ def run_tenants(
                 raise
             if not isinstance(error, (SchemaFailed, SystemExit)):
                 say(f"{type(error).__name__}: {error}")
-            # The frames hold the executor's pool, which only ends its workers when it is released.
+            # The frames hold the executor's pool, which only ends its workers when it
+            # is released.
             traceback.clear_frames(error.__traceback__)
             failed += culprits
             remaining = [tenant for tenant in remaining if tenant.name not in started]

@@ -37,13 +37,22 @@ class Command(migrate.Command):
             if not options.get("progress_file"):
                 raise
             # An executor passes on only the first error, and only if it can be pickled.
-            reason = str(error) if isinstance(error, CommandError) else traceback.format_exc()
+            reason = (
+                str(error)
+                if isinstance(error, CommandError)
+                else traceback.format_exc()
+            )
             self.stderr.write(f'Error in the schema "{schema_name}": {reason}')
             if not connection.in_atomic_block:
-                connection.close()  # It may be broken, and the next tenant would use it.
-            raise SchemaFailed(f'The migrations of "{schema_name}" have failed.') from None
+                # It may be broken, and the next tenant would use it.
+                connection.close()
+            raise SchemaFailed(
+                f'The migrations of "{schema_name}" have failed.'
+            ) from None
 
-    def _make_planner(self, connection: BaseDatabaseWrapper, options: dict[str, Any]) -> Planner:
+    def _make_planner(
+        self, connection: BaseDatabaseWrapper, options: dict[str, Any]
+    ) -> Planner:
         planner = super()._make_planner(connection, options)
         if options.get("awaited"):
             name_sets = [set(map(tuple, names)) for names in options["awaited"]]
@@ -69,7 +78,8 @@ class Command(migrate.Command):
 
     def _reopen_rollout(self) -> None:
         """Keep the next run from skipping a tenant in which ``post_migrate`` has failed."""
-        # Without an executor nothing has changed. A transaction is rolled back by its owner.
+        # Without an executor nothing has changed. A transaction is rolled back by its
+        # owner.
         if not hasattr(self, "_executor") or self._executor.connection.in_atomic_block:
             return
         tracker = self._executor.rollouts

@@ -1,8 +1,9 @@
 """Lets tenants share the model classes of a state. Rendering them is half of a tenant's time.
 
-Django renders a state once, and then replaces the classes that each operation affects. That also
-modifies their neighbours, so such classes can't be shared. A :class:`SharedState` instead gets a
-complete set of classes for each of its versions, and never changes a set.
+Django renders a state once, and then replaces the classes that each operation affects.
+That also modifies their neighbours, so such classes can't be shared. A
+:class:`SharedState` instead gets a complete set of classes for each of its versions,
+and never changes a set.
 """
 
 from functools import cached_property
@@ -18,7 +19,8 @@ from syzygy.loader import Loader
 from syzygy.stages.fields import get_class
 from syzygy.transitional.parts import copy_models
 
-# These only read the classes. Renames are missing, because they modify the fields of other models.
+# These only read the classes. Renames are missing, because they modify the fields of
+# other models.
 _READ_ONLY_OPERATIONS = {
     ops.AddConstraint,
     ops.AddField,
@@ -37,19 +39,26 @@ _READ_ONLY_OPERATIONS = {
 def can_share_models(loader: Loader) -> bool:
     """Return whether the pending migrations are few, and leave the model classes as they are."""
     # The receivers get the classes. The contenttypes receiver doesn't use them.
-    if len(pre_migrate.receivers) > int(apps.is_installed("django.contrib.contenttypes")):
+    if len(pre_migrate.receivers) > int(
+        apps.is_installed("django.contrib.contenttypes")
+    ):
         return False
     pending = [
-        operation for migration in loader.get_unapplied() for operation in migration.operations
+        operation
+        for migration in loader.get_unapplied()
+        for operation in migration.operations
     ]
     for operation in pending:
         # Django writes a one-off default into the field of the class.
         has_one_off_default = not getattr(operation, "preserve_default", True)
         if type(operation) not in _READ_ONLY_OPERATIONS or has_one_off_default:
             return False
-    # Each operation and its temporary change make a version. They all have to fit into the memo.
+    # Each operation and its temporary change make a version. They all have to fit into
+    # the memo.
     versions = 2 * len(pending) + 2
-    return memo.is_remembering() and versions * len(apps.get_models()) <= memo.CAPACITY / 2
+    return (
+        memo.is_remembering() and versions * len(apps.get_models()) <= memo.CAPACITY / 2
+    )
 
 
 class SharedState(ProjectState):
@@ -116,4 +125,7 @@ def _is_same_model(first: ModelState, second: ModelState) -> bool:
 def _is_same_field(first: Any, second: Any) -> bool:
     if first is second:  # True of all but the fields with temporary changes.
         return True
-    return get_class(first) is get_class(second) and first.deconstruct() == second.deconstruct()
+    return (
+        get_class(first) is get_class(second)
+        and first.deconstruct() == second.deconstruct()
+    )

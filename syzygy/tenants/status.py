@@ -29,7 +29,9 @@ def as_text(survey: Survey) -> str:
         lines.append(f"  {len(survey.unreadable)} unreadable:")
     for schema, reason in survey.unreadable.items():
         lines.append(f"    {schema.name}: {reason}")
-    lines.append("For the rollouts and the next command of one: migrate --status --schema NAME")
+    lines.append(
+        "For the rollouts and the next command of one: migrate --status --schema NAME"
+    )
     return "\n".join(lines)
 
 
@@ -38,9 +40,12 @@ def as_json(survey: Survey) -> dict[str, Any]:
     groups = _group_by_state(survey)
     return {
         "schemas": {
-            state.value: [schema.name for schema in members] for state, members in groups.items()
+            state.value: [schema.name for schema in members]
+            for state, members in groups.items()
         },
-        "unreadable": {schema.name: reason for schema, reason in survey.unreadable.items()},
+        "unreadable": {
+            schema.name: reason for schema, reason in survey.unreadable.items()
+        },
     }
 
 

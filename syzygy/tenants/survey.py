@@ -29,7 +29,8 @@ class State(Enum):
 
     CURRENT = "current"  # A command without a target has nothing to do.
     AHEAD = "ahead"  # It has migrations that this release doesn't have.
-    PENDING = "pending"  # It is missing migrations, and no rollout has begun to apply them.
+    # It is missing migrations, and no rollout has begun to apply them.
+    PENDING = "pending"
     EXPANDING = "expanding"
     EXPANDED = "expanded"
     APPLYING = "applying"
@@ -51,8 +52,8 @@ class Rollout:
 class Record:
     """What a schema has on record. ``rollouts`` has the open ones and the last one.
 
-    Schemas with an equal ``fingerprint`` have the same migrations, rollouts and temporary changes.
-    It is valid only in this process.
+    Schemas with an equal ``fingerprint`` have the same migrations, rollouts and
+    temporary changes. It is valid only in this process.
     """
 
     state: State
@@ -70,7 +71,9 @@ class Survey:
     def get_unfinished(self) -> list[Schema]:
         """Return the schemas in which a command without a target may have something to do."""
         return [
-            schema for schema, record in self.records.items() if record.state is not State.CURRENT
+            schema
+            for schema, record in self.records.items()
+            if record.state is not State.CURRENT
         ]
 
 
@@ -79,7 +82,8 @@ def list_tenants(name: str | None = None) -> list[Schema]:
     model = utils.get_tenant_model()
     connection = connections[router.db_for_read(model)]
     with utils.schema_context(utils.get_public_schema_name()):
-        if not get_backend(connection).has_table(model._meta.db_table):  # A new database.
+        # A new database.
+        if not get_backend(connection).has_table(model._meta.db_table):
             return []
     tenants = model.objects.exclude(schema_name=utils.get_public_schema_name())
     if name:
@@ -114,7 +118,9 @@ def make_survey(connection: BaseDatabaseWrapper, selected: Iterable[Schema]) -> 
     return survey
 
 
-def _make_record(rows: schemas.Rows, known: set[MigrationKey], app_labels: set[str]) -> Record:
+def _make_record(
+    rows: schemas.Rows, known: set[MigrationKey], app_labels: set[str]
+) -> Record:
     applied = [(app_label, name) for app_label, name in rows.migrations]
     rollouts = [
         Rollout(
@@ -127,9 +133,12 @@ def _make_record(rows: schemas.Rows, known: set[MigrationKey], app_labels: set[s
     holding = [rollout for rollout in rollouts if rollout.status is Status.HOLDING]
     held = [key for rollout in holding for key in rollout.migrations]
     unfinished = [
-        rollout for rollout in rollouts if not rollout.status.is_closed and rollout not in holding
+        rollout
+        for rollout in rollouts
+        if not rollout.status.is_closed and rollout not in holding
     ]
-    # Older records without a file are common after a squash, and don't mean a newer release.
+    # Older records without a file are common after a squash, and don't mean a newer
+    # release.
     newest = {app_label: name for app_label, name in applied if app_label in app_labels}
     if unfinished:
         state = State(unfinished[-1].status.value)

@@ -8,8 +8,13 @@ from django.db.models import Field, Model
 
 from syzygy.backends.base import Backend, Column
 from syzygy.journal import Kind, TemporaryChange
-from syzygy.stages.fields import get_kind, has_room
-from syzygy.transitional.defaults import NULL, Purpose, TemporaryExpression, TemporaryValue
+from syzygy.stages.fields import can_hold, get_kind
+from syzygy.transitional.defaults import (
+    NULL,
+    Purpose,
+    TemporaryExpression,
+    TemporaryValue,
+)
 from syzygy.transitional.differences import build_type
 
 
@@ -32,8 +37,8 @@ def find_discrepancy(
 ) -> str | None:
     """Return what the catalog has in place of a temporary change, or ``None`` if they agree.
 
-    ``model`` is the declared model. ``part`` is the name of its field, or a tuple with the name of
-    its constraint or the fields of its unique set.
+    ``model`` is the declared model. ``part`` is the name of its field, or a tuple with
+    the name of its constraint or the fields of its unique set.
     """
     kind = temporary.key.kind
     if kind is Kind.DROPPED_CONSTRAINT:
@@ -45,7 +50,11 @@ def find_discrepancy(
     field = model._meta.get_field(part)
     if field.many_to_many:
         _, constraints = backend.read_table(field.remote_field.through._meta.db_table)
-        keys = [constraint for constraint in constraints.values() if constraint["foreign_key"]]
+        keys = [
+            constraint
+            for constraint in constraints.values()
+            if constraint["foreign_key"]
+        ]
         return "the join table has both foreign keys" if len(keys) > 1 else None
     column = backend.read_column(temporary.key.table, temporary.key.column)
     if column is None:
@@ -62,11 +71,15 @@ def _compare_column(
             return "the column has no default"
     elif kind is Kind.DROPPED_NOT_NULL and not column.is_nullable:
         return "the column is NOT NULL"
-    elif kind is Kind.DROPPED_UNIQUE and _is_unique(backend, field.model, [field.column]):
+    elif kind is Kind.DROPPED_UNIQUE and _is_unique(
+        backend, field.model, [field.column]
+    ):
         return "the column is unique"
     elif kind is Kind.DROPPED_FOREIGN_KEY and _has_foreign_key(backend, field):
         return "the column has a foreign key constraint"
-    elif kind is Kind.WIDENED_COLUMN and _is_narrower(backend, field, temporary.definition):
+    elif kind is Kind.WIDENED_COLUMN and _is_narrower(
+        backend, field, temporary.definition
+    ):
         return "the column has a smaller type"
     return None
 
@@ -106,4 +119,4 @@ def _is_narrower(backend: Backend, field: Field, definition: dict[str, Any]) -> 
     actual = getattr(models, name)(**options)
     expected_class = getattr(models, definition["type"])
     expected = build_type(expected_class(), definition)
-    return get_kind(actual) == get_kind(expected) and not has_room(actual, expected)
+    return get_kind(actual) == get_kind(expected) and not can_hold(actual, expected)

@@ -1,7 +1,7 @@
 """The defaults that a column has only while two releases use it.
 
-In the database they are plain defaults. In a ``ProjectState`` their class tells them from a
-declared ``db_default``, and the journal does so from one command to the next.
+In the database they are plain defaults. In a ``ProjectState`` their class tells them
+from a declared ``db_default``, and the journal does so from one command to the next.
 """
 
 import datetime as dt
@@ -28,7 +28,8 @@ class Purpose(Enum):
     COPY = "copy"  # The column is the other name of a renamed one.
 
 
-# The value of a temporary default that tells a trigger or a backfill which rows lack a value.
+# The value of a temporary default that tells a trigger or a backfill which rows lack a
+# value.
 NULL = object()
 
 
@@ -50,12 +51,14 @@ class TemporaryExpression(Func):
     template = "%(expressions)s"
 
     def __init__(self, expression: Func, purpose: Purpose) -> None:
-        # With a decimal field as its output, SQLite would cast it once more on each copy.
+        # With a decimal field as its output, SQLite would cast it once more on each
+        # copy.
         super().__init__(expression, output_field=Field())
         self.purpose = purpose
 
 
-# What a column holds in rows of a release that doesn't know it any more, by its kind of values.
+# What a column holds in rows of a release that doesn't know it any more, by its kind of
+# values.
 EMPTY = {
     "integer": 0,
     "text": "",
@@ -81,13 +84,17 @@ def get_purpose(field: Field) -> Purpose | None:
 
 def is_null_default(field: Field) -> bool:
     """Return whether a field has NULL as its temporary default."""
-    return isinstance(field.db_default, TemporaryValue) and field.db_default.value is None
+    return (
+        isinstance(field.db_default, TemporaryValue) and field.db_default.value is None
+    )
 
 
 def has_own_values(field: Field) -> bool:
     """Return whether each row needs a distinct value of a new field."""
     has_function = field.has_default() and callable(field.default)
-    return has_function and field.unique and not field.null and not field.has_db_default()
+    return (
+        has_function and field.unique and not field.null and not field.has_db_default()
+    )
 
 
 def with_default(
@@ -98,8 +105,9 @@ def with_default(
 ) -> Field:
     """Return the field with a temporary default: its own ``default``, or else the empty value.
 
-    With ``NULL`` as the empty value, the field becomes nullable and gets that default instead. A
-    field for which no single default is valid in all rows is returned unchanged.
+    With ``NULL`` as the empty value, the field becomes nullable and gets that default
+    instead. A field for which no single default is valid in all rows is returned
+    unchanged.
     """
     if field.many_to_many or field.generated or field.has_db_default():
         return field
@@ -109,9 +117,12 @@ def with_default(
         return _make_nullable(field, _get_distinct_default(field, connection, purpose))
     if field.unique:
         return field
-    is_automatic = getattr(field, "auto_now", False) or getattr(field, "auto_now_add", False)
+    is_automatic = getattr(field, "auto_now", False) or getattr(
+        field, "auto_now_add", False
+    )
     if is_automatic or field.default is timezone.now:
-        output_field = change(field, name=None)  # With a name, Django would look for its model.
+        # With a name, Django would look for its model.
+        output_field = change(field, name=None)
         current_time = Cast(Now(), output_field)
         return change(field, db_default=TemporaryExpression(current_time, purpose))
     return _with_constant_default(field, connection, purpose, empty)
@@ -127,7 +138,9 @@ def _get_distinct_default(
     return TemporaryValue(NULL, purpose)
 
 
-def _make_nullable(field: Field, db_default: TemporaryValue | TemporaryExpression) -> Field:
+def _make_nullable(
+    field: Field, db_default: TemporaryValue | TemporaryExpression
+) -> Field:
     return change(field, db_default=db_default, null=True, default=NOT_PROVIDED)
 
 

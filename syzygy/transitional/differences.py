@@ -1,8 +1,9 @@
 """Translates between the transitional schema as a ``ProjectState``, and the rows of the journal.
 
-:func:`find_differences` tells how the state of the database differs from the declared models.
-:func:`build_parts` does the reverse, from what the journal has recorded. Neither reads a database.
-Differences are named by table and column, so they outlive the renaming of a field.
+:func:`find_differences` tells how the state of the database differs from the declared
+models. :func:`build_parts` does the reverse, from what the journal has recorded.
+Neither reads a database. Differences are named by table and column, so they outlive the
+renaming of a field.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -16,7 +17,7 @@ from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import Field
 
 from syzygy.journal import ChangeKey, Kind, TemporaryChange
-from syzygy.stages.fields import ModelKey, change, get_column, has_constraint, has_room
+from syzygy.stages.fields import ModelKey, can_hold, change, get_column, has_constraint
 from syzygy.stages.ordering import flatten
 from syzygy.stages.restrictions import get_unique_sets
 from syzygy.transitional.defaults import Purpose, get_purpose, is_null_default
@@ -39,7 +40,9 @@ Differences = dict[ChangeKey, Difference]
 def get_table_name(model: ModelState) -> str:
     """Return the name of a model's table, as its ``_meta.db_table`` has it."""
     default = f"{model.app_label}_{model.name_lower}"
-    return model.options.get("db_table") or truncate_name(default, connection.ops.max_name_length())
+    return model.options.get("db_table") or truncate_name(
+        default, connection.ops.max_name_length()
+    )
 
 
 def find_differences(declared: ProjectState, actual: ProjectState) -> Differences:
@@ -63,7 +66,11 @@ def _compare_models(
                     yield kind, get_column(name, field), definition
         elif get_purpose(field) is Purpose.COPY:
             original = _find_original(name, field, actual)
-            yield Kind.SHADOW_COLUMN, get_column(name, field), {"field": name, "original": original}
+            yield (
+                Kind.SHADOW_COLUMN,
+                get_column(name, field),
+                {"field": name, "original": original},
+            )
     enforced = {constraint.name for constraint in actual.options["constraints"]}
     for constraint in declared.options["constraints"]:
         if constraint.name not in enforced:
@@ -73,17 +80,22 @@ def _compare_models(
         yield Kind.DROPPED_UNIQUE_TOGETHER, _join_columns(declared, names), {}
 
 
-def _compare_fields(declared: Field, actual: Field) -> Iterator[tuple[Kind, dict[str, Any]]]:
+def _compare_fields(
+    declared: Field, actual: Field
+) -> Iterator[tuple[Kind, dict[str, Any]]]:
     if actual.has_db_default() and not declared.has_db_default():
         purpose = get_purpose(actual) or Purpose.EARLY
-        yield Kind.TEMPORARY_DEFAULT, {"purpose": purpose.value, "is_null": is_null_default(actual)}
+        yield (
+            Kind.TEMPORARY_DEFAULT,
+            {"purpose": purpose.value, "is_null": is_null_default(actual)},
+        )
     if actual.null and not declared.null:
         yield Kind.DROPPED_NOT_NULL, {}
     if declared.unique and not actual.unique:
         yield Kind.DROPPED_UNIQUE, {}
     if has_constraint(declared) and not has_constraint(actual):
         yield Kind.DROPPED_FOREIGN_KEY, {}
-    if not declared.is_relation and not has_room(declared, actual):
+    if not declared.is_relation and not can_hold(declared, actual):
         yield Kind.WIDENED_COLUMN, _describe_type(actual)
 
 
@@ -92,7 +104,8 @@ def _find_original(copy_name: str, copy: Any, model: ModelState) -> str:
     [name] = set(copy.both_names) - {copy_name}
     if name in model.fields:
         return get_column(name, model.fields[name])
-    return get_column(name, change(copy, db_column=None))  # The field has since been renamed.
+    # The field has since been renamed.
+    return get_column(name, change(copy, db_column=None))
 
 
 def _join_columns(model: ModelState, names: Iterable[str]) -> str:
@@ -106,7 +119,9 @@ def _join_columns(model: ModelState, names: Iterable[str]) -> str:
 
 def _describe_type(field: Field) -> dict[str, Any]:
     definition: dict[str, Any] = {"type": field.get_internal_type()}
-    definition |= {name: getattr(field, name) for name in _SIZES if hasattr(field, name)}
+    definition |= {
+        name: getattr(field, name) for name in _SIZES if hasattr(field, name)
+    }
     if hasattr(field, "base_field"):
         definition["base_field"] = _describe_type(field.base_field)
     return definition
@@ -117,7 +132,8 @@ def build_type(declared: Any, definition: Mapping[str, Any]) -> Field:
     sizes = {name: definition[name] for name in _SIZES if name in definition}
     if "base_field" in definition:
         return change(
-            declared, base_field=build_type(declared.base_field, definition["base_field"])
+            declared,
+            base_field=build_type(declared.base_field, definition["base_field"]),
         )
     if definition["type"] == declared.get_internal_type():
         return change(declared, **sizes)
@@ -127,7 +143,9 @@ def build_type(declared: Any, definition: Mapping[str, Any]) -> Field:
 def locate(declared: ProjectState, key: ChangeKey) -> PartKey | None:
     """Return the field or constraint of a change, or ``None`` if no model declares it."""
     for model_key, model in declared.models.items():
-        is_managed = model.options.get("managed", True) and not model.options.get("proxy")
+        is_managed = model.options.get("managed", True) and not model.options.get(
+            "proxy"
+        )
         if not is_managed or get_table_name(model) != key.table:
             continue
         if (part := _locate_in_model(model, key)) is not None:
@@ -153,9 +171,15 @@ def find_earlier_place(
     for operation in reversed(list(flatten(migration.operations))):
         if app_label != migration.app_label:
             break
-        if isinstance(operation, RenameModel) and operation.new_name_lower == model_name:
+        if (
+            isinstance(operation, RenameModel)
+            and operation.new_name_lower == model_name
+        ):
             model_name = operation.old_name_lower
-        elif isinstance(operation, RenameField) and operation.model_name_lower == model_name:
+        elif (
+            isinstance(operation, RenameField)
+            and operation.model_name_lower == model_name
+        ):
             name = operation.old_name if operation.new_name == name else name
     model = before.models.get((app_label, model_name))
     if model is None:
@@ -168,7 +192,10 @@ def find_earlier_place(
 def _locate_in_model(model: ModelState, key: ChangeKey) -> Any:
     parts: dict[str, Any]
     if key.kind is Kind.DROPPED_CONSTRAINT:
-        parts = {constraint.name: (constraint.name,) for constraint in model.options["constraints"]}
+        parts = {
+            constraint.name: (constraint.name,)
+            for constraint in model.options["constraints"]
+        }
     elif key.kind is Kind.DROPPED_UNIQUE_TOGETHER:
         unique_sets = get_unique_sets(model.options.get("unique_together"))
         parts = {_join_columns(model, names): names for names in unique_sets}
@@ -184,7 +211,8 @@ def build_parts(
 ) -> Parts:
     """Return the fields and constraints as these changes leave them. Each comes with its part.
 
-    ``get_default`` returns the expression of a temporary default, which the journal doesn't store.
+    ``get_default`` returns the expression of a temporary default, which the journal
+    doesn't store.
     """
     parts: Parts = {}
     for key, temporary in changes:

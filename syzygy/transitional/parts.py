@@ -5,7 +5,7 @@ from typing import Any, TypeAlias
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
-from syzygy.stages.fields import ModelKey, change, has_constraint, has_room
+from syzygy.stages.fields import ModelKey, can_hold, change, has_constraint
 from syzygy.stages.restrictions import UniqueSets, get_unique_sets
 
 # The app label, the model's name in lower case, and one of:
@@ -13,7 +13,8 @@ from syzygy.stages.restrictions import UniqueSets, get_unique_sets
 # - a tuple that only has the name of a constraint;
 # - a tuple of field names, for an entry of unique_together.
 PartKey: TypeAlias = tuple[str, str, Any]
-# The field, the constraint or the entry of unique_together for each key. None if it is absent.
+# The field, the constraint or the entry of unique_together for each key. None if it is
+# absent.
 Parts: TypeAlias = dict[PartKey, Any]
 
 # The options of a field that affect its column, apart from the column's type.
@@ -33,19 +34,24 @@ _OPTIONS_BESIDE_TYPE = (
 def keep_relaxations(declared: Field, actual: Field, altered: Field) -> Field:
     """Return the field of an ``AlterField``, with the temporary changes that have to outlast it.
 
-    ``declared`` is the field as the applied migrations declare it, ``actual`` is the field with
-    its temporary changes, and ``altered`` is the field of the operation. A temporary change is kept
-    if the operation doesn't change that property of the column. The caller handles defaults.
+    ``declared`` is the field as the applied migrations declare it, ``actual`` is the
+    field with its temporary changes, and ``altered`` is the field of the operation. A
+    temporary change is kept if the operation doesn't change that property of the
+    column. The caller handles defaults.
     """
     field = altered
-    is_widened = has_room(actual, altered) and not has_room(altered, actual)
-    if is_widened and has_room(altered, declared):
+    is_widened = can_hold(actual, altered) and not can_hold(altered, actual)
+    if is_widened and can_hold(altered, declared):
         field = with_type(altered, actual)
     if actual.null and not declared.null and not altered.null:
         field = change(field, null=True)
     if declared.unique and altered.unique and not actual.unique:
         field = change(field, unique=False)
-    if has_constraint(declared) and has_constraint(altered) and not has_constraint(actual):
+    if (
+        has_constraint(declared)
+        and has_constraint(altered)
+        and not has_constraint(actual)
+    ):
         field = change(field, db_constraint=False)
     return field
 

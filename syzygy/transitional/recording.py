@@ -1,7 +1,8 @@
 """Writes the temporary changes of one step to the journal, together with the step itself.
 
-If the step is one transaction, the rows commit with the change. Otherwise they are first written as
-*intended* or *ending*, and after an interruption the catalog tells how far the step has come.
+If the step is one transaction, the rows commit with the change. Otherwise they are
+first written as *intended* or *ending*, and after an interruption the catalog tells how
+far the step has come.
 """
 
 from collections.abc import Iterator, Sequence
@@ -24,7 +25,8 @@ def select_local(
     return {
         key: difference
         for key, difference in differences.items()
-        if difference.model not in state.models  # Only database operations know that model.
+        # Only database operations know that model.
+        if difference.model not in state.models
         or Operation().allow_migrate_model(
             connection.alias, state.apps.get_model(*difference.model)
         )
@@ -34,8 +36,8 @@ def select_local(
 def select_staying(differences: Differences, migration: Migration) -> Differences:
     """Return the differences of those models that a migration doesn't delete from the state alone.
 
-    That is how a model moves to another app. Its table keeps its temporary changes meanwhile, and
-    so the journal must keep their rows.
+    That is how a model moves to another app. Its table keeps its temporary changes
+    meanwhile, and so the journal must keep their rows.
     """
     moved = {
         (migration.app_label, operation.name_lower)
@@ -45,7 +47,9 @@ def select_staying(differences: Differences, migration: Migration) -> Difference
         if isinstance(operation, DeleteModel)
     }
     return {
-        key: difference for key, difference in differences.items() if difference.model not in moved
+        key: difference
+        for key, difference in differences.items()
+        if difference.model not in moved
     }
 
 
@@ -59,8 +63,9 @@ def recorded(
 ) -> Iterator[None]:
     """Record a step that turns the differences ``before`` into those ``after``.
 
-    ``owner`` is the migration that the new ones are for. Without one, the step only ends some.
-    ``outcome`` is the status that the new ones have once the step has succeeded.
+    ``owner`` is the migration that the new ones are for. Without one, the step only
+    ends some. ``outcome`` is the status that the new ones have once the step has
+    succeeded.
     """
     if before == after:
         yield
@@ -73,13 +78,22 @@ def recorded(
         if key in rows:
             row = rows[key]
             # No state tells whether "backfill" has made the change.
-            definition = {name: value for name, value in row.definition.items() if name != "ahead"}
-            if definition != difference.definition or row.status is not ChangeStatus.DONE:
+            definition = {
+                name: value for name, value in row.definition.items() if name != "ahead"
+            }
+            if (
+                definition != difference.definition
+                or row.status is not ChangeStatus.DONE
+            ):
                 changed.append(
-                    replace(row, definition=difference.definition, owner=owner or row.owner)
+                    replace(
+                        row, definition=difference.definition, owner=owner or row.owner
+                    )
                 )
         elif key not in before and owner:
-            row = TemporaryChange(key, owner, difference.definition, ChangeStatus.INTENDED)
+            row = TemporaryChange(
+                key, owner, difference.definition, ChangeStatus.INTENDED
+            )
             changed.append(journal.add_change(_inherit(row, ending)))
     for row in ending:
         journal.save_change(replace(row, status=ChangeStatus.ENDING))
@@ -90,7 +104,9 @@ def recorded(
         journal.delete_change(row)
 
 
-def _inherit(row: TemporaryChange, ending: Sequence[TemporaryChange]) -> TemporaryChange:
+def _inherit(
+    row: TemporaryChange, ending: Sequence[TemporaryChange]
+) -> TemporaryChange:
     """Keep the owner and the age of a change if a step only renames its table."""
     for old in ending:
         moved_key = old.key._replace(table=row.key.table)

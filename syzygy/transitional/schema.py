@@ -13,10 +13,23 @@ from django.db.migrations.state import ProjectState
 from django.db.models import NOT_PROVIDED, Field, Index
 
 from syzygy.backends import get_backend
-from syzygy.journal import CHANGES_TABLE, ChangeKey, ChangeStatus, Journal, Kind, TemporaryChange
+from syzygy.journal import (
+    CHANGES_TABLE,
+    ChangeKey,
+    ChangeStatus,
+    Journal,
+    Kind,
+    TemporaryChange,
+)
 from syzygy.stages.fields import ModelKey, change
 from syzygy.transitional import catalog
-from syzygy.transitional.defaults import NULL, Purpose, get_purpose, is_null_default, with_default
+from syzygy.transitional.defaults import (
+    NULL,
+    Purpose,
+    get_purpose,
+    is_null_default,
+    with_default,
+)
 from syzygy.transitional.differences import (
     Differences,
     build_parts,
@@ -38,16 +51,19 @@ class Renamed(NamedTuple):
 class TransitionalSchema:
     """The schema of a database during a rollout.
 
-    ``models`` is the state as the applied migrations declare it, and ``state`` as the database has
-    it. ``changes`` has the temporary changes of each field and constraint of the models, and
-    ``shadows`` the renamed columns that have two names.
+    ``models`` is the state as the applied migrations declare it, and ``state`` as the
+    database has it. ``changes`` has the temporary changes of each field and constraint
+    of the models, and ``shadows`` the renamed columns that have two names.
 
-    ``known_defaults`` has the temporary defaults that the running command has set, by table and
-    column. The others are read from the catalog.
+    ``known_defaults`` has the temporary defaults that the running command has set, by
+    table and column. The others are read from the catalog.
     """
 
     def __init__(
-        self, journal: Journal, models: ProjectState, known_defaults: Mapping[tuple[str, str], Any]
+        self,
+        journal: Journal,
+        models: ProjectState,
+        known_defaults: Mapping[tuple[str, str], Any],
     ) -> None:
         self.journal = journal
         self.connection = journal.connection
@@ -71,7 +87,9 @@ class TransitionalSchema:
         """
         earlier = type(self)(self.journal, models, self.known_defaults)
         rows = self._get_included_rows()
-        places = [find_earlier_place(row.key, migration, models, self.models) for row in rows]
+        places = [
+            find_earlier_place(row.key, migration, models, self.models) for row in rows
+        ]
         earlier._include(zip(places, rows, strict=True), exchanged=self.shadows)  # noqa: SLF001
         return earlier
 
@@ -81,30 +99,41 @@ class TransitionalSchema:
         return [*rows, *self.shadows.values()]
 
     def _get_rows(self) -> list[TemporaryChange]:
-        return [row for row in self.journal.get_changes() if row.key.kind.is_transitional]
+        return [
+            row for row in self.journal.get_changes() if row.key.kind.is_transitional
+        ]
 
     def _include(
-        self, rows: Iterable[tuple[ChangeKey, TemporaryChange]], exchanged: Iterable[Renamed] = ()
+        self,
+        rows: Iterable[tuple[ChangeKey, TemporaryChange]],
+        exchanged: Iterable[Renamed] = (),
     ) -> None:
         """Add changes to ``state``, each at the given place. Those of unknown columns stay out."""
         shadows = []
         for place, row in rows:
             if place.kind is Kind.SHADOW_COLUMN:
                 shadows.append((place, row))
-            elif place.kind is not Kind.SYNC_TRIGGER and (key := locate(self.models, place)):
+            elif place.kind is not Kind.SYNC_TRIGGER and (
+                key := locate(self.models, place)
+            ):
                 self.changes.append((key, row))
         self.assume(self._build_parts(self.changes))
         for place, row in shadows:
-            original = locate(self.models, place._replace(column=row.definition["original"]))
+            original = locate(
+                self.models, place._replace(column=row.definition["original"])
+            )
             if original:
                 self._add_shadow(original, row.definition["field"], row)
             elif original := locate(self.models, place):
-                # Reverting the RenameField exchanges the names of the column and its shadow column.
+                # Reverting the RenameField exchanges the names of the column and its
+                # shadow column.
                 for _, name, shadow_name in exchanged:
                     if shadow_name == row.definition["field"]:
                         self._add_shadow(original, name, row)
 
-    def _add_shadow(self, original: PartKey, shadow_name: str, row: TemporaryChange) -> None:
+    def _add_shadow(
+        self, original: PartKey, shadow_name: str, row: TemporaryChange
+    ) -> None:
         app_label, model_name, name = original
         model = app_label, model_name
         shadow = make_shadow_field(
@@ -129,7 +158,8 @@ class TransitionalSchema:
 
     def _find_discrepancy(self, row: TemporaryChange) -> str | None:
         kind, table, column = row.key
-        if kind is Kind.SYNC_TRIGGER:  # If one is missing, the verification finds what it missed.
+        # If one is missing, the verification finds what it missed.
+        if kind is Kind.SYNC_TRIGGER:
             return None
         if kind is Kind.SHADOW_COLUMN:
             is_there = self.backend.read_column(table, column) is not None
@@ -148,7 +178,9 @@ class TransitionalSchema:
                 continue
             if discrepancy := self._find_discrepancy(row):
                 migration = ".".join(row.owner)
-                problems[str(row.id)] = f"{row.describe()}, for {migration}, but {discrepancy}"
+                problems[str(row.id)] = (
+                    f"{row.describe()}, for {migration}, but {discrepancy}"
+                )
         if problems:
             lines = "".join(f"\n  {problem}" for problem in problems.values())
             raise CommandError(
@@ -181,9 +213,12 @@ class TransitionalSchema:
             elif row.key in differences or not is_own(row):
                 has_ended = False
             elif kind is Kind.SHADOW_COLUMN:
-                # If the models have its column, an unknown migration has renamed the original.
+                # If the models have its column, an unknown migration has renamed the
+                # original.
                 original = row.key._replace(column=row.definition["original"])
-                has_ended = original in differences or self._find_discrepancy(row) is not None
+                has_ended = (
+                    original in differences or self._find_discrepancy(row) is not None
+                )
             else:
                 is_missing = self.backend.read_column(table, column) is None
                 has_ended = is_missing or locate(self.models, row.key) is not None
@@ -229,7 +264,10 @@ class TransitionalSchema:
             if isinstance(name, str):  # A field.
                 # MySQL needs the column to be nullable before it gets the default.
                 if target.null and not current.null and target.has_db_default():
-                    yield app_label, ops.AlterField(model_name, name, change(current, null=True))
+                    yield (
+                        app_label,
+                        ops.AlterField(model_name, name, change(current, null=True)),
+                    )
                 if _get_definition(current) != _get_definition(target):
                     yield app_label, ops.AlterField(model_name, name, target)
             elif isinstance(current or target, tuple) and current != target:
@@ -274,7 +312,9 @@ def move_index(index: Index, names: Mapping[str, str]) -> Index:
 def move_indexes(state: ProjectState, model: ModelKey, name: str, other: str) -> None:
     """Update a model's indexes for a field's new name, because Django doesn't."""
     options = state.models[model].options
-    options["indexes"] = [move_index(index, {name: other}) for index in options["indexes"]]
+    options["indexes"] = [
+        move_index(index, {name: other}) for index in options["indexes"]
+    ]
 
 
 def _get_definition(field: Field) -> tuple[object, ...]:

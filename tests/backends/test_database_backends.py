@@ -41,7 +41,9 @@ CREATE_BOOK = """
         ("pages", models.IntegerField(null=True)),
     ])
 """
-ADD_INDEX = 'migrations.AddIndex("Book", models.Index(fields=["title"], name="by_title"))'
+ADD_INDEX = (
+    'migrations.AddIndex("Book", models.Index(fields=["title"], name="by_title"))'
+)
 RECORD_DDL = """
     CREATE SCHEMA IF NOT EXISTS spy;
     CREATE TABLE spy.statements (sql text);
@@ -55,7 +57,8 @@ RECORD_DDL = """
 class Engine:
     """A backend, and a field for which its schema editor builds an index.
 
-    With ``has_own_sql`` it doesn't use Django's statement for that, so it can't be done online.
+    With ``has_own_sql`` it doesn't use Django's statement for that, so it can't be done
+    online.
     """
 
     path: str
@@ -105,7 +108,9 @@ class Site:
     def create_large_table(self) -> None:
         self.add(CREATE_BOOK)
         self.migrate()
-        execute("INSERT INTO shop_book (title, pages) SELECT n, n FROM generate_series(1, 30000) n")
+        execute(
+            "INSERT INTO shop_book (title, pages) SELECT n, n FROM generate_series(1, 30000) n"
+        )
 
     def start(self, *arguments: str, settings: str = "with_syzygy") -> Process:
         self.log.write_text("")
@@ -115,7 +120,9 @@ class Site:
         )
 
     def migrate(self, *arguments: str, settings: str = "with_syzygy") -> str:
-        assert self.start(*arguments, settings=settings).end() == 0, self.log.read_text()
+        assert self.start(*arguments, settings=settings).end() == 0, (
+            self.log.read_text()
+        )
         return self.log.read_text()
 
 
@@ -136,8 +143,12 @@ def test_writers_do_not_queue_behind_a_migration(site: Site) -> None:
     with closing(connection.copy()) as report, report.cursor() as cursor:
         cursor.execute("BEGIN; SELECT count(*) FROM shop_book")
         process = site.start("--pre-deploy")
-        wait_until(lambda: "Waiting for a lock" in site.log.read_text() or process.is_over())
-        execute("SET lock_timeout = '30s'; INSERT INTO shop_book (title) VALUES ('new')")
+        wait_until(
+            lambda: "Waiting for a lock" in site.log.read_text() or process.is_over()
+        )
+        execute(
+            "SET lock_timeout = '30s'; INSERT INTO shop_book (title) VALUES ('new')"
+        )
         assert not process.is_over(), site.log.read_text()
     assert process.end() == 0, site.log.read_text()
 
@@ -145,7 +156,9 @@ def test_writers_do_not_queue_behind_a_migration(site: Site) -> None:
 def test_large_table_changes_online_and_ends_as_with_django(site: Site) -> None:
     site.add(ADD_INDEX)
     site.add(f'migrations.AddField("Book", "extra", {site.engine.field})')
-    site.add('migrations.AlterField("Book", "pages", models.BigIntegerField(null=True))')
+    site.add(
+        'migrations.AlterField("Book", "pages", models.BigIntegerField(null=True))'
+    )
     find_file = "SELECT pg_relation_filenode('shop_book')"
     file = query(find_file)
     before = schema()
@@ -156,14 +169,18 @@ def test_large_table_changes_online_and_ends_as_with_django(site: Site) -> None:
     try:
         site.migrate("--pre-deploy")
         site.migrate("--wait", "0")
-        indexes = query("SELECT sql FROM spy.statements WHERE sql ~ '^CREATE.* INDEX .*shop_book'")
+        indexes = query(
+            "SELECT sql FROM spy.statements WHERE sql ~ '^CREATE.* INDEX .*shop_book'"
+        )
     finally:
         execute("DROP SCHEMA spy CASCADE")
 
     title_index, extra_index = (sql for (sql,) in indexes)
     assert " CONCURRENTLY " in title_index
     assert (" CONCURRENTLY " not in extra_index) == site.engine.has_own_sql
-    assert ("shop_book is locked while it is scanned" in plan) == site.engine.has_own_sql
+    assert (
+        "shop_book is locked while it is scanned" in plan
+    ) == site.engine.has_own_sql
     assert query(find_file) == file  # It wasn't rewritten.
     site.migrate("--database", "other", "--skip-checks", settings="without_syzygy")
     assert schema() == schema("other")
@@ -171,20 +188,26 @@ def test_large_table_changes_online_and_ends_as_with_django(site: Site) -> None:
 
 @pytest.mark.parametrize("site", ["postgis"], indirect=True)
 def test_conversion_of_the_backend_is_not_replaced_by_a_cast(site: Site) -> None:
-    site.add('migrations.AddField("Book", "place", PointField(null=True, spatial_index=False))')
+    site.add(
+        'migrations.AddField("Book", "place", PointField(null=True, spatial_index=False))'
+    )
     site.migrate()
     execute("UPDATE shop_book SET place = 'SRID=4326;POINT(1 2)' WHERE id = 1")
     field = "PointField(null=True, spatial_index=False, dim=3)"
     site.add(f'migrations.AlterField("Book", "place", {field})')
     assert "with an expression of its own" in site.migrate()
-    assert query("SELECT ST_AsText(place) FROM shop_book WHERE id = 1") == [("POINT Z (1 2 0)",)]
+    assert query("SELECT ST_AsText(place) FROM shop_book WHERE id = 1") == [
+        ("POINT Z (1 2 0)",)
+    ]
 
 
 def test_wait_sees_the_old_release(site: Site) -> None:
     execute("CREATE EXTENSION pg_stat_statements")
     site.add('migrations.RemoveField("Book", "pages")')
     process = site.start("--wait", "2")
-    wait_until(lambda: query("SELECT pages FROM shop_book LIMIT 1") and process.is_over())
+    wait_until(
+        lambda: query("SELECT pages FROM shop_book LIMIT 1") and process.is_over()
+    )
     assert process.end() == 1
     assert "shop_book.pages is still in use" in site.log.read_text()
 
@@ -218,19 +241,27 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
 @pytest.mark.parametrize(
     ("methods", "more_settings"),
-    [(WITHOUT_TRANSACTION, ""), (BETWEEN_TRANSACTIONS, "MIGRATION_LOCK_TIMEOUT = None")],
+    [
+        (WITHOUT_TRANSACTION, ""),
+        (BETWEEN_TRANSACTIONS, "MIGRATION_LOCK_TIMEOUT = None"),
+    ],
     ids=["without-transaction", "between-transactions"],
 )
 def test_backend_with_its_own_online_ddl_opts_out(
     project: Project, database: None, methods: str, more_settings: str
 ) -> None:
     (project.folder / "own_backend").mkdir()
-    (project.folder / "own_backend" / "base.py").write_text(OWN_BACKEND.format(methods=methods))
+    (project.folder / "own_backend" / "base.py").write_text(
+        OWN_BACKEND.format(methods=methods)
+    )
     site = Site(project, Engine("own_backend", imports="", field=""))
     with (project.folder / "with_syzygy.py").open("a") as settings:
         settings.write(f"MIGRATION_ONLINE_DDL = False\n{more_settings}")
     site.create_large_table()
-    site.add(ADD_INDEX, 'migrations.AddField("Book", "stock", models.IntegerField(default=1))')
+    site.add(
+        ADD_INDEX,
+        'migrations.AddField("Book", "stock", models.IntegerField(default=1))',
+    )
 
     plan = site.migrate("--pre-deploy", "--plan", "--verbosity", "2")
     assert 'CREATE INDEX CONCURRENTLY "by_title"' in plan

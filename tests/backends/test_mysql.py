@@ -23,7 +23,16 @@ from django.db.models import (
     TextField,
 )
 
-from tests.support.books import Books, applied, char, column, execute, migrate, only_mysql, query
+from tests.support.books import (
+    Books,
+    applied,
+    char,
+    column,
+    execute,
+    migrate,
+    only_mysql,
+    query,
+)
 from tests.support.planned import Step, migrate_as_planned, read_plan, recording_ddl
 
 pytestmark = only_mysql
@@ -62,7 +71,9 @@ def read_table_id() -> int:
     """Return the number that InnoDB has for the table of books. A copy gets another one."""
     view = "innodb_sys_tables" if is_mariadb() else "innodb_tables"
     name = "concat(database(), '/shop_book')"
-    [(table_id,)] = query(f"SELECT table_id FROM information_schema.{view} WHERE name = {name}")
+    [(table_id,)] = query(
+        f"SELECT table_id FROM information_schema.{view} WHERE name = {name}"
+    )
     return int(table_id)
 
 
@@ -87,7 +98,9 @@ def as_user(books: Books, privileges: str) -> Iterator[None]:
         execute(f"DROP USER '{user}'")
 
 
-def test_server_tells_what_each_statement_does_after_the_earlier_ones(large: Books) -> None:
+def test_server_tells_what_each_statement_does_after_the_earlier_ones(
+    large: Books,
+) -> None:
     large.add(m.AddField("Book", "code", char(null=True)))
     large.add(m.AlterField("Book", "code", char(30, null=True)))
     large.add(m.AddIndex("Book", Index(fields=["code"], name="by_code")))
@@ -111,10 +124,16 @@ def test_server_tells_what_each_statement_does_after_the_earlier_ones(large: Boo
     assert connection.introspection.table_names() == tables
 
 
-def test_probe_waits_for_no_client_and_runs_no_sql_on_other_tables(large: Books) -> None:
+def test_probe_waits_for_no_client_and_runs_no_sql_on_other_tables(
+    large: Books,
+) -> None:
     large.add(m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)))
     large.add(m.RunSQL("ALTER TABLE shop_book ADD x int, RENAME TO renamed"))
-    large.add(m.RunSQL(["ALTER TABLE shop_book ADD y char(2) DEFAULT '\\''; DROP TABLE shop_book"]))
+    large.add(
+        m.RunSQL(
+            ["ALTER TABLE shop_book ADD y char(2) DEFAULT '\\''; DROP TABLE shop_book"]
+        )
+    )
     tables = connection.introspection.table_names()
     with closing(connection.copy()) as client, client.cursor() as cursor:
         cursor.execute("BEGIN")
@@ -136,7 +155,11 @@ def test_two_processes_plan_at_once_and_drop_a_leftover_copy(large: Books) -> No
     paths = [project.folder / "first.log", project.folder / "second.log"]
     processes = [
         project.processes.start(
-            "migrate", "shop", "--plan", environment=project.environment(), outputs=(path, path)
+            "migrate",
+            "shop",
+            "--plan",
+            environment=project.environment(),
+            outputs=(path, path),
         )
         for path in paths
     ]
@@ -152,7 +175,9 @@ def test_copy_stays_out_of_the_binary_log(large: Books) -> None:
     large.add(ADD_STOCK)
     is_logged = []
 
-    def watch(run: Callable[..., Any], sql: str, params: Any, many: bool, context: Any) -> Any:
+    def watch(
+        run: Callable[..., Any], sql: str, params: Any, many: bool, context: Any
+    ) -> Any:
         if f"TABLE {COPY}" in sql:
             context["cursor"].execute("SELECT @@sql_log_bin")
             is_logged.append(context["cursor"].fetchone()[0])
@@ -191,11 +216,17 @@ def test_user_without_global_privileges_can_probe(large: Books) -> None:
         assert [summarize(step) for step in plan_migrations()] == ["instant", "scan"]
 
 
-def test_statements_above_the_limit_are_sent_with_the_planned_algorithm(guarded: Books) -> None:
+def test_statements_above_the_limit_are_sent_with_the_planned_algorithm(
+    guarded: Books,
+) -> None:
     guarded.add(ADD_STOCK, m.AddIndex("Book", Index(fields=["stock"], name="by_stock")))
-    guarded.add(m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)))
+    guarded.add(
+        m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True))
+    )
     steps = migrate_as_planned(verbosity=0)
-    addition, index, relation = (sql for step in steps for sql in step["sql"] if "ALGORITHM" in sql)
+    addition, index, relation = (
+        sql for step in steps for sql in step["sql"] if "ALGORITHM" in sql
+    )
     assert addition.endswith("NULL, ALGORITHM=INSTANT")
     assert index.endswith("(`stock`) ALGORITHM=INPLACE LOCK=NONE")
     assert relation.endswith(", ALGORITHM=INPLACE, LOCK=NONE")
@@ -222,7 +253,9 @@ def test_server_refuses_a_copy_that_the_plan_could_not_know(guarded: Books) -> N
 
 
 def widen_by_code(apps: Any, editor: Any) -> None:
-    editor.execute("ALTER TABLE shop_book MODIFY id bigint unsigned NOT NULL AUTO_INCREMENT")
+    editor.execute(
+        "ALTER TABLE shop_book MODIFY id bigint unsigned NOT NULL AUTO_INCREMENT"
+    )
 
 
 def test_temporary_defaults_are_added_instantly_while_the_old_release_inserts(
@@ -240,7 +273,10 @@ def test_temporary_defaults_are_added_instantly_while_the_old_release_inserts(
     def insert_afterwards(run: Callable[..., Any], sql: str, *args: Any) -> Any:
         result = run(sql, *args)
         if sql.startswith("ALTER TABLE `shop_book`"):
-            with closing(connection.copy()) as old_release, old_release.cursor() as cursor:
+            with (
+                closing(connection.copy()) as old_release,
+                old_release.cursor() as cursor,
+            ):
                 cursor.execute("INSERT INTO shop_book (title) VALUES ('old')")
         return result
 
@@ -284,17 +320,28 @@ def test_interrupted_between_a_column_and_its_default(guarded: Books) -> None:
     guarded.assert_same_as_django()
 
 
-def test_migration_that_allows_long_locks_is_resumed_without_the_option(guarded: Books) -> None:
-    guarded.add(m.AlterField("Book", "n", ForeignKey("shop.Book", CASCADE)), allow_long_locks=True)
+def test_migration_that_allows_long_locks_is_resumed_without_the_option(
+    guarded: Books,
+) -> None:
+    guarded.add(
+        m.AlterField("Book", "n", ForeignKey("shop.Book", CASCADE)),
+        allow_long_locks=True,
+    )
     with interrupted_after("`n_id`"):
         migrate()
     migrate()
     guarded.assert_same_as_django()
 
 
-def test_temporary_default_is_dropped_from_a_column_with_a_percent_sign(books: Books) -> None:
+def test_temporary_default_is_dropped_from_a_column_with_a_percent_sign(
+    books: Books,
+) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "note", TextField(default="", null=True, db_comment="100% x")))
+    books.add(
+        m.AddField(
+            "Book", "note", TextField(default="", null=True, db_comment="100% x")
+        )
+    )
     migrate("--pre-deploy")
     migrate()
     books.assert_same_as_django()

@@ -19,14 +19,23 @@ from django.db.models import (
 from django.db.models.functions import Lower
 
 from syzygy.signals import post_step
-from tests.support.books import Books, applied, char, execute, migrate, only_postgresql, query
+from tests.support.books import (
+    Books,
+    applied,
+    char,
+    execute,
+    migrate,
+    only_postgresql,
+    query,
+)
 from tests.support.planned import migrate_as_planned, read_plan
 from tests.support.schema import schema
 
 pytestmark = only_postgresql
 
 LONG_NAME = "a_partition_with_a_name_that_leaves_no_room_for_that_of_a_column"[:63]
-# Two levels, a name that has to be shortened, and a partition outside of the search path.
+# Two levels, a name that has to be shortened, and a partition outside of the search
+# path.
 PARTITION = f"""
     DROP SCHEMA IF EXISTS archive CASCADE; CREATE SCHEMA archive; DROP TABLE shop_book;
     CREATE TABLE shop_book (
@@ -49,23 +58,33 @@ DESCRIBE_ALL_LEVELS = """
     ORDER BY 1
 """
 ADD_INDEX = m.AddIndex("Book", Index(fields=["n"], name="by_n"))
-ADD_CHECK = m.AddConstraint("Book", CheckConstraint(condition=Q(n__gt=0), name="positive"))
+ADD_CHECK = m.AddConstraint(
+    "Book", CheckConstraint(condition=Q(n__gt=0), name="positive")
+)
 
 
 def add_unique(**options: Any) -> m.AddConstraint:
-    return m.AddConstraint("Book", UniqueConstraint(fields=["id", "n"], name="once", **options))
+    return m.AddConstraint(
+        "Book", UniqueConstraint(fields=["id", "n"], name="once", **options)
+    )
 
 
 CHANGES: dict[str, list[Any]] = {
     "index": [ADD_INDEX],
     "equal indexes": [ADD_INDEX, m.AddIndex("Book", Index(fields=["n"], name="again"))],
-    "index on an expression": [m.AddIndex("Book", Index(Lower("title"), name="by_title"))],
+    "index on an expression": [
+        m.AddIndex("Book", Index(Lower("title"), name="by_title"))
+    ],
     "unique": [add_unique(deferrable=Deferrable.DEFERRED)],
     "partial unique": [add_unique(condition=Q(title__contains="5 %"))],
     "check": [ADD_CHECK],
     "not null": [m.AlterField("Book", "n", IntegerField(default=7))],
-    "foreign key": [m.AddField("Book", "shelf", ForeignKey("shop.Shelf", CASCADE, default=1))],
-    "foreign key to it": [m.AddField("Shelf", "book", ForeignKey("shop.Book", CASCADE, null=True))],
+    "foreign key": [
+        m.AddField("Book", "shelf", ForeignKey("shop.Shelf", CASCADE, default=1))
+    ],
+    "foreign key to it": [
+        m.AddField("Shelf", "book", ForeignKey("shop.Book", CASCADE, null=True))
+    ],
 }
 
 
@@ -100,7 +119,9 @@ def test_change_reads_no_row_under_a_lock(
     scans = []
     apply = m.Migration.apply
 
-    def apply_and_count(migration: m.Migration, state: Any, editor: Any, **options: Any) -> Any:
+    def apply_and_count(
+        migration: m.Migration, state: Any, editor: Any, **options: Any
+    ) -> Any:
         if editor.collect_sql:
             return apply(migration, state, editor, **options)
         before = count_scans()
@@ -116,7 +137,8 @@ def test_change_reads_no_row_under_a_lock(
         migrate_as_planned(verbosity=0)
     assert set(scans) == {0}
     if name == "foreign key to it" and query("SHOW server_version_num") < [("18",)]:
-        # There, VALIDATE CONSTRAINT checks the rows, but doesn't mark the derived constraints.
+        # There, VALIDATE CONSTRAINT checks the rows, but doesn't mark the derived
+        # constraints.
         execute("UPDATE pg_constraint SET convalidated = true WHERE conparentid <> 0")
     assert_same_as_django(partitioned)
 
@@ -141,7 +163,9 @@ def test_interrupted_change_is_resumed(
     assert_same_as_django(partitioned)
 
 
-def test_violation_in_the_last_partition_leaves_nothing_behind(partitioned: Books) -> None:
+def test_violation_in_the_last_partition_leaves_nothing_behind(
+    partitioned: Books,
+) -> None:
     execute("UPDATE shop_book SET n = 0 WHERE id = 1")
     before = schema(), query(DESCRIBE_ALL_LEVELS)
     partitioned.add(add_unique(), ADD_CHECK)
@@ -151,7 +175,9 @@ def test_violation_in_the_last_partition_leaves_nothing_behind(partitioned: Book
     assert applied() == ["0001", "0002"]
 
 
-def test_longer_column_is_a_long_lock_only_if_it_has_an_index(partitioned: Books) -> None:
+def test_longer_column_is_a_long_lock_only_if_it_has_an_index(
+    partitioned: Books,
+) -> None:
     partitioned.add(m.AlterField("Book", "title", char(30)))
     assert not any(step["long_lock"] for step in read_plan())
     execute("CREATE INDEX ON shop_book (title)")

@@ -45,7 +45,8 @@ PRE = "--pre-deploy"
 WIDEN = m.AlterField("Book", "n", BigIntegerField(null=True))
 USES_SHADOW_COLUMN = "Add a shadow column for the new type of shop_book.n"
 
-# SQL that gives the table something that Django doesn't know of, and how the output names it.
+# SQL that gives the table something that Django doesn't know of, and how the output
+# names it.
 OBSTACLES = {
     "policy": (HIDING_POLICY, "it has row-level security"),
     "rule": (FREEZING_RULE, "rule frozen on table shop_book"),
@@ -55,7 +56,10 @@ OBSTACLES = {
         "constraint titled on table shop_book (NOT VALID)",
     ),
     "deferrable": ("ALTER TABLE shop_book ADD UNIQUE (n) DEFERRABLE", "is deferrable"),
-    "child-table": ("CREATE TABLE novel () INHERITS (shop_book)", "it has partitions or inherits"),
+    "child-table": (
+        "CREATE TABLE novel () INHERITS (shop_book)",
+        "it has partitions or inherits",
+    ),
     "function-of-the-row": (
         "CREATE FUNCTION label(shop_book) RETURNS text LANGUAGE sql AS 'SELECT $1.title'",
         "function label(shop_book)",
@@ -65,11 +69,26 @@ OBSTACLES = {
         "$$BEGIN INSERT INTO shop_book VALUES (9, 'c', 3); END$$",
         "the function seed() may rely on the order of its columns",
     ),
-    "no-inherit": ("ALTER TABLE shop_book ADD CONSTRAINT own CHECK (n > 0) NO INHERIT", "own"),
-    "column-privilege": ("GRANT SELECT (n) ON shop_book TO PUBLIC", "privileges are granted on n"),
-    "statistics": ("CREATE STATISTICS pairs ON title, n FROM shop_book", "statistics object pairs"),
-    "statistics-target": ("ALTER TABLE shop_book ALTER n SET STATISTICS 7", "statistics target"),
-    "exclusion": ("ALTER TABLE shop_book ADD CONSTRAINT apart EXCLUDE (n WITH =)", "apart"),
+    "no-inherit": (
+        "ALTER TABLE shop_book ADD CONSTRAINT own CHECK (n > 0) NO INHERIT",
+        "own",
+    ),
+    "column-privilege": (
+        "GRANT SELECT (n) ON shop_book TO PUBLIC",
+        "privileges are granted on n",
+    ),
+    "statistics": (
+        "CREATE STATISTICS pairs ON title, n FROM shop_book",
+        "statistics object pairs",
+    ),
+    "statistics-target": (
+        "ALTER TABLE shop_book ALTER n SET STATISTICS 7",
+        "statistics target",
+    ),
+    "exclusion": (
+        "ALTER TABLE shop_book ADD CONSTRAINT apart EXCLUDE (n WITH =)",
+        "apart",
+    ),
     "index-comment": (
         "CREATE INDEX by_n ON shop_book (n); COMMENT ON INDEX by_n IS 'for the report'",
         "by_n has a comment",
@@ -119,7 +138,9 @@ def test_table_with_an_obstacle_is_altered_as_django_does_it(
 
 
 @only_postgresql
-def test_objects_that_are_unaffected_or_carried_over_allow_a_shadow_column(large: Books) -> None:
+def test_objects_that_are_unaffected_or_carried_over_allow_a_shadow_column(
+    large: Books,
+) -> None:
     large.execute_in_both("""
         CREATE VIEW titles AS SELECT title FROM shop_book;
         CREATE STATISTICS pairs ON id, title FROM shop_book;
@@ -138,8 +159,12 @@ def test_sequence_keeps_its_privileges(books: Books) -> None:
     books.deploy("'a'", id=AutoField(primary_key=True))
     books.count_as_large()
     execute(f"GRANT SELECT ON shop_book_id_seq TO {ORDINARY_ROLE} WITH GRANT OPTION")
-    execute("ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT UPDATE ON SEQUENCES TO PUBLIC")
-    find_privileges = "SELECT relacl::text FROM pg_class WHERE relname = 'shop_book_id_seq'"
+    execute(
+        "ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT UPDATE ON SEQUENCES TO PUBLIC"
+    )
+    find_privileges = (
+        "SELECT relacl::text FROM pg_class WHERE relname = 'shop_book_id_seq'"
+    )
     before = query(find_privileges)
     books.add(m.AlterField("Book", "id", BigAutoField(primary_key=True)))
     assert "Add a shadow column for the new type" in migrate(PRE)
@@ -165,7 +190,11 @@ def test_role_without_temporary_tables_is_told_about_the_lock(large: Books) -> N
     ("start", "sql", "complaint"),
     [
         ("UPDATE", FREEZING_RULE, 'In row 1 of "shop_book", the shadow column of "n"'),
-        ("LOCK TABLE", "ALTER TABLE shop_book DISABLE TRIGGER USER", "was disabled or dropped"),
+        (
+            "LOCK TABLE",
+            "ALTER TABLE shop_book DISABLE TRIGGER USER",
+            "was disabled or dropped",
+        ),
     ],
     ids=["backfill", "swap"],
 )
@@ -196,10 +225,17 @@ def end_the_session() -> None:
 
 @only_postgresql
 @pytest.mark.parametrize("failure", [fill_the_disk, press_ctrl_c, end_the_session])
-def test_old_release_can_write_after_a_failure(large: Books, failure: Callable[[], None]) -> None:
+def test_old_release_can_write_after_a_failure(
+    large: Books, failure: Callable[[], None]
+) -> None:
     unique = UniqueConstraint(fields=["title"], name="one")
-    large.add(m.AlterField("Book", "n", SmallIntegerField()), m.AddConstraint("Book", unique))
-    with before_statement("LOCK TABLE", failure), pytest.raises((CommandError, KeyboardInterrupt)):
+    large.add(
+        m.AlterField("Book", "n", SmallIntegerField()), m.AddConstraint("Book", unique)
+    )
+    with (
+        before_statement("LOCK TABLE", failure),
+        pytest.raises((CommandError, KeyboardInterrupt)),
+    ):
         migrate()
     execute("INSERT INTO shop_book (title, n) VALUES ('a', NULL), ('a', 1000000)")
 
@@ -242,7 +278,9 @@ def test_column_of_a_table_with_a_trigger_is_not_renamed_online(books: Books) ->
 @only_postgresql
 def test_generated_column_gets_no_shadow_column(large: Books) -> None:
     def twice(output_field: Any) -> Any:
-        return GeneratedField(expression=F("n") * 2, output_field=output_field, db_persist=True)
+        return GeneratedField(
+            expression=F("n") * 2, output_field=output_field, db_persist=True
+        )
 
     large.add(m.AddField("Book", "twice", twice(IntegerField())))
     large.add(m.AlterField("Book", "twice", twice(BigIntegerField())))
@@ -254,10 +292,16 @@ def test_generated_column_gets_no_shadow_column(large: Books) -> None:
 @pytest.mark.parametrize(
     "operations",
     [
-        [m.RemoveField("Book", "n"), m.AddField("Book", "n", IntegerField(null=True)), WIDEN],
+        [
+            m.RemoveField("Book", "n"),
+            m.AddField("Book", "n", IntegerField(null=True)),
+            WIDEN,
+        ],
         [
             m.DeleteModel("Book"),
-            m.CreateModel("Book", [("id", BigAutoField(primary_key=True)), ("n", IntegerField())]),
+            m.CreateModel(
+                "Book", [("id", BigAutoField(primary_key=True)), ("n", IntegerField())]
+            ),
             m.AddConstraint("Book", CheckConstraint(condition=Q(n=7), name="seven")),
         ],
     ],
@@ -272,11 +316,15 @@ def test_nothing_is_built_from_rows_that_the_migration_drops(
 
 
 @only_postgresql
-def test_constraint_is_checked_after_a_rewrite_has_rounded_the_values(books: Books) -> None:
+def test_constraint_is_checked_after_a_rewrite_has_rounded_the_values(
+    books: Books,
+) -> None:
     books.deploy("'a', -0.2", n=FloatField())
     books.execute_in_both(OBSTACLES["statistics"][0])
     books.count_as_large()
     positive = CheckConstraint(condition=Q(n__gte=0), name="positive")
-    books.add(m.AlterField("Book", "n", IntegerField()), m.AddConstraint("Book", positive))
+    books.add(
+        m.AlterField("Book", "n", IntegerField()), m.AddConstraint("Book", positive)
+    )
     migrate()
     books.assert_same_as_django()

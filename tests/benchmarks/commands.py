@@ -2,8 +2,8 @@
 
 python -m tests.benchmarks.commands
 
-The project has 2,000 migrations, and nothing is left to apply. CPU time is measured, so a busy
-machine does little harm.
+The project has 2,000 migrations, and nothing is left to apply. CPU time is measured, so
+a busy machine does little harm.
 """
 
 import os
@@ -62,7 +62,11 @@ def write_project(folder: Path) -> None:
         (folder / name / "models.py").touch()
         for number in range(MIGRATIONS):
             group, position = divmod(number - 1, len(CHANGES))
-            change = CHANGES[position].format(group, name) if number else CREATE.format(app=name)
+            change = (
+                CHANGES[position].format(group, name)
+                if number
+                else CREATE.format(app=name)
+            )
             before = [(name, f"{number - 1:04}")] if number else []
             text = MIGRATION.format(dependencies=before, operation=change)
             (package / f"{number:04}.py").write_text(text)
@@ -70,9 +74,12 @@ def write_project(folder: Path) -> None:
     (folder / "plain.py").write_text(SETTINGS.format(own="", apps=apps))
     staged = SETTINGS.format(own='"syzygy", ', apps=apps)
     (folder / "staged.py").write_text(staged)
-    # As "check" proposes it to a project that adopts Syzygy. Since then, some apps have changed.
+    # As "check" proposes it to a project that adopts Syzygy. Since then, some apps have
+    # changed.
     history = dict.fromkeys(names[APPS // 4 :], f"{MIGRATIONS - 1:04}")
-    (folder / "adopted.py").write_text(f"{staged}MIGRATION_STAGES_BASELINE = {history}\n")
+    (folder / "adopted.py").write_text(
+        f"{staged}MIGRATION_STAGES_BASELINE = {history}\n"
+    )
 
 
 def measure(folder: Path, settings: str, command: str) -> float:
@@ -108,7 +115,9 @@ def main() -> None:
             ]
             ratio = f"{own / plain:.2f} times as long"
             note = " with MIGRATION_STAGES_BASELINE" * (settings == "adopted")
-            sys.stdout.write(f"{command:16} {ratio} ({plain:.1f} s, {own:.1f} s){note}\n")
+            sys.stdout.write(
+                f"{command:16} {ratio} ({plain:.1f} s, {own:.1f} s){note}\n"
+            )
 
 
 if __name__ == "__main__":

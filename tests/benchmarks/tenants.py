@@ -2,9 +2,9 @@
 
     SYZYGY_TEST_DB=postgresql python -m tests.benchmarks.tenants --tenants 100
 
-Syzygy's two commands are compared with one plain ``migrate_schemas``, on copies of one database.
-The exit code is 1 if a deployment exceeds its limit. Elapsed time includes the server's work. CPU
-time doesn't, but a busy machine has less effect on it.
+Syzygy's two commands are compared with one plain ``migrate_schemas``, on copies of one
+database. The exit code is 1 if a deployment exceeds its limit. Elapsed time includes
+the server's work. CPU time doesn't, but a busy machine has less effect on it.
 """
 
 import argparse
@@ -25,8 +25,9 @@ from tests.support.postgresql import connect, temporary_database
 from tests.support.servers import database_server
 
 MIGRATIONS = 100
-# The release that is deployed, and how many times as long as django-tenants alone that may take.
-# The second deployment without migrations differs: by then each tenant has a journal.
+# The release that is deployed, and how many times as long as django-tenants alone that
+# may take. The second deployment without migrations differs: by then each tenant has a
+# journal.
 DEPLOYMENTS = [
     ("Nothing to do", "old", 0.2),
     ("A field is added, and one removed", "new", 1.5),
@@ -89,7 +90,10 @@ class Duration:
 
 
 def manage(release: Path, settings_module: str, *arguments: str) -> None:
-    environment = {"DJANGO_SETTINGS_MODULE": settings_module, "PYTHONPATH": f"{release}:{ROOT}"}
+    environment = {
+        "DJANGO_SETTINGS_MODULE": settings_module,
+        "PYTHONPATH": f"{release}:{ROOT}",
+    }
     subprocess.run(
         [sys.executable, "-m", "django", *arguments],
         cwd=release,
@@ -105,10 +109,15 @@ def write_releases(folder: Path, databases: dict[str, str]) -> None:
     (old / "shop/migrations").mkdir(parents=True)
     (old / "shop/__init__.py").touch()
     (old / "shop/migrations/__init__.py").touch()
-    server = {**settings.DATABASES["default"], "ENGINE": "django_tenants.postgresql_backend"}
+    server = {
+        **settings.DATABASES["default"],
+        "ENGINE": "django_tenants.postgresql_backend",
+    }
     for module, name in databases.items():
         text = PLAIN_SETTINGS.format(database={**server, "NAME": name})
-        (old / f"{module}.py").write_text(text + STAGED_SETTINGS if module == "staged" else text)
+        (old / f"{module}.py").write_text(
+            text + STAGED_SETTINGS if module == "staged" else text
+        )
     models = MODELS + "".join(THING.format(number=number) for number in range(10))
     (old / "shop/models.py").write_text(models)
     manage(old, "plain", "makemigrations", "shop")
@@ -126,7 +135,11 @@ def create_tenants(release: Path, database: str, count: int) -> None:
     manage(release, "plain", "migrate")
     manage(release, "plain", "shell", "-c", CREATE_TENANTS.format(count=count))
     server = settings.DATABASES["default"]
-    options = [f"--host={server['HOST']}", f"--port={server['PORT']}", f"--user={server['USER']}"]
+    options = [
+        f"--host={server['HOST']}",
+        f"--port={server['PORT']}",
+        f"--user={server['USER']}",
+    ]
     dump = subprocess.check_output(
         ["pg_dump", *options, "--schema=tenant_0", "--rows-per-insert=1000", database],
         env={**os.environ, "PGPASSWORD": server["PASSWORD"]},
@@ -137,7 +150,9 @@ def create_tenants(release: Path, database: str, count: int) -> None:
     with connect(database) as connection:
         for number in range(1, count):
             connection.execute(script.replace("tenant_0", f"tenant_{number}"))
-        connection.execute("ANALYZE pg_class, pg_attribute, pg_namespace, pg_constraint")
+        connection.execute(
+            "ANALYZE pg_class, pg_attribute, pg_namespace, pg_constraint"
+        )
 
 
 def measure(release: Path, settings_module: str, *commands: str) -> Duration:
@@ -147,7 +162,9 @@ def measure(release: Path, settings_module: str, *commands: str) -> Duration:
         manage(release, settings_module, *command.split())
     elapsed = time.monotonic() - start
     after = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return Duration(elapsed, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime)
+    return Duration(
+        elapsed, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+    )
 
 
 def compare(folder: Path) -> bool:
@@ -172,8 +189,14 @@ def main() -> None:
     count = parser.parse_args().tenants
     if settings.VENDOR != "postgresql":
         parser.error("django-tenants needs PostgreSQL. Set SYZYGY_TEST_DB=postgresql.")
-    databases = {module: f"tenants_{module}_{uuid4().hex[:8]}" for module in ("plain", "staged")}
-    with database_server(), TemporaryDirectory() as name, temporary_database(databases["plain"]):
+    databases = {
+        module: f"tenants_{module}_{uuid4().hex[:8]}" for module in ("plain", "staged")
+    }
+    with (
+        database_server(),
+        TemporaryDirectory() as name,
+        temporary_database(databases["plain"]),
+    ):
         folder = Path(name)
         write_releases(folder, databases)
         create_tenants(folder / "old", databases["plain"], count)

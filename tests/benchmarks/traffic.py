@@ -1,8 +1,8 @@
 """How long writers of a busy table wait while a release goes through its migrations.
 
-It takes about ten minutes, in which the machine should have nothing else to do. Arguments choose a
-part of it: "syzygy" or "plain", and "idle" or "long", with a long transaction. With "partitioned",
-the large table has ten partitions, on PostgreSQL.
+It takes about ten minutes, in which the machine should have nothing else to do.
+Arguments choose a part of it: "syzygy" or "plain", and "idle" or "long", with a long
+transaction. With "partitioned", the large table has ten partitions, on PostgreSQL.
 """
 
 from __future__ import annotations
@@ -53,7 +53,8 @@ from tests.support.servers import database_server  # noqa: E402
 ROWS, WRITERS, LONG = 500_000, 4, 20
 ARGUMENTS = [("idle", "long"), ("syzygy", "plain")]
 IS_PARTITIONED = "partitioned" in sys.argv
-# A unique constraint of a partitioned table has to include the key by which it is partitioned.
+# A unique constraint of a partitioned table has to include the key by which it is
+# partitioned.
 UNIQUE_FIELDS = ["number", "id"] if IS_PARTITIONED else ["number"]
 KEY = ("id", BigAutoField(primary_key=True))
 OLD = [
@@ -80,14 +81,18 @@ REST = [
     m.RemoveField("Order", "old"),
     m.DeleteModel("Draft"),
     m.AlterField("Order", "note", CharField(max_length=20, default="-")),
-    m.AddConstraint("Order", UniqueConstraint(fields=UNIQUE_FIELDS, name="unique_number")),
+    m.AddConstraint(
+        "Order", UniqueConstraint(fields=UNIQUE_FIELDS, name="unique_number")
+    ),
 ]
 
 
 def write(release: str, *, adds_orders: bool) -> None:
     """Write as a release does, until the input ends. Print the longest wait and the errors."""
     apps = MigrationLoader(connection).project_state(("shop", release)).apps
-    customers, orders, lines = (apps.get_model("shop", n) for n in ("Customer", "Order", "Line"))
+    customers, orders, lines = (
+        apps.get_model("shop", n) for n in ("Customer", "Order", "Line")
+    )
     errors: Counter[str] = Counter()
     longest, count = 0.0, 0
     is_over = threading.Event()
@@ -105,8 +110,12 @@ def write(release: str, *, adds_orders: bool) -> None:
                 orders.objects.filter(pk=key).update(stock=F("stock") + 1)
                 lines.objects.create(order_id=key)
                 if adds_orders:
-                    orders.objects.create(number=random.randint(ROWS, 2**31 - 1), stock=1)
-                customers.objects.filter(pk=key % 1000 + 1).update(visits=F("visits") + 1)
+                    orders.objects.create(
+                        number=random.randint(ROWS, 2**31 - 1), stock=1
+                    )
+                customers.objects.filter(pk=key % 1000 + 1).update(
+                    visits=F("visits") + 1
+                )
         except DatabaseError as error:
             errors[f"{type(error).__name__} {str(error)[:60]}"] += 1
         longest = max(longest, time.monotonic() - start)
@@ -119,9 +128,15 @@ def write(release: str, *, adds_orders: bool) -> None:
 def traffic(project: Project, release: str, *options: str) -> Iterator[dict[str, Any]]:
     """Let writers work meanwhile, and return what they say."""
     command = [sys.executable, __file__, "write", release, *options]
-    pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    pipes: dict[str, Any] = {
+        "stdin": subprocess.PIPE,
+        "stdout": subprocess.PIPE,
+        "text": True,
+    }
     environment = project.environment()
-    writers = [subprocess.Popen(command, env=environment, **pipes) for _ in range(WRITERS)]
+    writers = [
+        subprocess.Popen(command, env=environment, **pipes) for _ in range(WRITERS)
+    ]
     found: dict[str, Any] = {}
     time.sleep(5)
     yield found
@@ -132,21 +147,30 @@ def traffic(project: Project, release: str, *options: str) -> Iterator[dict[str,
     found["errors"] = dict(sum((Counter(errors) for *_, errors in said), Counter()))
 
 
-def migrate(project: Project, options: list[str], *, is_long: bool) -> tuple[float, str]:
+def migrate(
+    project: Project, options: list[str], *, is_long: bool
+) -> tuple[float, str]:
     """Run ``migrate``, and return how long that took, and what it says.
 
-    If ``is_long``, somebody else uses the big table at first, and has a transaction open.
+    If ``is_long``, somebody else uses the big table at first, and has a transaction
+    open.
     """
     log = project.folder / "log"
     command = [sys.executable, "-m", "django", "migrate", "shop", *options]
     environment = project.environment(DJANGO_SETTINGS_MODULE="own_settings")
     start = time.monotonic()
-    with log.open("w") as file, closing(connection.copy()) as other, other.cursor() as cursor:
+    with (
+        log.open("w") as file,
+        closing(connection.copy()) as other,
+        other.cursor() as cursor,
+    ):
         cursor.execute("BEGIN")
         cursor.execute("SELECT id FROM shop_order WHERE id = 1")
         if not is_long:
             cursor.execute("COMMIT")
-        process = subprocess.Popen(command, env=environment, stdout=file, stderr=subprocess.STDOUT)
+        process = subprocess.Popen(
+            command, env=environment, stdout=file, stderr=subprocess.STDOUT
+        )
         while is_long and "Running" not in log.read_text() and process.poll() is None:
             time.sleep(0.1)
         time.sleep(LONG * is_long)
@@ -166,7 +190,9 @@ def fill() -> None:
     if connection.vendor == "mysql":
         numbers = f"(SELECT seq AS n FROM seq_1_to_{ROWS}) AS numbers"
     with connection.cursor() as cursor:
-        cursor.execute(f"INSERT INTO shop_customer (visits) SELECT 0 FROM {numbers} WHERE n < 1002")
+        cursor.execute(
+            f"INSERT INTO shop_customer (visits) SELECT 0 FROM {numbers} WHERE n < 1002"
+        )
         cursor.execute(
             f"INSERT INTO shop_order (number, stock, old) SELECT n, mod(n, 100), 1 FROM {numbers}"
         )
@@ -175,7 +201,9 @@ def fill() -> None:
 def measure(project: Project, *, is_plain: bool, is_long: bool) -> None:
     """Go through a rollout, or have Django apply all of it at once."""
     create_database("default")
-    apps = [each for each in settings.INSTALLED_APPS if each != "syzygy" or not is_plain]
+    apps = [
+        each for each in settings.INSTALLED_APPS if each != "syzygy" or not is_plain
+    ]
     lines = f"from tests.settings import *\nINSTALLED_APPS = {apps}"
     (project.folder / "own_settings.py").write_text(lines)
     project.run("migrate", "shop", "0001_old").check_returncode()
@@ -196,14 +224,20 @@ def measure(project: Project, *, is_plain: bool, is_long: bool) -> None:
 
 
 def main() -> None:
-    with database_server(), tempfile.TemporaryDirectory() as folder, fork_server() as processes:
+    with (
+        database_server(),
+        tempfile.TemporaryDirectory() as folder,
+        fork_server() as processes,
+    ):
         sys.path.insert(0, folder)
         project = Project(Path(folder), settings, processes)
         project.add("shop", "0001_old", OLD)
         project.add("shop", "0002_additions", ADDITIONS)
         project.add("shop", "0003_rest", REST)
         try:
-            states, ways = ({*pair}.intersection(sys.argv) or {*pair} for pair in ARGUMENTS)
+            states, ways = (
+                {*pair}.intersection(sys.argv) or {*pair} for pair in ARGUMENTS
+            )
             for state, way in itertools.product(sorted(states), sorted(ways)):
                 measure(project, is_plain=way == "plain", is_long=state == "long")
         finally:

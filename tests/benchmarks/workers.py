@@ -1,8 +1,8 @@
 """How much faster four workers are than one process: python -m tests.benchmarks.workers
 
-The function of the ``Backfill`` waits for I/O. SYZYGY_TEST_DB has to be the URL of a running server
-of PostgreSQL, MySQL or MariaDB. As in production, the workers are running already. Both times
-include starting the ``backfill`` command.
+The function of the ``Backfill`` waits for I/O. SYZYGY_TEST_DB has to be the URL of a
+running server of PostgreSQL, MySQL or MariaDB. As in production, the workers are
+running already. Both times include starting the ``backfill`` command.
 """
 
 import os
@@ -64,7 +64,9 @@ def fill(folder: Path, command: str) -> float:
     beginning = time.monotonic()
     assert start(folder, command).wait() == 0
     while query("SELECT count(*) FROM shop_book WHERE n = id") != [(ROWS,)]:
-        assert time.monotonic() < beginning + 2 * ROWS * SECONDS_PER_ROW, "It took too long."
+        assert time.monotonic() < beginning + 2 * ROWS * SECONDS_PER_ROW, (
+            "It took too long."
+        )
         time.sleep(0.2)
     return time.monotonic() - beginning
 
@@ -100,7 +102,9 @@ def main() -> None:
     from tests.support.databases import create_database, drop_database
 
     if connection.vendor == "sqlite":
-        sys.exit("SQLite has one writer at a time. Set SYZYGY_TEST_DB to the URL of a server.")
+        sys.exit(
+            "SQLite has one writer at a time. Set SYZYGY_TEST_DB to the URL of a server."
+        )
     create_database("default")
     try:
         with TemporaryDirectory() as name:

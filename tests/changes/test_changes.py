@@ -33,8 +33,12 @@ class Release:
 
     def __init__(self, state: ProjectState) -> None:
         models: Any = state.apps.get_models(include_auto_created=True)
-        self.tables = {each._meta.db_table: each for each in models if not each._meta.proxy}
-        self.models = [each for each in self.tables.values() if not each._meta.auto_created]
+        self.tables = {
+            each._meta.db_table: each for each in models if not each._meta.proxy
+        }
+        self.models = [
+            each for each in self.tables.values() if not each._meta.auto_created
+        ]
 
     def find(self, field: Any) -> Any:
         """The field that this release has for the column of another one's field, or None."""
@@ -46,16 +50,27 @@ class Release:
         """A new row: "full", with the "least" values, or with "extreme" ones."""
         number = next(self.numbers)
         for field in model._meta.concrete_fields:
-            if field.primary_key or field.generated or field.name in {"_order", *values}:
+            if (
+                field.primary_key
+                or field.generated
+                or field.name in {"_order", *values}
+            ):
                 continue
-            is_optional = field.null or field.blank or field.has_default() or field.has_db_default()
+            is_optional = (
+                field.null
+                or field.blank
+                or field.has_default()
+                or field.has_db_default()
+            )
             if kind == "least" and is_optional:
                 continue
             if field.remote_field:
                 values[field.name] = self.create(field.related_model, "least")
             else:
                 is_extreme = kind == "extreme" and not is_distinct(field)
-                values[field.name] = extreme(field) if is_extreme else example(field, number)
+                values[field.name] = (
+                    extreme(field) if is_extreme else example(field, number)
+                )
         row = model(**values)
         try:
             row.validate_constraints()
@@ -73,7 +88,9 @@ class Release:
 
     def flaws(self) -> Iterator[tuple[Any, Any]]:
         """Rows with None in a column that the release declares NOT NULL, or without a parent."""
-        rows = {model: list(model._base_manager.all()) for model in self.tables.values()}
+        rows = {
+            model: list(model._base_manager.all()) for model in self.tables.values()
+        }
         keys = {model: {row.pk for row in found} for model, found in rows.items()}
         for model, found in rows.items():
             for row, field in itertools.product(found, model._meta.concrete_fields):
@@ -91,7 +108,10 @@ class Release:
 def is_distinct(field: Any) -> bool:
     """Whether rows must not share a value of the field."""
     options = field.model._meta
-    sets = [*options.unique_together, *(getattr(c, "fields", ()) for c in options.constraints)]
+    sets = [
+        *options.unique_together,
+        *(getattr(c, "fields", ()) for c in options.constraints),
+    ]
     return field.unique or any(field.name in names for names in sets)
 
 
@@ -135,7 +155,9 @@ def exchange(one: Release, other: Release, mine: Any, kind: str) -> Any:
         friend = one.create(field.related_model)
         getattr(mine, field.name).add(friend)
         if field.name in {each.name for each in model._meta.local_many_to_many}:
-            assert [each.pk for each in getattr(theirs, field.name).all()] == [friend.pk]
+            assert [each.pk for each in getattr(theirs, field.name).all()] == [
+                friend.pk
+            ]
         getattr(mine, field.name).clear()
     return theirs
 
@@ -149,7 +171,9 @@ def live(*releases: Release) -> None:
     with transaction.atomic():
         for one, other in pairs:
             is_newer = releases.index(one) > releases.index(other)
-            for model, kind in itertools.product(one.models, ("least", "full", "extreme")):
+            for model, kind in itertools.product(
+                one.models, ("least", "full", "extreme")
+            ):
                 mine = one.create(model, kind)
                 theirs = exchange(one, other, mine, kind)
                 if kind == "extreme":
@@ -158,7 +182,9 @@ def live(*releases: Release) -> None:
                     if connection.features.can_defer_constraint_checks:
                         connection.check_constraints()
         for release in releases:
-            lacking = {f for _, f in release.flaws() if not (f.related_model or is_distinct(f))}
+            lacking = {
+                f for _, f in release.flaws() if not (f.related_model or is_distinct(f))
+            }
             for field in lacking:  # Only where another release may write None.
                 assert any((each.find(field) or field).null for each in releases), field
 
@@ -180,7 +206,9 @@ class Deployment:
         live(self.old)
         self.origin, self.time = snapshot(), timezone.now()
         leaves = dict(MigrationLoader(None).graph.leaf_nodes())
-        self.targets = [(app_label, leaves.get(app_label)) for app_label in project.packages]
+        self.targets = [
+            (app_label, leaves.get(app_label)) for app_label in project.packages
+        ]
         for step in change.steps:
             state = develop(project, state, step, disable_syzygy=bool(change.refused))
         self.new = Release(state)
@@ -203,13 +231,18 @@ class Deployment:
         migrate(*undo)
         live(self.old)
         found = snapshot()
-        if found != self.origin:  # Django gives a few constraints another name when they come back.
+        # Django gives a few constraints another name when they come back.
+        if found != self.origin:
             assert found == snapshot_of_django(*self.targets)
 
 
 # All of them on SQLite, and half of them on each server, which takes longer.
 STRIDE = int(os.environ.get("SYZYGY_TEST_STRIDE", "2"))
-SOME = CHANGES[{"postgresql": 0, "mysql": 1}[VENDOR] :: STRIDE] if VENDOR != "sqlite" else CHANGES
+SOME = (
+    CHANGES[{"postgresql": 0, "mysql": 1}[VENDOR] :: STRIDE]
+    if VENDOR != "sqlite"
+    else CHANGES
+)
 # There are many pairs, and most are alike.
 SOME = SOME + PAIRS[:: int(os.environ.get("SYZYGY_TEST_PAIRS", "8"))]
 if VENDOR == "sqlite" and django.VERSION < (6, 1):

@@ -26,7 +26,16 @@ from django.db.models import (
     Value,
     When,
 )
-from django.db.models.functions import Cast, Coalesce, Concat, Left, NullIf, Round, StrIndex, Substr
+from django.db.models.functions import (
+    Cast,
+    Coalesce,
+    Concat,
+    Left,
+    NullIf,
+    Round,
+    StrIndex,
+    Substr,
+)
 
 from syzygy.operations import ConvertFields
 from tests.support.changes import Amount, Unit, develop
@@ -56,7 +65,9 @@ def expect_amounts(apps: Any, editor: Any) -> None:
 
 CENTS = [
     m.AddField("product", "amount", money()),
-    ConvertFields("product", forwards={"amount": F("price")}, backwards={"price": Round("amount")}),
+    ConvertFields(
+        "product", forwards={"amount": F("price")}, backwards={"price": Round("amount")}
+    ),
     m.RemoveField("product", "price"),
 ]
 
@@ -80,7 +91,13 @@ def test_integer_becomes_a_decimal_while_both_releases_write(project: Project) -
     assert values(both.new, "amount") == [4, Decimal("5.60"), 7, Decimal("1.10")]
     both.end()
     both.new.create(amount="2.60")
-    assert values(both.new, "amount") == [4, Decimal("5.60"), 7, Decimal("1.10"), Decimal("2.60")]
+    assert values(both.new, "amount") == [
+        4,
+        Decimal("5.60"),
+        7,
+        Decimal("1.10"),
+        Decimal("2.60"),
+    ]
     both.begin_undo()
     assert values(both.old, "price") == [4, 6, 7, 1, 3]
     both.old.create(price=8)
@@ -139,7 +156,9 @@ STATES = {1: "new", 2: "100% paid", 3: "it's \\ gone"}
 
 
 def test_case_expression_converts_numbers_to_text_and_back(project: Project) -> None:
-    both = Rollout(project, {"status": IntegerField()}, [{"status": each} for each in STATES])
+    both = Rollout(
+        project, {"status": IntegerField()}, [{"status": each} for each in STATES]
+    )
     texts = [When(status=number, then=Value(text)) for number, text in STATES.items()]
     numbers = [When(state=text, then=Value(number)) for number, text in STATES.items()]
     both.develop(
@@ -154,7 +173,12 @@ def test_case_expression_converts_numbers_to_text_and_back(project: Project) -> 
     both.begin()
     both.old.bulk_create([both.old.model(status=n) for n in (3, 2)])
     both.new.bulk_create([both.new.model(state=text) for text in STATES.values()])
-    assert values(both.new, "state") == [*STATES.values(), STATES[3], STATES[2], *STATES.values()]
+    assert values(both.new, "state") == [
+        *STATES.values(),
+        STATES[3],
+        STATES[2],
+        *STATES.values(),
+    ]
     assert values(both.old, "status") == [1, 2, 3, 3, 2, 1, 2, 3]
     both.end()
     both.begin_undo()
@@ -165,7 +189,9 @@ def test_case_expression_converts_numbers_to_text_and_back(project: Project) -> 
 def test_both_releases_upsert_by_their_own_unique_field(project: Project) -> None:
     """A unique field gets another unique one, by which both releases find their rows."""
     old = {"number": IntegerField(unique=True), "stock": IntegerField()}
-    both = Rollout(project, old, [{"number": 1, "stock": 10}, {"number": 2, "stock": 20}])
+    both = Rollout(
+        project, old, [{"number": 1, "stock": 10}, {"number": 2, "stock": 20}]
+    )
     both.develop(
         m.AddField("product", "code", char(unique=True)),
         ConvertFields(
@@ -194,11 +220,21 @@ def test_both_releases_upsert_by_their_own_unique_field(project: Project) -> Non
         ("P3", 30),
         ("P4", 40),
     ]
-    assert sorted(both.old.values_list("number", "stock")) == [(1, 11), (2, 22), (3, 30), (4, 40)]
+    assert sorted(both.old.values_list("number", "stock")) == [
+        (1, 11),
+        (2, 22),
+        (3, 30),
+        (4, 40),
+    ]
     both.end()
     both.begin_undo()
     both.end_undo()
-    assert sorted(both.old.values_list("number", "stock")) == [(1, 11), (2, 22), (3, 30), (4, 40)]
+    assert sorted(both.old.values_list("number", "stock")) == [
+        (1, 11),
+        (2, 22),
+        (3, 30),
+        (4, 40),
+    ]
 
 
 @pytest.mark.parametrize("is_old_null", [False, True])
@@ -237,7 +273,9 @@ def test_no_release_reads_null_from_a_required_field(
         for row in [*both.old.all(), *both.new.all()]:
             row.save()
         assert values(both.new, "amount") == [None, 5, None]
-        assert values(both.old, "price") == ([None, 5, None] if is_old_null else [0, 5, 0])
+        assert values(both.old, "price") == (
+            [None, 5, None] if is_old_null else [0, 5, 0]
+        )
     both.end()
     if is_new_null:
         assert values(both.new, "amount") == [None, 5, None]
@@ -247,20 +285,32 @@ def test_no_release_reads_null_from_a_required_field(
 
 
 OTHERS: dict[str, list[list[m.operations.base.Operation]]] = {
-    "unique": [[m.AddConstraint("product", UniqueConstraint(fields=["amount"], name="only"))]],
+    "unique": [
+        [m.AddConstraint("product", UniqueConstraint(fields=["amount"], name="only"))]
+    ],
     "code": [[m.RunPython(expect_amounts, m.RunPython.noop)]],
     "other-fields": [
         [m.RemoveField("product", "size")],
         [m.AddField("product", "more", IntegerField(default=3))],
     ],
-    "larger": [[m.AlterField("product", "amount", DecimalField(max_digits=12, decimal_places=2))]],
-    "model": [[m.AlterModelTable("product", "shop_product"), m.RenameModel("Product", "Item")]],
+    "larger": [
+        [
+            m.AlterField(
+                "product", "amount", DecimalField(max_digits=12, decimal_places=2)
+            )
+        ]
+    ],
+    "model": [
+        [m.AlterModelTable("product", "shop_product"), m.RenameModel("Product", "Item")]
+    ],
 }
 
 
 @pytest.mark.parametrize("name", OTHERS)
 @pytest.mark.sampled
-def test_conversion_shares_a_rollout_with_other_pull_requests(project: Project, name: str) -> None:
+def test_conversion_shares_a_rollout_with_other_pull_requests(
+    project: Project, name: str
+) -> None:
     """They are deployed in the same rollout."""
     fields = {"price": IntegerField(), "size": IntegerField(default=2)}
     both = Rollout(project, fields, [{"price": 3}, {"price": 5}])
@@ -279,8 +329,14 @@ def test_conversion_shares_a_rollout_with_other_pull_requests(project: Project, 
 
 
 def test_table_with_a_composite_primary_key_is_converted(project: Project) -> None:
-    key = {"pk": CompositePrimaryKey("a", "b"), "a": IntegerField(), "b": IntegerField()}
-    both = Rollout(project, key | {"price": IntegerField()}, [{"a": 1, "b": 2, "price": 3}])
+    key = {
+        "pk": CompositePrimaryKey("a", "b"),
+        "a": IntegerField(),
+        "b": IntegerField(),
+    }
+    both = Rollout(
+        project, key | {"price": IntegerField()}, [{"a": 1, "b": 2, "price": 3}]
+    )
     both.develop(*CENTS)
     both.begin()
     both.old.create(a=2, b=1, price=7)
@@ -301,7 +357,9 @@ OWN_TRIGGER = {
 }
 
 
-def test_value_that_a_trigger_of_the_project_writes_is_converted(project: Project) -> None:
+def test_value_that_a_trigger_of_the_project_writes_is_converted(
+    project: Project,
+) -> None:
     """Its result is converted."""
     both = Rollout(project, {"price": IntegerField()}, [])
     with connection.cursor() as cursor:
@@ -401,7 +459,9 @@ def test_invalid_conversion_is_refused_before_anything_changes(
 
 
 def test_row_that_converts_to_null_is_named_and_can_be_fixed(project: Project) -> None:
-    both = Rollout(project, {"size": char()}, [{"size": "12"}, {"size": "XL"}, {"size": "7"}])
+    both = Rollout(
+        project, {"size": char()}, [{"size": "12"}, {"size": "XL"}, {"size": "7"}]
+    )
     number = Cast(NullIf("size", Value("XL")), IntegerField())
     both.develop(
         m.AddField("product", "width", IntegerField()),
@@ -416,9 +476,13 @@ def test_row_that_converts_to_null_is_named_and_can_be_fixed(project: Project) -
     assert values(both.new, "width") == [12, 14, 7, 14]
 
 
-@pytest.mark.skipif(connection.vendor == "sqlite", reason="It stores any value in any column.")
+@pytest.mark.skipif(
+    connection.vendor == "sqlite", reason="It stores any value in any column."
+)
 def test_row_that_overflows_is_named_and_can_be_fixed(project: Project) -> None:
-    both = Rollout(project, {"price": IntegerField()}, [{"price": 7}, {"price": 1_234_567}])
+    both = Rollout(
+        project, {"price": IntegerField()}, [{"price": 7}, {"price": 1_234_567}]
+    )
     both.develop(*CENTS)
     with pytest.raises(CommandError, match=r"Row 2 of shop_product .*(overflow|range)"):
         both.begin()
@@ -429,10 +493,14 @@ def test_row_that_overflows_is_named_and_can_be_fixed(project: Project) -> None:
 
 
 @pytest.mark.skipif(connection.vendor != "postgresql", reason="Others have neither.")
-def test_rows_from_copy_are_converted_in_a_table_of_another_schema(project: Project) -> None:
+def test_rows_from_copy_are_converted_in_a_table_of_another_schema(
+    project: Project,
+) -> None:
     for alias in connections:
         with connections[alias].cursor() as cursor:
-            cursor.execute('DROP SCHEMA IF EXISTS "My store" CASCADE; CREATE SCHEMA "My store"')
+            cursor.execute(
+                'DROP SCHEMA IF EXISTS "My store" CASCADE; CREATE SCHEMA "My store"'
+            )
     table = {"db_table": 'My store"."the products'}
     both = Rollout(project, {"price": IntegerField()}, [], options=table)
     both.develop(*CENTS)
@@ -440,7 +508,9 @@ def test_rows_from_copy_are_converted_in_a_table_of_another_schema(project: Proj
     both.begin()
     with connection.cursor() as cursor:
         for column in ("price", "amount"):
-            with cursor.copy(f'COPY "My store"."the products" ({column}) FROM STDIN') as copy:
+            with cursor.copy(
+                f'COPY "My store"."the products" ({column}) FROM STDIN'
+            ) as copy:
                 copy.write("5\n7\n")
     assert values(both.new, "amount") == values(both.old, "price") == [3, 5, 7, 5, 7]
     both.end()
@@ -469,12 +539,21 @@ def test_converted_field_can_keep_its_name(project: Project) -> None:
     both.old.create(price=5)
     both.new.create(price="7.60")
     assert values(both.new, "price") == [3, 5, Decimal("7.60")]
-    assert values(both.old, "price") == [3, 5, 7 if connection.vendor == "sqlite" else 8]
+    assert values(both.old, "price") == [
+        3,
+        5,
+        7 if connection.vendor == "sqlite" else 8,
+    ]
     both.end()
     assert values(both.new, "price") == [3, 5, Decimal("7.60")]
     both.begin_undo()
     both.new.create(price="9.20")
-    assert values(both.old, "price") == [3, 5, 7 if connection.vendor == "sqlite" else 8, 9]
+    assert values(both.old, "price") == [
+        3,
+        5,
+        7 if connection.vendor == "sqlite" else 8,
+        9,
+    ]
     both.end_undo()
 
 
@@ -506,7 +585,9 @@ def test_makemigrations_writes_a_conversion_for_a_new_type_and_column(
         end()
 
 
-def test_field_that_adds_a_companion_field_works_in_both_releases(project: Project) -> None:
+def test_field_that_adds_a_companion_field_works_in_both_releases(
+    project: Project,
+) -> None:
     both = Rollout(project, {"size": IntegerField()}, [{"size": 1}])
     unit = Unit(max_length=20, default="EUR")
     both.develop(
@@ -523,7 +604,9 @@ def test_field_that_adds_a_companion_field_works_in_both_releases(project: Proje
 def test_date_and_boolean_literals_work_in_sync_triggers(project: Project) -> None:
     day, other = date(2000, 1, 1), date(2020, 2, 3)
     old = {"day": DateField(null=True), "fine": BooleanField(null=True)}
-    both = Rollout(project, old, [{"day": None, "fine": None}, {"day": other, "fine": False}])
+    both = Rollout(
+        project, old, [{"day": None, "fine": None}, {"day": other, "fine": False}]
+    )
     up = {"start": Coalesce("day", Value(day)), "good": Coalesce("fine", Value(True))}
     both.develop(
         m.AddField("product", "start", DateField(default=day)),

@@ -47,12 +47,19 @@ def test_each_release_has_its_own_names(
     }
     by_size, by_width = (Index(fields=[f"-{name}"], name="by_it") for name in NAMES[-1])
     options: Any = {"unique_together": {("size", "number")}, "indexes": [by_size]}
-    others: list[Any] = [m.RemoveIndex("product", "by_it"), m.AddIndex("product", by_width)]
+    others: list[Any] = [
+        m.RemoveIndex("product", "by_it"),
+        m.AddIndex("product", by_width),
+    ]
     if connection.vendor == "mysql":  # Django fails there, beside a foreign key.
         del options["indexes"], others[:]
     if connection.vendor != "sqlite":
-        others.append(m.AlterField("product", "width", BigIntegerField("how wide", default=3)))
-    both = Rollout(project, fields, [{"number": 1, "note": "a"}, {"number": 2}], options)
+        others.append(
+            m.AlterField("product", "width", BigIntegerField("how wide", default=3))
+        )
+    both = Rollout(
+        project, fields, [{"number": 1, "note": "a"}, {"number": 2}], options
+    )
     kind: Any = RenameField if is_own else m.RenameField
     stage = {"stage": Stage.PRE_DEPLOY} if is_own else {}
     both.develop(
@@ -74,7 +81,10 @@ def test_each_release_has_its_own_names(
         my = connection.vendor == "mysql"
         for rows, name, size in ((old, "number", "size"), (new, "code", "width")):
             rows.bulk_create(
-                [rows.model(**{name: 2, size: 7}), rows.model(**{name: rows.count() + 9})],
+                [
+                    rows.model(**{name: 2, size: 7}),
+                    rows.model(**{name: rows.count() + 9}),
+                ],
                 update_conflicts=True,
                 update_fields=[size],
                 unique_fields=None if my else [name],
@@ -112,7 +122,12 @@ def test_renamed_json_field_keeps_its_values_and_nulls(project: Project) -> None
     both.old.create(data=7)
     both.new.create(info={"a": 1})
     assert values(both.old, "data") == values(both.new, "info")
-    assert values(both.new, "info") == [*(row["data"] for row in rows), None, 7, {"a": 1}]
+    assert values(both.new, "info") == [
+        *(row["data"] for row in rows),
+        None,
+        7,
+        {"a": 1},
+    ]
     both.end()
 
 
@@ -126,7 +141,10 @@ def test_field_and_its_model_are_renamed_in_one_rollout(
     both.state = develop(
         project,
         both.state,
-        [m.AlterModelTable("product", "shop_product"), m.RenameModel("Product", "Item")],
+        [
+            m.AlterModelTable("product", "shop_product"),
+            m.RenameModel("Product", "Item"),
+        ],
     )
     both.begin()
     both.old.create(number=2)
@@ -149,7 +167,10 @@ def test_both_names_work_if_the_migration_is_split(
         index.clear()
     fields = {"number": IntegerField(), "note": char(100)}
     both = Rollout(project, fields, [{"number": 1}], {"indexes": [before]})
-    renamed, removed = m.RenameField("product", "number", "code"), m.RemoveField("product", "note")
+    renamed, removed = (
+        m.RenameField("product", "number", "code"),
+        m.RemoveField("product", "note"),
+    )
     both.develop(renamed, *index, removed)
     both.begin()
     both.old.create(number=2)
@@ -164,18 +185,29 @@ def test_both_names_work_if_the_migration_is_split(
 
 def test_killed_rename_resumes_at_every_statement(project: Project) -> None:
     """The next run goes on."""
-    fields = {"number": IntegerField(unique=True), "parent": ForeignKey("self", CASCADE, null=True)}
+    fields = {
+        "number": IntegerField(unique=True),
+        "parent": ForeignKey("self", CASCADE, null=True),
+    }
     both = Rollout(project, fields, [{"number": 1}, {"number": 2, "parent_id": 1}])
     both.develop(
-        *(RenameField("product", *names, stage=Stage.PRE_DEPLOY) for names in NAMES[::2]),
+        *(
+            RenameField("product", *names, stage=Stage.PRE_DEPLOY)
+            for names in NAMES[::2]
+        ),
         m.AddField("product", "more", IntegerField(default=1)),
     )
 
     def write(number: int) -> None:
         both.old.create(number=number, parent_id=1)
         both.new.create(code=number + 1, origin_id=2)
-        assert values(both.old, "number", "parent") == values(both.new, "code", "origin")
-        assert values(both.old, "number", "parent")[-2:] == [(number, 1), (number + 1, 2)]
+        assert values(both.old, "number", "parent") == values(
+            both.new, "code", "origin"
+        )
+        assert values(both.old, "number", "parent")[-2:] == [
+            (number, 1),
+            (number + 1, 2),
+        ]
 
     run_killed(project, "shop", "--pre-deploy")
     write(3)
@@ -189,11 +221,23 @@ def test_killed_rename_resumes_at_every_statement(project: Project) -> None:
     assert values(both.old, "number", "parent")[-1] == (6, 2)
 
 
-@pytest.mark.skipif(connection.vendor == "sqlite", reason="It has one writer at a time.")
-def test_releases_keep_writing_while_a_rename_is_applied_and_reverted(project: Project) -> None:
-    fields = {"number": IntegerField(), "parent": ForeignKey("self", CASCADE, null=True)}
+@pytest.mark.skipif(
+    connection.vendor == "sqlite", reason="It has one writer at a time."
+)
+def test_releases_keep_writing_while_a_rename_is_applied_and_reverted(
+    project: Project,
+) -> None:
+    fields = {
+        "number": IntegerField(),
+        "parent": ForeignKey("self", CASCADE, null=True),
+    }
     both = Rollout(project, fields, [{"number": n} for n in range(300)])
-    both.develop(*(RenameField("product", *names, stage=Stage.PRE_DEPLOY) for names in NAMES[::2]))
+    both.develop(
+        *(
+            RenameField("product", *names, stage=Stage.PRE_DEPLOY)
+            for names in NAMES[::2]
+        )
+    )
 
     def run(work: Any, *names: str) -> None:
         """Write by these names while it works."""

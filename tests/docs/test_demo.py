@@ -59,4 +59,6 @@ def test_migrations_are_those_of_makemigrations(tmp_path: Path) -> None:
         "PYTHONPATH": f"{DEMO}{os.pathsep}{ROOT}",
     }
     command = [sys.executable, "-m", "django", "makemigrations", "--check"]
-    subprocess.run(command, cwd=DEMO / "release_2", env=os.environ | environment, check=True)
+    subprocess.run(
+        command, cwd=DEMO / "release_2", env=os.environ | environment, check=True
+    )

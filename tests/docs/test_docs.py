@@ -1,7 +1,7 @@
 """The documentation is run: its examples are written to files, its commands give its outputs.
 
-Each page starts from the shop in ``docs/examples/shop``, with its database and a git repository.
-So does what follows a comment ``.. A fresh shop.`` in a page. There,
+Each page starts from the shop in ``docs/examples/shop``, with its database and a git
+repository. So does what follows a comment ``.. A fresh shop.`` in a page. There,
 
 - a Python block is the file that its caption names, or a part of it: then its classes replace
   those of the same name;
@@ -26,7 +26,11 @@ from tests.support.example_shop import Shop, find_blocks
 from tests.support.plugin import require_program
 from tests.support.processes import ForkServer
 
-PAGES = [*sorted((ROOT / "docs").glob("*.rst")), ROOT / "README.rst", ROOT / "CONTRIBUTING.rst"]
+PAGES = [
+    *sorted((ROOT / "docs").glob("*.rst")),
+    ROOT / "README.rst",
+    ROOT / "CONTRIBUTING.rst",
+]
 # The commands of these pages need servers. Other tests run them.
 WITH_SERVERS = {"clusters", "traffic"}
 STORIES = {
@@ -42,7 +46,9 @@ STORIES = {
 def deployed(tmp_path_factory: pytest.TempPathFactory, processes: ForkServer) -> Path:
     """The shop as it is deployed, with some orders."""
     require_program("git")
-    shop = Shop(ROOT / "docs" / "examples" / "shop", tmp_path_factory.mktemp("docs"), processes)
+    shop = Shop(
+        ROOT / "docs" / "examples" / "shop", tmp_path_factory.mktemp("docs"), processes
+    )
     for command in ("migrate", "loaddata orders"):
         output, code = shop.run(f"python manage.py {command}")
         assert code == 0, output
@@ -53,7 +59,9 @@ def deployed(tmp_path_factory: pytest.TempPathFactory, processes: ForkServer) ->
         "-c user.name=x -c user.email=x commit -m 1",
         "update-ref refs/remotes/origin/main HEAD",
     ):
-        subprocess.run(["git", *git.split()], cwd=shop.folder, check=True, capture_output=True)
+        subprocess.run(
+            ["git", *git.split()], cwd=shop.folder, check=True, capture_output=True
+        )
     return shop.folder
 
 

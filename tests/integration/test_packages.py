@@ -1,7 +1,7 @@
 """Real packages, in a project that is set up as the documentation says.
 
-They are those of the dependency group ``packages``. A test whose package is missing is skipped, but
-in CI it fails.
+They are those of the dependency group ``packages``. A test whose package is missing is
+skipped, but in CI it fails.
 """
 
 from __future__ import annotations
@@ -136,10 +136,17 @@ def test_third_party_fields_and_triggers_survive_a_rollout_and_its_undo(
     for app in APPS:
         require_module(app)
     shop = Shop(ROOT / "docs" / "examples" / "shop", tmp_path, processes)
-    apps = ["syzygy", "django.contrib.contenttypes", "django.contrib.auth", *APPS, "shop"]
+    apps = [
+        "syzygy",
+        "django.contrib.contenttypes",
+        "django.contrib.auth",
+        *APPS,
+        "shop",
+    ]
     server = settings.DATABASES["default"]
     shop.write(
-        "config/settings.py", f"DATABASES = {{'default': {server!r}}}\nINSTALLED_APPS = {apps}"
+        "config/settings.py",
+        f"DATABASES = {{'default': {server!r}}}\nINSTALLED_APPS = {apps}",
     )
 
     def use(*releases: str) -> None:

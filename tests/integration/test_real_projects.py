@@ -21,7 +21,9 @@ from tests.support.plugin import require_module
 from tests.support.schema import JOURNAL, snapshot
 
 pytestmark = [
-    pytest.mark.skipif(VENDOR != "postgresql", reason="The rows are compared as jsonb."),
+    pytest.mark.skipif(
+        VENDOR != "postgresql", reason="The rows are compared as jsonb."
+    ),
     pytest.mark.usefixtures("database"),
 ]
 
@@ -78,7 +80,9 @@ WAGTAIL_6_0 = [
 
 # Random UUIDs and the current time differ from run to run. The values that
 # tests.support.old_release writes match neither pattern.
-RANDOM_UUID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}")
+RANDOM_UUID = re.compile(
+    r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}"
+)
 CURRENT_TIME = re.compile(r"20[2-9]\d-\d\d-\d\dT[\d:.+]+")
 
 
@@ -96,7 +100,11 @@ class Installation:
 
     def run(self, module: str, *arguments: str) -> None:
         """Run a module in a new process, so that plain Django never imports Syzygy."""
-        environment = {**os.environ, "DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": str(ROOT)}
+        environment = {
+            **os.environ,
+            "DJANGO_SETTINGS_MODULE": "settings",
+            "PYTHONPATH": str(ROOT),
+        }
         # If the test fails, pytest shows the output.
         subprocess.run(
             [sys.executable, "-m", module, *arguments],
@@ -115,7 +123,11 @@ class Installation:
     def rows(self) -> dict[str, list[str]]:
         """Return the rows of each table as JSON, without the values that differ in each run."""
         connection = connections[self.alias]
-        tables = [name for name in connection.introspection.table_names() if name not in JOURNAL]
+        tables = [
+            name
+            for name in connection.introspection.table_names()
+            if name not in JOURNAL
+        ]
         # The migrations may be applied in another order. schema() has their names.
         tables.remove("django_migrations")
         rows_by_table = {}
@@ -135,7 +147,9 @@ def install_twice(directory: Path, settings: str) -> tuple[Installation, Install
     """Return a project with plain Django, and the same project with Syzygy."""
     plain = Installation(directory / "plain", "other", settings)
     settings_with_syzygy = f'{settings}\nINSTALLED_APPS.insert(0, "syzygy")'
-    with_syzygy = Installation(directory / "with_syzygy", "default", settings_with_syzygy)
+    with_syzygy = Installation(
+        directory / "with_syzygy", "default", settings_with_syzygy
+    )
     return plain, with_syzygy
 
 
@@ -182,7 +196,8 @@ def test_wagtail_6_0_keeps_serving_during_its_upgrade(tmp_path: Path) -> None:
     with_syzygy.run("tests.support.old_release", "serve", *WAGTAIL_6_0)
     with_syzygy.migrate()
 
-    # With plain Django, the old release has to write the same rows before the migrations.
+    # With plain Django, the old release has to write the same rows before the
+    # migrations.
     plain.run("tests.support.old_release", "serve", *WAGTAIL_6_0)
     plain.migrate()
 

@@ -64,7 +64,11 @@ def test_stage_and_exceptions_keep_their_import_paths() -> None:
 def test_old_names_warn(path: str) -> None:
     module, _, name = path.rpartition(".")
     is_silent = name.endswith("Field")
-    with nullcontext() if is_silent else pytest.warns(DeprecationWarning, match="changelog"):
+    with (
+        nullcontext()
+        if is_silent
+        else pytest.warns(DeprecationWarning, match="changelog")
+    ):
         exec(f"from {module} import {name}")
 
 
@@ -93,7 +97,9 @@ def test_stage_of_a_migration_follows_its_operations_or_its_declaration(
         return
     assert plan.get_migration_stage(given) is stage
     assert plan.must_post_deploy_migration(given) is (stage and stage is POST)
-    assert plan.must_post_deploy_migration(given, backward=True) is (stage and stage is PRE)
+    assert plan.must_post_deploy_migration(given, backward=True) is (
+        stage and stage is PRE
+    )
     if len(operations) == 1 and not attributes:
         assert plan.get_operation_stage(operations[0]) is stage
 
@@ -102,7 +108,10 @@ def test_stage_of_a_migration_follows_its_operations_or_its_declaration(
     ("settings_", "stage"),
     [
         ({"MIGRATION_STAGES_OVERRIDE": {"tests": POST}}, POST),
-        ({"MIGRATION_STAGES_OVERRIDE": {"tests": POST, "tests.0001": "pre_deploy"}}, PRE),
+        (
+            {"MIGRATION_STAGES_OVERRIDE": {"tests": POST, "tests.0001": "pre_deploy"}},
+            PRE,
+        ),
         ({"MIGRATION_STAGES_FALLBACK": {"tests.0001": POST}}, POST),
     ],
 )
@@ -135,7 +144,9 @@ def test_pre_deploy_plan_leaves_out_postponed_migrations() -> None:
     tighten = migration("0001", ALTER, stage=POST)
     describe = migration("0002", ALTER, dependencies=[("tests", "0001")])
     assert plan.get_pre_deploy_plan([(tighten, False), (describe, False)]) == []
-    with pytest.raises(exceptions.AmbiguousPlan, match=r"tests\.0003 .*\n.*tests\.0002"):
+    with pytest.raises(
+        exceptions.AmbiguousPlan, match=r"tests\.0003 .*\n.*tests\.0002"
+    ):
         plan.get_pre_deploy_plan([(remove, False), (sql, False)])
 
 
@@ -164,4 +175,6 @@ def test_operations_are_partitioned_by_stage(
 def test_plan_is_hashed_by_its_names_and_directions() -> None:
     steps = [(migration("0001"), False), (migration("0002"), True)]
     assert plan.hash_plan([]) == sha1(b"").hexdigest()
-    assert plan.hash_plan(steps) == sha1(b"tests.0001:False;tests.0002:True").hexdigest()
+    assert (
+        plan.hash_plan(steps) == sha1(b"tests.0001:False;tests.0002:True").hexdigest()
+    )

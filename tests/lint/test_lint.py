@@ -40,7 +40,9 @@ POSTGRES = """\
 from django.contrib.postgres.constraints import ExclusionConstraint
 from django.contrib.postgres.operations import AddIndexConcurrently
 """
-ADD_INDEX = 'operations = [migrations.AddIndex("product", models.Index("name", name="i"))]'
+ADD_INDEX = (
+    'operations = [migrations.AddIndex("product", models.Index("name", name="i"))]'
+)
 UNSAFE = {*re.findall("``([a-z-]+)``", inspect.getdoc(CHECKS["unsafe"]) or "")}
 RENAME = 'operations = [migrations.RenameField("product", "name", "title")]'
 
@@ -56,7 +58,9 @@ def shop(project: Project, monkeypatch: pytest.MonkeyPatch) -> Project:
         ("sku", models.IntegerField(null=True)),
     ]
     pinned = migrations.CreateModel("Brand", [key], options={"db_table": "shop_brand"})
-    project.add("shop", "0001_initial", [migrations.CreateModel("Product", fields), pinned])
+    project.add(
+        "shop", "0001_initial", [migrations.CreateModel("Product", fields), pinned]
+    )
     monkeypatch.chdir(project.folder)
     require_program("git")
     git("init")
@@ -82,7 +86,9 @@ def write(project: Project, *bodies: str) -> None:
         more = POSTGRES if "AddIndexConcurrently" in body or "Exclusion" in body else ""
         text = textwrap.indent(textwrap.dedent(body), "    ")
         name = f"{number:04}_change"
-        project.write("shop", name, HEADER.format(previous=previous, body=text, more=more))
+        project.write(
+            "shop", name, HEADER.format(previous=previous, body=text, more=more)
+        )
         previous = name
 
 
@@ -96,7 +102,9 @@ def run(*arguments: str, status: int = 0) -> str:
 
 
 def codes(*arguments: str, status: int = 0) -> set[str]:
-    return set(re.findall(r"(?:error|warning)\[([\w-]+)\]", run(*arguments, status=status)))
+    return set(
+        re.findall(r"(?:error|warning)\[([\w-]+)\]", run(*arguments, status=status))
+    )
 
 
 def examples() -> list[Any]:
@@ -123,7 +131,9 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
         "nulls-not-filled",
     }
     report = run("--since", "HEAD", status=int(kind == "bad" and is_error))
-    found = set(re.findall(r"\[([\w-]+)\]", report)) & (UNSAFE if code == "unsafe" else {code})
+    found = set(re.findall(r"\[([\w-]+)\]", report)) & (
+        UNSAFE if code == "unsafe" else {code}
+    )
     assert bool(found) == (kind == "bad")
     *findings, counts = report.strip().split("\n\n")
     assert counts.count("\n") == 1
@@ -141,7 +151,9 @@ def test_each_unsafe_code_of_the_rules_is_in_the_catalog() -> None:
     }
 
 
-def test_pending_migrations_are_checked_by_default(shop: Project, database: None) -> None:
+def test_pending_migrations_are_checked_by_default(
+    shop: Project, database: None
+) -> None:
     write(shop, "operations = []", RENAME)
     assert codes("--all", status=1) == {"rename-field"}
     # Nobody uses an empty database.
@@ -204,7 +216,9 @@ def check_edit(project: Project, old: str, new: str) -> str:
     ],
     ids=["import", "unused", "docstring", "alias", "keywords", "stage"],
 )
-def test_edit_that_keeps_the_operations_is_not_reported(shop: Project, old: str, new: str) -> None:
+def test_edit_that_keeps_the_operations_is_not_reported(
+    shop: Project, old: str, new: str
+) -> None:
     assert "0 errors, 0 warnings." in check_edit(shop, old, new)
 
 
@@ -213,12 +227,18 @@ def test_edit_that_keeps_the_operations_is_not_reported(shop: Project, old: str,
     [
         ("=10", "=20", r"- .*'code', CharField\(max_length=10.*\n +\+ .*max_length=20"),
         ("stock=1", "stock=2", r"- .*update\(stock=1\)\n +\+ .*update\(stock=2\)"),
-        ("(fill),", "(fill), migrations.RunSQL('VACUUM'),", r"edit\.\n +\+ RunSQL\('VACUUM'\)\n"),
+        (
+            "(fill),",
+            "(fill), migrations.RunSQL('VACUUM'),",
+            r"edit\.\n +\+ RunSQL\('VACUUM'\)\n",
+        ),
         ("migrations.RunPython(fill),", "", r"- RunPython\(fill\)\n"),
     ],
     ids=["argument", "function", "added", "removed"],
 )
-def test_edited_operation_is_quoted(shop: Project, old: str, new: str, diff: str) -> None:
+def test_edited_operation_is_quoted(
+    shop: Project, old: str, new: str, diff: str
+) -> None:
     report = check_edit(shop, old, new)
     assert "warning[edited-migration] Migration shop.0002_deployed" in report
     assert re.search(diff, report), report
@@ -250,10 +270,16 @@ def test_squash_does_not_hide_edits_in_another_app(shop: Project) -> None:
     text = text.replace("shop_brand", "press_brand")
     shop.write("press", "0001_initial", text)
     commit()
-    shop.write("press", "0001_initial", text.replace("max_length=100", "max_length=2000"))
-    assert "warning[edited-migration] Migration press.0001_initial" in run("--since", "HEAD")
+    shop.write(
+        "press", "0001_initial", text.replace("max_length=100", "max_length=2000")
+    )
+    assert "warning[edited-migration] Migration press.0001_initial" in run(
+        "--since", "HEAD"
+    )
     shop.path("press", "0001_initial").rename(shop.path("press", "0001_new"))
-    assert "warning[edited-migration] Migration press.0001_initial" in run("--since", "HEAD")
+    assert "warning[edited-migration] Migration press.0001_initial" in run(
+        "--since", "HEAD"
+    )
 
 
 def as_squashed(text: str) -> str:
@@ -279,10 +305,14 @@ def test_one_default_for_all_nulls_of_a_unique_field_is_reported(
     assert ("duplicate-default" in codes("--since", "HEAD")) is is_reported
 
 
-def test_migration_with_a_duplicate_default_really_fails(shop: Project, database: None) -> None:
+def test_migration_with_a_duplicate_default_really_fails(
+    shop: Project, database: None
+) -> None:
     call_command("migrate", "shop", verbosity=0)
     with connection.cursor() as cursor:
-        cursor.execute("INSERT INTO shop_product (name, stock) VALUES ('a', 0), ('b', 0)")
+        cursor.execute(
+            "INSERT INTO shop_product (name, stock) VALUES ('a', 0), ('b', 0)"
+        )
     field = "models.IntegerField(unique=True, default=__import__('itertools').count().__next__)"
     write(shop, f'operations = [migrations.AlterField("product", "sku", {field})]')
     assert "duplicate-default" in codes()
@@ -291,7 +321,9 @@ def test_migration_with_a_duplicate_default_really_fails(shop: Project, database
     assert isinstance(error.value.__cause__, IntegrityError)
 
 
-def test_migrations_up_to_the_baseline_are_not_checked(shop: Project, settings: Settings) -> None:
+def test_migrations_up_to_the_baseline_are_not_checked(
+    shop: Project, settings: Settings
+) -> None:
     write(shop, RENAME, "operations = []")
     settings.MIGRATION_STAGES_BASELINE = {"shop": "0002_change"}
     assert "1 migration checked." in run("--all")
@@ -339,11 +371,15 @@ def test_operations_get_the_expected_findings(
     assert [finding["check_name"] for finding in json.loads(out.getvalue())] == expected
 
 
-def test_markdown_report_has_the_stage_and_the_locks_of_each_migration(shop: Project) -> None:
+def test_markdown_report_has_the_stage_and_the_locks_of_each_migration(
+    shop: Project,
+) -> None:
     """Reviewers see what a pull request does to production."""
     remove = 'operations = [migrations.RemoveField("product", "stock")]'
     write(shop, RENAME, remove, f"operations = [{UPDATE}]", "operations = []")
-    table, text = run("--since", "HEAD", "--format", "markdown", status=1).split("\n\n```text\n")
+    table, text = run("--since", "HEAD", "--format", "markdown", status=1).split(
+        "\n\n```text\n"
+    )
     assert table.splitlines()[2:] == [
         "| shop.0002_change | no stage is safe | Rename field name on product to title "
         "| shop_product, briefly |",
@@ -355,22 +391,33 @@ def test_markdown_report_has_the_stage_and_the_locks_of_each_migration(shop: Pro
     assert text.endswith("4 migrations checked.\n1 error, 1 warning.\n```\n")
 
 
-def test_conversion_is_reported_as_split_and_batched(shop: Project, database: None) -> None:
+def test_conversion_is_reported_as_split_and_batched(
+    shop: Project, database: None
+) -> None:
     call_command("migrate", "shop", verbosity=0)
     add = 'migrations.AddField("product", "size", models.IntegerField(default=0))'
     convert = 'ConvertFields("product", {"size": models.F("stock")}, {"stock": models.F("size")})'
-    write(shop, f'operations = [{add}, {convert}, migrations.RemoveField("product", "stock")]')
+    write(
+        shop,
+        f'operations = [{add}, {convert}, migrations.RemoveField("product", "stock")]',
+    )
     assert codes("--all") == ({"long-lock"} if connection.vendor == "mysql" else set())
     report = run("--since", "HEAD", "--format", "markdown")
     assert "| split: pre-deploy and post-deploy |" in report
     assert "the rows of shop_product, in batches" in report
-    call_command("migrate", "shop", "--pre-deploy", verbosity=0)  # It looks at the whole file.
+    # It looks at the whole file.
+    call_command("migrate", "shop", "--pre-deploy", verbosity=0)
 
 
 def test_required_field_is_accepted_after_a_backfill(shop: Project) -> None:
     change = 'operations = [migrations.{}("product", "size", models.IntegerField({}))]'
     fill = 'atomic = False\noperations = [Backfill("product", "size", value=0)]'
-    write(shop, change.format("AddField", "null=True"), fill, change.format("AlterField", ""))
+    write(
+        shop,
+        change.format("AddField", "null=True"),
+        fill,
+        change.format("AlterField", ""),
+    )
     assert codes("--since", "HEAD") == set()
 
 
@@ -384,12 +431,16 @@ def test_codes_that_are_compared_belong_to_a_rule() -> None:
 def test_migrations_in_an_unsafe_order_are_reported(shop: Project) -> None:
     """Each is safe by itself, but not in this order."""
     remove = 'operations = [migrations.RemoveField("product", "stock")]'
-    write(shop, remove, 'operations = [migrations.RunSQL("CREATE VIEW a", "DROP VIEW a")]')
+    write(
+        shop, remove, 'operations = [migrations.RunSQL("CREATE VIEW a", "DROP VIEW a")]'
+    )
     assert codes("--all") == {"undeclared-stage"}
     assert "ambiguous-plan" in codes("--since", "HEAD", status=1)
 
 
-@pytest.mark.skipif(connection.vendor != "postgresql", reason="others build indexes online")
+@pytest.mark.skipif(
+    connection.vendor != "postgresql", reason="others build indexes online"
+)
 def test_long_lock_is_reported_only_for_a_large_table_without_online_ddl(
     shop: Project, database: None, settings: Settings
 ) -> None:
@@ -415,21 +466,30 @@ def test_long_lock_is_reported_only_for_a_large_table_without_online_ddl(
     write(shop, ADD_INDEX, f"operations = [{add}, migrations.RunPython(fill, fill)]")
     assert "long-lock" in codes()
     # PostgreSQL has no way to build this one without a long lock.
-    exclude = "ExclusionConstraint(name='i', expressions=[('name', '=')], index_type='hash')"
+    exclude = (
+        "ExclusionConstraint(name='i', expressions=[('name', '=')], index_type='hash')"
+    )
     add = f'operations = [migrations.AddConstraint("product", {exclude})]'
     write(shop, ADD_INDEX, ADD_INDEX, create, add)
     assert "long-lock" in codes()
 
 
-def test_ignore_comment_applies_to_its_operation_or_to_the_whole_migration(shop: Project) -> None:
+def test_ignore_comment_applies_to_its_operation_or_to_the_whole_migration(
+    shop: Project,
+) -> None:
     rename = 'migrations.RenameField("product", "{}", "{}"),{}'
     comment = "  # syzygy: ignore[rename-field, alter-type] Nobody uses it."
-    one, two = rename.format("name", "title", comment), rename.format("stock", "rest", "")
+    one, two = (
+        rename.format("name", "title", comment),
+        rename.format("stock", "rest", ""),
+    )
     write(shop, f"operations = [\n    {one}\n    {two}\n]")
     report = run("--all", status=1)
     assert "0002_change.py:10: error[rename-field] Rename field stock" in report
     assert "Rename field name" not in report
-    write(shop, f"# syzygy: ignore[rename-field]\noperations = [\n    {one}\n    {two}\n]")
+    write(
+        shop, f"# syzygy: ignore[rename-field]\noperations = [\n    {one}\n    {two}\n]"
+    )
     assert codes("--all") == set()
 
 
@@ -439,7 +499,9 @@ def test_github_and_gitlab_reports_give_the_file_and_the_line(
     write(shop, RENAME)
     monkeypatch.setenv("GITHUB_WORKSPACE", str(shop.folder.parent))
     path = shop.path("shop", "0002_change").relative_to(shop.folder.parent).as_posix()
-    reason = "The old release needs the old column name, and the new release the new one."
+    reason = (
+        "The old release needs the old column name, and the new release the new one."
+    )
 
     def report(name: str) -> Any:
         return run("--all", "--format", name, status=1)
@@ -454,8 +516,14 @@ def test_github_and_gitlab_reports_give_the_file_and_the_line(
     ("arguments", "message"),
     [
         (["--explain", "nonsense"], "No finding has the code nonsense."),
-        (["--since", "nonsense"], '--since: there is no commit "nonsense". Specify an existing'),
-        (["--since", "origin/main"], '--since: there is no commit "origin/main". Run "git fetch '),
+        (
+            ["--since", "nonsense"],
+            '--since: there is no commit "nonsense". Specify an existing',
+        ),
+        (
+            ["--since", "origin/main"],
+            '--since: there is no commit "origin/main". Run "git fetch ',
+        ),
         (["--since", ""], '--since: there is no commit "".'),
         (["--since=--all"], '--since: there is no commit "--all".'),
         (["--since", "HEAD:tests"], '--since: there is no commit "HEAD:tests".'),
@@ -489,7 +557,9 @@ def test_unreachable_database_is_an_error_that_names_the_alternatives(
 
 
 def test_each_code_has_an_explanation_in_plain_text() -> None:
-    assert run("--explain", "irreversible").startswith("The migration can't be reverted")
+    assert run("--explain", "irreversible").startswith(
+        "The migration can't be reverted"
+    )
     for code in [*CHECKS, *UNSAFE]:
         report = run("--explain", code)
         assert "\nBad" in report
@@ -505,7 +575,9 @@ def test_pre_deploy_refuses_a_migration_with_an_error_unless_it_is_ignored(
     call_command("migrate", "shop", verbosity=0)
     remove = 'operations = [migrations.RemoveField("product", "name")]'
     write(shop, f"stage = Stage.PRE_DEPLOY\n{remove}")
-    with pytest.raises(CommandError, match=r"error\[wrong-stage\] Remove field name") as error:
+    with pytest.raises(
+        CommandError, match=r"error\[wrong-stage\] Remove field name"
+    ) as error:
         call_command("migrate", "shop", "--pre-deploy", verbosity=0)
     assert 'write "# syzygy: ignore[CODE]" at the operation' in str(error.value)
     assert "1 migration checked." in run(status=1)

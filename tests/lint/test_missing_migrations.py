@@ -23,15 +23,21 @@ def shop(tmp_path: Path, processes: ForkServer) -> Shop:
     return Shop(ROOT / "docs" / "examples" / "shop", tmp_path, processes)
 
 
-@pytest.mark.parametrize("command", ["check_migrations", "check_migrations --all", "rehearse"])
+@pytest.mark.parametrize(
+    "command", ["check_migrations", "check_migrations --all", "rehearse"]
+)
 def test_command_fails_until_the_migration_is_written(shop: Shop, command: str) -> None:
     shop.run("python manage.py migrate")
     shop.write("shop/models.py", CUSTOMER.format("age = models.IntegerField()"))
     output, status = shop.run(f"python manage.py {command}")
-    assert "shop/models.py:6: error[missing-migration] Add field age to customer" in output
+    assert (
+        "shop/models.py:6: error[missing-migration] Add field age to customer" in output
+    )
     assert status == 1
 
-    shop.write("shop/models.py", CUSTOMER.format("age = models.IntegerField(null=True)"))
+    shop.write(
+        "shop/models.py", CUSTOMER.format("age = models.IntegerField(null=True)")
+    )
     shop.run("python manage.py makemigrations")
     output, status = shop.run(f"python manage.py {command}")
     assert status == 0, output

@@ -47,7 +47,9 @@ from tests.support.processes import Process, wait_until
 
 INDEX = m.AddIndex("Book", Index(fields=["n"], name="by_n"))
 UNIQUE = m.AddConstraint("Book", UniqueConstraint(fields=["n"], name="one_n"))
-POSITIVE = m.AddConstraint("Book", CheckConstraint(condition=Q(n__gt=0), name="positive"))
+POSITIVE = m.AddConstraint(
+    "Book", CheckConstraint(condition=Q(n__gt=0), name="positive")
+)
 REQUIRED = m.AlterField("Book", "n", IntegerField(default=7))
 WIDER = m.AlterField("Book", "n", BigIntegerField(null=True))
 RENAME = operations.RenameField("Book", "n", "pages", stage=Stage.PRE_DEPLOY)
@@ -80,7 +82,9 @@ def backfill(*arguments: str) -> str:
 
 
 def prebuilt() -> list[str]:
-    return [row.key.kind.value for row in Journal(connection).get_changes() if row.ahead]
+    return [
+        row.key.kind.value for row in Journal(connection).get_changes() if row.ahead
+    ]
 
 
 def deploy() -> list[str]:
@@ -89,7 +93,11 @@ def deploy() -> list[str]:
         migrate_as_planned("--pre-deploy", verbosity=0)
         migrate_as_planned(verbosity=0)
     assert not Journal(connection).get_changes()
-    return [sql for sql in sent if " VALIDATE " in sql or ("CREATE" in sql and " INDEX " in sql)]
+    return [
+        sql
+        for sql in sent
+        if " VALIDATE " in sql or ("CREATE" in sql and " INDEX " in sql)
+    ]
 
 
 @contextmanager
@@ -107,14 +115,23 @@ def in_other_release(books: Books, *operations: Any) -> Iterator[None]:
 
 def start(books: Books, *arguments: str) -> tuple[Process, Path]:
     output = books.project.folder / f"{'-'.join(arguments)}.out"
-    environment = books.project.environment(SYZYGY_TEST_APPS="syzygy tests.shop tests.press")
+    environment = books.project.environment(
+        SYZYGY_TEST_APPS="syzygy tests.shop tests.press"
+    )
     processes = books.project.processes
-    return processes.start(*arguments, environment=environment, outputs=(output, output)), output
+    return processes.start(
+        *arguments, environment=environment, outputs=(output, output)
+    ), output
 
 
 @pytest.fixture
 def large(books: Books) -> Books:
-    books.deploy("'a', 1, 5", "'b', NULL, 6", n=IntegerField(null=True), k=IntegerField(null=True))
+    books.deploy(
+        "'a', 1, 5",
+        "'b', NULL, 6",
+        n=IntegerField(null=True),
+        k=IntegerField(null=True),
+    )
     books.count_as_large()
     return books
 
@@ -130,7 +147,9 @@ def large(books: Books) -> Books:
     ],
     ids=["index", "wider type", "foreign key", "one-to-one"],
 )
-def test_migrate_adopts_what_was_built_before_the_deployment(large: Books, operation: Any) -> None:
+def test_migrate_adopts_what_was_built_before_the_deployment(
+    large: Books, operation: Any
+) -> None:
     large.add(operation)
     assert "... OK" in backfill()
     assert applied() == ["0001"]
@@ -142,7 +161,9 @@ def test_migrate_adopts_what_was_built_before_the_deployment(large: Books, opera
 
 
 @only_postgresql
-def test_primary_key_is_widened_ahead_with_the_keys_that_refer_to_it(books: Books) -> None:
+def test_primary_key_is_widened_ahead_with_the_keys_that_refer_to_it(
+    books: Books,
+) -> None:
     fields: dict[str, Any] = {
         "id": IntegerField(primary_key=True),
         "sequel": ForeignKey("shop.Book", CASCADE, null=True),
@@ -168,7 +189,9 @@ def test_primary_key_is_widened_ahead_with_the_keys_that_refer_to_it(books: Book
     ],
     ids=["unique", "check", "not null", "narrower type"],
 )
-def test_restriction_waits_for_post_deploy(large: Books, operation: Any, value: str) -> None:
+def test_restriction_waits_for_post_deploy(
+    large: Books, operation: Any, value: str
+) -> None:
     large.add(operation, stage="post_deploy")
     assert "may reject writes of the old release" in backfill("--post-deploy")
     migrate("--pre-deploy")
@@ -206,7 +229,10 @@ def test_restriction_is_dropped_for_a_release_that_may_violate_it(
         large.project.path("shop", "0002_step").unlink()
     elif release == "next":
         large.add(m.RemoveConstraint("Book", "one_n"))
-    migrate("--pre-deploy", *{"undo": ["--undo"], "target": ["shop", "0001"]}.get(release, []))
+    migrate(
+        "--pre-deploy",
+        *{"undo": ["--undo"], "target": ["shop", "0001"]}.get(release, []),
+    )
     execute(INSERT.format(1))
 
 
@@ -229,7 +255,9 @@ def test_restriction_that_a_later_migration_lifts_is_not_built(large: Books) -> 
     ],
     ids=["data migration", "column added again", "column renamed"],
 )
-def test_nothing_is_built_past_a_migration_that_it_depends_on(large: Books, earlier: Any) -> None:
+def test_nothing_is_built_past_a_migration_that_it_depends_on(
+    large: Books, earlier: Any
+) -> None:
     large.add(*earlier)
     large.add(INDEX)
     assert "for migrate" in backfill()
@@ -260,7 +288,9 @@ def test_prebuilt_objects_survive_an_unrelated_deployment(large: Books) -> None:
 def test_index_is_not_adopted_on_a_renamed_column(large: Books) -> None:
     large.add(INDEX)
     backfill()
-    with in_other_release(large, m.RenameField("Book", "n", "j"), m.RenameField("Book", "k", "n")):
+    with in_other_release(
+        large, m.RenameField("Book", "n", "j"), m.RenameField("Book", "k", "n")
+    ):
         migrate()
     migrate()
     large.assert_same_as_django()
@@ -292,13 +322,20 @@ def test_shadow_column_is_dropped_before_its_column(large: Books) -> None:
 @only_postgresql
 def test_edited_migration_gives_djangos_result(large: Books) -> None:
     sequel = ForeignKey("shop.Book", CASCADE, null=True)
-    large.add(INDEX, WIDER, m.AddField("Book", "sequel", sequel), m.AddField("Book", "x", sequel))
+    large.add(
+        INDEX,
+        WIDER,
+        m.AddField("Book", "sequel", sequel),
+        m.AddField("Book", "x", sequel),
+    )
     backfill()
     large.project.path("shop", "0002_step").unlink()
     index = m.AddIndex("Book", Index(fields=["k"], name="by_n"))
     column_of_same_name = m.AddField("Book", "x_id", char(null=True))
     large.project.add("shop", "0002_edited", [index, column_of_same_name])
-    large.project.path("shop", "0002_edited").rename(large.project.path("shop", "0002_step"))
+    large.project.path("shop", "0002_edited").rename(
+        large.project.path("shop", "0002_step")
+    )
     del sys.modules[f"{large.project.packages['shop']}.0002_step"]
     migrate("--pre-deploy")
     assert prebuilt() == []
@@ -307,7 +344,9 @@ def test_edited_migration_gives_djangos_result(large: Books) -> None:
 
 
 @only_postgresql
-def test_naming_the_last_applied_migration_gives_up_what_was_built(large: Books) -> None:
+def test_naming_the_last_applied_migration_gives_up_what_was_built(
+    large: Books,
+) -> None:
     large.add(WIDER, INDEX)
     backfill()
     large.project.path("shop", "0002_step").unlink()
@@ -330,7 +369,9 @@ def test_renamed_column_gets_both_names_ahead(large: Books) -> None:
 
 
 @only_postgresql
-@pytest.mark.parametrize("operation", [WIDER, m.RemoveField("Book", "n")], ids=["alter", "remove"])
+@pytest.mark.parametrize(
+    "operation", [WIDER, m.RemoveField("Book", "n")], ids=["alter", "remove"]
+)
 def test_other_name_is_dropped_if_another_release_changes_the_column(
     large: Books, operation: Any
 ) -> None:
@@ -359,7 +400,9 @@ def test_backfill_operation_runs_only_once_it_is_postponed(large: Books) -> None
     assert (column("n"), column("k")) == ([1, 6], [5, 6])
 
 
-def test_backfill_operation_waits_for_a_migration_that_changes_values(large: Books) -> None:
+def test_backfill_operation_waits_for_a_migration_that_changes_values(
+    large: Books,
+) -> None:
     large.add(m.AlterField("Book", "k", IntegerField(default=0)))
     large.add(Backfill("Book", "n", F("k")), atomic=False)
     migrate("--pre-deploy")
@@ -367,10 +410,14 @@ def test_backfill_operation_waits_for_a_migration_that_changes_values(large: Boo
     assert column("n") == [1, None]
 
 
-def test_only_the_migrate_of_the_same_migration_waits_for_backfill(books: Books) -> None:
+def test_only_the_migrate_of_the_same_migration_waits_for_backfill(
+    books: Books,
+) -> None:
     books.deploy("'a', NULL", n=IntegerField(null=True))
     folder = books.project.folder
-    books.project.write("shop", "0002_fill", WAITING_BACKFILL.format(folder=str(folder)))
+    books.project.write(
+        "shop", "0002_fill", WAITING_BACKFILL.format(folder=str(folder))
+    )
     migrate("--pre-deploy")
     (folder / "stop").touch()
     filling, _ = start(books, "backfill")
@@ -420,7 +467,9 @@ def replace_pending_migration(books: Books, operation: Any) -> None:
 def test_shadow_column_of_a_replaced_rename_is_refused(large: Books) -> None:
     large.add(RENAME)
     backfill()
-    replace_pending_migration(large, operations.RenameField("Book", "k", "pages", Stage.PRE_DEPLOY))
+    replace_pending_migration(
+        large, operations.RenameField("Book", "k", "pages", Stage.PRE_DEPLOY)
+    )
     for command in (backfill, partial(migrate, "--pre-deploy")):
         with pytest.raises(CommandError, match="this release has no such rename"):
             command()
@@ -431,8 +480,12 @@ def test_shadow_column_of_a_replaced_rename_is_refused(large: Books) -> None:
 
 
 @only_postgresql
-def test_regenerated_migration_gets_none_of_the_earlier_constraints(large: Books) -> None:
-    large.add(m.AddField("Book", "sequel", OneToOneField("shop.Book", CASCADE, null=True)))
+def test_regenerated_migration_gets_none_of_the_earlier_constraints(
+    large: Books,
+) -> None:
+    large.add(
+        m.AddField("Book", "sequel", OneToOneField("shop.Book", CASCADE, null=True))
+    )
     backfill()
     addition = m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True))
     replace_pending_migration(large, addition)
@@ -442,7 +495,9 @@ def test_regenerated_migration_gets_none_of_the_earlier_constraints(large: Books
 
 
 def test_backfill_waits_for_an_earlier_one_that_leaves_nulls(books: Books) -> None:
-    books.deploy("'a', NULL, NULL", n=IntegerField(null=True), k=IntegerField(null=True))
+    books.deploy(
+        "'a', NULL, NULL", n=IntegerField(null=True), k=IntegerField(null=True)
+    )
     books.add(Backfill("Book", "n", F("k")), atomic=False)
     books.add(Backfill("Book", "k", 0), atomic=False)
     migrate("--pre-deploy")

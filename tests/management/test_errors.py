@@ -31,7 +31,9 @@ PRE = "--pre-deploy"
 
 
 def test_mistyped_constraint_name_fails(books: Books) -> None:
-    books.deploy(options={"constraints": [UniqueConstraint(fields=["title"], name="one")]})
+    books.deploy(
+        options={"constraints": [UniqueConstraint(fields=["title"], name="one")]}
+    )
     books.add(m.RemoveConstraint("Book", "onee"))
     with pytest.raises(CommandError, match="onee"):
         migrate()
@@ -52,13 +54,17 @@ def test_backfill_with_wrong_sql_fails_without_blaming_a_row(
 ) -> None:
     monkeypatch.setattr(batches, "STRETCH", 2)  # The first rows need no value.
     books.deploy("'a', 1", "'b', 2", "'c', NULL", n=IntegerField(null=True))
-    books.add(Backfill("Book", "n", Func("id", function="no_such_function")), atomic=False)
+    books.add(
+        Backfill("Book", "n", Func("id", function="no_such_function")), atomic=False
+    )
     with pytest.raises(CommandError, match="no_such_function") as caught:
         migrate()
     assert "Row " not in str(caught.value)
 
 
-def test_error_while_a_column_is_restored_is_not_blamed_on_the_rows(books: Books) -> None:
+def test_error_while_a_column_is_restored_is_not_blamed_on_the_rows(
+    books: Books,
+) -> None:
     def deny(run: Any, sql: str, *args: Any) -> Any:
         if sql.startswith("ALTER TABLE"):
             raise ProgrammingError("permission denied")
@@ -67,16 +73,23 @@ def test_error_while_a_column_is_restored_is_not_blamed_on_the_rows(books: Books
     books.deploy("'a'")
     books.add(m.AddField("Book", "n", IntegerField(default=3)))
     migrate(PRE)
-    with connection.execute_wrapper(deny), pytest.raises(CommandError, match="permission denied"):
+    with (
+        connection.execute_wrapper(deny),
+        pytest.raises(CommandError, match="permission denied"),
+    ):
         migrate()
 
 
-def test_rows_that_keep_a_column_relaxed_are_reported_at_any_verbosity(books: Books) -> None:
+def test_rows_that_keep_a_column_relaxed_are_reported_at_any_verbosity(
+    books: Books,
+) -> None:
     books.deploy(code=char(unique=True))
     books.add(m.RemoveField("Book", "code"))
     migrate(PRE)
     execute("INSERT INTO shop_book (title) VALUES ('new')")
-    assert "existing rows violate the models" in migrate("shop", "0001", "--verbosity=0")
+    assert "existing rows violate the models" in migrate(
+        "shop", "0001", "--verbosity=0"
+    )
 
 
 @pytest.mark.parametrize(
@@ -91,7 +104,9 @@ def test_view_stops_a_drop(books: Books, operation: Any, dropped: str) -> None:
     execute("CREATE VIEW report AS SELECT b.code FROM shop_book b")
     books.add(operation)
     migrate(PRE)
-    with pytest.raises(CommandError, match=f"{dropped} wasn't dropped, .* uses it: report"):
+    with pytest.raises(
+        CommandError, match=f"{dropped} wasn't dropped, .* uses it: report"
+    ):
         migrate()
     assert query("SELECT code FROM report") == [("x",)]
     execute("DROP VIEW report")
@@ -152,7 +167,9 @@ def test_destructive_sql_is_accepted(
     books: Books, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     books.deploy(code=char(null=True))
-    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: reason == "third-party")
+    monkeypatch.setattr(
+        "syzygy.conf.is_third_party", lambda app_label: reason == "third-party"
+    )
     if reason == "postponed":
         books.add(m.RunSQL("ALTER TABLE shop_book DROP COLUMN code", ""))
     else:

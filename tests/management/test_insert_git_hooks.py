@@ -11,7 +11,9 @@ from django.db import migrations, models
 from tests.support.plugin import require_program
 from tests.support.project import Project
 
-PRODUCT = migrations.CreateModel("Product", [("id", models.BigAutoField(primary_key=True))])
+PRODUCT = migrations.CreateModel(
+    "Product", [("id", models.BigAutoField(primary_key=True))]
+)
 IDENTITY = ("-c", "user.name=x", "-c", "user.email=x@example.com")
 UNSAFE = migrations.RenameModel("Product", "Article")
 
@@ -39,7 +41,9 @@ def commit(project: Project, message: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_hook_refuses_an_unsafe_migration_unless_the_message_allows_it(repository: Project) -> None:
+def test_hook_refuses_an_unsafe_migration_unless_the_message_allows_it(
+    repository: Project,
+) -> None:
     call_command("insert_git_hooks")
     assert commit(repository, "The first commit").returncode == 0
     repository.add("shop", "0002_rename", [UNSAFE])
@@ -49,7 +53,9 @@ def test_hook_refuses_an_unsafe_migration_unless_the_message_allows_it(repositor
     assert '"[allow-unsafe-migrations]"' in refused.stderr
     assert commit(repository, "Rename\n\n[allow-unsafe-migrations]").returncode == 0
     # What is committed isn't asked about again.
-    repository.add("shop", "0003_add", [migrations.AddField("Article", "n", models.IntegerField())])
+    repository.add(
+        "shop", "0003_add", [migrations.AddField("Article", "n", models.IntegerField())]
+    )
     assert commit(repository, "Add").returncode == 0
 
 
@@ -61,11 +67,22 @@ def test_hook_does_not_check_a_merge_again(repository: Project) -> None:
     commit(repository, "Rename")
     subprocess.run(["git", "checkout", "--quiet", "-"], check=True)
     call_command("insert_git_hooks")
-    merge = ["git", *IDENTITY, "merge", "--quiet", "--no-ff", "--message", "Merge", "branch"]
+    merge = [
+        "git",
+        *IDENTITY,
+        "merge",
+        "--quiet",
+        "--no-ff",
+        "--message",
+        "Merge",
+        "branch",
+    ]
     subprocess.run(merge, check=True, env=repository.environment())
 
 
-def test_hook_works_in_a_subdirectory_and_in_another_worktree(repository: Project) -> None:
+def test_hook_works_in_a_subdirectory_and_in_another_worktree(
+    repository: Project,
+) -> None:
     """A project in a folder of its repository, and a work tree that shares the hooks."""
     commit(repository, "The first commit")
     call_command("insert_git_hooks")
@@ -94,17 +111,22 @@ def test_existing_hook_is_kept_and_extended_only_once(
 
 
 def test_hook_that_cannot_be_installed_is_a_clear_error(
-    repository: Project, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+    repository: Project,
+    tmp_path_factory: pytest.TempPathFactory,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     hook = Path(".git/hooks/commit-msg")
     hook.write_text("#!/usr/bin/env python3\n")
     with pytest.raises(
-        CommandError, match=r"isn't a shell script. Add this command to it: .*--since HEAD"
+        CommandError,
+        match=r"isn't a shell script. Add this command to it: .*--since HEAD",
     ):
         call_command("insert_git_hooks")
     assert hook.read_text() == "#!/usr/bin/env python3\n"
     os.chdir(tmp_path_factory.mktemp("elsewhere"))
-    with pytest.raises(CommandError, match=r"^git rev-parse: fatal: not a git repository") as error:
+    with pytest.raises(
+        CommandError, match=r"^git rev-parse: fatal: not a git repository"
+    ) as error:
         call_command("insert_git_hooks")
     assert error.value.returncode == 2
     monkeypatch.setenv("PATH", "")

@@ -31,7 +31,11 @@ from tests.support.project import Project
 from tests.support.rollout import migrate
 from tests.support.schema import snapshot
 
-OLD = BASE | {"Product.note": char(null=True), "Product.old": char(), "Product.brand": brand()}
+OLD = BASE | {
+    "Product.note": char(null=True),
+    "Product.old": char(),
+    "Product.brand": brand(),
+}
 STEPS: list[Step] = [
     {"Product.old": None},
     {"Product.size": IntegerField(default=3)},
@@ -71,7 +75,10 @@ KINDS = [
     m.CreateModel(
         "Label",
         [KEY, ("name", char(unique=True)), ("brand", brand())],
-        {"unique_together": {("brand", "name")}, "indexes": [Index(fields=["name"], name="n")]},
+        {
+            "unique_together": {("brand", "name")},
+            "indexes": [Index(fields=["name"], name="n")],
+        },
     ),
     m.AddField("Product", "label", refer("shop.Label", null=True)),
     m.AddField("Product", "labels", ManyToManyField("shop.Label")),
@@ -89,7 +96,9 @@ KINDS = [
     m.AddConstraint("Product", CHECK),
     m.AlterConstraint("Product", "positive", NOT_NEGATIVE),
     m.RemoveConstraint("Product", "positive"),
-    m.AddConstraint("Product", UniqueConstraint(fields=["label", "size"], name="only_one")),
+    m.AddConstraint(
+        "Product", UniqueConstraint(fields=["label", "size"], name="only_one")
+    ),
     m.AlterOrderWithRespectTo("Note", "product"),
     m.SeparateDatabaseAndState(
         [m.RemoveField("Product", "old")], [m.RemoveField("Product", "old")]
@@ -97,7 +106,8 @@ KINDS = [
     m.RemoveField("Product", "similar"),
     m.DeleteModel("Note"),
 ]
-# In one migration with those above, plain Django would make a foreign key twice, and other names.
+# In one migration with those above, plain Django would make a foreign key twice, and
+# other names.
 RENAMES = [
     m.AlterField("Brand", "id", AutoField(primary_key=True)),
     m.RenameField("Product", "name", "title"),
@@ -120,7 +130,8 @@ def test_each_kind_of_operation_is_completed(project: Project, database: None) -
         with connections[alias].cursor() as cursor:
             cursor.execute("INSERT INTO shop_brand (name) VALUES ('first')")
             cursor.execute("INSERT INTO shop_product (name) VALUES ('first')")
-    # Before 6.1, Django can't tell its statements for a renamed model with a join table.
+    # Before 6.1, Django can't tell its statements for a renamed model with a join
+    # table.
     known = (
         KINDS
         if django.VERSION >= (6, 1)
@@ -135,12 +146,15 @@ def test_each_kind_of_operation_is_completed(project: Project, database: None) -
         assert snapshot() == snapshot("other")
 
 
-@pytest.mark.parametrize("kind", [IntegerField, BigIntegerField])  # One statement, and two.
+# One statement, and two.
+@pytest.mark.parametrize("kind", [IntegerField, BigIntegerField])
 def test_failed_statement_is_retried_although_the_table_has_changed(
     project: Project, database: None, kind: Any
 ) -> None:
     """What the server has refused isn't taken for done, though the table is another one by then."""
-    state = develop(project, ProjectState(), {"Product.number": IntegerField(), "Product": {}})
+    state = develop(
+        project, ProjectState(), {"Product.number": IntegerField(), "Product": {}}
+    )
     migrate()
     rows = state.apps.get_model("shop", "Product")._base_manager
     rows.bulk_create([rows.model(number=1), rows.model(number=1)])
@@ -156,7 +170,9 @@ def test_failed_statement_is_retried_although_the_table_has_changed(
         rows.create(number=1)
 
 
-def test_killed_migrate_resumes_at_every_statement(project: Project, database: None) -> None:
+def test_killed_migrate_resumes_at_every_statement(
+    project: Project, database: None
+) -> None:
     state = develop(project, ProjectState(), OLD)
     for alias in connections:
         migrate("--database", alias)

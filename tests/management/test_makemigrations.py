@@ -96,16 +96,26 @@ TOGETHER = {"Product": {"unique_together": {("size", "name")}}}
         ),
         pytest.param(
             SIZE,
-            {"Product.size": None, "Product.name": char(), "Offer.price": IntegerField()},
             {
-                "shop.0002_offer_product_name": ["Create model Offer", "Add field name to product"],
+                "Product.size": None,
+                "Product.name": char(),
+                "Offer.price": IntegerField(),
+            },
+            {
+                "shop.0002_offer_product_name": [
+                    "Create model Offer",
+                    "Add field name to product",
+                ],
                 "shop.0003_remove_product_size": ["Remove field size from product"],
             },
             id="both",
         ),
         pytest.param(
             {**SIZE, "Product.name": char()},
-            {"Product.size": IntegerField(default=1), "Product.name": char(max_length=30)},
+            {
+                "Product.size": IntegerField(default=1),
+                "Product.name": char(max_length=30),
+            },
             {
                 "shop.0002_alter_product_name": ["Alter field name on product"],
                 "shop.0003_alter_product_size": ["Alter field size on product"],
@@ -150,10 +160,16 @@ TOGETHER = {"Product": {"unique_together": {("size", "name")}}}
     ],
 )
 def test_each_file_has_one_stage(
-    project: Project, develop: Callable[..., str], before: Models, after: Models, expected: Any
+    project: Project,
+    develop: Callable[..., str],
+    before: Models,
+    after: Models,
+    expected: Any,
 ) -> None:
     develop(before, after)
-    found = {name: each for name, each in written(project).items() if "0001" not in name}
+    found = {
+        name: each for name, each in written(project).items() if "0001" not in name
+    }
     assert found == expected
 
 
@@ -188,7 +204,9 @@ def test_a_model_and_its_constraints_go_together(
     assert operations[-1] == "Delete model Product"
 
 
-def test_the_files_are_plain_and_in_order(project: Project, develop: Callable[..., str]) -> None:
+def test_the_files_are_plain_and_in_order(
+    project: Project, develop: Callable[..., str]
+) -> None:
     said = develop(SIZE, {"Product.size": None, "Product.name": char()})
     assert "shop.0002_product_name  pre-deploy: before the rollout" in said
     assert "shop.0003_remove_product_size  post-deploy: after the rollout" in said
@@ -207,13 +225,19 @@ ITEM = {"Item.name": char(), "Product": None}
     [
         pytest.param(TITLE, 'db_column="name"', id="field"),
         pytest.param(ITEM, 'db_table = "shop_product"', id="model"),
-        pytest.param({"Product": {"db_table": "items"}}, 'db_table = "shop_product"', id="table"),
+        pytest.param(
+            {"Product": {"db_table": "items"}}, 'db_table = "shop_product"', id="table"
+        ),
         pytest.param(NUMBER, 'db_column="name_integer"', id="type"),
         pytest.param(
-            {"Product.name": ManyToManyField("shop.Brand")}, "another name", id="same-name"
+            {"Product.name": ManyToManyField("shop.Brand")},
+            "another name",
+            id="same-name",
         ),
         pytest.param(
-            {"Product.sku": char(unique=True), "Product.title": char()}, "null=True", id="unique"
+            {"Product.sku": char(unique=True), "Product.title": char()},
+            "null=True",
+            id="unique",
         ),
     ],
 )
@@ -232,28 +256,42 @@ def test_a_constraint_keeps_a_field_from_getting_another_column(
 ) -> None:
     """Django would leave it on the column that goes."""
     for options in (INDEX, TOGETHER):
-        with pytest.raises(CommandError, match="an index, a constraint or a foreign key refers to"):
+        with pytest.raises(
+            CommandError, match="an index, a constraint or a foreign key refers to"
+        ):
             develop(
-                {**SIZE, "Product.name": char(), **options}, {"Product.size": char(db_column="x")}
+                {**SIZE, "Product.name": char(), **options},
+                {"Product.size": char(db_column="x")},
             )
 
 
-def test_another_app_may_be_left_for_later(project: Project, develop: Callable[..., str]) -> None:
-    old = changed(ProjectState(), {"Product.name": char(), "press.Article.name": char()})
+def test_another_app_may_be_left_for_later(
+    project: Project, develop: Callable[..., str]
+) -> None:
+    old = changed(
+        ProjectState(), {"Product.name": char(), "press.Article.name": char()}
+    )
     make(project, old)
     with patch.object(
         ProjectState,
         "from_apps",
-        return_value=changed(old, {**TITLE, "press.Article.size": NUMBER["Product.name"]}),
+        return_value=changed(
+            old, {**TITLE, "press.Article.size": NUMBER["Product.name"]}
+        ),
     ):
         call_command("makemigrations", "press", interactive=False, verbosity=0)
-    assert list(written(project))[1:] == ["press.0002_article_size", "shop.0001_initial"]
+    assert list(written(project))[1:] == [
+        "press.0002_article_size",
+        "shop.0001_initial",
+    ]
 
 
 @pytest.mark.parametrize(
     "after",
     [
-        pytest.param({"Product.name": None, "Product.title": char(db_column="name")}, id="field"),
+        pytest.param(
+            {"Product.name": None, "Product.title": char(db_column="name")}, id="field"
+        ),
         pytest.param({**ITEM, "Item": {"db_table": "shop_product"}}, id="model"),
     ],
 )
@@ -286,7 +324,9 @@ def test_at_a_terminal_the_developer_can_insist(
         develop({"Product.name": char()}, after, interactive=True)
     assert refused.value.returncode == 3
     make(
-        project, changed(changed(ProjectState(), {"Product.name": char()}), after), interactive=True
+        project,
+        changed(changed(ProjectState(), {"Product.name": char()}), after),
+        interactive=True,
     )
     graph = MigrationLoader(None).graph
     migration = graph.nodes[graph.leaf_nodes("shop")[0]]
@@ -311,7 +351,9 @@ def test_on_postgresql_the_column_may_be_renamed_too(
     assert asked[1].startswith("Rename the column as well.")
 
 
-def test_a_unique_field_with_a_function_needs_no_answer(develop: Callable[..., str]) -> None:
+def test_a_unique_field_with_a_function_needs_no_answer(
+    develop: Callable[..., str],
+) -> None:
     sku = UUIDField(unique=True, default=uuid4)
     develop({"Product.name": char()}, {"Product.sku": sku}, interactive=True)
 
@@ -354,9 +396,14 @@ def test_update_option_extends_the_last_migration(
     project: Project, develop: Callable[..., str]
 ) -> None:
     develop(SIZE, {"Product.name": char()})
-    more = changed(ProjectState(), {**SIZE, "Product.name": char(), "Product.note": char()})
+    more = changed(
+        ProjectState(), {**SIZE, "Product.name": char(), "Product.note": char()}
+    )
     make(project, more, "--update")
-    assert list(written(project)) == ["shop.0001_initial", "shop.0002_product_name_product_note"]
+    assert list(written(project)) == [
+        "shop.0001_initial",
+        "shop.0002_product_name_product_note",
+    ]
 
 
 def test_branches_are_merged_as_django_does(
@@ -378,7 +425,9 @@ def test_branches_are_merged_as_django_does(
 def detect(before: Models, after: Models, **answers: Any) -> list[Migration]:
     old = changed(ProjectState(), before)
     questioner = MigrationQuestioner(answers)
-    detector = MigrationAutodetector(old, changed(old, after), questioner, style=object())
+    detector = MigrationAutodetector(
+        old, changed(old, after), questioner, style=object()
+    )
     return detector._detect_changes()["shop"]
 
 
@@ -411,7 +460,10 @@ def test_the_questioner_answers_for_renames(
 def test_the_questioner_answers_for_what_is_ambiguous() -> None:
     relation: Models = {"Product.name": ManyToManyField("shop.Product")}
     (mixed,) = detect({"Product.name": char()}, relation, ask_ambiguous_abort=False)
-    assert [type(each).__name__ for each in mixed.operations] == ["RemoveField", "AddField"]
+    assert [type(each).__name__ for each in mixed.operations] == [
+        "RemoveField",
+        "AddField",
+    ]
     with pytest.raises(SystemExit):
         detect({"Product.name": char()}, NUMBER, ask_ambiguous_abort=True)
     (migration,) = detect({"Product.name": char()}, NUMBER, ask_ambiguous_abort=False)

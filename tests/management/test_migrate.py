@@ -43,11 +43,17 @@ def char(**options: Any) -> CharField[Any, Any]:
 @pytest.fixture
 def shop(project: Project, database: None) -> Project:
     """The old release is deployed; two pull requests are new: a removal and an addition."""
-    fields = [("id", BigAutoField(primary_key=True)), ("name", char(null=True)), ("old", char())]
+    fields = [
+        ("id", BigAutoField(primary_key=True)),
+        ("name", char(null=True)),
+        ("old", char()),
+    ]
     project.add("shop", "0001_initial", [m.CreateModel("Product", fields)])
     migrate("shop")
     project.add("shop", "0002_remove", [m.RemoveField("Product", "old")])
-    project.add("shop", "0003_add", [m.AddField("Product", "size", IntegerField(default=3))])
+    project.add(
+        "shop", "0003_add", [m.AddField("Product", "size", IntegerField(default=3))]
+    )
     return project
 
 
@@ -61,7 +67,9 @@ def applied(alias: str = "default") -> list[str]:
 
 
 def create_product(apps: StateApps, editor: BaseDatabaseSchemaEditor) -> None:
-    apps.get_model("shop", "Product").objects.using(editor.connection.alias).create(name="first")
+    apps.get_model("shop", "Product").objects.using(editor.connection.alias).create(
+        name="first"
+    )
 
 
 def remove_duplicates(apps: StateApps, editor: BaseDatabaseSchemaEditor) -> None:
@@ -80,7 +88,8 @@ def insert(**values: Any) -> None:
     names, marks = ", ".join(values), ", ".join(["%s"] * len(values))
     with connection.cursor() as cursor:
         cursor.execute(
-            f"INSERT INTO shop_product ({names}) VALUES ({marks})", list(values.values())
+            f"INSERT INTO shop_product ({names}) VALUES ({marks})",
+            list(values.values()),
         )
 
 
@@ -126,11 +135,16 @@ def test_rows_that_violate_a_postponed_constraint_are_counted(
     unique = UniqueConstraint(fields=["name"], name="only_one")
     shop.add("shop", "0005_unique", [m.AddConstraint("Product", unique)])
     shop.add("shop", "0006_not_null", [m.AlterField("Product", "name", char())])
-    shop.add("shop", "0007_together", [m.AlterUniqueTogether("Product", {("name", "size")})])
-    any_case = UniqueConstraint(Lower("name"), name="any_case")  # Nobody looks for these.
+    shop.add(
+        "shop", "0007_together", [m.AlterUniqueTogether("Product", {("name", "size")})]
+    )
+    # Nobody looks for these.
+    any_case = UniqueConstraint(Lower("name"), name="any_case")
     shop.add("shop", "0008_any_case", [m.AddConstraint("Product", any_case)])
     migrate("shop", PRE, verbosity=1)
-    found = re.findall(r"(.+: \d+)\. This query finds them: (.+)", capsys.readouterr().out)
+    found = re.findall(
+        r"(.+: \d+)\. This query finds them: (.+)", capsys.readouterr().out
+    )
     assert [problem.strip() for problem, _ in found] == [
         "Rows violating no_other in shop_product: 1",
         "Duplicates violating only_one in shop_product: 1",
@@ -143,7 +157,9 @@ def test_rows_that_violate_a_postponed_constraint_are_counted(
             assert len(cursor.fetchall()) == int(problem.split()[-1])
 
 
-@pytest.mark.skipif(connection.vendor == "sqlite", reason="It has no limit for a statement.")
+@pytest.mark.skipif(
+    connection.vendor == "sqlite", reason="It has no limit for a statement."
+)
 def test_large_table_gets_a_query_instead_of_a_count_of_violations(
     shop: Project, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -179,7 +195,9 @@ def test_check_fails_only_while_pre_deploy_migrations_are_pending(
         migrate("shop", PRE, check_unapplied=True)
 
 
-def test_check_waits_for_columns_to_be_relaxed(project: Project, database: None) -> None:
+def test_check_waits_for_columns_to_be_relaxed(
+    project: Project, database: None
+) -> None:
     fields = [("id", BigAutoField(primary_key=True)), ("old", char())]
     project.add("shop", "0001_initial", [m.CreateModel("Product", fields)])
     migrate("shop")
@@ -207,7 +225,10 @@ def test_tables_that_a_router_excludes_are_not_queried(
     shop.add("shop", "0004_twin", [m.AddField("Product", "twin", twin)])
     migrate("shop", database="other")
     twin = ForeignKey("shop.Product", CASCADE, default=1)
-    alter = m.AlterField("Product", "twin", twin), m.AlterField("Product", "name", char())
+    alter = (
+        m.AlterField("Product", "twin", twin),
+        m.AlterField("Product", "name", char()),
+    )
     shop.add("shop", "0005_required", alter)
     shop.add("shop", "0006_note", [m.AddField("Product", "note", char())])
     migrate("shop", PRE, database="other", verbosity=1)
@@ -218,7 +239,9 @@ def test_tables_that_a_router_excludes_are_not_queried(
     undo = re.search(r"--undo (\d+) --database other", said)
     assert undo
     migrate(PRE, undo=undo[1], database="other", verbosity=1)
-    assert re.search("finish the undo: migrate --undo .* --database other", capsys.readouterr().out)
+    assert re.search(
+        "finish the undo: migrate --undo .* --database other", capsys.readouterr().out
+    )
 
 
 def test_fake_syncdb_and_prune_options_of_django_still_work(shop: Project) -> None:
@@ -309,7 +332,9 @@ def test_a_default_stays_until_the_quorum_is_there(
     fields = [("id", BigAutoField(primary_key=True)), ("name", char())]
     project.add("shop", "0001_initial", [m.CreateModel("Product", fields)])
     migrate("shop")
-    project.add("shop", "0002_add", [m.AddField("Product", "size", IntegerField(default=3))])
+    project.add(
+        "shop", "0002_add", [m.AddField("Product", "size", IntegerField(default=3))]
+    )
     migrate("shop", PRE)
     with pytest.raises(RuntimeError, match="1 of 2 clusters"):
         migrate("shop", quorum=2, quorum_timeout=0.1)
@@ -335,7 +360,9 @@ def test_an_older_release_changes_no_column(
     migrate(verbosity=1)
     output = capsys.readouterr().out
     assert "shop_product.old: temporary default" in output
-    assert 'If you have abandoned that release, run "migrate shop 0001_initial".' in output
+    assert (
+        'If you have abandoned that release, run "migrate shop 0001_initial".' in output
+    )
     insert(name="x")  # By either release.
     migrate("shop", "0001")
     assert columns()["old"].default is None
@@ -368,7 +395,9 @@ def test_code_with_squashed_migrations_is_not_taken_for_an_older_release(
     project: Project, database: None
 ) -> None:
     """It isn't older than the database. Here a trigger may fill what the models lack."""
-    table = "CREATE TABLE shop_product (id integer PRIMARY KEY, number integer NOT NULL)"
+    table = (
+        "CREATE TABLE shop_product (id integer PRIMARY KEY, number integer NOT NULL)"
+    )
     model = m.CreateModel("Product", [("id", BigAutoField(primary_key=True))])
     create = m.RunSQL(table, state_operations=[model])
     project.add("shop", "0001_initial", [create])
@@ -402,10 +431,13 @@ def test_code_may_leave_out_what_is_about_to_go(shop: Project) -> None:
 def test_plan_names_a_default_that_comes_early(
     shop: Project, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    shop.add("shop", "0004_default", [m.AlterField("Product", "name", char(db_default="x"))])
+    shop.add(
+        "shop", "0004_default", [m.AlterField("Product", "name", char(db_default="x"))]
+    )
     migrate(PRE, plan=True, verbosity=1)
     assert (
-        "shop.0004_default: Give shop_product.name a temporary default" in capsys.readouterr().out
+        "shop.0004_default: Give shop_product.name a temporary default"
+        in capsys.readouterr().out
     )
 
 
@@ -416,7 +448,10 @@ def test_unsafe_migration_that_runs_by_a_fallback_is_named(
     shop.add("shop", "0004_rename", [m.RenameField("Product", "name", "title")])
     for option in ({"plan": True}, {}):
         migrate(PRE, verbosity=1, **option)
-        assert "no stage is safe. The old release needs the old column" in capsys.readouterr().out
+        assert (
+            "no stage is safe. The old release needs the old column"
+            in capsys.readouterr().out
+        )
     assert "0004" in applied()
 
 
@@ -454,7 +489,10 @@ def test_a_mixed_migration_of_a_third_party_runs_in_two_parts(
     shop: Project, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
-    remove, add = m.RemoveField("Product", "name"), m.AddField("Product", "new", char(default="x"))
+    remove, add = (
+        m.RemoveField("Product", "name"),
+        m.AddField("Product", "new", char(default="x")),
+    )
     shop.add("shop", "0004_mixed", [remove, add])
     migrate("shop", "0003")
     origin = columns()
@@ -498,16 +536,22 @@ def test_unsafe_plan_is_refused_before_anything_is_applied(
 
 
 @pytest.mark.parametrize("stage", [[PRE], []])
-def test_what_can_not_be_undone_is_refused_first(shop: Project, stage: list[str]) -> None:
+def test_what_can_not_be_undone_is_refused_first(
+    shop: Project, stage: list[str]
+) -> None:
     shop.add("shop", "0004_sql", [m.RunSQL("SELECT 1")])
-    shop.add("shop", "0005_add", [m.AddField("Product", "new", IntegerField(null=True))])
+    shop.add(
+        "shop", "0005_add", [m.AddField("Product", "new", IntegerField(null=True))]
+    )
     migrate("shop")
     with pytest.raises(CommandError, match=r"shop\.0004_sql"):
         migrate("shop", "0001", *stage)
     assert applied() == ["0001", "0002", "0003", "0004", "0005"]
 
 
-def test_undo_asks_at_a_terminal(shop: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_undo_asks_at_a_terminal(
+    shop: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """One wrong digit in the time would drop the tables of the project."""
     start = timezone.now().isoformat()
     migrate("shop")
@@ -524,11 +568,14 @@ def test_undo_asks_at_a_terminal(shop: Project, monkeypatch: pytest.MonkeyPatch)
 def test_undo_reverts_the_migrations_since_a_time_or_says_why_it_cannot(
     shop: Project, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    start = str(timezone.localtime().replace(tzinfo=None))  # In the time zone of the project.
+    # In the time zone of the project.
+    start = str(timezone.localtime().replace(tzinfo=None))
     shop.add("shop", "0004_sql", [m.RunSQL("SELECT 1")])
     migrate()
     migrate(undo=start, plan=True, verbosity=1)
-    [time] = re.findall(r"Rollout 1 began at (.+): .*shop\.0003_add", capsys.readouterr().out)
+    [time] = re.findall(
+        r"Rollout 1 began at (.+): .*shop\.0003_add", capsys.readouterr().out
+    )
     assert time >= start[:19]
     with pytest.raises(CommandError, match=r"shop\.0004_sql: .*\n.*add --fake"):
         migrate(PRE, undo=start)
@@ -543,7 +590,9 @@ def test_undo_reverts_the_migrations_since_a_time_or_says_why_it_cannot(
     assert "No migration of rollout 1 is applied." in capsys.readouterr().out
     migrate("shop")
     shop.path("shop", "0004_sql").unlink()
-    with pytest.raises(CommandError, match=r"doesn't have the migration shop\.0004_sql"):
+    with pytest.raises(
+        CommandError, match=r"doesn't have the migration shop\.0004_sql"
+    ):
         migrate(PRE, undo=start)
 
 
@@ -597,9 +646,13 @@ def test_column_stays_relaxed_while_rows_violate_its_foreign_key(
     insert(brand_id=2)  # There is still no constraint.
 
 
-def test_decimal_places_are_never_lost(shop: Project, capsys: pytest.CaptureFixture[str]) -> None:
+def test_decimal_places_are_never_lost(
+    shop: Project, capsys: pytest.CaptureFixture[str]
+) -> None:
     """No database objects to rounding, so nothing else would tell."""
-    narrow, wide = (DecimalField(max_digits=n + 5, decimal_places=n, null=True) for n in (2, 4))
+    narrow, wide = (
+        DecimalField(max_digits=n + 5, decimal_places=n, null=True) for n in (2, 4)
+    )
     shop.add("shop", "0004_price", [m.AddField("Product", "price", narrow)])
     shop.add("shop", "0005_places", [m.AlterField("Product", "price", wide)])
     migrate("shop")
@@ -617,7 +670,9 @@ def test_decimal_places_are_never_lost(shop: Project, capsys: pytest.CaptureFixt
     assert "violate" not in capsys.readouterr().out
 
 
-def test_a_baseline_ahead_of_the_database_breaks_nothing(shop: Project, settings: Any) -> None:
+def test_a_baseline_ahead_of_the_database_breaks_nothing(
+    shop: Project, settings: Any
+) -> None:
     settings.MIGRATION_STAGES_BASELINE = {"shop": "0003_add"}
     migrate("shop", PRE)
     assert applied() == ["0001", "0003"]
@@ -635,7 +690,9 @@ def test_a_baseline_ahead_of_the_database_breaks_nothing(shop: Project, settings
         (["shop", "--undo", "2026-01-01"], 'Remove "shop"'),
     ],
 )
-def test_bad_input_is_one_line(shop: Project, arguments: list[str], message: str) -> None:
+def test_bad_input_is_one_line(
+    shop: Project, arguments: list[str], message: str
+) -> None:
     done = shop.run("migrate", PRE, *arguments)
     assert done.returncode != 0
     assert message in done.stderr
@@ -660,12 +717,20 @@ BAD_FILES = {
 }
 
 
-@pytest.mark.parametrize("command", ["migrate", "check_migrations", "makemigrations", "rehearse"])
+@pytest.mark.parametrize(
+    "command", ["migrate", "check_migrations", "makemigrations", "rehearse"]
+)
 @pytest.mark.parametrize("text", BAD_FILES)
 def test_bad_files_are_one_line(shop: Project, text: str, command: str) -> None:
     if "= [" in text:
-        head = "from django.db import migrations as m\n\nclass Migration(m.Migration):\n"
-        start = "" if "dependencies" in text else "    dependencies = [('shop', '0002_remove')]\n"
+        head = (
+            "from django.db import migrations as m\n\nclass Migration(m.Migration):\n"
+        )
+        start = (
+            ""
+            if "dependencies" in text
+            else "    dependencies = [('shop', '0002_remove')]\n"
+        )
         text = f"{head}{start}    {text}"
         message = BAD_FILES[text.splitlines()[-1].strip()]
     else:
@@ -681,7 +746,11 @@ def test_database_error_names_the_operation_without_a_traceback(shop: Project) -
     migrate("shop")
     for _ in range(2):
         insert(name="same", size=1)
-    shop.add("shop", "0004_unique", [m.AlterField("Product", "name", char(null=True, unique=True))])
+    shop.add(
+        "shop",
+        "0004_unique",
+        [m.AlterField("Product", "name", char(null=True, unique=True))],
+    )
     done = shop.run("migrate")
     assert done.returncode == 1
     assert "CommandError: shop.0004_unique: Alter field name on Product" in done.stderr
@@ -700,7 +769,8 @@ def test_code_waits_with_the_constraint_that_it_prepares_for(shop: Project) -> N
     """Until then, the old release writes duplicates."""
     only_one = UniqueConstraint(fields=["name"], name="only_one")
     prepare = m.RunPython(remove_duplicates, m.RunPython.noop)
-    shop.path("shop", "0003_add").unlink()  # It adds a field, which the code may be there to fill.
+    # It adds a field, which the code may be there to fill.
+    shop.path("shop", "0003_add").unlink()
     shop.add("shop", "0004_unique", [prepare, m.AddConstraint("Product", only_one)])
     migrate("shop", PRE)
     assert applied() == ["0001"]
@@ -710,10 +780,15 @@ def test_code_waits_with_the_constraint_that_it_prepares_for(shop: Project) -> N
     assert applied() == ["0001", "0002", "0004"]
 
 
-def test_undo_refuses_a_squashed_migration_of_which_a_part_is_older(shop: Project) -> None:
+def test_undo_refuses_a_squashed_migration_of_which_a_part_is_older(
+    shop: Project,
+) -> None:
     migrate("shop", "0002")
     start = timezone.now().isoformat()
-    replaces, parents = [("shop", "0002_remove"), ("shop", "0003_add")], [("shop", "0001_initial")]
+    replaces, parents = (
+        [("shop", "0002_remove"), ("shop", "0003_add")],
+        [("shop", "0001_initial")],
+    )
     both = [
         m.RemoveField("Product", "old"),
         m.AddField("Product", "size", IntegerField(default=3)),

@@ -20,7 +20,16 @@ from django.db.models import (
 
 from syzygy import Stage
 from syzygy.operations import ConvertFields, RenameField
-from tests.support.books import Books, applied, char, column, execute, migrate, only_servers, query
+from tests.support.books import (
+    Books,
+    applied,
+    char,
+    column,
+    execute,
+    migrate,
+    only_servers,
+    query,
+)
 from tests.support.planned import migrate_as_planned
 from tests.support.query_statistics import need_counts
 from tests.support.schema import schema
@@ -62,8 +71,12 @@ def insert_as_new_release() -> None:
     execute("INSERT INTO shop_book (title) VALUES ('new')")
 
 
-@pytest.mark.parametrize("commands", [[[PRE], []], [[]]], ids=["both stages", "only migrate"])
-def test_column_is_dropped_only_after_the_delay(books: Books, commands: list[list[str]]) -> None:
+@pytest.mark.parametrize(
+    "commands", [[[PRE], []], [[]]], ids=["both stages", "only migrate"]
+)
+def test_column_is_dropped_only_after_the_delay(
+    books: Books, commands: list[list[str]]
+) -> None:
     books.add(REMOVE_CODE)
     books.add(m.AddConstraint("Book", UniqueConstraint(fields=["title"], name="once")))
     for arguments in commands:
@@ -109,7 +122,11 @@ def test_undo_finds_the_data_and_restarts_the_delay(books: Books) -> None:
     books.add(ADD_STOCK)
     books.add(REMOVE_CODE, m.DeleteModel("Note"))
     roll_out()
-    assert get_held() == [("shop_book", "code"), ("shop_note", None), ("shop_note_related", None)]
+    assert get_held() == [
+        ("shop_book", "code"),
+        ("shop_note", None),
+        ("shop_note_related", None),
+    ]
     let_the_delay_pass()
     migrate_as_planned(PRE, "--undo", verbosity=0)
     migrate_as_planned("--undo", verbosity=0)
@@ -143,7 +160,9 @@ def test_each_drop_has_its_own_delay(books: Books) -> None:
     assert get_held() == [("shop_book", "title")]
 
 
-def test_default_of_an_earlier_migration_stays_with_the_held_column(books: Books) -> None:
+def test_default_of_an_earlier_migration_stays_with_the_held_column(
+    books: Books,
+) -> None:
     books.add(ADD_STOCK)
     migrate(PRE)  # Its "migrate" is forgotten.
     books.add(m.RemoveField("Book", "stock"))
@@ -208,7 +227,9 @@ def test_conversions_and_renames_are_not_delayed(books: Books) -> None:
     books.assert_same_as_django()
 
 
-@pytest.mark.skipif(connection.vendor != "postgresql", reason="It migrates in a transaction.")
+@pytest.mark.skipif(
+    connection.vendor != "postgresql", reason="It migrates in a transaction."
+)
 def test_tests_ignore_the_delay(books: Books) -> None:
     books.add(REMOVE_CODE)
     with transaction.atomic():
@@ -234,12 +255,17 @@ def test_query_since_the_rollout_is_reported(books: Books) -> None:
     if connection.vendor == "mysql":
         query("SELECT /*!40001 SQL_NO_CACHE */ code FROM shop_book")
     else:
-        with connection.cursor() as cursor, cursor.copy("COPY shop_book (code) TO STDOUT") as rows:
+        with (
+            connection.cursor() as cursor,
+            cursor.copy("COPY shop_book (code) TO STDOUT") as rows,
+        ):
             list(rows)
     assert "WARNING" not in migrate() + migrate("--status")
     query(nightly_job)
     for arguments in ([], ["--status"]):
-        assert "WARNING: shop_book.code was used once since its rollout" in migrate(*arguments)
+        assert "WARNING: shop_book.code was used once since its rollout" in migrate(
+            *arguments
+        )
 
 
 def test_held_migration_is_no_target_once_it_is_overtaken(books: Books) -> None:
@@ -272,7 +298,9 @@ def test_due_drop_warns_that_its_undo_takes_later_rollouts(books: Books) -> None
 
 def test_proxy_is_held_with_the_field_that_refers_to_it(books: Books) -> None:
     books.add(m.CreateModel("Novel", [], {"proxy": True}, bases=("shop.book",)))
-    books.add(m.AddField("Book", "sequel", ForeignKey("shop.Novel", CASCADE, null=True)))
+    books.add(
+        m.AddField("Book", "sequel", ForeignKey("shop.Novel", CASCADE, null=True))
+    )
     roll_out()
     books.add(m.RemoveField("Book", "sequel"))
     roll_out()
@@ -293,7 +321,9 @@ def test_rename_is_never_held(books: Books) -> None:
 
 def test_delay_begins_if_each_app_is_migrated_by_itself(books: Books) -> None:
     books.project.add(
-        "press", "0001_a", [m.CreateModel("Ink", [("id", BigAutoField(primary_key=True))])]
+        "press",
+        "0001_a",
+        [m.CreateModel("Ink", [("id", BigAutoField(primary_key=True))])],
     )
     roll_out()
     books.project.add("press", "0002_b", [m.DeleteModel("Ink")])

@@ -33,7 +33,9 @@ PRE = "--pre-deploy"
 ADD_INDEX = m.AddIndex("Book", Index(fields=["n"], name="by_n"))
 ADD_STOCK = m.AddField("Book", "stock", IntegerField(null=True))
 # With atomic = False, no server validates it online.
-ADD_CHECK = m.AddConstraint("Book", CheckConstraint(condition=Q(n__gt=0), name="positive"))
+ADD_CHECK = m.AddConstraint(
+    "Book", CheckConstraint(condition=Q(n__gt=0), name="positive")
+)
 
 
 @pytest.fixture
@@ -49,11 +51,17 @@ def huge(books: Books, settings: Any) -> Books:
 def test_long_lock_is_refused_before_anything_is_applied(huge: Books) -> None:
     huge.add(ADD_STOCK)
     huge.add(ADD_CHECK, atomic=False)
-    assert [step["migration"] for step in read_plan() if step["refused"]] == ["shop.0003_step"]
-    with pytest.raises(CommandError, match=r"(?s)0003_step: shop_book is locked.*--allow-long"):
+    assert [step["migration"] for step in read_plan() if step["refused"]] == [
+        "shop.0003_step"
+    ]
+    with pytest.raises(
+        CommandError, match=r"(?s)0003_step: shop_book is locked.*--allow-long"
+    ):
         migrate()
     assert applied() == ["0001"]
-    assert "WARNING: shop.0003_step: shop_book is locked" in migrate("--allow-long-locks")
+    assert "WARNING: shop.0003_step: shop_book is locked" in migrate(
+        "--allow-long-locks"
+    )
     huge.assert_same_as_django()
 
 
@@ -73,7 +81,9 @@ def test_pre_deploy_warns_of_a_postponed_long_lock(huge: Books) -> None:
     huge.add(ADD_CHECK, atomic=False)
     for arguments in ([PRE, "--plan"], [PRE]):
         warning = migrate(*arguments).splitlines()[-1]
-        assert warning.startswith("WARNING: After the rollout, shop.0003_step: shop_book is locked")
+        assert warning.startswith(
+            "WARNING: After the rollout, shop.0003_step: shop_book is locked"
+        )
         assert "will refuse" in warning
     assert applied() == ["0001", "0002"]
 
@@ -88,13 +98,20 @@ def test_sqlite_is_exempt(huge: Books) -> None:
 def test_lock_of_another_table_is_long_while_its_transaction_scans(huge: Books) -> None:
     huge.add(m.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))]))
     migrate()
-    huge.add(m.AddField("Shelf", "n", IntegerField(null=True)), m.RunSQL("DELETE FROM shop_book"))
-    with pytest.raises(CommandError, match="shop_shelf is locked while shop_book is scanned"):
+    huge.add(
+        m.AddField("Shelf", "n", IntegerField(null=True)),
+        m.RunSQL("DELETE FROM shop_book"),
+    )
+    with pytest.raises(
+        CommandError, match="shop_shelf is locked while shop_book is scanned"
+    ):
         migrate()
 
 
 @only_postgresql
-def test_longer_column_is_a_long_lock_if_its_check_is_validated_again(huge: Books) -> None:
+def test_longer_column_is_a_long_lock_if_its_check_is_validated_again(
+    huge: Books,
+) -> None:
     execute("ALTER TABLE shop_book ADD CHECK (title <> '')")
     huge.add(m.AlterField("Book", "title", char(30)))
     with pytest.raises(CommandError, match="shop_book is locked while it is scanned"):
@@ -128,7 +145,8 @@ def test_stalled_index_names_the_process_and_outlasts_the_timeouts(
         thread.join()
     assert stdout.getvalue().count(f"Process {process_id} has had it open") == 1
     assert "shop_book: waiting for old snapshots, " in stdout.getvalue()
-    assert "Waiting for a lock" not in stdout.getvalue()  # The build was never started again.
+    # The build was never started again.
+    assert "Waiting for a lock" not in stdout.getvalue()
     assert query("SHOW statement_timeout") == [("2s",)]
 
 
@@ -137,7 +155,9 @@ class Terminal(StringIO):
         return True
 
 
-def test_terminal_gets_one_line_of_progress(huge: Books, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_terminal_gets_one_line_of_progress(
+    huge: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(output, "SHOW_PROGRESS_EVERY", 0)
     huge.add(ADD_STOCK)
     huge.add(Backfill("book", "stock", 1), atomic=False)
@@ -154,11 +174,16 @@ def test_plan_estimates_from_an_earlier_step_of_the_same_kind(huge: Books) -> No
     migrate()
     [(text,)] = query("SELECT timings::text FROM syzygy_rollout")
     [timing] = json.loads(text)
-    execute("UPDATE syzygy_rollout SET timings = jsonb_set(timings, '{0,seconds}', '60')")
-    execute("INSERT INTO shop_book (title) SELECT title FROM shop_book; ANALYZE shop_book")
+    execute(
+        "UPDATE syzygy_rollout SET timings = jsonb_set(timings, '{0,seconds}', '60')"
+    )
+    execute(
+        "INSERT INTO shop_book (title) SELECT title FROM shop_book; ANALYZE shop_book"
+    )
     huge.add(m.AddIndex("Book", Index(fields=["title"], name="by_title")), ADD_CHECK)
     index, check = [step for step in read_plan() if step["scans"]]
-    # The server's estimate of the rows depends on when the session has reported its statistics.
+    # The server's estimate of the rows depends on when the session has reported its
+    # statistics.
     assert index["seconds"] == pytest.approx(60 * index["rows"] / timing["rows"])
     assert (timing["activity"], check["seconds"]) == ("index build", None)
     assert "at the rate of an earlier index build." in migrate("--plan")
@@ -168,20 +193,33 @@ def test_plan_estimates_from_an_earlier_step_of_the_same_kind(huge: Books) -> No
 def test_index_on_an_expression_gets_statistics(huge: Books) -> None:
     huge.add(m.AddIndex("Book", Index(Abs("n"), name="by_abs")))
     migrate_as_planned(verbosity=0)
-    assert query("SELECT attname FROM pg_stats WHERE tablename = 'by_abs'") == [("abs",)]
+    assert query("SELECT attname FROM pg_stats WHERE tablename = 'by_abs'") == [
+        ("abs",)
+    ]
 
 
 @only_postgresql
 def test_long_lock_is_found_in_any_spelling(huge: Books) -> None:
     add_column = "ALTER TABLE shop_book ADD stock integer"
     migrations: list[list[Any]] = [
-        [m.RenameModel("Book", "Tome"), m.AddIndex("Tome", Index(fields=["n"], name="by_n"))],
+        [
+            m.RenameModel("Book", "Tome"),
+            m.AddIndex("Tome", Index(fields=["n"], name="by_n")),
+        ],
         [m.RunSQL("CREATE INDEX ON public.SHOP_BOOK (n)")],
         [m.RunSQL("REINDEX INDEX shop_book_pkey")],
         [m.RunSQL("CLUSTER shop_book USING shop_book_pkey")],
         [m.RunSQL("LOCK shop_book; UPDATE shop_book SET n = 1")],
-        [m.RunSQL("ALTER TABLE shop_book ALTER n SET NOT NULL, ADD CHECK (n > 0) NOT VALID")],
-        [m.RunSQL(f"{add_column}; WITH a AS (SELECT 1) UPDATE shop_book SET stock = 1")],
+        [
+            m.RunSQL(
+                "ALTER TABLE shop_book ALTER n SET NOT NULL, ADD CHECK (n > 0) NOT VALID"
+            )
+        ],
+        [
+            m.RunSQL(
+                f"{add_column}; WITH a AS (SELECT 1) UPDATE shop_book SET stock = 1"
+            )
+        ],
         [m.RunSQL(f"{add_column}; CREATE TABLE copy AS SELECT * FROM shop_book")],
     ]
     for operations in migrations:

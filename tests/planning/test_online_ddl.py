@@ -49,12 +49,15 @@ pytestmark = pytest.mark.skipif(VENDOR == "sqlite", reason="it has no locks of t
 postgresql = pytest.mark.skipif(VENDOR != "postgresql", reason="about PostgreSQL")
 
 ID = ("id", BigAutoField(primary_key=True))
-# Two megabytes: less is migrated as Django does it. On PostgreSQL, most of that is free space.
+# Two megabytes: less is migrated as Django does it. On PostgreSQL, most of that is free
+# space.
 ROWS = 2_000 if VENDOR == "postgresql" else 20_000
 
 
 def unique(*fields: str, **options: Any) -> m.AddConstraint:
-    return m.AddConstraint("Order", UniqueConstraint(fields=fields, name="only_one", **options))
+    return m.AddConstraint(
+        "Order", UniqueConstraint(fields=fields, name="only_one", **options)
+    )
 
 
 def brand(kind: type[ForeignKey] = ForeignKey, **options: Any) -> ForeignKey:
@@ -68,25 +71,41 @@ def char(**options: Any) -> CharField:
 CHANGES: dict[str, list[Any]] = {
     "index": [m.AddIndex("Order", Index(fields=["-number"], name="by_number"))],
     "partial-index": [
-        m.AddIndex("Order", Index(fields=["note"], name="some", condition=Q(note="it's 5 %")))
+        m.AddIndex(
+            "Order", Index(fields=["note"], name="some", condition=Q(note="it's 5 %"))
+        )
     ],
     "unique": [unique("number", "note")],
     "unique-deferrable": [unique("number", deferrable=Deferrable.DEFERRED)],
     "unique-partial": [unique("number", condition=Q(number__gt=5))],
     "unique-nulls": [unique("number", "note", nulls_distinct=False)],
     "unique-together": [m.AlterUniqueTogether("Order", {("number", "note")})],
-    "check": [m.AddConstraint("Order", CheckConstraint(condition=Q(number__gte=0), name="check"))],
-    "field-indexed": [m.AddField("Order", "code", char(default="a, NOT NULL", db_index=True))],
+    "check": [
+        m.AddConstraint(
+            "Order", CheckConstraint(condition=Q(number__gte=0), name="check")
+        )
+    ],
+    "field-indexed": [
+        m.AddField("Order", "code", char(default="a, NOT NULL", db_index=True))
+    ],
     "field-positive": [m.AddField("Order", "size", PositiveIntegerField(default=1))],
-    "field-spaced-name": [m.AddField("Order", "size", IntegerField(default=1, db_column="a b"))],
+    "field-spaced-name": [
+        m.AddField("Order", "size", IntegerField(default=1, db_column="a b"))
+    ],
     "field-now": [
         m.AddField("Order", "made", DateTimeField(default=timezone.now)),
         m.AddIndex("Order", Index(fields=["made"], name="by_made")),
     ],
     "field-unique": [m.AddField("Order", "code", char(null=True, unique=True))],
     "field-odd-name": [
-        m.AddField("Order", name, IntegerField(null=True, unique=True, db_column=column))
-        for name, column in [("odd", 'a ""b""), c, d'), ("long", "x" * 61), ("longer", "x" * 62)]
+        m.AddField(
+            "Order", name, IntegerField(null=True, unique=True, db_column=column)
+        )
+        for name, column in [
+            ("odd", 'a ""b""), c, d'),
+            ("long", "x" * 61),
+            ("longer", "x" * 62),
+        ]
     ],
     "relation": [m.AddField("Order", "brand", brand(null=True))],
     "relation-required": [m.AddField("Order", "brand", brand(default=1))],
@@ -98,7 +117,8 @@ CHANGES: dict[str, list[Any]] = {
     "not-null-relation": [m.AlterField("Order", "old_brand", brand(default=1))],
     "make-unique": [m.AlterField("Order", "number", IntegerField(unique=True))],
     "type-of-key": [
-        m.AlterField(model, "id", AutoField(primary_key=True)) for model in ("Brand", "Order")
+        m.AlterField(model, "id", AutoField(primary_key=True))
+        for model in ("Brand", "Order")
     ],
     "type-of-columns": [
         m.AlterField("Order", "number", BigIntegerField(db_default=3)),
@@ -139,7 +159,9 @@ CHANGES: dict[str, list[Any]] = {
 }
 
 # On MariaDB, only a new column is filled ahead. It refuses some names.
-NAMES = [name for name in CHANGES if VENDOR == "postgresql" or name.startswith("field-")]
+NAMES = [
+    name for name in CHANGES if VENDOR == "postgresql" or name.startswith("field-")
+]
 
 
 @pytest.fixture
@@ -152,7 +174,10 @@ def shop(project: Project, database: None, settings: Any) -> Project:
         ("note", char(null=True)),
         ("old_brand", brand(null=True)),
         ("weight", IntegerField(null=True)),
-        ("price", DecimalField(max_digits=9, decimal_places=2, default=1, db_index=True)),
+        (
+            "price",
+            DecimalField(max_digits=9, decimal_places=2, default=1, db_index=True),
+        ),
     ]
     index: dict[str, list[Any]] = {
         "indexes": [
@@ -164,7 +189,8 @@ def shop(project: Project, database: None, settings: Any) -> Project:
             CheckConstraint(condition=Q(number__lt=F("id") + 10**6), name="less"),
         ],
     }
-    if VENDOR == "mysql":  # It allows no key in a check, and drops no column of an expression.
+    # It allows no key in a check, and drops no column of an expression.
+    if VENDOR == "mysql":
         index["constraints"].pop()
         index["indexes"].pop()
     brands = m.CreateModel("Brand", [ID, ("note", char(null=True))])
@@ -173,12 +199,16 @@ def shop(project: Project, database: None, settings: Any) -> Project:
     numbers = f"generate_series(1, {ROWS}) AS n"
     if VENDOR == "mysql":
         many = "information_schema.collations a, information_schema.collations b"
-        numbers = f"(SELECT row_number() OVER () AS n FROM {many} LIMIT {ROWS}) AS numbers"
+        numbers = (
+            f"(SELECT row_number() OVER () AS n FROM {many} LIMIT {ROWS}) AS numbers"
+        )
     if VENDOR == "postgresql":
         run("ALTER TABLE shop_order SET (fillfactor = 10)")
     run("INSERT INTO shop_brand (id) VALUES (1)")
     note = "nullif(repeat('x', mod(n, 99)), '')"
-    run(f"INSERT INTO shop_order (number, note, price) SELECT n, {note}, 1.5 FROM {numbers}")
+    run(
+        f"INSERT INTO shop_order (number, note, price) SELECT n, {note}, 1.5 FROM {numbers}"
+    )
     if VENDOR == "postgresql":
         run("ALTER TABLE shop_order RESET (fillfactor)")
     return project
@@ -209,7 +239,9 @@ def observed(see: Callable[[str], None]) -> Iterator[None]:
     """Show the statements that change something, before they run."""
 
     def wrap(execute: Callable[..., Any], sql: str, *args: Any) -> Any:
-        if sql.startswith(("ALTER", "COMMENT", "CREATE", "DROP", "INSERT", "LOCK", "UPDATE")):
+        if sql.startswith(
+            ("ALTER", "COMMENT", "CREATE", "DROP", "INSERT", "LOCK", "UPDATE")
+        ):
             see(sql)
         return execute(sql, *args)
 
@@ -240,13 +272,16 @@ def migrate_in_pieces(*arguments: str) -> None:
     migrate(*arguments)
 
 
-# PostgreSQL cuts off the names of these unique constraints. On a big table, Django does.
+# PostgreSQL cuts off the names of these unique constraints. On a big table, Django
+# does.
 NAMED_BY_DJANGO = {"field-odd-name"}
 
 
 def forget_names(lines: list[str]) -> list[str]:
     """Leave out the names of unique constraints that nobody chose."""
-    return sorted(re.sub(r"shop_order_.*?_(uniq|key1?)\b", "unique", line) for line in lines)
+    return sorted(
+        re.sub(r"shop_order_.*?_(uniq|key1?)\b", "unique", line) for line in lines
+    )
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -271,14 +306,17 @@ def test_type_and_not_null_change_together_as_with_django(shop: Project) -> None
 
 
 @postgresql
-def test_each_release_has_its_own_name(shop: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_release_has_its_own_name(
+    shop: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A package renames fields: there and back, both names lead to the same values."""
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
     names = [("number", "amount"), ("note", "text"), ("old_brand", "brand")]
     shop.add("shop", "0002_names", [m.RenameField("Order", *each) for each in names])
     for target in ("0002_names", "0001_initial"):
         migrate_in_pieces("shop", target, "--pre-deploy")
-        if target == "0002_names":  # New processes may start, though the old names are there.
+        # New processes may start, though the old names are there.
+        if target == "0002_names":
             migrate("--check", "--pre-deploy")
         for one, other in (("number", "amount"), ("amount", "number")):
             insert = f"INSERT INTO shop_order ({one}, price) VALUES (-7, 1)"
@@ -326,7 +364,9 @@ class Output(StringIO):
         return super().write(text)
 
 
-@pytest.mark.parametrize("role", ["", pytest.param("pg_signal_backend", marks=postgresql)])
+@pytest.mark.parametrize(
+    "role", ["", pytest.param("pg_signal_backend", marks=postgresql)]
+)
 def test_migration_retries_after_a_lock_timeout_and_names_the_blocker(
     role: str, shop: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -354,7 +394,9 @@ def test_migration_retries_after_a_lock_timeout_and_names_the_blocker(
     assert "Applying shop.0002_line..." in text
     connection.close()
     assert schema() == schema_of_django()
-    assert run("SELECT count(*) FROM django_migrations WHERE name = '0002_line'") == (1,)
+    assert run("SELECT count(*) FROM django_migrations WHERE name = '0002_line'") == (
+        1,
+    )
 
 
 def test_lock_timeout_is_reset(shop: Project) -> None:
@@ -363,7 +405,11 @@ def test_lock_timeout_is_reset(shop: Project) -> None:
     if VENDOR == "postgresql":
         limit = "(SELECT setting::int + 2 FROM pg_settings WHERE name = 'lock_timeout')"
     note = m.RunSQL(f"INSERT INTO shop_brand (id) SELECT {limit}")
-    shop.add("shop", "0002_size", [m.AddField("Order", "size", IntegerField(null=True)), note])
+    shop.add(
+        "shop",
+        "0002_size",
+        [m.AddField("Order", "size", IntegerField(null=True)), note],
+    )
     expected = run(f"SELECT {limit}")
     migrate()
     assert run("SELECT max(id) FROM shop_brand") == expected == run(f"SELECT {limit}")
@@ -373,7 +419,9 @@ def test_migration_gives_up_waiting_for_a_lock_and_can_run_again(
     shop: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("syzygy.backends.timeouts.GIVE_UP_AFTER", 0)
-    shop.add("shop", "0002_size", [m.AddField("Order", "size", IntegerField(null=True))])
+    shop.add(
+        "shop", "0002_size", [m.AddField("Order", "size", IntegerField(null=True))]
+    )
     other = connection.copy()
     with closing(other), other.cursor() as cursor:
         cursor.execute("BEGIN")
@@ -399,7 +447,9 @@ def test_long_locks_are_avoided(table: str, shop: Project) -> None:
     if table != "shop_order":
         move = "CREATE SCHEMA other; ALTER TABLE shop_order SET SCHEMA other"
         run(f"{move}; ALTER TABLE other.shop_order RENAME TO orders")
-        there = m.SeparateDatabaseAndState(state_operations=[m.AlterModelTable("Order", table)])
+        there = m.SeparateDatabaseAndState(
+            state_operations=[m.AlterModelTable("Order", table)]
+        )
         shop.add("shop", "0001_table", [there])
     gently = ["index", "unique", "check", "relation", "not-null", "field-unique"]
     shop.add("shop", "0002_change", [each for name in gently for each in CHANGES[name]])
@@ -418,11 +468,16 @@ def test_long_locks_are_avoided(table: str, shop: Project) -> None:
 
 
 @postgresql
-def test_long_locks_are_named(shop: Project, capsys: pytest.CaptureFixture[str]) -> None:
+def test_long_locks_are_named(
+    shop: Project, capsys: pytest.CaptureFixture[str]
+) -> None:
     sql = "ALTER TABLE shop_order ADD size int; SELECT pg_sleep(1)"
     shop.add("shop", "0002_sql", [m.RunSQL(sql)])
     call_command("migrate")
-    assert "may block other queries: ALTER TABLE shop_order ADD size" in capsys.readouterr().out
+    assert (
+        "may block other queries: ALTER TABLE shop_order ADD size"
+        in capsys.readouterr().out
+    )
 
 
 @postgresql
@@ -454,7 +509,9 @@ def test_shadow_column_of_a_deleted_migration_stays_until_a_target_is_named(
 ) -> None:
     """What a full disk has interrupted stays for the next run, until somebody says that it goes."""
     before = schema()
-    shop.add("shop", "0002_change", [m.AlterField("Order", "number", BigIntegerField())])
+    shop.add(
+        "shop", "0002_change", [m.AlterField("Order", "number", BigIntegerField())]
+    )
     with full_disk():
         migrate()
     shop.path("shop", "0002_change").unlink()
@@ -472,7 +529,10 @@ def test_abandoned_shadow_column_does_not_break_a_later_rename(shop: Project) ->
     with full_disk():
         migrate()
     shop.path("shop", "0002_change").unlink()
-    names = [m.RenameField("Order", "number", "amount"), m.RemoveField("Order", "price")]
+    names = [
+        m.RenameField("Order", "number", "amount"),
+        m.RemoveField("Order", "price"),
+    ]
     shop.add("shop", "0002_names", names)
     migrate()
     run("INSERT INTO shop_order (amount) VALUES (1)")
@@ -480,7 +540,9 @@ def test_abandoned_shadow_column_does_not_break_a_later_rename(shop: Project) ->
 
 
 @postgresql
-def test_open_connection_can_insert_after_a_renamed_column_changes_its_type(shop: Project) -> None:
+def test_open_connection_can_insert_after_a_renamed_column_changes_its_type(
+    shop: Project,
+) -> None:
     """PostgreSQL has prepared the trigger there for the old type, and would refuse each INSERT."""
     insert = "INSERT INTO shop_order (number, price, weight) VALUES (1, 1, 1)"
     rename = RenameField("Order", "weight", "mass", Stage.PRE_DEPLOY)
@@ -488,7 +550,11 @@ def test_open_connection_can_insert_after_a_renamed_column_changes_its_type(shop
     migrate("--pre-deploy")
     with closing(connection.copy()) as other, other.cursor() as cursor:
         cursor.execute(insert)
-        shop.add("shop", "0003_type", [m.AlterField("Order", "mass", BigIntegerField(null=True))])
+        shop.add(
+            "shop",
+            "0003_type",
+            [m.AlterField("Order", "mass", BigIntegerField(null=True))],
+        )
         migrate("--pre-deploy")
         cursor.execute(insert)
 
@@ -498,24 +564,32 @@ def test_type_of_a_column_in_another_schema_is_changed(shop: Project) -> None:
     """Nobody finds the table by its name, so that its columns are altered without a look."""
     run("CREATE SCHEMA far")
     options = {"db_table": 'far"."away'}
-    shop.add("shop", "0002_far", [m.CreateModel("Far", [ID, ("n", IntegerField())], options)])
+    shop.add(
+        "shop", "0002_far", [m.CreateModel("Far", [ID, ("n", IntegerField())], options)]
+    )
     migrate()
     shop.add("shop", "0003_n", [m.AlterField("Far", "n", BigIntegerField())])
     migrate("--pre-deploy")
     try:
-        assert run(f"INSERT INTO far.away (n) VALUES ({10**10}) RETURNING n") == (10**10,)
+        assert run(f"INSERT INTO far.away (n) VALUES ({10**10}) RETURNING n") == (
+            10**10,
+        )
     finally:
         run("DROP SCHEMA far CASCADE")
 
 
 @postgresql
-def test_column_of_an_abandoned_migration_does_not_block_a_field_of_its_name(shop: Project) -> None:
+def test_column_of_an_abandoned_migration_does_not_block_a_field_of_its_name(
+    shop: Project,
+) -> None:
     """The column that the first attempt has added is in the way."""
     shop.add("shop", "0002_change", CHANGES["field-unique"])
     with full_disk():
         migrate()
     shop.path("shop", "0002_change").unlink()
-    shop.add("shop", "0002_code", [m.AddField("Order", "code", char(default="it's 5 %"))])
+    shop.add(
+        "shop", "0002_code", [m.AddField("Order", "code", char(default="it's 5 %"))]
+    )
     migrate()
     assert schema() == schema_of_django()
 
@@ -524,20 +598,32 @@ def test_column_of_an_abandoned_migration_does_not_block_a_field_of_its_name(sho
 @pytest.mark.parametrize(
     ("change", "names", "refusal"),
     [
-        ("SET DEFAULT 'x'", [("number", "amount"), ("note", "text")], "it has a DEFAULT"),
+        (
+            "SET DEFAULT 'x'",
+            [("number", "amount"), ("note", "text")],
+            "it has a DEFAULT",
+        ),
         ("DROP DEFAULT", [("note", "text"), ("text", "remark")], "it is renamed twice"),
     ],
 )
 def test_nothing_is_renamed_if_one_column_cannot_have_two_names(
-    shop: Project, monkeypatch: pytest.MonkeyPatch, change: str, names: Any, refusal: str
+    shop: Project,
+    monkeypatch: pytest.MonkeyPatch,
+    change: str,
+    names: Any,
+    refusal: str,
 ) -> None:
     """If one of two columns can't have two names, neither has, and nothing is applied."""
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
     run(f"ALTER TABLE shop_order ALTER note {change}")
     new = m.AddField("Brand", "new", IntegerField(null=True))
-    shop.add("shop", "0002_names", [new, *(m.RenameField("Order", *each) for each in names)])
+    shop.add(
+        "shop", "0002_names", [new, *(m.RenameField("Order", *each) for each in names)]
+    )
     before = schema()
-    with pytest.raises(CommandError, match=f"shop_order.note can't have two names .*: {refusal}"):
+    with pytest.raises(
+        CommandError, match=f"shop_order.note can't have two names .*: {refusal}"
+    ):
         migrate("--pre-deploy")
     assert schema() == before
 
@@ -559,7 +645,10 @@ def test_obstacles_are_named(shop: Project, capsys: pytest.CaptureFixture[str]) 
     run("GRANT SELECT (price) ON shop_order TO PUBLIC")
     shop.add("shop", "0002_change", CHANGES["type-of-columns"])
     call_command("migrate")
-    assert "while it is rewritten: privileges are granted on price." in capsys.readouterr().out
+    assert (
+        "while it is rewritten: privileges are granted on price."
+        in capsys.readouterr().out
+    )
     assert schema() == schema_of_django()
 
 
@@ -598,7 +687,9 @@ def test_killed_index_build_leaves_no_invalid_index_after_the_next_run(
         wait_until(lambda: run("SELECT 1 FROM pg_index WHERE NOT indisvalid"))
         process.signal(SIGKILL)
         process.end()
-        run("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query ~ '^CREATE UNIQUE'")
+        run(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query ~ '^CREATE UNIQUE'"
+        )
     if change == "another":
         shop.path("shop", "0002_change").unlink()
         shop.add("shop", "0002_other", CHANGES["field-indexed"])

@@ -61,7 +61,9 @@ def test_each_stage_and_its_undo_run_as_planned(books: Books) -> None:
     assert (removal["destructive"], default["destructive"]) == (True, False)
     assert default["description"] == "Drop the temporary default of shop_book.stock"
     assert not removal["unknown"]
-    assert not any(step["destructive"] for step in migrate_as_planned(PRE, "--undo", verbosity=0))
+    assert not any(
+        step["destructive"] for step in migrate_as_planned(PRE, "--undo", verbosity=0)
+    )
     assert migrate_as_planned("--undo", verbosity=0)[0]["destructive"]
     assert read_plan("--undo") == []
 
@@ -85,7 +87,9 @@ def as_reader(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     settings = connection.settings_dict
     execute(f"CREATE USER {name}")
     if connection.vendor == "postgresql":
-        execute(f"ALTER USER {name} PASSWORD 'secret'; GRANT pg_read_all_data TO {name}")
+        execute(
+            f"ALTER USER {name} PASSWORD 'secret'; GRANT pg_read_all_data TO {name}"
+        )
     else:
         execute(f"ALTER USER {name} IDENTIFIED BY 'secret'")
         execute(f"GRANT SELECT ON `{settings['NAME']}`.* TO {name}")
@@ -159,14 +163,20 @@ def test_default_that_writes_is_not_run_by_the_plan(books: Books) -> None:
     books.add(m.AddField("Book", "stock", IntegerField(default=insert_book)))
     assert "would run INSERT" in migrate(PRE, "--plan")
     books.add(m.RemoveField("Book", "stock"), m.DeleteModel("Book"))
-    assert [step["migration"] for step in read_plan() if step["destructive"]] == ["shop.0003_step"]
+    assert [step["migration"] for step in read_plan() if step["destructive"]] == [
+        "shop.0003_step"
+    ]
     assert column("title") == ["a"]
 
 
 @only_servers
 def test_step_has_the_size_of_its_table_and_what_it_blocks(books: Books) -> None:
     books.deploy("'a', 1", "'b', 2", n=IntegerField())
-    execute("ANALYZE shop_book" if connection.vendor == "postgresql" else "ANALYZE TABLE shop_book")
+    execute(
+        "ANALYZE shop_book"
+        if connection.vendor == "postgresql"
+        else "ANALYZE TABLE shop_book"
+    )
     books.add(WIDEN)
     step = read_plan()[-1]
     assert (step["table"], step["rows"]) == ("shop_book", 2)
@@ -199,7 +209,10 @@ def test_long_lock_is_named_with_its_reason_by_all_commands(books: Books) -> Non
     report = StringIO()
     call_command("check_migrations", "--format", "markdown", stdout=report)
     assert warning in report.getvalue()
-    assert "rewrites the table, blocks reads and writes (ACCESS EXCLUSIVE) |" in report.getvalue()
+    assert (
+        "rewrites the table, blocks reads and writes (ACCESS EXCLUSIVE) |"
+        in report.getvalue()
+    )
     assert f"WARNING: {warning}" in migrate(PRE, "--plan")
     assert warning in migrate(PRE)
 
@@ -214,7 +227,11 @@ def test_lock_that_is_held_while_code_runs_is_a_long_lock(books: Books) -> None:
 
 def test_nullable_unique_field_gets_a_value_for_each_row(books: Books) -> None:
     books.deploy("'a'", "'b'")
-    books.add(m.AddField("Book", "token", char(40, default=uuid.uuid4, unique=True, null=True)))
+    books.add(
+        m.AddField(
+            "Book", "token", char(40, default=uuid.uuid4, unique=True, null=True)
+        )
+    )
     migrate_as_planned(PRE, verbosity=0)
     execute("INSERT INTO shop_book (title) VALUES ('c')")
     migrate_as_planned(verbosity=0)
@@ -267,7 +284,9 @@ def test_steps_are_printed_logged_and_signalled(
 
 
 @only_postgresql
-def test_logs_have_only_statements_that_ran(books: Books, caplog: pytest.LogCaptureFixture) -> None:
+def test_logs_have_only_statements_that_ran(
+    books: Books, caplog: pytest.LogCaptureFixture
+) -> None:
     books.deploy("'a', 1", n=IntegerField())
     books.count_as_large()
     books.add(ADD_INDEX)
@@ -276,14 +295,22 @@ def test_logs_have_only_statements_that_ran(books: Books, caplog: pytest.LogCapt
         caplog.at_level(logging.DEBUG, "django.db.backends.schema"),
     ):
         migrate()
-    assert caplog.text.count("CREATE INDEX") == caplog.text.count("CREATE INDEX CONCURRENTLY") == 2
+    assert (
+        caplog.text.count("CREATE INDEX")
+        == caplog.text.count("CREATE INDEX CONCURRENTLY")
+        == 2
+    )
 
 
 @only_postgresql
 def test_probe_never_runs_sql_on_the_real_table(books: Books) -> None:
     books.deploy("'a', 1", n=IntegerField())
     update = "UPDATE shop_book SET n = 7; COMMIT; SELECT 'done'"
-    books.add(m.RunSQL(f"ALTER TABLE shop_book ADD COLUMN x int -- the book's rank\n; {update}"))
+    books.add(
+        m.RunSQL(
+            f"ALTER TABLE shop_book ADD COLUMN x int -- the book's rank\n; {update}"
+        )
+    )
     books.add(WIDEN)
     read_plan()
     assert column("n") == [1]
@@ -322,6 +349,9 @@ def test_prebuilt_column_of_a_faked_migration_is_never_dropped(books: Books) -> 
         migrate()
     migrate("--fake")
     execute("UPDATE shop_book SET n = 5")
-    books.add(m.RenameField("Book", "n", "old_n"), m.AddField("Book", "n", IntegerField(null=True)))
+    books.add(
+        m.RenameField("Book", "n", "old_n"),
+        m.AddField("Book", "n", IntegerField(null=True)),
+    )
     migrate()
     assert column("old_n") == [5]

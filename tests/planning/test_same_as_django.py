@@ -31,12 +31,17 @@ from tests.support.schema import schema
 
 PRE = "--pre-deploy"
 NOOP = m.RunPython.noop
-both_pipelines = pytest.mark.parametrize("first_step", [[], [PRE]], ids=["plain", "two-stages"])
+both_pipelines = pytest.mark.parametrize(
+    "first_step", [[], [PRE]], ids=["plain", "two-stages"]
+)
 
 POSITIVE = CheckConstraint(condition=Q(n__gt=0), name="positive")
 # Each kind of constraint: the operation that adds it, and the one that removes it.
 CONSTRAINTS = {
-    "check": (m.AddConstraint("Book", POSITIVE), m.RemoveConstraint("Book", "positive")),
+    "check": (
+        m.AddConstraint("Book", POSITIVE),
+        m.RemoveConstraint("Book", "positive"),
+    ),
     "unique-constraint": (
         m.AddConstraint("Book", UniqueConstraint(fields=["n"], name="one")),
         m.RemoveConstraint("Book", "one"),
@@ -50,7 +55,9 @@ CONSTRAINTS = {
         m.AlterField("Book", "n", IntegerField()),
     ),
 }
-each_constraint = pytest.mark.parametrize(("add", "remove"), CONSTRAINTS.values(), ids=CONSTRAINTS)
+each_constraint = pytest.mark.parametrize(
+    ("add", "remove"), CONSTRAINTS.values(), ids=CONSTRAINTS
+)
 
 
 def get_books(apps: Any, editor: Any) -> Any:
@@ -66,7 +73,9 @@ def create_book(apps: Any, editor: Any) -> None:
 
 
 def delete_shelves(apps: Any, editor: Any) -> None:
-    apps.get_model("shop", "Shelf").objects.using(editor.connection.alias).all().delete()
+    apps.get_model("shop", "Shelf").objects.using(
+        editor.connection.alias
+    ).all().delete()
 
 
 def copy_reference(apps: Any, editor: Any) -> None:
@@ -101,7 +110,9 @@ def test_field_is_not_confused_with_a_later_one_of_its_name(books: Books) -> Non
     books.assert_same_as_django()
 
 
-def test_plain_migrate_fills_nulls_although_they_are_allowed_again(books: Books) -> None:
+def test_plain_migrate_fills_nulls_although_they_are_allowed_again(
+    books: Books,
+) -> None:
     books.deploy("'a', NULL", note=char(null=True))
     books.add(m.AlterField("Book", "note", char(default="x")))
     books.add(m.AlterField("Book", "note", char(null=True)))
@@ -113,7 +124,10 @@ def test_plain_migrate_fills_nulls_although_they_are_allowed_again(books: Books)
 def test_loaded_migrations_are_not_modified(books: Books) -> None:
     def write_all() -> list[str]:
         migrations = MigrationLoader(None).disk_migrations.values()
-        return [MigrationWriter(each, include_header=False).as_string() for each in migrations]
+        return [
+            MigrationWriter(each, include_header=False).as_string()
+            for each in migrations
+        ]
 
     books.deploy("'a', 1, 'x'", n=IntegerField(), code=char())
     books.add(m.AddField("Book", "size", IntegerField(default=3)))
@@ -142,7 +156,9 @@ def test_add_backfill_and_require_go_out_in_one_rollout(books: Books) -> None:
     books.assert_same_as_django()
 
 
-def test_postponed_migration_keeps_a_column_as_wide_as_a_later_one_makes_it(books: Books) -> None:
+def test_postponed_migration_keeps_a_column_as_wide_as_a_later_one_makes_it(
+    books: Books,
+) -> None:
     def price(digits: int, places: int, **options: Any) -> Any:
         return DecimalField(max_digits=digits, decimal_places=places, **options)
 
@@ -150,7 +166,9 @@ def test_postponed_migration_keeps_a_column_as_wide_as_a_later_one_makes_it(book
     books.add(m.AlterField("Book", "price", price(6, 2, unique=True)))
     books.add(m.AlterField("Book", "price", price(8, 4, unique=True)))
     migrate(PRE)
-    execute("INSERT INTO shop_book (title, price) VALUES ('old', 1), ('old', 1), ('new', 1.2345)")
+    execute(
+        "INSERT INTO shop_book (title, price) VALUES ('old', 1), ('old', 1), ('new', 1.2345)"
+    )
     execute("DELETE FROM shop_book WHERE title = 'old'")
     migrate()
     assert [Decimal(str(value)) for value in column("price")] == [Decimal("1.2345")]
@@ -197,7 +215,9 @@ def test_data_migration_does_not_cascade_along_a_field_whose_removal_it_overtake
 
 
 @pytest.mark.skipif(not hasattr(models, "DB_CASCADE"), reason="It needs Django 6.1.")
-def test_database_does_not_cascade_along_a_field_that_the_new_release_lacks(books: Books) -> None:
+def test_database_does_not_cascade_along_a_field_that_the_new_release_lacks(
+    books: Books,
+) -> None:
     add_shelf(books, vars(models)["DB_CASCADE"])
     books.add(m.RemoveField("Book", "shelf"))
     migrate(PRE)
@@ -205,7 +225,9 @@ def test_database_does_not_cascade_along_a_field_that_the_new_release_lacks(book
     assert column("title") == ["a"]
 
 
-def test_data_migration_gets_the_default_of_the_migration_that_it_overtakes(books: Books) -> None:
+def test_data_migration_gets_the_default_of_the_migration_that_it_overtakes(
+    books: Books,
+) -> None:
     books.deploy(code=char(null=True, default="old"))
     books.add(m.AlterField("Book", "code", char(null=True, default="new", unique=True)))
     books.add(m.RunPython(create_book, NOOP))
@@ -215,7 +237,9 @@ def test_data_migration_gets_the_default_of_the_migration_that_it_overtakes(book
     books.assert_same_as_django()
 
 
-def test_data_migration_does_not_overtake_a_database_default_for_nulls(books: Books) -> None:
+def test_data_migration_does_not_overtake_a_database_default_for_nulls(
+    books: Books,
+) -> None:
     books.deploy("'a', NULL", plan=char(null=True))
     books.add(m.AlterField("Book", "plan", char(db_default="trial")))
     books.add(m.RunPython(mark_as_legacy, NOOP))
@@ -232,7 +256,9 @@ def test_data_migration_finds_the_values_of_a_new_unique_field(
     books.deploy("'a'", "'b'")
     add = m.AddField("Book", "reference", char(unique=True, default=make_reference))
     operations = [add, m.RunPython(copy_reference, NOOP)]
-    for migration in [operations] if is_one_migration else [operations[:1], operations[1:]]:
+    for migration in (
+        [operations] if is_one_migration else [operations[:1], operations[1:]]
+    ):
         books.add(*migration)
     migrate(*first_step)
     assert column("title") == column("reference")
@@ -294,7 +320,9 @@ def test_constraint_that_is_added_again_waits_for_the_rollout(books: Books) -> N
     books.assert_same_as_django()
 
 
-def test_field_that_is_renamed_in_python_and_then_removed_gets_no_copy(books: Books) -> None:
+def test_field_that_is_renamed_in_python_and_then_removed_gets_no_copy(
+    books: Books,
+) -> None:
     books.deploy("'a', 1", pages=IntegerField())
     keep_column = m.AlterField("Book", "pages", IntegerField(db_column="pages"))
     books.add(keep_column, m.RenameField("Book", "pages", "length"))
@@ -305,7 +333,9 @@ def test_field_that_is_renamed_in_python_and_then_removed_gets_no_copy(books: Bo
     execute("INSERT INTO shop_book (title) VALUES ('b')")
 
 
-def test_postponed_field_may_have_a_name_that_a_postponed_migration_gives_it(books: Books) -> None:
+def test_postponed_field_may_have_a_name_that_a_postponed_migration_gives_it(
+    books: Books,
+) -> None:
     books.deploy("'a', NULL", n=IntegerField(null=True))
     books.add(Backfill("Book", "n", 7), atomic=False)
     keep_column = m.AlterField("Book", "n", IntegerField(null=True, db_column="n"))
@@ -317,7 +347,9 @@ def test_postponed_field_may_have_a_name_that_a_postponed_migration_gives_it(boo
     books.assert_same_as_django()
 
 
-def test_data_migration_does_not_overtake_a_changed_database_default(books: Books) -> None:
+def test_data_migration_does_not_overtake_a_changed_database_default(
+    books: Books,
+) -> None:
     books.deploy(n=IntegerField(null=True, db_default=1))
     books.add(m.AlterField("Book", "n", IntegerField(null=True, db_default=2)))
     books.add(m.RunPython(create_book, NOOP))
@@ -354,7 +386,9 @@ def test_temporary_change_keeps_what_sql_has_added(books: Books, sql: str) -> No
 
 def test_temporary_change_keeps_a_column_that_the_model_lacks(books: Books) -> None:
     books.deploy("'a', 'x'", code=char())
-    books.execute_in_both("ALTER TABLE shop_book ADD COLUMN extra decimal(4, 1) DEFAULT 5 NOT NULL")
+    books.execute_in_both(
+        "ALTER TABLE shop_book ADD COLUMN extra decimal(4, 1) DEFAULT 5 NOT NULL"
+    )
     books.execute_in_both("UPDATE shop_book SET extra = 7")
     books.add(m.RemoveField("Book", "code"))
     migrate(PRE)

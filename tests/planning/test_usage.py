@@ -48,12 +48,18 @@ def serve(*releases: Any) -> bool:
 
 
 @pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite counts no queries.")
-def test_migrate_waits_until_the_old_release_stops_using_a_column(rollout: Rollout) -> None:
+def test_migrate_waits_until_the_old_release_stops_using_a_column(
+    rollout: Rollout,
+) -> None:
     need_counts()
     project, log = rollout.project, rollout.project.folder / "log"
     environment = project.environment()
-    process = project.processes.start("migrate", environment=environment, outputs=(log, log))
-    wait_until(lambda: serve(rollout.old, rollout.new) and "Waiting until" in log.read_text())
+    process = project.processes.start(
+        "migrate", environment=environment, outputs=(log, log)
+    )
+    wait_until(
+        lambda: serve(rollout.old, rollout.new) and "Waiting until" in log.read_text()
+    )
     wait_until(lambda: serve(rollout.new) and process.is_over())
     assert process.end() == 0, log.read_text()
     assert "shop_product.note is still in use: " in log.read_text()
@@ -68,7 +74,9 @@ def test_migrate_drops_nothing_if_the_wait_times_out(
     need_counts()
     serve(rollout.old)
     before = snapshot()
-    with pytest.raises(CommandError, match=r"(?s)shop_product.note is still in use.*\n.*--wait 0"):
+    with pytest.raises(
+        CommandError, match=r"(?s)shop_product.note is still in use.*\n.*--wait 0"
+    ):
         migrate("--wait", "1")
     assert snapshot() == before
     migrate("--wait", "0")
@@ -85,7 +93,9 @@ def test_says_that_it_is_the_default_which_is_in_use(
     monkeypatch.setattr("time.sleep", lambda seconds: serve(rollout.old))
     need_counts()
     serve(rollout.old)
-    message = "The default of shop_product.size is still in use, .* omits the column: INSERT"
+    message = (
+        "The default of shop_product.size is still in use, .* omits the column: INSERT"
+    )
     with pytest.raises(CommandError, match=message):
         migrate("--wait", "0.1")
 
@@ -101,7 +111,9 @@ def test_quotes_the_part_of_a_long_query_that_has_the_column(
     monkeypatch.setattr("time.sleep", lambda seconds: rollout.old.first())
     need_counts()
     rollout.old.first()
-    with pytest.raises(CommandError, match=r"note is still in use: SELECT .* \.\.\. .*note"):
+    with pytest.raises(
+        CommandError, match=r"note is still in use: SELECT .* \.\.\. .*note"
+    ):
         migrate("--wait", "0.1")
 
 
@@ -121,7 +133,10 @@ def test_migrate_does_not_wait_without_query_statistics(
     ("query", "need"),
     [
         # PostgreSQL's.
-        ('SELECT "shop_book"."id", "shop_book"."code" FROM "shop_book" LIMIT $1', "shop_book.code"),
+        (
+            'SELECT "shop_book"."id", "shop_book"."code" FROM "shop_book" LIMIT $1',
+            "shop_book.code",
+        ),
         (
             'SELECT "shop_book"."id" FROM "shop_book" WHERE "shop_book"."code" = $1',
             "shop_book.code",
@@ -140,10 +155,16 @@ def test_migrate_does_not_wait_without_query_statistics(
             'UPDATE "shop_pen" SET "code" = $1 WHERE "id" IN (SELECT U0."id" FROM "shop_book" U0)',
             "",
         ),
-        ('INSERT INTO "shop_book" ("name", "code", "size") VALUES ($1, $2, $3)', "shop_book.code"),
+        (
+            'INSERT INTO "shop_book" ("name", "code", "size") VALUES ($1, $2, $3)',
+            "shop_book.code",
+        ),
         ('INSERT INTO "shop_book" ("name") VALUES ($1)', "shop_book.size"),
         ('INSERT INTO "shop_book" ("size") VALUES ($1) RETURNING "shop_book"."id"', ""),
-        ('DECLARE "c" CURSOR FOR SELECT "shop_book"."code" FROM "shop_book"', "shop_book.code"),
+        (
+            'DECLARE "c" CURSOR FOR SELECT "shop_book"."code" FROM "shop_book"',
+            "shop_book.code",
+        ),
         ("select code\nfrom public.shop_book b", "shop_book.code"),
         ("/* report */ select b.code from shop_book as b", "shop_book.code"),
         ('SELECT * FROM "shop_book" LIMIT $1', "shop_book.code"),
@@ -166,9 +187,13 @@ def test_migrate_does_not_wait_without_query_statistics(
         ("SELECT `shop_old` . `id` , `shop_old` . `name` ,", "shop_old"),
     ],
 )
-def test_columns_tables_and_defaults_are_recognized_in_a_query(query: str, need: str) -> None:
+def test_columns_tables_and_defaults_are_recognized_in_a_query(
+    query: str, need: str
+) -> None:
     gone = {("shop_book", "code"), ("shop_book", "date"), ("shop_old", "")}
-    needed = find_used_names(query, gone) | find_used_defaults(query, {("shop_book", "size")})
+    needed = find_used_names(query, gone) | find_used_defaults(
+        query, {("shop_book", "size")}
+    )
     assert ".".join(min(needed, default=())).strip(".") == need
 
 
@@ -178,7 +203,9 @@ CENTS = [
     m.RemoveField("product", "price"),
 ]
 # Only on SQLite is the new name relaxed, too.
-RENAMED = "product.note (product.text)" if connection.vendor == "sqlite" else "product.note"
+RENAMED = (
+    "product.note (product.text)" if connection.vendor == "sqlite" else "product.note"
+)
 
 
 @pytest.mark.parametrize(
@@ -190,7 +217,11 @@ RENAMED = "product.note (product.text)" if connection.vendor == "sqlite" else "p
             "product.size",
         ),
         ([m.AddField("product", "size", IntegerField(null=True))], "", "product.size"),
-        ([m.AddField("product", "all", ManyToManyField("shop.Brand"))], "", "product_all"),
+        (
+            [m.AddField("product", "all", ManyToManyField("shop.Brand"))],
+            "",
+            "product_all",
+        ),
         ([m.RemoveField("product", "note")], "product.note", "(product.note)"),
         ([m.RemoveField("product", "sku")], "product.sku", "(product.sku)"),
         ([m.RemoveField("product", "brand")], "product.brand_id", "(product.brand_id)"),
@@ -203,19 +234,30 @@ RENAMED = "product.note (product.text)" if connection.vendor == "sqlite" else "p
 )
 @pytest.mark.sampled
 def test_migrate_waits_for_exactly_what_each_operation_drops(
-    project: Project, monkeypatch: pytest.MonkeyPatch, operations: Any, forward: str, back: str
+    project: Project,
+    monkeypatch: pytest.MonkeyPatch,
+    operations: Any,
+    forward: str,
+    back: str,
 ) -> None:
     found: list[str] = []
 
     def note(connection: object, gone: Any, defaults: Any, limit: float) -> list[Any]:
         names = [".".join(key).strip(".").removeprefix("shop_") for key in sorted(gone)]
-        names += [f"({table.removeprefix('shop_')}.{column})" for table, column in defaults]
+        names += [
+            f"({table.removeprefix('shop_')}.{column})" for table, column in defaults
+        ]
         found.append(" ".join(names))
         return []
 
     monkeypatch.setattr("syzygy.planning.usage.wait_until_unused", note)
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
-    fields = {"note": char(), "price": IntegerField(), "sku": char(unique=True), "brand": brand()}
+    fields = {
+        "note": char(),
+        "price": IntegerField(),
+        "sku": char(unique=True),
+        "brand": brand(),
+    }
     models = {f"Product.{name}": field for name, field in fields.items()}
     models |= {"Brand.name": char(), "Pen.name": char()}
     state = develop(project, ProjectState(), models)

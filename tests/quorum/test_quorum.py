@@ -27,7 +27,7 @@ from syzygy.legacy.quorum import (
     poll_quorum,
     sever_quorum,
 )
-from syzygy.quorum import Party, Quorum, my_turn
+from syzygy.quorum import Party, Quorum, waiting_for_turn
 from syzygy.quorum.backends.cache import CacheQuorum
 from tests.support import ROOT
 from tests.support.clusters import Clusters, Migrate, server
@@ -39,7 +39,10 @@ BACKEND = "syzygy.quorum.backends.cache.CacheQuorum"
 REDIS = "redis-server", "--save", "", "--port"
 MEMCACHED = "memcached", "-u", "nobody", "-p"
 # Nobody listens there.
-AWAY = {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": "redis://127.0.0.1:1"}
+AWAY = {
+    "BACKEND": "django.core.cache.backends.redis.RedisCache",
+    "LOCATION": "redis://127.0.0.1:1",
+}
 THREE = "--quorum=3"
 # Most of what happens to parties is that they look at the cache.
 EVENTS = "beat", "beat", "beat", "beat", "come", "die", "flush"
@@ -67,7 +70,9 @@ def meet(backend: str, location: str) -> dict[str, Any]:
 
 @pytest.fixture
 def redis(redis_port: int) -> dict[str, Any]:
-    return meet("django.core.cache.backends.redis.RedisCache", f"redis://127.0.0.1:{redis_port}")
+    return meet(
+        "django.core.cache.backends.redis.RedisCache", f"redis://127.0.0.1:{redis_port}"
+    )
 
 
 def end(processes: list[Migrate]) -> list[int]:
@@ -79,7 +84,9 @@ def end(processes: list[Migrate]) -> list[int]:
 
 def check_quorum(clusters: Clusters, settings: dict[str, Any], size: int = 2) -> None:
     """None applies the migration before all are there, and then one of them does."""
-    processes = [clusters.start(f"--quorum={size}", **settings) for _ in range(size - 1)]
+    processes = [
+        clusters.start(f"--quorum={size}", **settings) for _ in range(size - 1)
+    ]
     for process in processes:
         process.says(f"Waiting for a quorum of {size}.")
     assert not clusters.runs
@@ -99,7 +106,9 @@ def test_quorum_works_with_django_redis(clusters: Clusters, redis_port: int) -> 
 
 def test_quorum_survives_a_restart_of_memcached(clusters: Clusters) -> None:
     port = free_port()
-    settings = meet("django.core.cache.backends.memcached.PyMemcacheCache", f"127.0.0.1:{port}")
+    settings = meet(
+        "django.core.cache.backends.memcached.PyMemcacheCache", f"127.0.0.1:{port}"
+    )
     with server(port, *MEMCACHED, str(port)):
         processes = [clusters.start(THREE, **settings) for _ in range(2)]
         for process in processes:
@@ -113,14 +122,18 @@ def test_quorum_survives_a_restart_of_memcached(clusters: Clusters) -> None:
     assert len(clusters.runs) == 1
 
 
-def test_quorum_works_with_the_database_cache(clusters: Clusters, settings: Any) -> None:
+def test_quorum_works_with_the_database_cache(
+    clusters: Clusters, settings: Any
+) -> None:
     shared = meet("django.core.cache.backends.db.DatabaseCache", "quorum")
     settings.CACHES = shared["CACHES"]
     call_command("createcachetable")
     check_quorum(clusters, shared)
 
 
-def test_restarted_cluster_counts_once(clusters: Clusters, redis: dict[str, Any]) -> None:
+def test_restarted_cluster_counts_once(
+    clusters: Clusters, redis: dict[str, Any]
+) -> None:
     first, second = clusters.start(THREE, **redis), clusters.start(THREE, **redis)
     first.says(f"process {second.pid}")
     second.kill()
@@ -185,7 +198,9 @@ def test_timeout_names_the_clusters_that_have_joined(
     second = clusters.start(THREE, "--quorum-timeout=1", **redis)
     assert second.end() == 3
     line = second.output.splitlines()[-1]
-    assert line.startswith("QuorumTimeout: Only 2 of 3 clusters joined within 1 seconds.")
+    assert line.startswith(
+        "QuorumTimeout: Only 2 of 3 clusters joined within 1 seconds."
+    )
     assert f"process {first.pid}" in line
 
 
@@ -194,7 +209,10 @@ def test_waiting_cluster_stops_cleanly_on_sigterm(
 ) -> None:
     process = clusters.start(THREE, **redis)
     process.says("Waiting for a quorum")
-    assert process.interrupt(signal.SIGTERM) == "\nInterrupted. You can run the command again.\n"
+    assert (
+        process.interrupt(signal.SIGTERM)
+        == "\nInterrupted. You can run the command again.\n"
+    )
 
 
 # The command, called by a program
@@ -202,7 +220,10 @@ def test_waiting_cluster_stops_cleanly_on_sigterm(
 
 def local_caches() -> dict[str, Any]:
     """Caches in memory that nobody has used."""
-    local = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache", "LOCATION": uuid4().hex}
+    local = {
+        "BACKEND": "django.core.cache.backends.locmem.LocMemCache",
+        "LOCATION": uuid4().hex,
+    }
     return {"default": local, "other": {**local, "VERSION": 2}}
 
 
@@ -218,7 +239,9 @@ def test_quorum_is_noticed_within_seconds(database: None, local: Any) -> None:
     times: list[float] = []
 
     def take_part() -> None:
-        with my_turn(connection, Quorum(3), lambda: len(times) == 2, lambda message: None):
+        with waiting_for_turn(
+            connection, Quorum(3), lambda: len(times) == 2, lambda message: None
+        ):
             if not times:
                 times.append(time.monotonic())
                 futures.append(pool.submit(take_part))
@@ -242,7 +265,9 @@ def test_waiting_ends_if_another_process_migrates_without_a_quorum(
     database: None, local: Any
 ) -> None:
     looks = iter([False, True])
-    with my_turn(connection, Quorum(2, timeout=0.1), lambda: next(looks), print):
+    with waiting_for_turn(
+        connection, Quorum(2, timeout=0.1), lambda: next(looks), print
+    ):
         assert next(looks, None) is None
 
 
@@ -252,7 +277,7 @@ def test_no_connection_is_idle_while_it_waits(database: None, local: Any) -> Non
     connection.ensure_connection()
     with (
         pytest.raises(CommandError, match="Only 1 of 2"),
-        my_turn(
+        waiting_for_turn(
             connection,
             Quorum(2, timeout=0.1),
             lambda: False,
@@ -263,18 +288,22 @@ def test_no_connection_is_idle_while_it_waits(database: None, local: Any) -> Non
     assert found == [None]
 
 
-def test_restarted_cluster_counts_another_only_after_its_next_heartbeat(local: Any) -> None:
+def test_restarted_cluster_counts_another_only_after_its_next_heartbeat(
+    local: Any,
+) -> None:
     other = Party(CacheQuorum(), "database", "plan", 2)
-    other.tell()  # The quorum was complete.
+    other.notify()  # The quorum was complete.
     restarted = Party(CacheQuorum(), "database", "plan", 2)
-    assert not restarted.is_complete()
-    other.tell()  # It has migrated.
-    assert restarted.is_complete()
+    assert not restarted.poll()
+    other.notify()  # It has migrated.
+    assert restarted.poll()
 
 
 @given(st.lists(st.tuples(st.sampled_from(EVENTS), st.integers(0, 9)), max_size=40))
 @hypothesis_settings(deadline=None)
-def test_only_clusters_that_are_alive_at_the_same_time_count(events: list[tuple[str, int]]) -> None:
+def test_only_clusters_that_are_alive_at_the_same_time_count(
+    events: list[tuple[str, int]],
+) -> None:
     """Whatever happens, in whatever order. Entries of the dead stay all the time."""
     size, most = 3, 0
     with override_settings(CACHES=local_caches()):
@@ -282,17 +311,17 @@ def test_only_clusters_that_are_alive_at_the_same_time_count(events: list[tuple[
         for event, index in events:
             if event == "come":
                 alive.append(Party(backend, "database", "plan", size))
-                alive[-1].is_complete()
+                alive[-1].poll()
                 most = max(most, len(alive))
             elif event == "flush":
                 caches["default"].clear()
             elif alive and event == "die":
                 alive.pop(index % len(alive))
-            elif alive and alive[index % len(alive)].is_complete():
+            elif alive and alive[index % len(alive)].poll():
                 assert most >= size
                 return
         for _ in range(8):
-            is_complete = [party.is_complete() for party in alive]
+            is_complete = [party.poll() for party in alive]
         assert most >= size or not any(is_complete)
         assert len(alive) < size or all(is_complete)
 
@@ -300,17 +329,29 @@ def test_only_clusters_that_are_alive_at_the_same_time_count(events: list[tuple[
 @pytest.mark.parametrize(
     ("options", "code", "message"),
     [
-        ({"quorum": 2, "quorum_timeout": 0.1}, 3, "Only 1 of 2 clusters joined within 0 seconds"),
+        (
+            {"quorum": 2, "quorum_timeout": 0.1},
+            3,
+            "Only 1 of 2 clusters joined within 0 seconds",
+        ),
         ({"quorum": 0}, 2, "at least 1"),
         ({"quorum": 2, "MIGRATION_LOCK": False}, 1, "needs the migration lock"),
         ({"quorum": 2, "MIGRATION_QUORUM_BACKEND": None}, 1, "Add to the settings"),
-        ({"quorum": 2, "MIGRATION_QUORUM_BACKEND": "missing"}, 1, "can't build missing"),
+        (
+            {"quorum": 2, "MIGRATION_QUORUM_BACKEND": "missing"},
+            1,
+            "can't build missing",
+        ),
         (
             {"quorum": 2, "MIGRATION_QUORUM_BACKEND": "tests.quorum.test_quorum.Own"},
             1,
             "clusters share",
         ),
-        ({"quorum": 2, "CACHES": {"default": AWAY}}, 1, 'The cache "default" can\'t be used'),
+        (
+            {"quorum": 2, "CACHES": {"default": AWAY}},
+            1,
+            'The cache "default" can\'t be used',
+        ),
     ],
 )
 def test_each_error_has_its_exit_code_and_migrates_nothing(
@@ -341,7 +382,9 @@ def test_clusters_with_another_database_or_plan_do_not_count(
     join("database", "--database=other")
     join("target", "shop")
     join("one")
-    assert join("two").endswith("Joined: one, two. With other migrations or options: target.")
+    assert join("two").endswith(
+        "Joined: one, two. With other migrations or options: target."
+    )
     project.add("shop", "0002_more", [])
     assert join("three").endswith(
         "Joined: three. With other migrations or options: one, target, two."
@@ -394,8 +437,16 @@ def test_severed_quorum_is_dissolved_for_those_who_join_later(local: Any) -> Non
         with pytest.raises(QuorumDisolved):
             party.poll("a", 3)
     # Now all of them know. They try again.
-    assert [party.join("a", 3) for party in (first, second, third)] == [False, False, True]
-    assert [party.poll("a", 3) for party in (first, second, third)] == [True, True, True]
+    assert [party.join("a", 3) for party in (first, second, third)] == [
+        False,
+        False,
+        True,
+    ]
+    assert [party.poll("a", 3) for party in (first, second, third)] == [
+        True,
+        True,
+        True,
+    ]
 
 
 def test_cleared_cache_dissolves_the_quorum(local: Any) -> None:
@@ -445,12 +496,16 @@ def test_backend_is_configured_by_a_path_or_a_dictionary(local: Any, name: str) 
 # The documentation
 
 
-def test_commands_of_the_kubernetes_manifests_complete_a_rollout(clusters: Clusters) -> None:
+def test_commands_of_the_kubernetes_manifests_complete_a_rollout(
+    clusters: Clusters,
+) -> None:
     """The commands of the manifests, in the order of a rollout."""
     folder = ROOT / "docs" / "examples" / "kubernetes"
     ends = []
     for name in ("deployment", "pre-deploy", "deployment", "post-deploy"):
-        pod = yaml.safe_load((folder / f"{name}.yaml").read_text())["spec"]["template"]["spec"]
+        pod = yaml.safe_load((folder / f"{name}.yaml").read_text())["spec"]["template"][
+            "spec"
+        ]
         for container in [*pod.get("initContainers", ()), *pod["containers"]]:
             program, *options = container["command"]
             if program == "python":

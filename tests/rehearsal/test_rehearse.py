@@ -52,13 +52,16 @@ from tests.support.project import Project
 
 VENDOR = connection.vendor
 CONTRIB = ["django.contrib.contenttypes", "django.contrib.auth"]
-anywhere = pytest.mark.skipif(VENDOR != "sqlite", reason="The database makes no difference.")
+anywhere = pytest.mark.skipif(
+    VENDOR != "sqlite", reason="The database makes no difference."
+)
 
 
 @pytest.fixture(autouse=True)
 def _fast(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     settings.INSTALLED_APPS = ["syzygy", "tests.shop", "tests.press"]
-    if VENDOR == "sqlite":  # Django parses the SQL of tables for collations, which none has here.
+    # Django parses the SQL of tables for collations, which none has here.
+    if VENDOR == "sqlite":
         kind = type(connection.introspection)
         monkeypatch.setattr(kind, "_get_column_collations", lambda *_: {})
 
@@ -75,7 +78,8 @@ def write(project: Project, change: Change) -> list[str]:
     """Write the migrations of a change; return the last ones of the old release."""
     state = develop(project, ProjectState(), BASE | change.old)
     start = [
-        f"{app}.{len([*project.path(app, '').parent.glob('0*')]):04}" for app in project.packages
+        f"{app}.{len([*project.path(app, '').parent.glob('0*')]):04}"
+        for app in project.packages
     ]
     for step in change.steps:
         state = develop(project, state, step, disable_syzygy=bool(change.refused))
@@ -102,15 +106,22 @@ def test_change_that_can_be_deployed_has_no_findings(
     assert "Not tested" not in as_text(report)
 
 
-# Which operation is to blame if all is applied before the rollout, and if it is after it.
+# Which operation is to blame if all is applied before the rollout, and if it is after
+# it.
 WRONG_ORDERS = {
     "add-null": ("", "Add field note to product"),
     "add-default": ("Add field size to product", "Add field size to product"),
     "add-foreign-key": ("", "Add field brand to product"),
     "add-many-to-many": ("", "Add field brands to product"),
     "remove-text": ("Remove field note from product", "Remove field note from product"),
-    "remove-foreign-key": ("Remove field brand from product", "Remove field brand from product"),
-    "remove-many-to-many": ("Remove field brands from product", "Remove field brands from product"),
+    "remove-foreign-key": (
+        "Remove field brand from product",
+        "Remove field brand from product",
+    ),
+    "remove-many-to-many": (
+        "Remove field brands from product",
+        "Remove field brands from product",
+    ),
     "null-to-required": ("Alter field note on product", ""),
     "unique-added": ("Alter field sku on product", ""),
     "db-default-added": ("", "Alter field size on product"),
@@ -121,7 +132,10 @@ WRONG_ORDERS = {
     "add-check": ("Create constraint positive on model product", ""),
     "remove-check": ("", "Remove constraint positive from model product"),
     "run-sql-drop": ("Raw SQL operation", "Add field size to product"),
-    "detach-then-delete": ("Remove field offer from product", "Add field note to product"),
+    "detach-then-delete": (
+        "Remove field offer from product",
+        "Add field note to product",
+    ),
 }
 
 
@@ -143,7 +157,9 @@ def test_operation_in_the_wrong_stage_is_blamed(
         report = rehearse(start=start, pre_deploy_arguments=first)
         blamed = {each.operation for each in report.findings}
         assert expected in blamed if expected else not report.findings, as_text(report)
-        assert all(f"the {release} release fails" in each.reason for each in report.findings)
+        assert all(
+            f"the {release} release fails" in each.reason for each in report.findings
+        )
 
 
 @pytest.mark.parametrize(
@@ -160,10 +176,15 @@ def test_conversion_is_a_finding_only_if_it_loses_values(
     report = rehearse(["shop.0001"], revert=True)
     assert len(report.findings) == loss, as_text(report)
     if loss:
-        assert "If the release is rolled back, price changes from" in report.findings[0].reason
+        assert (
+            "If the release is rolled back, price changes from"
+            in report.findings[0].reason
+        )
 
 
-@pytest.mark.parametrize(("name", "first"), [("narrow-text", ()), ("widen-decimal", ("--plan",))])
+@pytest.mark.parametrize(
+    ("name", "first"), [("narrow-text", ()), ("widen-decimal", ("--plan",))]
+)
 def test_problem_that_is_not_reproduced_gets_a_note(
     name: str, first: Sequence[str], project: Project, database: None
 ) -> None:
@@ -221,7 +242,9 @@ class Tags(JSONField):
 def test_subclass_of_json_field_is_tested(project: Project, database: None) -> None:
     fields = [("id", BigAutoField(primary_key=True)), ("tags", Tags())]
     project.add("shop", "0001_initial", [m.CreateModel("Product", fields)])
-    project.add("shop", "0002_size", [m.AddField("Product", "size", IntegerField(default=1))])
+    project.add(
+        "shop", "0002_size", [m.AddField("Product", "size", IntegerField(default=1))]
+    )
     report = rehearse(start=["shop.0001"])
     assert not report.findings
     assert "Not tested" not in as_text(report)
@@ -282,7 +305,9 @@ def test_column_that_a_trigger_fills_is_no_finding(
     develop(project, ProjectState(), BASE)
     add = m.AddField("Product", "search", char(100, default=""))
     project.add("shop", "0002_search", [add, m.RunSQL(FILL[VENDOR], m.RunSQL.noop)])
-    project.add("shop", "0003_size", [m.AddField("Product", "size", IntegerField(default=1))])
+    project.add(
+        "shop", "0003_size", [m.AddField("Product", "size", IntegerField(default=1))]
+    )
     report = rehearse(start=[start])
     assert not report.findings, as_text(report)
     assert "Not tested" not in as_text(report)
@@ -292,7 +317,10 @@ def test_column_that_a_trigger_fills_is_no_finding(
 @pytest.mark.parametrize(
     ("action", "create"),
     [
-        ("DELETE", f"CREATE TRIGGER keep BEFORE DELETE ON shop_product {TRIGGERS[VENDOR]}"),
+        (
+            "DELETE",
+            f"CREATE TRIGGER keep BEFORE DELETE ON shop_product {TRIGGERS[VENDOR]}",
+        ),
         ("INSERT", "CREATE UNIQUE INDEX one ON shop_product (name)"),
     ],
 )
@@ -306,7 +334,9 @@ def test_sql_that_breaks_the_old_release_is_a_finding_only_before_the_rollout(
     report = rehearse(start=["shop.0001"])
     assert len(report.findings) == (stage == "pre_deploy")
     for finding in report.findings:
-        assert f"the old release fails to run {action} on shop.Product" in finding.reason
+        assert (
+            f"the old release fails to run {action} on shop.Product" in finding.reason
+        )
         assert finding.operation == "Raw SQL operation"
     assert f"rejects {action} on shop.Product by the new release" in report.notes[0]
 
@@ -315,7 +345,11 @@ def test_sql_may_drop_what_was_removed_from_the_state_earlier(
     project: Project, database: None
 ) -> None:
     """The database still has it, as the old release's own migrations have made it."""
-    fields = {"Product.note": char(), "Product.size": IntegerField(), "Offer.name": char()}
+    fields = {
+        "Product.note": char(),
+        "Product.size": IntegerField(),
+        "Offer.name": char(),
+    }
     develop(project, ProjectState(), BASE | fields)
     forget = m.SeparateDatabaseAndState(
         state_operations=[
@@ -326,7 +360,10 @@ def test_sql_may_drop_what_was_removed_from_the_state_earlier(
         ]
     )
     project.add("shop", "0002_forget", [forget])
-    drop: list[Any] = ["ALTER TABLE shop_product DROP COLUMN note", "DROP TABLE shop_offer"]
+    drop: list[Any] = [
+        "ALTER TABLE shop_product DROP COLUMN note",
+        "DROP TABLE shop_offer",
+    ]
     project.add("shop", "0003_drop", [m.RunSQL(drop)], stage="post_deploy")
     report = rehearse(start=["shop.0002"])
     assert not report.findings, as_text(report)
@@ -340,7 +377,9 @@ def test_failed_post_migrate_receiver_is_a_note_and_no_finding(
             cursor.execute("SELECT count(shop_product.size) FROM shop_product")
 
     develop(project, ProjectState(), BASE)
-    project.add("shop", "0002_size", [m.AddField("Product", "size", IntegerField(default=1))])
+    project.add(
+        "shop", "0002_size", [m.AddField("Product", "size", IntegerField(default=1))]
+    )
     settings.INSTALLED_APPS += ["django.contrib.contenttypes"]
     config = apps.get_app_config("contenttypes")
     post_migrate.connect(count_sizes, sender=config)
@@ -354,24 +393,32 @@ def test_failed_post_migrate_receiver_is_a_note_and_no_finding(
 
 def find_permission(apps: Any, editor: Any) -> None:
     kind = apps.get_model("contenttypes", "ContentType").objects.get(model="user")
-    apps.get_model("auth", "Permission").objects.get(content_type=kind, codename="add_user")
+    apps.get_model("auth", "Permission").objects.get(
+        content_type=kind, codename="add_user"
+    )
 
 
 @anywhere
-def test_data_migration_finds_permissions(project: Project, database: None, settings: Any) -> None:
+def test_data_migration_finds_permissions(
+    project: Project, database: None, settings: Any
+) -> None:
     settings.INSTALLED_APPS += CONTRIB
     develop(project, ProjectState(), BASE)
     project.add("shop", "0002_find", [m.RunPython(find_permission)])
     project.path("shop", "0002_find").write_text(
         project.path("shop", "0002_find")
         .read_text()
-        .replace('"shop", "0001_initial")', '"shop", "0001_initial"), ("auth", "__latest__")')
+        .replace(
+            '"shop", "0001_initial")', '"shop", "0001_initial"), ("auth", "__latest__")'
+        )
     )
     report = rehearse(start=["shop.0001"])
     assert not report.findings, as_text(report)
 
 
-def test_ordinary_models_are_tested(project: Project, database: None, settings: Any) -> None:
+def test_ordinary_models_are_tested(
+    project: Project, database: None, settings: Any
+) -> None:
     """A false alarm is as bad as none: ordering, constraints, generic relations, inheritance."""
     settings.INSTALLED_APPS += ["django.contrib.contenttypes"]
 
@@ -387,7 +434,9 @@ def test_ordinary_models_are_tested(project: Project, database: None, settings: 
     proxy = m.CreateModel("Cheap", [], {"proxy": True}, ("shop.product",))
     view = model("Report", size=IntegerField())
     view.options = {"managed": False}
-    tag = model("Tag", kind=ForeignKey("contenttypes.ContentType", CASCADE), row=IntegerField())
+    tag = model(
+        "Tag", kind=ForeignKey("contenttypes.ContentType", CASCADE), row=IntegerField()
+    )
     tag.options = {"unique_together": {("kind", "row")}}
     rules = {
         ("Product", "long"): Q(code__gte=100),
@@ -435,8 +484,14 @@ def test_ordinary_models_are_tested(project: Project, database: None, settings: 
     assert not report.notes
 
 
-def test_contrib_apps_are_clean(project: Project, database: None, settings: Any) -> None:
-    settings.INSTALLED_APPS += [*CONTRIB, "django.contrib.admin", "django.contrib.sessions"]
+def test_contrib_apps_are_clean(
+    project: Project, database: None, settings: Any
+) -> None:
+    settings.INSTALLED_APPS += [
+        *CONTRIB,
+        "django.contrib.admin",
+        "django.contrib.sessions",
+    ]
     report = rehearse(start=["auth.0008", "admin.0001"])
     assert not report.findings, as_text(report)
     assert "Not tested" not in as_text(report)
@@ -447,7 +502,9 @@ def test_model_without_rows_is_named(project: Project, database: None) -> None:
     develop(project, ProjectState(), BASE | {"Product.sku": char()})
     pattern = CheckConstraint(condition=Q(sku__regex="^[a-c]{5}$"), name="pattern")
     project.add("shop", "0002_pattern", [m.AddConstraint("Product", pattern)])
-    project.add("shop", "0003_size", [m.AddField("Product", "size", IntegerField(default=1))])
+    project.add(
+        "shop", "0003_size", [m.AddField("Product", "size", IntegerField(default=1))]
+    )
     report = rehearse(start=["shop.0002"])
     assert not report.findings
     assert report.notes == [
@@ -463,7 +520,9 @@ class Initials(CharField):
         return f"length({connection.ops.quote_name(self.column)}) = 3"
 
 
-def test_what_a_release_cannot_do_alone_is_no_finding(project: Project, database: None) -> None:
+def test_what_a_release_cannot_do_alone_is_no_finding(
+    project: Project, database: None
+) -> None:
     develop(project, ProjectState(), BASE)
     fields: list[Any] = [
         ("id", BigAutoField(primary_key=True)),
@@ -479,7 +538,9 @@ def test_what_a_release_cannot_do_alone_is_no_finding(project: Project, database
 class Apart:
     """A router that has the brands in another database."""
 
-    def allow_migrate(self, db: str, app_label: str, model_name: str = "", **hints: Any) -> bool:
+    def allow_migrate(
+        self, db: str, app_label: str, model_name: str = "", **hints: Any
+    ) -> bool:
         return (model_name == "brand") == (db == "other")
 
 
@@ -490,7 +551,11 @@ def test_models_of_another_database_are_named(
     brand = ForeignKey("shop.Brand", CASCADE, db_constraint=False)
     develop(project, ProjectState(), BASE | {"Product.brand": brand})
     for model in ("Product", "Brand"):
-        project.add("shop", f"0002_{model}", [m.AddField(model, "size", IntegerField(default=1))])
+        project.add(
+            "shop",
+            f"0002_{model}",
+            [m.AddField(model, "size", IntegerField(default=1))],
+        )
     report = rehearse(start=["shop.0001"])
     assert not report.findings
     assert report.notes == [
@@ -510,14 +575,18 @@ def pause(apps: Any, editor: Any) -> None:
 
 def list_databases() -> set[str]:
     if VENDOR == "sqlite":
-        return {path.name for path in Path(tempfile.gettempdir()).glob("*syzygy_rehearsal*")}
+        return {
+            path.name for path in Path(tempfile.gettempdir()).glob("*syzygy_rehearsal*")
+        }
     names = {"postgresql": "SELECT datname FROM pg_database", "mysql": "SHOW DATABASES"}
     with connection.cursor() as cursor:
         cursor.execute(names[VENDOR])
         return {name for (name,) in cursor.fetchall()}
 
 
-def test_nothing_is_left_behind(project: Project, database: None, tmp_path: Path) -> None:
+def test_nothing_is_left_behind(
+    project: Project, database: None, tmp_path: Path
+) -> None:
     develop(project, ProjectState(), BASE)
     project.add("shop", "0002_pause", [m.RunPython(pause)])
     flag = tmp_path / "flag"
@@ -540,11 +609,15 @@ def use_other_database(apps: Any, editor: Any) -> None:
     connections["other"].cursor()
 
 
-def test_configured_databases_are_out_of_reach(project: Project, database: None) -> None:
+def test_configured_databases_are_out_of_reach(
+    project: Project, database: None
+) -> None:
     develop(project, ProjectState(), BASE)
     call_command("migrate", verbosity=0)
     tables = connection.introspection.table_names()
-    project.add("shop", "0002_size", [m.AddField("Product", "size", IntegerField(default=1))])
+    project.add(
+        "shop", "0002_size", [m.AddField("Product", "size", IntegerField(default=1))]
+    )
     project.add("shop", "0003_reach", [m.RunPython(use_other_database)])
     report = run.rehearse("default", find_deployed("default"))
     assert 'use the database "other"' in report.findings[0].reason
@@ -560,12 +633,18 @@ def test_unusable_scratch_database_is_a_clear_error(
     develop(project, ProjectState(), BASE)
     call_command("migrate", verbosity=0)
     # A function that no migration creates.
-    condition = Exact(Func(F("name"), function="is_clean", output_field=BooleanField()), True)
+    condition = Exact(
+        Func(F("name"), function="is_clean", output_field=BooleanField()), True
+    )
     clean = CheckConstraint(condition=condition, name="clean")
     project.add("shop", "0002_clean", [m.AddConstraint("Product", clean)])
     call_command("migrate", fake=True, verbosity=0)
-    project.add("shop", "0003_size", [m.AddField("Product", "size", IntegerField(default=1))])
-    with pytest.raises(CommandError, match=r"0002_clean: .* can't be applied to an empty database"):
+    project.add(
+        "shop", "0003_size", [m.AddField("Product", "size", IntegerField(default=1))]
+    )
+    with pytest.raises(
+        CommandError, match=r"0002_clean: .* can't be applied to an empty database"
+    ):
         call_command("rehearse")
     configured = connections.settings["default"]
     with monkeypatch.context() as patched:
@@ -593,16 +672,23 @@ def test_command_prints_the_steps_and_fails_for_a_finding(
     call_command("rehearse")
     assert "nothing to rehearse" in capsys.readouterr().out
 
-    project.add("shop", "0002_size", [m.AddField("Product", "size", IntegerField(default=1))])
+    project.add(
+        "shop", "0002_size", [m.AddField("Product", "size", IntegerField(default=1))]
+    )
     call_command("rehearse", revert=True)
     assert "migrate --pre-deploy: shop.0002_size" in capsys.readouterr().out
     call_command("migrate", verbosity=0)
 
-    project.add("shop", "0003_note", [m.RemoveField("product", "note")], stage="pre_deploy")
+    project.add(
+        "shop", "0003_note", [m.RemoveField("product", "note")], stage="pre_deploy"
+    )
     broken = project.run("rehearse")
     assert (broken.returncode, broken.stderr) == (1, "")
     assert "error[rehearsal] Remove field note from product" in broken.stdout
-    assert "the old release fails to run SELECT, INSERT, UPDATE, DELETE on" in broken.stdout
+    assert (
+        "the old release fails to run SELECT, INSERT, UPDATE, DELETE on"
+        in broken.stdout
+    )
     with pytest.raises(SystemExit, match="1"):
         call_command("rehearse", format="github")
     assert capsys.readouterr().out.startswith("::error file=")
@@ -615,9 +701,17 @@ def test_since_rehearses_the_migrations_after_a_commit(
     monkeypatch.chdir(project.folder)
     develop(project, ProjectState(), BASE)
     require_program("git")
-    for command in (["init", "-q"], ["add", "."], ["commit", "-qm", "The running release"]):
-        subprocess.run(["git", "-c", "user.name=x", "-c", "user.email=x", *command], check=True)
-    project.add("shop", "0002_size", [m.AddField("Product", "size", IntegerField(default=1))])
+    for command in (
+        ["init", "-q"],
+        ["add", "."],
+        ["commit", "-qm", "The running release"],
+    ):
+        subprocess.run(
+            ["git", "-c", "user.name=x", "-c", "user.email=x", *command], check=True
+        )
+    project.add(
+        "shop", "0002_size", [m.AddField("Product", "size", IntegerField(default=1))]
+    )
     report = run.rehearse("default", find_deployed("default", "HEAD"))
     assert report.steps[0] == "migrate --pre-deploy: shop.0002_size"
     with pytest.raises(CommandError, match='no commit "nowhere"') as caught:

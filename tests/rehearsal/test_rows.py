@@ -109,14 +109,25 @@ CONSTRAINTS: dict[str, tuple[list[Any], dict[str, Any]]] = {
         },
     ),
     "either": (
-        [C(condition=Q(a=None, b__isnull=False) | Q(a__isnull=False, b=None), name="x")],
-        {"a": models.IntegerField(null=True), "b": models.CharField(max_length=9, null=True)},
+        [
+            C(
+                condition=Q(a=None, b__isnull=False) | Q(a__isnull=False, b=None),
+                name="x",
+            )
+        ],
+        {
+            "a": models.IntegerField(null=True),
+            "b": models.CharField(max_length=9, null=True),
+        },
     ),
     "unique expression": (
         [U(Lower("a"), name="x")],
         {"a": models.CharField(max_length=20, default="x")},
     ),
-    "unique set": ([U(fields=["a", "b"], name="x")], {"a": models.BooleanField(), "b": number}),
+    "unique set": (
+        [U(fields=["a", "b"], name="x")],
+        {"a": models.BooleanField(), "b": number},
+    ),
     "unique where": (
         [U(fields=["a"], condition=Q(b=True), name="x")],
         {"a": number, "b": models.BooleanField(default=True)},
@@ -124,7 +135,9 @@ CONSTRAINTS: dict[str, tuple[list[Any], dict[str, Any]]] = {
 }
 
 
-@pytest.mark.parametrize(("constraints", "fields"), CONSTRAINTS.values(), ids=CONSTRAINTS)
+@pytest.mark.parametrize(
+    ("constraints", "fields"), CONSTRAINTS.values(), ids=CONSTRAINTS
+)
 def test_rows_obey_constraints(
     constraints: list[Any], fields: dict[str, Any], database: None
 ) -> None:
@@ -140,11 +153,15 @@ class IsbnField(models.Field):
         return "varchar(13)"
 
 
-def test_values_can_be_registered(database: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_values_can_be_registered(
+    database: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(values, "_MAKERS", {**values._MAKERS})
     model = make(code=IsbnField())
     rows: Any = RowFactory("default")
-    with pytest.raises(CannotMakeRow, match=r"use register_values\('shop.Product.code'\)"):
+    with pytest.raises(
+        CannotMakeRow, match=r"use register_values\('shop.Product.code'\)"
+    ):
         rows.create(model, 7, full=True)
     register_values(IsbnField)(lambda field, number: f"978{number:010}")
     assert rows.create(model, 7, full=True).code.startswith("978")

@@ -24,7 +24,15 @@ from django.db.models import (
 )
 from django.db.models.functions import Abs
 
-from tests.support.books import Books, applied, char, column, migrate, only_postgresql, only_servers
+from tests.support.books import (
+    Books,
+    applied,
+    char,
+    column,
+    migrate,
+    only_postgresql,
+    only_servers,
+)
 
 pytestmark = only_servers
 
@@ -43,7 +51,9 @@ VIOLATIONS = {
         UniqueConstraint(fields=["title"], condition=Q(n=7), name="one")
     ),
     "unique-expression": add_constraint(UniqueConstraint(Abs("n").desc(), name="one")),
-    "check": add_constraint(CheckConstraint(condition=Q(n__lt=F("n") * 0 + 5), name="small")),
+    "check": add_constraint(
+        CheckConstraint(condition=Q(n__lt=F("n") * 0 + 5), name="small")
+    ),
 }
 
 
@@ -54,7 +64,9 @@ def test_nulls_stay_if_a_new_constraint_would_reject_the_default(
     books.deploy(*ROWS, n=IntegerField(null=True))
     books.count_as_large()
     books.add(*operations)
-    with pytest.raises(CommandError, match=r"Replacing the NULLs in shop_book\.n .* would violate"):
+    with pytest.raises(
+        CommandError, match=r"Replacing the NULLs in shop_book\.n .* would violate"
+    ):
         migrate()
     assert column("n") == [None, None, 1]
 
@@ -71,7 +83,9 @@ def test_nulls_stay_if_a_new_constraint_would_reject_the_default(
     ],
     ids=["unique", "positive", "foreign-key"],
 )
-def test_nulls_stay_if_the_field_rejects_its_default(books: Books, old: Any, new: Any) -> None:
+def test_nulls_stay_if_the_field_rejects_its_default(
+    books: Books, old: Any, new: Any
+) -> None:
     books.deploy(*ROWS, n=old)
     books.count_as_large()
     books.add(m.AlterField("Book", "n", new))
@@ -93,7 +107,9 @@ def test_nulls_stay_if_a_constraint_on_another_column_fails(books: Books) -> Non
 def test_constraint_may_need_the_backfill(books: Books) -> None:
     books.deploy(*ROWS, n=IntegerField(null=True))
     books.count_as_large()
-    books.add(*add_constraint(CheckConstraint(condition=Q(n__isnull=False), name="known")))
+    books.add(
+        *add_constraint(CheckConstraint(condition=Q(n__isnull=False), name="known"))
+    )
     assert "Replace the NULLs in shop_book.n... OK" in migrate()
     books.assert_same_as_django()
 
@@ -120,7 +136,9 @@ def test_default_that_needs_the_altered_column_is_written_afterwards(
     books.assert_same_as_django()
 
 
-def test_failure_after_the_backfill_says_how_many_rows_were_changed(books: Books) -> None:
+def test_failure_after_the_backfill_says_how_many_rows_were_changed(
+    books: Books,
+) -> None:
     def fail(run: Any, sql: str, *args: Any) -> Any:
         if sql.endswith(("SET NOT NULL", "integer NOT NULL")):
             raise OperationalError("No space left on device")
@@ -137,9 +155,13 @@ def test_failure_after_the_backfill_says_how_many_rows_were_changed(books: Books
 
 
 @only_postgresql
-def test_nulls_stay_if_a_generated_column_would_violate_a_constraint(books: Books) -> None:
+def test_nulls_stay_if_a_generated_column_would_violate_a_constraint(
+    books: Books,
+) -> None:
     books.deploy(*ROWS, n=IntegerField(null=True))
-    following = GeneratedField(expression=F("n") + 1, output_field=IntegerField(), db_persist=True)
+    following = GeneratedField(
+        expression=F("n") + 1, output_field=IntegerField(), db_persist=True
+    )
     books.add(m.AddField("Book", "following", following))
     books.count_as_large()
     books.add(*add_constraint(UniqueConstraint(fields=["following"], name="one")))
@@ -152,6 +174,9 @@ def test_json_default_may_satisfy_a_check(books: Books) -> None:
     books.deploy("'a', NULL", n=JSONField(null=True))
     books.count_as_large()
     empty = CheckConstraint(condition=Q(n={}), name="empty")
-    books.add(m.AlterField("Book", "n", JSONField(default=dict)), m.AddConstraint("Book", empty))
+    books.add(
+        m.AlterField("Book", "n", JSONField(default=dict)),
+        m.AddConstraint("Book", empty),
+    )
     migrate()
     books.assert_same_as_django()

@@ -46,7 +46,9 @@ from tests.support.books import (
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
-both_pipelines = pytest.mark.parametrize("first_step", [[], [PRE]], ids=["plain", "two-stages"])
+both_pipelines = pytest.mark.parametrize(
+    "first_step", [[], [PRE]], ids=["plain", "two-stages"]
+)
 each_freeze = pytest.mark.parametrize(
     "freeze",
     [
@@ -56,7 +58,9 @@ each_freeze = pytest.mark.parametrize(
 )
 
 ADD = m.AddField("Book", "n", IntegerField(default=0))
-CONVERT = ConvertFields("Book", {"n": Cast("code", IntegerField())}, {"code": Cast("n", char())})
+CONVERT = ConvertFields(
+    "Book", {"n": Cast("code", IntegerField())}, {"code": Cast("n", char())}
+)
 REMOVE = m.RemoveField("Book", "code")
 
 
@@ -74,7 +78,9 @@ def drop_sync_triggers() -> None:
     }
     for (name,) in query(find[VENDOR]):
         execute(
-            f"DROP FUNCTION {name} CASCADE" if VENDOR == "postgresql" else f"DROP TRIGGER {name}"
+            f"DROP FUNCTION {name} CASCADE"
+            if VENDOR == "postgresql"
+            else f"DROP TRIGGER {name}"
         )
 
 
@@ -87,7 +93,9 @@ def test_conversion_that_changes_no_row_drops_nothing(
     if VENDOR == "postgresql":
         execute(freeze)
         books.add(ADD, CONVERT, REMOVE)
-    else:  # The trigger needs the new column, and SQLite would drop it along with the old table.
+    else:
+        # The trigger needs the new column, and SQLite would drop it along with the old
+        # table.
         books.add(ADD)
         books.add(m.RunSQL([freeze]), stage="pre_deploy")
         books.add(CONVERT, REMOVE)
@@ -134,7 +142,9 @@ def test_policy_that_is_created_during_the_rollout_prevents_the_drop(
 
 
 @pytest.mark.parametrize("is_rename", [False, True])
-def test_write_that_the_sync_triggers_have_missed_is_named(books: Books, is_rename: bool) -> None:
+def test_write_that_the_sync_triggers_have_missed_is_named(
+    books: Books, is_rename: bool
+) -> None:
     books.deploy("'a', '12'", "'b', '13'", code=char())
     rename = RenameField("Book", "code", "n", Stage.PRE_DEPLOY)
     books.add(*([rename] if is_rename else [ADD, CONVERT, REMOVE]))
@@ -157,12 +167,16 @@ def test_write_is_named_that_has_bypassed_existing_sync_triggers(books: Books) -
     books.deploy("'a', '12'", code=char(null=True))
     books.add(m.AddField("Book", "n", IntegerField(null=True)), CONVERT, REMOVE)
     migrate(PRE)
-    execute("ALTER TABLE shop_book DISABLE TRIGGER USER; UPDATE shop_book SET code = NULL")
+    execute(
+        "ALTER TABLE shop_book DISABLE TRIGGER USER; UPDATE shop_book SET code = NULL"
+    )
     with pytest.raises(CommandError, match="In row 1 of shop_book"):
         migrate()
 
 
-def test_rollback_verifies_the_old_field_before_it_drops_the_new_one(books: Books) -> None:
+def test_rollback_verifies_the_old_field_before_it_drops_the_new_one(
+    books: Books,
+) -> None:
     books.deploy("'a', '12'", code=char())
     start = timezone.now().isoformat()
     books.add(ADD, CONVERT, REMOVE)
@@ -177,7 +191,9 @@ def test_rollback_verifies_the_old_field_before_it_drops_the_new_one(books: Book
 
 
 @pytest.mark.parametrize("field", [IntegerField(default=0), IntegerField(null=True)])
-def test_conversion_to_a_field_of_the_old_release_needs_downtime(books: Books, field: Any) -> None:
+def test_conversion_to_a_field_of_the_old_release_needs_downtime(
+    books: Books, field: Any
+) -> None:
     books.deploy("'a', '12'", code=char())
     books.add(m.AddField("Book", "n", field))
     migrate(PRE)
@@ -189,7 +205,9 @@ def test_conversion_to_a_field_of_the_old_release_needs_downtime(books: Books, f
     books.assert_same_as_django()
 
 
-def test_reverting_the_new_field_of_a_pending_conversion_keeps_the_old_field(books: Books) -> None:
+def test_reverting_the_new_field_of_a_pending_conversion_keeps_the_old_field(
+    books: Books,
+) -> None:
     books.deploy("'a', '12'", code=char())
     books.add(ADD)
     migrate()
@@ -213,7 +231,9 @@ def test_conversion_in_three_migrations_is_reverted_with_its_data(
     assert column("code") == ["12"]
 
 
-def test_reverted_conversion_fills_the_old_field_although_the_new_one_stays(books: Books) -> None:
+def test_reverted_conversion_fills_the_old_field_although_the_new_one_stays(
+    books: Books,
+) -> None:
     books.deploy("'a', '12'", code=char())
     books.add(ADD)
     books.add(CONVERT, REMOVE)
@@ -225,10 +245,17 @@ def test_reverted_conversion_fills_the_old_field_although_the_new_one_stays(book
 @each_freeze
 @pytest.mark.parametrize(
     "options",
-    [{"value": 7}, {"value": F("id")}, {"from_row": seven}, {"value": 7, "where": Q(title="a")}],
+    [
+        {"value": 7},
+        {"value": F("id")},
+        {"from_row": seven},
+        {"value": 7, "where": Q(title="a")},
+    ],
     ids=["constant", "expression", "function", "where"],
 )
-def test_backfill_that_changes_no_row_fails(books: Books, freeze: str, options: Any) -> None:
+def test_backfill_that_changes_no_row_fails(
+    books: Books, freeze: str, options: Any
+) -> None:
     books.deploy("'a', NULL", n=IntegerField(null=True))
     execute(freeze)
     books.add(Backfill("Book", "n", **options), atomic=False)
@@ -237,7 +264,9 @@ def test_backfill_that_changes_no_row_fails(books: Books, freeze: str, options: 
     assert applied() == ["0001"]
 
 
-@pytest.mark.parametrize("options", [{"value": 7}, {"value": F("n") + 1}, {"from_row": seven}])
+@pytest.mark.parametrize(
+    "options", [{"value": 7}, {"value": F("n") + 1}, {"from_row": seven}]
+)
 def test_backfill_that_overwrites_no_row_fails(books: Books, options: Any) -> None:
     books.deploy("'a', 1", n=IntegerField())
     execute(FREEZING_TRIGGER.replace("RETURN NULL", "RETURN OLD"))
@@ -277,7 +306,10 @@ def test_backfill_fails_if_a_policy_may_hide_rows(books: Books, command: str) ->
     execute(HIDING_POLICY)
     books.add(Backfill("Book", "n", 7), atomic=False)
     migrate("--pre-deploy")
-    with books.as_owner(), pytest.raises(CommandError, match="Row-level security may hide rows"):
+    with (
+        books.as_owner(),
+        pytest.raises(CommandError, match="Row-level security may hide rows"),
+    ):
         call_command(command, verbosity=0)
     assert applied() == ["0001"]
 
@@ -302,9 +334,15 @@ def test_backfill_of_a_new_table_ignores_its_policy(books: Books) -> None:
     ],
     ids=["unique-field", "conversion", "rename"],
 )
-def test_backfill_leaves_automatic_timestamps_alone(books: Books, operations: list[Any]) -> None:
-    books.deploy("'a', '12', '2020-01-01'", code=char(), changed=DateTimeField(null=True))
-    execute("ALTER TABLE shop_book MODIFY changed datetime(6) NULL ON UPDATE CURRENT_TIMESTAMP(6)")
+def test_backfill_leaves_automatic_timestamps_alone(
+    books: Books, operations: list[Any]
+) -> None:
+    books.deploy(
+        "'a', '12', '2020-01-01'", code=char(), changed=DateTimeField(null=True)
+    )
+    execute(
+        "ALTER TABLE shop_book MODIFY changed datetime(6) NULL ON UPDATE CURRENT_TIMESTAMP(6)"
+    )
     books.add(*operations)
     migrate(PRE)
     migrate()
@@ -349,7 +387,9 @@ def test_conversion_to_null_in_a_required_field_drops_nothing(
     if first_step:
         migrate(*first_step)
     execute("INSERT INTO shop_book (title, code) VALUES ('old', 'XL')")
-    with pytest.raises(CommandError, match="In row 2 of shop_book, the conversion gives NULL"):
+    with pytest.raises(
+        CommandError, match="In row 2 of shop_book, the conversion gives NULL"
+    ):
         migrate()
     assert column("code") == ["S", "XL"]
 
@@ -374,7 +414,9 @@ def test_data_migration_prepares_the_rows_of_a_conversion(
     books.assert_same_as_django()
 
 
-def test_field_of_a_large_table_becomes_required_after_its_conversion(books: Books) -> None:
+def test_field_of_a_large_table_becomes_required_after_its_conversion(
+    books: Books,
+) -> None:
     books.deploy("'a', '12'", code=char())
     books.count_as_large()
     books.add(m.AddField("Book", "n", IntegerField(null=True)))
@@ -405,7 +447,9 @@ def test_large_value_is_renamed_and_converted(books: Books, field: Any) -> None:
     migrate(PRE)
     migrate()
     convert = ConvertFields("Book", {"blob_2": F("blob_1")}, {"blob_1": F("blob_2")})
-    books.add(m.AddField("Book", "blob_2", field), convert, m.RemoveField("Book", "blob_1"))
+    books.add(
+        m.AddField("Book", "blob_2", field), convert, m.RemoveField("Book", "blob_1")
+    )
     migrate(PRE)
     migrate()
     books.assert_same_as_django()

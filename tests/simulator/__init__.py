@@ -17,6 +17,6 @@ These modules play a history:
 - ``databases`` and ``extras``: the catalog, and objects that Django doesn't know.
 - ``results``: faults, and other ends of a history.
 
-``shrink`` reduces a history that has a fault, and ``cli`` is the command line. ``test_simulator``
-plays fixed histories in CI.
+``shrink`` reduces a history that has a fault, and ``cli`` is the command line.
+``test_simulator`` plays fixed histories in CI.
 """

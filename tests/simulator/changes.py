@@ -1,8 +1,9 @@
 """What a pull request does to the project.
 
-Each change is a frozen dataclass with plain values, so that it has a JSON form. ``apply()`` alters
-a design, or raises ``Impossible`` and alters nothing. Shrinking relies on that: after it has
-removed the change that adds a field, the other changes of that field are skipped.
+Each change is a frozen dataclass with plain values, so that it has a JSON form.
+``apply()`` alters a design, or raises ``Impossible`` and alters nothing. Shrinking
+relies on that: after it has removed the change that adds a field, the other changes of
+that field are skipped.
 """
 
 from dataclasses import dataclass
@@ -28,7 +29,8 @@ from tests.simulator.design import (
     get_family,
 )
 
-# What a hand-written conversion adds to each value. A value that was merely copied is noticed.
+# What a hand-written conversion adds to each value. A value that was merely copied is
+# noticed.
 CONVERSION_OFFSET = 5
 
 
@@ -127,7 +129,9 @@ class CreateModel(Change):
         require(self.model not in design.removed)
         if self.model in PARENTS:
             require(PARENTS[self.model] in design.models)
-        design.models[self.model] = Model(design.new_identity(), self.model, self.has_big_key)
+        design.models[self.model] = Model(
+            design.new_identity(), self.model, self.has_big_key
+        )
 
 
 @dataclass(frozen=True)
@@ -329,8 +333,11 @@ class Resize(FieldChange):
         model = self.get_model(design)
         require(self.kind in get_family(field.kind) and self.kind is not field.kind)
         require(not model.is_generating(self.name))  # PostgreSQL refuses that.
-        if self.kind is Kind.TEXT:  # MySQL has neither indexes nor constant defaults for it.
-            require(not field.unique and not field.db_index and field.db_default is None)
+        # MySQL has neither indexes nor constant defaults for it.
+        if self.kind is Kind.TEXT:
+            require(
+                not field.unique and not field.db_index and field.db_default is None
+            )
             require(not model.get_rules(self.name))
         field.kind = self.kind
 
@@ -350,7 +357,9 @@ class ToggleRule(FieldChange):
         if rule in model.rules:
             model.rules.remove(rule)
             return
-        fields = [FieldChange(self.model, name).get_field(design) for name in rule.field_names]
+        fields = [
+            FieldChange(self.model, name).get_field(design) for name in rule.field_names
+        ]
         require(all(field.kind in INDEXABLE for field in fields))
         if self.kind is RuleKind.CHECK or self.kind in CONDITIONAL_RULES:
             require(fields[-1].kind in INTEGERS)
@@ -374,7 +383,9 @@ class RenameKeepingColumn(FieldChange):
         require(field.is_written and not model.is_generating(self.name))
         require(model.is_name_free(self.new_name))
         if field.db_column is None:
-            field.db_column = f"{self.name}_id" if field.kind is Kind.FOREIGN_KEY else self.name
+            field.db_column = (
+                f"{self.name}_id" if field.kind is Kind.FOREIGN_KEY else self.name
+            )
         rename_field(model, self.name, self.new_name)
 
 
@@ -415,9 +426,15 @@ class RenameColumn(HandWritten):
         model = self.get_model(design)
         require(field.is_written and field.db_column is None)
         require(model.is_name_free(self.new_name))
-        # Django's RenameField leaves the old name in expressions, indexes and constraints.
+        # Django's RenameField leaves the old name in expressions, indexes and
+        # constraints.
         require(not model.is_generating(self.name))
-        require(all(rule.kind is RuleKind.UNIQUE_TOGETHER for rule in model.get_rules(self.name)))
+        require(
+            all(
+                rule.kind is RuleKind.UNIQUE_TOGETHER
+                for rule in model.get_rules(self.name)
+            )
+        )
         rename_field(model, self.name, self.new_name)
 
 

@@ -52,11 +52,17 @@ def parse_pipelines(text: str) -> list[Pipeline]:
 
 def make_parser() -> argparse.ArgumentParser:
     """Return the parser of the command line."""
-    parser = argparse.ArgumentParser(prog="python -m tests.simulator", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.simulator", description=__doc__
+    )
     source = parser.add_mutually_exclusive_group(required=True)
-    source.add_argument("--seeds", type=parse_seeds, help='play these seeds, such as "3,10:20"')
+    source.add_argument(
+        "--seeds", type=parse_seeds, help='play these seeds, such as "3,10:20"'
+    )
     source.add_argument("--minutes", type=float, help="play new seeds for this long")
-    source.add_argument("--replay", type=Path, help="play a file with one JSON history a line")
+    source.add_argument(
+        "--replay", type=Path, help="play a file with one JSON history a line"
+    )
     parser.add_argument(
         "--pipelines",
         type=parse_pipelines,
@@ -64,17 +70,26 @@ def make_parser() -> argparse.ArgumentParser:
         help=f"generate only these pipelines, of {','.join(Pipeline)}",
     )
     parser.add_argument(
-        "--skip-pipelines", type=parse_pipelines, default=[], help="don't generate these pipelines"
+        "--skip-pipelines",
+        type=parse_pipelines,
+        default=[],
+        help="don't generate these pipelines",
     )
     parser.add_argument(
-        "--partitions", action="store_true", help="partition the tables (only on PostgreSQL)"
+        "--partitions",
+        action="store_true",
+        help="partition the tables (only on PostgreSQL)",
     )
-    parser.add_argument("--drop-delay", action="store_true", help="set MIGRATION_DROP_DELAY")
+    parser.add_argument(
+        "--drop-delay", action="store_true", help="set MIGRATION_DROP_DELAY"
+    )
     parser.add_argument(
         "--shrink", action="store_true", help="reduce each fault, and print it as JSON"
     )
     parser.add_argument(
-        "--verbose", action="store_true", help="show the output of commands, and keep the files"
+        "--verbose",
+        action="store_true",
+        help="show the output of commands, and keep the files",
     )
     return parser
 
@@ -112,7 +127,8 @@ class Simulator:
         for database in (self.database, self.plain_database):
             database.create()
             stack.callback(database.drop)
-        # In Django 5.2, fields ask the default connection for the features of the server.
+        # In Django 5.2, fields ask the default connection for the features of the
+        # server.
         self.plain_database.connect(DEFAULT_DB_ALIAS)
 
     def play(self, history: History) -> Result:
@@ -120,15 +136,22 @@ class Simulator:
         if self.keeps_files:
             folder = mkdtemp(prefix="history-")
             say(f"The files are in {folder}")
-            return Simulation(history, Path(folder), self.database, self.plain_database).run()
+            return Simulation(
+                history, Path(folder), self.database, self.plain_database
+            ).run()
         with TemporaryDirectory(prefix="history-") as folder:
-            return Simulation(history, Path(folder), self.database, self.plain_database).run()
+            return Simulation(
+                history, Path(folder), self.database, self.plain_database
+            ).run()
 
     def print_shrunk(self, history: History, result: Result) -> None:
         """Shrink a history and print it as JSON."""
         shrinker = Shrinker(history, result, self.play)
         shrinker.shrink()
-        header = {"description": shrinker.result.message, "database": self.database.vendor}
+        header = {
+            "description": shrinker.result.message,
+            "database": self.database.vendor,
+        }
         say(json.dumps(header | dump_history(shrinker.history)))
 
 
@@ -142,8 +165,12 @@ def summarize(results: list[Result]) -> str:
     rollouts = sum(result.rollouts for result in results)
     refusals = sum(result.refusals for result in results)
     outcomes = Counter(result.outcome for result in results)
-    counts = ", ".join(f"{count} {outcome}" for outcome, count in outcomes.most_common())
-    return f"{len(results)} histories, {rollouts} rollouts, {refusals} refused: {counts}"
+    counts = ", ".join(
+        f"{count} {outcome}" for outcome, count in outcomes.most_common()
+    )
+    return (
+        f"{len(results)} histories, {rollouts} rollouts, {refusals} refused: {counts}"
+    )
 
 
 def set_up_django() -> None:
@@ -172,8 +199,12 @@ def main() -> int:
             result = simulator.play(history)
             results.append(result)
             if result.outcome is not Outcome.OK:
-                pipelines = [rollout.pipeline for rollout in history.rollouts[: result.rollouts]]
-                say(f"{name} [{', '.join(pipelines)}] {result.outcome.name}: {result.message}")
+                pipelines = [
+                    rollout.pipeline for rollout in history.rollouts[: result.rollouts]
+                ]
+                say(
+                    f"{name} [{', '.join(pipelines)}] {result.outcome.name}: {result.message}"
+                )
             if result.outcome.is_fault and options.shrink:
                 simulator.print_shrunk(history, result)
     say(summarize(results))

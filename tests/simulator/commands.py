@@ -25,7 +25,13 @@ from unittest import mock
 
 import sqlparse
 from django.core.management import CommandError, call_command
-from django.db import DEFAULT_DB_ALIAS, DatabaseError, DataError, IntegrityError, connections
+from django.db import (
+    DEFAULT_DB_ALIAS,
+    DatabaseError,
+    DataError,
+    IntegrityError,
+    connections,
+)
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.questioner import MigrationQuestioner
 from django.test import override_settings
@@ -148,12 +154,15 @@ def _execute(command: Command) -> Report:
             _set_up_project(command)
             name, *arguments = command.arguments
             is_check = "--check" in arguments
-            if name == "migrate" and not (command.is_plain or command.kill_at or is_check):
+            if name == "migrate" and not (
+                command.is_plain or command.kill_at or is_check
+            ):
                 migrate_as_planned(*arguments)
             else:
                 call_command(name, *arguments)
             if command.arguments[0] == "squashmigrations":
-                # Django may write a migration with circular dependencies or invalid operations.
+                # Django may write a migration with circular dependencies or invalid
+                # operations.
                 importlib.invalidate_caches()
                 MigrationLoader(None).project_state().apps.get_models()
     except (Exception, SystemExit) as error:  # noqa: BLE001 - the report has the error.
@@ -219,7 +228,9 @@ def _make_killer(kill_at: int) -> Callable[..., Any]:
     """Return an execute wrapper that kills the process before a writing statement."""
     numbers = itertools.count(1)
 
-    def execute_or_die(execute: Callable[..., Any], sql: object, *arguments: object) -> Any:
+    def execute_or_die(
+        execute: Callable[..., Any], sql: object, *arguments: object
+    ) -> Any:
         if WRITING_STATEMENT.match(str(sql)) and next(numbers) == kill_at:
             os.kill(os.getpid(), signal.SIGKILL)
         return execute(sql, *arguments)

@@ -14,8 +14,9 @@ from django.db.utils import load_backend
 # One line for each column, index, constraint, trigger and function.
 Schema = Counter[str]
 
-# Each query returns the name of a table, and a description of one of its parts. Indexes and
-# constraints are described without their names, which depend on the earlier names of columns.
+# Each query returns the name of a table, and a description of one of its parts. Indexes
+# and constraints are described without their names, which depend on the earlier names
+# of columns.
 SCHEMA_QUERIES = {
     "sqlite": [
         """
@@ -57,7 +58,8 @@ SCHEMA_QUERIES = {
             substring(conname FROM '^syzygy.*')
         FROM pg_constraint WHERE connamespace = 'public'::regnamespace AND conparentid = 0
         """,
-        # Plain Django's tables have no partitions, and a partition has nothing of its own.
+        # Plain Django's tables have no partitions, and a partition has nothing of its
+        # own.
         """
         SELECT relname, 'is left over' FROM pg_class
         WHERE relnamespace = to_regnamespace('partitions') AND relkind = 'i' AND NOT relispartition
@@ -75,7 +77,8 @@ SCHEMA_QUERIES = {
         "SELECT '', 'function', proname FROM pg_proc WHERE pronamespace = 'public'::regnamespace",
     ],
     "mysql": [
-        # Django leaves the defaults of text and JSON columns behind, depending on the way there.
+        # Django leaves the defaults of text and JSON columns behind, depending on the
+        # way there.
         """
         SELECT table_name, 'column', column_name, column_type, 'null', is_nullable, 'default',
             CASE WHEN data_type IN ('longtext', 'json') AND column_default NOT LIKE '%coalesce%'
@@ -111,8 +114,8 @@ TABLE_SIZE = """
     SELECT pg_relation_size('{table}') + coalesce(sum(pg_relation_size(relid)), 0)
     FROM pg_partition_tree('{table}')
 """
-# Syzygy uses online DDL and shadow columns for tables of more than a megabyte. Row versions that
-# are rolled back take up that space, and no query has to read them.
+# Syzygy uses online DDL and shadow columns for tables of more than a megabyte. Row
+# versions that are rolled back take up that space, and no query has to read them.
 ENLARGE_TABLE = """
     ALTER TABLE {table} ADD padding text, ALTER padding SET STORAGE PLAIN;
     DO $$ BEGIN
@@ -143,7 +146,10 @@ class Database:
     def __init__(self, name: str, folder: Path) -> None:
         """``folder`` is where SQLite keeps the file."""
         self.name = name
-        self.settings: dict[str, Any] = {**connections.settings[DEFAULT_DB_ALIAS], "NAME": name}
+        self.settings: dict[str, Any] = {
+            **connections.settings[DEFAULT_DB_ALIAS],
+            "NAME": name,
+        }
         self.vendor = connections[DEFAULT_DB_ALIAS].vendor
         if self.vendor == "sqlite":
             self.settings["NAME"] = str(folder / f"{name}.sqlite3")
@@ -182,7 +188,10 @@ class Database:
             self.create()
 
     def _execute_on_server(self, sql: str) -> None:
-        with closing(self.connection.copy()) as connection, connection._nodb_cursor() as cursor:
+        with (
+            closing(self.connection.copy()) as connection,
+            connection._nodb_cursor() as cursor,
+        ):
             cursor.execute(sql)
 
     def execute(self, sql: str) -> None:
@@ -198,16 +207,24 @@ class Database:
 
     def get_tables(self) -> list[str]:
         """Return the names of the project's tables."""
-        return list(filter(is_project_table, self.connection.introspection.table_names()))
+        return list(
+            filter(is_project_table, self.connection.introspection.table_names())
+        )
 
     def read_schema(self) -> Schema:
         """Return the schema of the project's tables."""
-        parts = [row for sql in SCHEMA_QUERIES[self.vendor] for row in self.query_rows(sql)]
+        parts = [
+            row for sql in SCHEMA_QUERIES[self.vendor] for row in self.query_rows(sql)
+        ]
         if self.vendor == "sqlite":  # Its catalog has check constraints only as text.
-            tables = self.query_rows("SELECT name, sql FROM sqlite_master WHERE type = 'table'")
+            tables = self.query_rows(
+                "SELECT name, sql FROM sqlite_master WHERE type = 'table'"
+            )
             for table, sql in tables:
                 parts += [(table, check) for check in re.findall(r"CHECK \(.*?\)", sql)]
-        return Counter(" ".join(map(str, part)) for part in parts if is_project_table(part[0]))
+        return Counter(
+            " ".join(map(str, part)) for part in parts if is_project_table(part[0])
+        )
 
     def take_snapshot(self) -> Snapshot:
         """Return the schema and all rows of the project's tables."""
@@ -227,7 +244,9 @@ class Database:
             [(size,)] = self.query_rows(size_query)
             if size > 1_100_000:
                 continue
-            find_leaves = f"SELECT relid::text FROM pg_partition_tree('{table}') WHERE isleaf"
+            find_leaves = (
+                f"SELECT relid::text FROM pg_partition_tree('{table}') WHERE isleaf"
+            )
             for (leaf,) in self.query_rows(find_leaves) or [(table,)]:
                 self.execute(f"ALTER TABLE {leaf} SET (autovacuum_enabled = false)")
             with transaction.atomic(self.connection.alias):

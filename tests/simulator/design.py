@@ -3,9 +3,15 @@
 from dataclasses import dataclass, field
 from enum import StrEnum, auto
 
-# The app of each model. A model refers only to those before it, so the order is also the one in
-# which rows are inserted. The two apps depend on each other.
-APP_LABELS = {"Brand": "shop", "Product": "shop", "Lead": "crm", "Offer": "shop", "Book": "shop"}
+# The app of each model. A model refers only to those before it, so the order is also
+# the one in which rows are inserted. The two apps depend on each other.
+APP_LABELS = {
+    "Brand": "shop",
+    "Product": "shop",
+    "Lead": "crm",
+    "Offer": "shop",
+    "Book": "shop",
+}
 MODEL_NAMES = list(APP_LABELS)
 APPS = ["shop", "crm"]
 # Multi-table inheritance: the parent of each model that has one.
@@ -48,7 +54,15 @@ TEXTS = [*CHARS, Kind.TEXT]
 SIGNED_INTEGERS = [Kind.SMALL_INTEGER, Kind.INTEGER, Kind.BIG_INTEGER]
 INTEGERS = [*SIGNED_INTEGERS, Kind.POSITIVE_INTEGER]
 DECIMALS = [Kind.DECIMAL_8_2, Kind.DECIMAL_9_3, Kind.DECIMAL_11_1]
-SCALARS = [*TEXTS, *INTEGERS, *DECIMALS, Kind.BOOLEAN, Kind.DATETIME, Kind.UUID, Kind.JSON]
+SCALARS = [
+    *TEXTS,
+    *INTEGERS,
+    *DECIMALS,
+    Kind.BOOLEAN,
+    Kind.DATETIME,
+    Kind.UUID,
+    Kind.JSON,
+]
 RELATIONS = [Kind.FOREIGN_KEY, Kind.MANY_TO_MANY]
 # What all databases support.
 INDEXABLE = [*CHARS, *INTEGERS, *DECIMALS, Kind.DATETIME, Kind.UUID, Kind.FOREIGN_KEY]
@@ -113,7 +127,10 @@ class Field:
     @property
     def is_written(self) -> bool:
         """Whether releases assign values to the field."""
-        return not self.is_spare and self.kind not in {Kind.GENERATED, Kind.MANY_TO_MANY}
+        return not self.is_spare and self.kind not in {
+            Kind.GENERATED,
+            Kind.MANY_TO_MANY,
+        }
 
 
 @dataclass
@@ -140,7 +157,9 @@ class Model:
         """Return whether a field accepts negative integers."""
         if self.fields[field_name].kind not in SIGNED_INTEGERS:
             return False
-        return all(rule.kind is not RuleKind.CHECK for rule in self.get_rules(field_name))
+        return all(
+            rule.kind is not RuleKind.CHECK for rule in self.get_rules(field_name)
+        )
 
     def is_generating(self, field_name: str) -> bool:
         """Return whether a generated field depends on a field."""
@@ -160,8 +179,8 @@ class Design:
 
     models: dict[str, Model] = field(default_factory=dict)
     last_identity: int = 0
-    # The models and fields that the current pull request has removed. It can't add them again, as
-    # makemigrations would see no removal.
+    # The models and fields that the current pull request has removed. It can't add them
+    # again, as makemigrations would see no removal.
     removed: set[str] = field(default_factory=set)
 
     def new_identity(self) -> int:

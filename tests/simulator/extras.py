@@ -1,7 +1,7 @@
 """Objects on PostgreSQL's tables that Django doesn't know.
 
-Three of them silently keep an UPDATE from changing rows. They exist only while ``migrate`` runs, so
-that the live releases are unaffected.
+Three of them silently keep an UPDATE from changing rows. They exist only while
+``migrate`` runs, so that the live releases are unaffected.
 """
 
 from collections.abc import Iterator
@@ -12,7 +12,8 @@ from tests.simulator.databases import Database
 from tests.simulator.history import Extra
 from tests.simulator.results import Outcome, Stop
 
-# Row-level security doesn't apply to superusers. This predefined role has no special privileges.
+# Row-level security doesn't apply to superusers. This predefined role has no special
+# privileges.
 OWNER_ROLE = "pg_database_owner"
 
 
@@ -72,5 +73,8 @@ def installed(extra: Extra, database: Database, tables: list[str]) -> Iterator[N
         if is_dropped and extra is not Extra.VIEW:
             continue
         if not database.query_rows(definition.find.format(table=table)):
-            raise Stop(Outcome.SCHEMA, f"migrate has dropped or disabled the {extra} of {table}")
+            raise Stop(
+                Outcome.SCHEMA,
+                f"migrate has dropped or disabled the {extra} of {table}",
+            )
         database.execute(definition.drop.format(table=table))

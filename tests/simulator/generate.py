@@ -6,7 +6,13 @@ from random import Random
 from typing import Any, TypeVar
 
 from tests.simulator import changes
-from tests.simulator.changes import Change, DeclaredStage, FieldChange, Impossible, Initial
+from tests.simulator.changes import (
+    Change,
+    DeclaredStage,
+    FieldChange,
+    Impossible,
+    Initial,
+)
 from tests.simulator.design import (
     DECIMALS,
     INTEGERS,
@@ -54,7 +60,8 @@ class Theme:
     """What the pull requests of a history are mostly about."""
 
     weights: Mapping[type[Change], float]
-    # The types of new fields, and the numbers of pull requests in a rollout, to choose from.
+    # The types of new fields, and the numbers of pull requests in a rollout, to choose
+    # from.
     kinds: list[Kind]
     pull_request_counts: list[int]
     # The probability that a change is about the same field as the change before it.
@@ -105,7 +112,8 @@ SCHEMA = Theme(
     pull_request_counts=[1, 1, 2, 2, 3],
     focus=0.4,
 )
-# Long sequences of changes to one field, whose order decides what the rows hold in the end.
+# Long sequences of changes to one field, whose order decides what the rows hold in the
+# end.
 DATA = Theme(
     weights={
         changes.AddField: 4,
@@ -130,8 +138,8 @@ DATA = Theme(
     pull_request_counts=[2, 3, 4],
     focus=0.75,
 )
-# Changes for which Syzygy copies values. Only these histories have extras. They have no RunPython,
-# which an extra defeats in plain Django, too.
+# Changes for which Syzygy copies values. Only these histories have extras. They have no
+# RunPython, which an extra defeats in plain Django, too.
 COPIES = Theme(
     weights={
         changes.AddField: 1,
@@ -145,7 +153,13 @@ COPIES = Theme(
         changes.ConvertByHand: 4,
         changes.FillWithBackfill: 2,
     },
-    kinds=[Kind.INTEGER, Kind.INTEGER, Kind.SMALL_INTEGER, Kind.CHAR_10, Kind.DECIMAL_8_2],
+    kinds=[
+        Kind.INTEGER,
+        Kind.INTEGER,
+        Kind.SMALL_INTEGER,
+        Kind.CHAR_10,
+        Kind.DECIMAL_8_2,
+    ],
     pull_request_counts=[1, 1, 2],
     focus=0.2,
 )
@@ -165,10 +179,16 @@ def generate_history(
     first_release = team.invent_first_release()
     releases = [team.invent_release() for _ in range(ROLLOUTS)]
     weights = {
-        pipeline: PIPELINE_WEIGHTS[pipeline] for pipeline in Pipeline if pipeline in pipelines
+        pipeline: PIPELINE_WEIGHTS[pipeline]
+        for pipeline in Pipeline
+        if pipeline in pipelines
     }
-    rollouts = [_plan_rollout(random, weights, pull_requests) for pull_requests in releases]
-    rollouts = [replace(rollout, runs_backfill=random.random() < 0.3) for rollout in rollouts]
+    rollouts = [
+        _plan_rollout(random, weights, pull_requests) for pull_requests in releases
+    ]
+    rollouts = [
+        replace(rollout, runs_backfill=random.random() < 0.3) for rollout in rollouts
+    ]
     return History(first_release, rollouts, has_large_tables, extra, has_partitions)
 
 
@@ -177,7 +197,9 @@ def _plan_rollout(
 ) -> Rollout:
     pipeline = _choose_weighted(random, weights)
     if pipeline is Pipeline.KILLED:
-        return Rollout(pipeline, pull_requests, random.randint(1, 8), random.randint(1, 6))
+        return Rollout(
+            pipeline, pull_requests, random.randint(1, 8), random.randint(1, 6)
+        )
     return Rollout(pipeline, pull_requests)
 
 
@@ -189,7 +211,9 @@ def _fits_partitions(change: Change) -> bool:
     """Return whether PostgreSQL accepts a change of a table that is partitioned by its key."""
     if isinstance(change, changes.ToggleRule):
         return change.kind not in UNIQUE_RULES
-    return not isinstance(change, changes.AddToken | changes.ToggleUnique | changes.WidenKey)
+    return not isinstance(
+        change, changes.AddToken | changes.ToggleUnique | changes.WidenKey
+    )
 
 
 class Team:
@@ -225,7 +249,10 @@ class Team:
             pull_request = self._invent_pull_request()
             pull_requests.append(pull_request)
             # Other spare fields are left for a conversion in a later rollout.
-            if isinstance(pull_request[0], changes.AddSpareField) and self.random.random() < 0.7:
+            if (
+                isinstance(pull_request[0], changes.AddSpareField)
+                and self.random.random() < 0.7
+            ):
                 pull_requests += self._invent_conversion(pull_request[0])
         return pull_requests
 
@@ -258,7 +285,8 @@ class Team:
         while True:
             change_class = _choose_weighted(self.random, weights)
             is_focused = self.random.random() < self.theme.focus
-            if change_class in ADDITIONS:  # The recent name is only free after a removal.
+            # The recent name is only free after a removal.
+            if change_class in ADDITIONS:
                 is_focused = self.random.random() < 0.1
             for _ in range(ATTEMPTS):
                 subject = self.recent if is_focused else self._choose_field()
@@ -294,7 +322,9 @@ class Team:
             arguments["name"] = subject.name
         return change_class(subject.model, **arguments)
 
-    def _draw_arguments(self, change_class: type[Change], model_name: str) -> dict[str, Any]:
+    def _draw_arguments(
+        self, change_class: type[Change], model_name: str
+    ) -> dict[str, Any]:
         choose = self.random.choice
         other_name = choose(get_field_names(model_name))
         initial = choose([Initial.NULL, Initial.NULL, Initial.DEFAULT, *Initial])
@@ -312,7 +342,10 @@ class Team:
             changes.SetDefault: {"value": default},
             changes.SetDatabaseDefault: {"value": default},
             changes.Resize: {"kind": choose([*TEXTS, *INTEGERS, *DECIMALS])},
-            changes.ToggleRule: {"kind": choose(list(RuleKind)), "other_name": other_name},
+            changes.ToggleRule: {
+                "kind": choose(list(RuleKind)),
+                "other_name": other_name,
+            },
             changes.RenameKeepingColumn: {"new_name": other_name},
             changes.RenameColumn: {"new_name": other_name},
             changes.ConvertByHand: {"target": other_name},

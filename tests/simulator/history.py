@@ -14,17 +14,22 @@ class Pipeline(StrEnum):
 
     # migrate --pre-deploy, the rollout, migrate.
     NORMAL = "normal"
-    # Each command runs twice, and a pod of the old release runs migrate when it restarts.
+    # Each command runs twice, and a pod of the old release runs migrate when it
+    # restarts.
     REPEATED = "repeated"
-    # migrate isn't run after the rollout. A later deployment applies the postponed migrations.
+    # migrate isn't run after the rollout. A later deployment applies the postponed
+    # migrations.
     FORGOTTEN = "forgotten"
-    # The rollout fails, and the old release goes on. The next release has the same migrations.
+    # The rollout fails, and the old release goes on. The next release has the same
+    # migrations.
     ABANDONED = "abandoned"
     # The old release stops, migrate applies everything, and the new release starts.
     DOWNTIME = "downtime"
-    # As before, but the schema is changed by hand, and migrate --fake records the migrations.
+    # As before, but the schema is changed by hand, and migrate --fake records the
+    # migrations.
     FAKED = "faked"
-    # Each command is first killed at one of its statements, while a release goes on serving.
+    # Each command is first killed at one of its statements, while a release goes on
+    # serving.
     KILLED = "killed"
     # A whole deployment, and both stages of migrate APP NAME.
     ROLLBACK = "rollback"
@@ -50,10 +55,12 @@ class Rollout:
 
     pipeline: Pipeline
     pull_requests: list[PullRequest]
-    # For Pipeline.KILLED: the number of the writing statement before which each stage is killed.
+    # For Pipeline.KILLED: the number of the writing statement before which each stage
+    # is killed.
     kill_pre_deploy_at: int = 0
     kill_post_deploy_at: int = 0
-    # Whether backfill runs before the deployment, while both releases serve, and afterwards.
+    # Whether backfill runs before the deployment, while both releases serve, and
+    # afterwards.
     runs_backfill: bool = False
 
 
@@ -115,7 +122,9 @@ def load_history(data: dict[str, Any]) -> History:
 def _load_rollout(data: dict[str, Any]) -> Rollout:
     return Rollout(
         pipeline=Pipeline(data["pipeline"]),
-        pull_requests=[list(map(_load_change, changes)) for changes in data["pull_requests"]],
+        pull_requests=[
+            list(map(_load_change, changes)) for changes in data["pull_requests"]
+        ],
         kill_pre_deploy_at=data.get("kill_pre_deploy_at", 0),
         kill_post_deploy_at=data.get("kill_post_deploy_at", 0),
         runs_backfill=data.get("runs_backfill", False),

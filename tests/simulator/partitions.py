@@ -4,7 +4,8 @@ from django.db.backends.utils import CursorWrapper
 
 from tests.simulator.databases import Database
 
-# The statements that create the indexes and constraints of a table, and the foreign keys to it.
+# The statements that create the indexes and constraints of a table, and the foreign
+# keys to it.
 FIND_DEFINITIONS = """
     SELECT format('ALTER TABLE %%s ADD CONSTRAINT %%I %%s',
         conrelid::regclass, conname, pg_get_constraintdef(oid)), contype = 'f'
@@ -15,9 +16,7 @@ FIND_DEFINITIONS = """
     WHERE indrelid = %(table)s::regclass AND NOT indisprimary
     ORDER BY 2
 """
-FIND_JOIN_TABLES = (
-    "SELECT indrelid::regclass::text FROM pg_index WHERE indisunique AND NOT indisprimary"
-)
+FIND_JOIN_TABLES = "SELECT indrelid::regclass::text FROM pg_index WHERE indisunique AND NOT indisprimary"
 
 
 def get_partition_sql(cursor: CursorWrapper, table: str, count: int) -> list[str]:
@@ -32,7 +31,8 @@ def get_partition_sql(cursor: CursorWrapper, table: str, count: int) -> list[str
     ]
     return [
         "CREATE SCHEMA IF NOT EXISTS partitions",
-        f"ALTER TABLE {table} SET SCHEMA partitions",  # That frees the names of its objects.
+        # That frees the names of its objects.
+        f"ALTER TABLE {table} SET SCHEMA partitions",
         f"CREATE TABLE {table} (LIKE partitions.{table} INCLUDING ALL "
         f"EXCLUDING INDEXES EXCLUDING CONSTRAINTS) PARTITION BY HASH ({key})",
         f"DROP TABLE partitions.{table} CASCADE",

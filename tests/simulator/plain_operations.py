@@ -1,7 +1,7 @@
 """What Syzygy's operations mean, written with Django alone.
 
-Plain Django finds these classes under the names of Syzygy's. Otherwise a fault in one of Syzygy's
-operations would show in both databases, and the comparison would miss it.
+Plain Django finds these classes under the names of Syzygy's. Otherwise a fault in one
+of Syzygy's operations would show in both databases, and the comparison would miss it.
 """
 
 from typing import Any
@@ -12,13 +12,17 @@ from django.db import migrations
 class Backfill(migrations.RunPython):
     """Replace the NULLs of a field by a value."""
 
-    def __init__(self, model_name: str, name: str, value: Any, stage: object = None) -> None:
+    def __init__(
+        self, model_name: str, name: str, value: Any, stage: object = None
+    ) -> None:
         super().__init__(self.noop)
         self.model_name = model_name
         self.name = name
         self.value = value
 
-    def database_forwards(self, app_label: str, schema_editor: Any, *states: Any) -> None:
+    def database_forwards(
+        self, app_label: str, schema_editor: Any, *states: Any
+    ) -> None:
         model = states[0].apps.get_model(app_label, self.model_name)
         model.objects.filter(**{self.name: None}).update(**{self.name: self.value})
 
@@ -26,12 +30,16 @@ class Backfill(migrations.RunPython):
 class ConvertFields(migrations.RunPython):
     """Compute the new fields in all rows."""
 
-    def __init__(self, model_name: str, forwards: dict[str, Any], backwards: object) -> None:
+    def __init__(
+        self, model_name: str, forwards: dict[str, Any], backwards: object
+    ) -> None:
         super().__init__(self.noop)
         self.model_name = model_name
         self.forwards = forwards
 
-    def database_forwards(self, app_label: str, schema_editor: Any, *states: Any) -> None:
+    def database_forwards(
+        self, app_label: str, schema_editor: Any, *states: Any
+    ) -> None:
         model = states[0].apps.get_model(app_label, self.model_name)
         model.objects.update(**self.forwards)
         if schema_editor.connection.vendor == "postgresql":
@@ -42,5 +50,7 @@ class ConvertFields(migrations.RunPython):
 class RenameField(migrations.RenameField):
     """Django's operation, which ignores the stage."""
 
-    def __init__(self, model_name: str, old_name: str, new_name: str, stage: object) -> None:
+    def __init__(
+        self, model_name: str, old_name: str, new_name: str, stage: object
+    ) -> None:
         super().__init__(model_name, old_name, new_name)

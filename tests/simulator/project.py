@@ -43,7 +43,10 @@ class Project:
 
     def get_migration_files(self) -> set[Path]:
         """Return the migration files of all apps, relative to the folder."""
-        return {path.relative_to(self.folder) for path in self.folder.glob("*/migrations/0*.py")}
+        return {
+            path.relative_to(self.folder)
+            for path in self.folder.glob("*/migrations/0*.py")
+        }
 
     def get_migration_names(self, app_label: str) -> list[str]:
         """Return the migrations of an app in order, without the squashed ones."""
@@ -100,7 +103,10 @@ class Project:
         if report.status is Status.SUCCEEDED:
             return report.status
         if self.get_migration_files() != files:
-            raise Stop(Outcome.COMMAND, f"makemigrations fails, but leaves files: {report.error}")
+            raise Stop(
+                Outcome.COMMAND,
+                f"makemigrations fails, but leaves files: {report.error}",
+            )
         if report.status is Status.DECLINED:
             return report.status
         plain_report = run_command(replace(command, is_plain=True))

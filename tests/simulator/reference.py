@@ -1,7 +1,8 @@
 """A second database, which plain Django migrates with the same files.
 
-Both databases get the same *resting rows* before a rollout. No release touches these rows again, so
-only migrations change them, and in the end they have to be equal in both databases.
+Both databases get the same *resting rows* before a rollout. No release touches these
+rows again, so only migrations change them, and in the end they have to be equal in both
+databases.
 """
 
 import logging
@@ -28,7 +29,9 @@ class Reference:
         self.database = database
         self.resting_keys: list[int] = []
 
-    def add_resting_rows(self, release: Release, full_key: int, sparse_key: int) -> None:
+    def add_resting_rows(
+        self, release: Release, full_key: int, sparse_key: int
+    ) -> None:
         """Insert a row with values, and a row with NULLs, in each table of both databases."""
         with closing(Release(release.design, self.database)) as plain_release:
             for writer in (release, plain_release):
@@ -44,8 +47,9 @@ class Reference:
     def migrate(self, project: Project) -> list[int]:
         """Apply all migrations of a release. Raises ``Stop`` if plain Django can't.
 
-        If that is only because of the rows, begin again without rows. Then return the keys of the
-        resting rows, which the live release has to correct in the other database.
+        If that is only because of the rows, begin again without rows. Then return the
+        keys of the resting rows, which the live release has to correct in the other
+        database.
         """
         rejected_keys = []
         report = self._run_migrate(project)
@@ -58,7 +62,9 @@ class Reference:
         return rejected_keys
 
     def _run_migrate(self, project: Project) -> Report:
-        report = run_command(Command(project.folder, self.database, ["migrate"], is_plain=True))
+        report = run_command(
+            Command(project.folder, self.database, ["migrate"], is_plain=True)
+        )
         logger.info("Plain Django: %s %s", report.status.name, report.error)
         return report
 
@@ -73,7 +79,9 @@ class Reference:
             value = actual.get(cell, "missing")
             plain_value = expected.get(cell, "missing")
             if value != plain_value:
-                difference = f"{_describe(release.design, cell)} is {value}, not {plain_value}"
+                difference = (
+                    f"{_describe(release.design, cell)} is {value}, not {plain_value}"
+                )
                 message = f"after {step}, a row differs from that of plain Django: {difference}"
                 raise Stop(Outcome.ROWS, message)
 
@@ -89,13 +97,19 @@ class Reference:
 def compare_schemas(actual: Schema, expected: Schema, step: str) -> None:
     """Raise ``Stop`` unless a schema is the one that plain Django has created."""
     if actual != expected:
-        difference = f"it has {sorted(actual - expected)}, and lacks {sorted(expected - actual)}"
-        message = f"after {step}, the schema differs from that of plain Django: {difference}"
+        difference = (
+            f"it has {sorted(actual - expected)}, and lacks {sorted(expected - actual)}"
+        )
+        message = (
+            f"after {step}, the schema differs from that of plain Django: {difference}"
+        )
         raise Stop(Outcome.SCHEMA, message)
 
 
 def _describe(design: Design, cell: Cell) -> str:
-    [model] = [model for model in design.get_models() if model.identity == cell.model_identity]
+    [model] = [
+        model for model in design.get_models() if model.identity == cell.model_identity
+    ]
     names = {field.identity: name for name, field in model.fields.items()}
     names[KEY_IDENTITY] = "pk"
     return f"{model.name}.{names[cell.field_identity]}"

@@ -2,9 +2,9 @@
 
 All releases live in the simulator's process, each with its own app registry.
 
-A row is identified by a key, which is its primary key in each table, and the target of its
-relations. Its other values all stand for one number, so that rows with different numbers satisfy
-all unique constraints.
+A row is identified by a key, which is its primary key in each table, and the target of
+its relations. Its other values all stand for one number, so that rows with different
+numbers satisfy all unique constraints.
 """
 
 import itertools
@@ -27,7 +27,8 @@ from tests.simulator import source
 from tests.simulator.databases import Database
 from tests.simulator.design import APP_LABELS, APPS, TEXTS, Design, Field, Kind, Model
 
-# The key and number of rows that are rolled back. It is above all others, and fits a smallint.
+# The key and number of rows that are rolled back. It is above all others, and fits a
+# smallint.
 PROBE_KEY = 29_000
 EPOCH = datetime(1900, 1, 1, tzinfo=UTC)
 LARGEST_VALUES = {
@@ -94,7 +95,10 @@ def load_models(design: Design) -> Apps:
     registry = Apps([AppConfigStub(app_label) for app_label in APPS])
     with mock.patch.object(Options, "default_apps", registry):
         for app_label in APPS:
-            exec(source.render_models(design, app_label), {"__name__": f"{app_label}.models"})
+            exec(
+                source.render_models(design, app_label),
+                {"__name__": f"{app_label}.models"},
+            )
     return registry
 
 
@@ -128,7 +132,8 @@ class Release:
             exists = rows.update(**values) if values else rows.exists()
             if not exists:
                 row = rows.create(pk=key, **values)
-                # Applications often save a new object again. It lacks what triggers have computed.
+                # Applications often save a new object again. It lacks what triggers
+                # have computed.
                 row.save()
             for name, field in model.fields.items():
                 if field.kind is Kind.MANY_TO_MANY:
@@ -153,7 +158,8 @@ class Release:
             if row is None:
                 continue
             for owner, name, field in self._get_written_fields(model):
-                # The other release may not have written the row to which a relation would refer.
+                # The other release may not have written the row to which a relation
+                # would refer.
                 if field.kind is not Kind.FOREIGN_KEY:
                     setattr(row, name, get_value(field, key, number))
                     cells.append(Cell(owner.identity, field.identity, key))
@@ -190,8 +196,9 @@ class Release:
     ) -> None:
         """Insert an unusual row, with the rows to which it refers.
 
-        The fields with the ``converted`` identities get ordinary values: docs/converting.rst says
-        that the database refuses a value that the conversion can't compute.
+        The fields with the ``converted`` identities get ordinary values:
+        docs/converting.rst says that the database refuses a value that the conversion
+        can't compute.
         """
         count = 2 if probe is Probe.DUPLICATES else 1
         for key in range(PROBE_KEY, PROBE_KEY + count):
@@ -211,7 +218,8 @@ class Release:
             rows = self._get_rows(related_model)
             if not rows.filter(pk=key).exists():
                 self._insert_related_rows(related_model, key)
-                # With other values than the probe, which shares a table with it if it is a child.
+                # With other values than the probe, which shares a table with it if it
+                # is a child.
                 rows.create(pk=key, **self._get_values(related_model, key, key + 100))
 
     def delete(self, model: Model, key: int) -> None:

@@ -14,7 +14,9 @@ T = TypeVar("T")
 class Shrinker:
     """Tries simpler histories, and keeps each one that has the same fault."""
 
-    def __init__(self, history: History, result: Result, play: Callable[[History], Result]) -> None:
+    def __init__(
+        self, history: History, result: Result, play: Callable[[History], Result]
+    ) -> None:
         self.history = _until_fault(history, result)
         self.result = result
         self.play = play
@@ -61,7 +63,9 @@ def _with_rollout(history: History, index: int, rollout: Rollout) -> History:
 
 def _without_rollouts(history: History) -> Iterator[History]:
     for index in range(len(history.rollouts) - 1):
-        yield replace(history, rollouts=history.rollouts[:index] + history.rollouts[index + 1 :])
+        yield replace(
+            history, rollouts=history.rollouts[:index] + history.rollouts[index + 1 :]
+        )
 
 
 def _with_rollouts_in_first_release(history: History) -> Iterator[History]:
@@ -70,7 +74,11 @@ def _with_rollouts_in_first_release(history: History) -> Iterator[History]:
     first_rollout, *other_rollouts = history.rollouts
     moved = [change for changes in first_rollout.pull_requests for change in changes]
     if not any(change.stands_alone for change in moved):
-        yield replace(history, first_release=history.first_release + moved, rollouts=other_rollouts)
+        yield replace(
+            history,
+            first_release=history.first_release + moved,
+            rollouts=other_rollouts,
+        )
 
 
 def _without_changes(history: History) -> Iterator[History]:
@@ -82,7 +90,9 @@ def _without_changes(history: History) -> Iterator[History]:
                     pull_requests[position] = changes
                 else:
                     del pull_requests[position]
-                yield _with_rollout(history, index, replace(rollout, pull_requests=pull_requests))
+                yield _with_rollout(
+                    history, index, replace(rollout, pull_requests=pull_requests)
+                )
 
 
 def _without_unused_fields(history: History) -> Iterator[History]:
@@ -95,7 +105,9 @@ def _without_unused_fields(history: History) -> Iterator[History]:
     ]
     models = {change.model for change in later_changes}
     fields = {
-        (change.model, change.name) for change in later_changes if isinstance(change, FieldChange)
+        (change.model, change.name)
+        for change in later_changes
+        if isinstance(change, FieldChange)
     }
     of_used_fields = []
     of_used_models = []
@@ -120,7 +132,9 @@ def _with_simpler_circumstances(history: History) -> Iterator[History]:
         if rollout.runs_backfill:
             yield _with_rollout(history, index, replace(rollout, runs_backfill=False))
         if rollout.pipeline is not Pipeline.NORMAL:
-            yield _with_rollout(history, index, replace(rollout, pipeline=Pipeline.NORMAL))
+            yield _with_rollout(
+                history, index, replace(rollout, pipeline=Pipeline.NORMAL)
+            )
 
 
 def _without_first_changes(history: History) -> Iterator[History]:

@@ -37,15 +37,19 @@ class Build:
 class Simulation:
     """One run of one history.
 
-    Between rollouts, one release is live in the role "old". It is that of ``deployed``, which is
-    older than ``latest`` if a rollout was abandoned or rolled back.
+    Between rollouts, one release is live in the role "old". It is that of ``deployed``,
+    which is older than ``latest`` if a rollout was abandoned or rolled back.
     """
 
     deployed: Build
     latest: Build
 
     def __init__(
-        self, history: History, folder: Path, database: Database, plain_database: Database
+        self,
+        history: History,
+        folder: Path,
+        database: Database,
+        plain_database: Database,
     ) -> None:
         if database.vendor != "postgresql":
             history = replace(
@@ -92,7 +96,9 @@ class Simulation:
         self._migrate()
         if self.history.has_partitions:
             partition_tables(self.database)
-        compare_schemas(self.database.read_schema(), self.latest.schema, "the first migrate")
+        compare_schemas(
+            self.database.read_schema(), self.latest.schema, "the first migrate"
+        )
         self._start("old", self.deployed)
         self.traffic.keys += [next(self.traffic.numbers), next(self.traffic.numbers)]
 
@@ -116,8 +122,11 @@ class Simulation:
         self.has_dropped_early = False
         if self.rollouts == len(self.history.rollouts):
             self._let_drop_delay_pass()
-        # An administrator who changes the schema by hand would have to use the prebuilt columns.
-        self.runs_backfill = rollout.runs_backfill and rollout.pipeline is not Pipeline.FAKED
+        # An administrator who changes the schema by hand would have to use the prebuilt
+        # columns.
+        self.runs_backfill = (
+            rollout.runs_backfill and rollout.pipeline is not Pipeline.FAKED
+        )
         if rollout.pipeline is Pipeline.KILLED and self.runs_backfill:
             self._kill(["backfill"], rollout.kill_post_deploy_at)
         self._backfill()
@@ -153,7 +162,8 @@ class Simulation:
         self._migrate("--pre-deploy")
         self._start("new", self.latest)
         self.traffic.serve()
-        if not has_postponed_migrations:  # For those, the rows would need a correction first.
+        # For those, the rows would need a correction first.
+        if not has_postponed_migrations:
             self._migrate(build=self.deployed)
             self.traffic.step = "migrate by a pod of the old release"
             self.traffic.serve()
@@ -177,7 +187,10 @@ class Simulation:
         self._free_held_names()
         report = self._try_migrate()
         if report.status is Status.ROWS_REJECTED and not self.are_rows_proven:
-            raise Stop(Outcome.IMPOSSIBLE, f"the rows need a correction halfway: {report.error}")
+            raise Stop(
+                Outcome.IMPOSSIBLE,
+                f"the rows need a correction halfway: {report.error}",
+            )
         self._check_success(report)
         self._start("new", self.latest)
         self._check_complete()
@@ -212,7 +225,10 @@ class Simulation:
     def _deploy_and_roll_back(self) -> None:
         """Roll back to a named migration. That needs a rollout with migrations of one app."""
         old_project = self.deployed.project
-        new_files = self.latest.project.get_migration_files() - old_project.get_migration_files()
+        new_files = (
+            self.latest.project.get_migration_files()
+            - old_project.get_migration_files()
+        )
         app_labels = {path.parts[0] for path in new_files}
         all_files = self.latest.project.get_migration_files()
         is_squashed = any("_squashed_" in path.name for path in all_files)
@@ -220,7 +236,9 @@ class Simulation:
             self._deploy()
             return
         [app_label] = app_labels
-        self._deploy_and_revert(app_label, old_project.get_migration_names(app_label)[-1])
+        self._deploy_and_revert(
+            app_label, old_project.get_migration_names(app_label)[-1]
+        )
 
     def _deploy_and_undo(self) -> None:
         self._deploy_and_revert(f"--undo={self.undo_time}")
@@ -327,7 +345,9 @@ class Simulation:
         full_key = next(self.traffic.numbers)
         sparse_key = next(self.traffic.numbers)
         with self.traffic.expecting_success("old", "write"):
-            self.reference.add_resting_rows(self.traffic.releases["old"], full_key, sparse_key)
+            self.reference.add_resting_rows(
+                self.traffic.releases["old"], full_key, sparse_key
+            )
 
     def _correct_rows(self) -> None:
         self.traffic.correct_rows()
@@ -359,7 +379,9 @@ class Simulation:
             self.has_dropped_early = True
             report = self._try_migrate("--drop-now", advice[1])
             if report.status is Status.ROWS_REJECTED and not self.are_rows_proven:
-                raise Stop(Outcome.IMPOSSIBLE, f"the rows need a correction: {report.error}")
+                raise Stop(
+                    Outcome.IMPOSSIBLE, f"the rows need a correction: {report.error}"
+                )
             self._check_success(report)
 
     def _drop_what_is_held(self) -> None:
@@ -376,7 +398,9 @@ class Simulation:
 
     # Running migrate.
 
-    def _make_command(self, arguments: list[str], build: Build | None = None) -> Command:
+    def _make_command(
+        self, arguments: list[str], build: Build | None = None
+    ) -> Command:
         folder = (build or self.latest).project.folder
         role = None if self.history.extra is Extra.NONE else extras.OWNER_ROLE
         delay = timedelta(days=7) if self.history.has_drop_delay else None
@@ -396,7 +420,9 @@ class Simulation:
         command = self._make_command(["migrate", *arguments], build)
         if self.history.extra is Extra.NONE or self.rollouts == 0:
             return self._run(command)
-        with extras.installed(self.history.extra, self.database, self.database.get_tables()):
+        with extras.installed(
+            self.history.extra, self.database, self.database.get_tables()
+        ):
             report = self._run(command)
         if report.status in {Status.SUCCEEDED, Status.CRASHED}:
             return report
@@ -421,10 +447,16 @@ class Simulation:
             self._check_success(report)
             return True
         current = self.database.take_snapshot()
-        if self.history.extra is not Extra.NONE:  # A release has served after the first attempt.
+        # A release has served after the first attempt.
+        if self.history.extra is not Extra.NONE:
             current = replace(current, rows=snapshot.rows)
-        if current != snapshot or self.database.read_applied_migrations() != applied_migrations:
-            message = f"{self.traffic.step} refuses after it has made changes: {report.error}"
+        if (
+            current != snapshot
+            or self.database.read_applied_migrations() != applied_migrations
+        ):
+            message = (
+                f"{self.traffic.step} refuses after it has made changes: {report.error}"
+            )
             raise Stop(Outcome.COMMAND, message)
         return False
 
@@ -439,7 +471,9 @@ class Simulation:
     def _check_success(self, report: Report) -> None:
         if report.status is not Status.SUCCEEDED:
             status = report.status.name.lower().replace("_", " ")
-            raise Stop(Outcome.COMMAND, f"{self.traffic.step}: {status}: {report.error}")
+            raise Stop(
+                Outcome.COMMAND, f"{self.traffic.step}: {status}: {report.error}"
+            )
 
 
 def _describe(command: Command) -> str:

@@ -93,7 +93,9 @@ def get_label(model_name: str) -> str:
 
 def render_models(design: Design, app_label: str) -> str:
     """Return the models.py of an app."""
-    models = [model for model in design.get_models() if APP_LABELS[model.name] == app_label]
+    models = [
+        model for model in design.get_models() if APP_LABELS[model.name] == app_label
+    ]
     return "\n\n".join([MODELS_HEADER, *map(_render_model, models)])
 
 
@@ -124,7 +126,9 @@ def _render_field(field: Field) -> str:
     if field.related_model:
         arguments.append(f"to={get_label(field.related_model)!r}")
     if field.generated_from:
-        arguments.append(f"expression=Cast({field.generated_from!r}, models.BigIntegerField()) + 1")
+        arguments.append(
+            f"expression=Cast({field.generated_from!r}, models.BigIntegerField()) + 1"
+        )
     if field.kind is Kind.FOREIGN_KEY and field.unique:
         field_class = "OneToOneField"
     elif field.unique:
@@ -233,7 +237,8 @@ def _render_conversion(change: changes.ConvertByHand, model: Model) -> str:
     target = model.fields[change.target]
     forwards = f"models.F({change.name!r}) + {CONVERSION_OFFSET}"
     backwards = f"models.F({change.target!r}) - {CONVERSION_OFFSET}"
-    # docs/converting.rst: if only one side allows NULL, say what it becomes on the other side.
+    # docs/converting.rst: if only one side allows NULL, say what it becomes on the
+    # other side.
     if source.null and not target.null:
         forwards = f"Coalesce({forwards}, {CONVERSION_OFFSET})"
     if target.null and not source.null:

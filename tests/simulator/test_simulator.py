@@ -30,7 +30,9 @@ SEEDS = ["1,18,19", "36,39,61", "23,28,33", "66,70,78"]
 def simulate(*arguments: str) -> None:
     """Run the simulator, which sets up Django in its own way, and expect no fault."""
     command = [sys.executable, "-m", "tests.simulator", *arguments]
-    process = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    process = subprocess.run(
+        command, cwd=ROOT, capture_output=True, text=True, check=False
+    )
     assert process.returncode == 0, process.stdout + process.stderr
     # A history that plain Django can't play proves little.
     assert process.stdout.count(Outcome.IMPOSSIBLE.name) <= 2, process.stdout
@@ -46,7 +48,9 @@ def get_changes(history: History) -> list[Change]:
     ]
 
 
-@pytest.mark.parametrize("seeds", SEEDS, ids=["batch_1", "batch_2", "batch_3", "batch_4"])
+@pytest.mark.parametrize(
+    "seeds", SEEDS, ids=["batch_1", "batch_2", "batch_3", "batch_4"]
+)
 def test_fixed_seeds_have_no_fault(seeds: str) -> None:
     simulate("--seeds", seeds)
 
@@ -56,7 +60,9 @@ def test_fixed_seeds_have_no_fault_with_partitions() -> None:
     simulate("--seeds", "1,3", "--partitions")
 
 
-@pytest.mark.skipif(VENDOR != "sqlite", reason="The choice of what is held needs no server.")
+@pytest.mark.skipif(
+    VENDOR != "sqlite", reason="The choice of what is held needs no server."
+)
 def test_fixed_seeds_have_no_fault_with_a_drop_delay() -> None:
     simulate("--seeds", "1,3", "--drop-delay", "--pipelines", "normal,undo")
 
@@ -71,8 +77,12 @@ def test_fixed_faults_stay_fixed(tmp_path: Path) -> None:
 
 
 def test_fixed_seeds_have_every_type_of_change() -> None:
-    histories = [generate_history(seed, list(Pipeline)) for seed in parse_seeds(",".join(SEEDS))]
-    generated = {type(change) for history in histories for change in get_changes(history)}
+    histories = [
+        generate_history(seed, list(Pipeline)) for seed in parse_seeds(",".join(SEEDS))
+    ]
+    generated = {
+        type(change) for history in histories for change in get_changes(history)
+    }
     assert generated == set(CHANGE_CLASSES)
 
 
@@ -86,7 +96,10 @@ def test_history_survives_json() -> None:
     ("cause", "status"),
     [
         (None, Status.DECLINED),
-        (AmbiguousPlan(Migration("0002_name", "shop"), "reason", "fix"), Status.DECLINED),
+        (
+            AmbiguousPlan(Migration("0002_name", "shop"), "reason", "fix"),
+            Status.DECLINED,
+        ),
         (KeyError("name"), Status.CRASHED),
         (FieldDoesNotExist(), Status.CRASHED),
         (IntegrityError(), Status.ROWS_REJECTED),
@@ -104,7 +117,9 @@ def test_shrinking_leaves_only_what_the_fault_needs() -> None:
         for number, rollout in enumerate(history.rollouts, start=1):
             for pull_request in rollout.pull_requests:
                 if isinstance(pull_request[0], RenameColumn):
-                    return Result(Outcome.DATA, "a value is lost", rollouts=number, refusals=0)
+                    return Result(
+                        Outcome.DATA, "a value is lost", rollouts=number, refusals=0
+                    )
         return Result(Outcome.OK, "", rollouts=len(history.rollouts), refusals=0)
 
     histories = (generate_history(seed, list(Pipeline)) for seed in range(100))
@@ -113,4 +128,6 @@ def test_shrinking_leaves_only_what_the_fault_needs() -> None:
     shrinker.shrink()
     assert [type(change) for change in shrinker.history.first_release] == [CreateModel]
     assert [type(change) for change in get_changes(shrinker.history)] == [RenameColumn]
-    assert [rollout.pipeline for rollout in shrinker.history.rollouts] == [Pipeline.NORMAL]
+    assert [rollout.pipeline for rollout in shrinker.history.rollouts] == [
+        Pipeline.NORMAL
+    ]

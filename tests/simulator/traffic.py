@@ -20,12 +20,14 @@ class Traffic:
         self.releases: dict[str, Release] = {}
         # The last step of the pipeline, for messages.
         self.step = ""
-        # The keys of the rows that the releases use, and the number last written to each cell.
+        # The keys of the rows that the releases use, and the number last written to
+        # each cell.
         self.keys: list[int] = []
         self.ledger: dict[Cell, int] = {}
         # The identities of the fields that any release converts.
         self.converted: set[int] = set()
-        # Keys and numbers both come from here. They are above those that the database generates.
+        # Keys and numbers both come from here. They are above those that the database
+        # generates.
         self.numbers = itertools.count(1000)
 
     def start(self, role: str, release: Release) -> None:
@@ -97,12 +99,14 @@ class Traffic:
             for name, cell, expected in self._get_expectations(model, key):
                 actual = values.get(cell, "nothing")
                 if actual != expected:
-                    problem = (
-                        f"reads a wrong value: {model.name}.{name} is {actual}, not {expected}"
+                    problem = f"reads a wrong value: {model.name}.{name} is {actual}, not {expected}"
+                    raise Stop(
+                        Outcome.DATA, f"after {self.step}, the {role} release {problem}"
                     )
-                    raise Stop(Outcome.DATA, f"after {self.step}, the {role} release {problem}")
 
-    def _get_expectations(self, model: Model, key: int) -> Iterator[tuple[str, Cell, object]]:
+    def _get_expectations(
+        self, model: Model, key: int
+    ) -> Iterator[tuple[str, Cell, object]]:
         """Yield the name, cell and value of each field of a row whose value is known."""
         key_cell = Cell(model.identity, KEY_IDENTITY, key)
         if key_cell in self.ledger:
@@ -115,7 +119,11 @@ class Traffic:
                 source = model.fields[field.generated_from]
                 source_cell = Cell(model.identity, source.identity, key)
                 if source_cell in self.ledger:
-                    yield name, cell, get_value(source, key, self.ledger[source_cell] + 1)
+                    yield (
+                        name,
+                        cell,
+                        get_value(source, key, self.ledger[source_cell] + 1),
+                    )
 
     def _write(self, role: str, key: int) -> None:
         number = next(self.numbers)
@@ -150,4 +158,6 @@ class Traffic:
             yield
         except (DatabaseError, ValidationError, ValueError, ArithmeticError) as error:
             problem = f"can't {action}: {type(error).__name__}: {error}"
-            raise Stop(Outcome.SERVE, f"after {self.step}, the {role} release {problem}") from error
+            raise Stop(
+                Outcome.SERVE, f"after {self.step}, the {role} release {problem}"
+            ) from error

@@ -30,7 +30,7 @@ from django.db.models import (
 )
 
 from syzygy import Stage
-from syzygy.stages.rules import New, judge, post, rule
+from syzygy.stages.rules import ReleaseChanges, judge, post, rule
 
 # What a verdict comes to: before, after, either one of them, never; "-" for no effect.
 WORDS: dict[Any, str]
@@ -44,7 +44,9 @@ def char(**options: Any) -> CharField[Any, Any]:
 
 def total(**options: Any) -> GeneratedField:
     price = DecimalField(max_digits=9, decimal_places=2)
-    return GeneratedField(expression=F("price") * 2, output_field=price, db_persist=True, **options)
+    return GeneratedField(
+        expression=F("price") * 2, output_field=price, db_persist=True, **options
+    )
 
 
 class Plain(CharField):
@@ -87,7 +89,9 @@ def state() -> ProjectState:
         "brand": ForeignKey("shop.Brand", CASCADE),
         "sizes": ArrayField(IntegerField()),
         "tags": ManyToManyField("shop.Tag"),
-        "labels": ManyToManyField("shop.Tag", related_name="labelled", db_table="labels"),
+        "labels": ManyToManyField(
+            "shop.Tag", related_name="labelled", db_table="labels"
+        ),
     }
     options = {
         "unique_together": {("name", "size")},
@@ -142,8 +146,16 @@ CASES: list[tuple[str, Operation]] = [
     ("pre", m.AddField("Product", "new", char(null=True, unique=True))),
     ("never", m.AddField("Product", "new", char(unique=True))),
     ("pre", m.AddField("Product", "new", ManyToManyField("shop.Tag"))),
-    ("never", m.AddField("Product", "new", ManyToManyField("shop.Tag", db_table="labels"))),
-    ("-", m.AddField("Product", "new", ManyToManyField("shop.Tag", through="shop.Foreign"))),
+    (
+        "never",
+        m.AddField("Product", "new", ManyToManyField("shop.Tag", db_table="labels")),
+    ),
+    (
+        "-",
+        m.AddField(
+            "Product", "new", ManyToManyField("shop.Tag", through="shop.Foreign")
+        ),
+    ),
     ("post", m.RemoveField("Product", "name")),
     ("never", m.RenameField("Product", "name", "title")),
     ("never", m.RenameField("Product", "tags", "labels")),
@@ -169,7 +181,8 @@ CASES: list[tuple[str, Operation]] = [
     ("-", alter("name", Plain(max_length=20))),
     ("never", alter("name", Secret(max_length=20))),
     ("pre", alter("secret", Secret(max_length=30, key="a"))),
-    ("-", alter("secret", Secret(max_length=20, key="b"))),  # It may be a label, as well.
+    # It may be a label, as well.
+    ("-", alter("secret", Secret(max_length=20, key="b"))),
     ("-", alter("total", total(help_text="without tax"))),
     ("post", alter("name", char(db_collation="nocase"))),
     ("never", alter("name", char(db_column="title"))),
@@ -183,7 +196,8 @@ CASES: list[tuple[str, Operation]] = [
     ("never", alter("brand", ForeignKey("shop.tag", CASCADE))),
     ("-", alter("brand", ForeignKey("shop.same", CASCADE))),
     ("never", alter("tags", ManyToManyField("shop.brand"))),
-    ("never", alter("tags", ManyToManyField("shop.label"))),  # Its join table has a "label_id".
+    # Its join table has a "label_id".
+    ("never", alter("tags", ManyToManyField("shop.label"))),
     ("-", alter("tags", ManyToManyField("shop.tag", related_name="products"))),
     ("-", alter("tags", ManyToManyField("shop.tag", db_table="shop_product_tags"))),
     ("never", alter("tags", ManyToManyField("shop.tag", db_table="tags"))),
@@ -197,7 +211,8 @@ CASES: list[tuple[str, Operation]] = [
     ("never", m.RemoveConstraint("Product", "mistyped")),
     ("post", m.AlterUniqueTogether("Product", {("name", "size"), ("name", "price")})),
     ("pre", m.AlterUniqueTogether("Product", set())),
-    ("post", m.AlterUniqueTogether("Product", {("name", "price")})),  # First allow, then forbid.
+    # First allow, then forbid.
+    ("post", m.AlterUniqueTogether("Product", {("name", "price")})),
     # Code and SQL
     ("pre", m.RunPython(code)),
     ("-", m.RunPython(m.RunPython.noop)),
@@ -207,16 +222,21 @@ CASES: list[tuple[str, Operation]] = [
     ("never", m.RunSQL("ALTER TABLE shop_product RENAME COLUMN name TO title")),
     ("post", m.RunSQL("SELECT 1", state_operations=[m.RemoveField("Product", "name")])),
     ("post", m.SeparateDatabaseAndState([], [m.RemoveField("Product", "name")])),
-    ("post", m.SeparateDatabaseAndState([Operation()], [m.RemoveField("Product", "name")])),
+    (
+        "post",
+        m.SeparateDatabaseAndState([Operation()], [m.RemoveField("Product", "name")]),
+    ),
     ("post", m.SeparateDatabaseAndState([m.RemoveField("Product", "name")])),
     (
         "post",
-        m.SeparateDatabaseAndState([m.RunSQL("SELECT 1")], [m.RemoveField("Product", "name")]),
+        m.SeparateDatabaseAndState(
+            [m.RunSQL("SELECT 1")], [m.RemoveField("Product", "name")]
+        ),
     ),
 ]
 
 
-def sum_up(operation: Operation, new: New) -> str:
+def sum_up(operation: Operation, new: ReleaseChanges) -> str:
     verdict = judge(operation, "shop", state(), new)
     if not verdict.safe:
         assert verdict.fix
@@ -226,10 +246,13 @@ def sum_up(operation: Operation, new: New) -> str:
 
 @pytest.mark.parametrize(("expected", "operation"), CASES)
 def test_each_operation_gets_its_verdict(expected: str, operation: Operation) -> None:
-    assert sum_up(operation, New()) == expected
+    assert sum_up(operation, ReleaseChanges()) == expected
 
 
-NEW_MODEL, NEW_FIELD = New({("shop", "product")}), New(fields={("shop", "product", "size")})
+NEW_MODEL, NEW_FIELD = (
+    ReleaseChanges({("shop", "product")}),
+    ReleaseChanges(fields={("shop", "product", "size")}),
+)
 
 
 @pytest.mark.parametrize(
@@ -244,14 +267,30 @@ NEW_MODEL, NEW_FIELD = New({("shop", "product")}), New(fields={("shop", "product
         ("pre", m.RenameField("Product", "size", "width"), NEW_FIELD),
         ("pre", alter("size", char()), NEW_FIELD),
         ("never", alter("size", IntegerField(unique=True)), NEW_FIELD),
-        ("post", alter("note", char()), New(fields={("shop", "product", "note")})),
-        ("never", m.CreateModel("New", [], {"db_table": "gone"}), New(tables={"gone"})),
-        ("never", m.AddField("Product", "pages", char()), New(removed={("shop", "book", "pages")})),
-        ("pre", m.AddField("Brand", "pages", char()), New(removed={("shop", "book", "pages")})),
+        (
+            "post",
+            alter("note", char()),
+            ReleaseChanges(fields={("shop", "product", "note")}),
+        ),
+        (
+            "never",
+            m.CreateModel("New", [], {"db_table": "gone"}),
+            ReleaseChanges(tables={"gone"}),
+        ),
+        (
+            "never",
+            m.AddField("Product", "pages", char()),
+            ReleaseChanges(removed={("shop", "book", "pages")}),
+        ),
+        (
+            "pre",
+            m.AddField("Brand", "pages", char()),
+            ReleaseChanges(removed={("shop", "book", "pages")}),
+        ),
     ],
 )
 def test_verdict_considers_what_only_the_new_release_knows(
-    expected: str, operation: Operation, new: New
+    expected: str, operation: Operation, new: ReleaseChanges
 ) -> None:
     assert sum_up(operation, new) == expected
 

@@ -23,9 +23,15 @@ from tests.settings import VENDOR
 from tests.support.project import Project
 from tests.support.schema import schema
 
-only_postgresql = pytest.mark.skipif(VENDOR != "postgresql", reason="It is about PostgreSQL.")
-only_mysql = pytest.mark.skipif(VENDOR != "mysql", reason="It is about MySQL and MariaDB.")
-only_servers = pytest.mark.skipif(VENDOR == "sqlite", reason="SQLite has no online DDL.")
+only_postgresql = pytest.mark.skipif(
+    VENDOR != "postgresql", reason="It is about PostgreSQL."
+)
+only_mysql = pytest.mark.skipif(
+    VENDOR != "mysql", reason="It is about MySQL and MariaDB."
+)
+only_servers = pytest.mark.skipif(
+    VENDOR == "sqlite", reason="SQLite has no online DDL."
+)
 
 # What keeps each UPDATE of the table from having an effect.
 FREEZING_RULE = "CREATE RULE frozen AS ON UPDATE TO shop_book DO INSTEAD NOTHING"
@@ -62,7 +68,9 @@ def query(sql: str, alias: str = "default") -> list[tuple[Any, ...]]:
 
 def column(name: str, alias: str = "default") -> list[Any]:
     """Return the values in a column of the books, in the order of their keys."""
-    return [value for (value,) in query(f"SELECT {name} FROM shop_book ORDER BY id", alias)]
+    return [
+        value for (value,) in query(f"SELECT {name} FROM shop_book ORDER BY id", alias)
+    ]
 
 
 def migrate(*arguments: str) -> str:
@@ -91,7 +99,9 @@ class Books:
         self.monkeypatch = monkeypatch
         self.count = 0
 
-    def deploy(self, *rows: str, options: Mapping[str, Any] | None = None, **fields: Field) -> None:
+    def deploy(
+        self, *rows: str, options: Mapping[str, Any] | None = None, **fields: Field
+    ) -> None:
         """Create the table in both databases. A row is SQL for the title and these fields."""
         columns = {"id": BigAutoField(primary_key=True), "title": char(), **fields}
         self.add(m.CreateModel("Book", list(columns.items()), dict(options or {})))
@@ -134,7 +144,9 @@ class Books:
         for table in connection.introspection.table_names():
             execute(f"ALTER TABLE {table} OWNER TO {ORDINARY_ROLE}")
         with self.monkeypatch.context() as patch:
-            patch.setitem(connection.settings_dict, "OPTIONS", {"assume_role": ORDINARY_ROLE})
+            patch.setitem(
+                connection.settings_dict, "OPTIONS", {"assume_role": ORDINARY_ROLE}
+            )
             connection.close()
             try:
                 yield
@@ -146,6 +158,8 @@ class Books:
         migrate_with_django()
         assert schema() == schema("other")
         with connection.cursor() as cursor:
-            columns = connection.introspection.get_table_description(cursor, "shop_book")
+            columns = connection.introspection.get_table_description(
+                cursor, "shop_book"
+            )
         for each in columns:
             assert column(each.name) == column(each.name, "other"), each.name

@@ -1,22 +1,25 @@
 """Changes that projects make to their models, and whether they can be rolled out.
 
-A case of ``CHANGES`` has an id, the old release, and one step for each pull request that the
-new release brings::
+A case of ``CHANGES`` has an id, the old release, and one step for each pull request
+that the new release brings::
 
     change("replace-field", {"Product.a": char()}, {"Product.a": None}, {"Product.b": char()})
 
-The old release is what it has beside ``BASE``; a step is what it changes. Both are written as
+The old release is what it has beside ``BASE``; a step is what it changes. Both are
+written as
 
 - ``"Product.size": field``: the model has the field, as it stands there; with ``None`` it hasn't.
 - ``"Product": {"ordering": ["name"]}``: options of its ``Meta``; with ``None`` the model goes.
 - ``"press.Article.title"``: likewise in the app "press"; all others are in "shop".
 
-Or a step is a list of operations: a migration for the app "shop" that was written by hand.
+Or a step is a list of operations: a migration for the app "shop" that was written by
+hand.
 
-``refused`` has a word of the message with which ``migrate --pre-deploy`` refuses the case; without
-it, the case goes through. ``develop(project, state, step)`` writes the migrations of a step, the
-first of which is ``BASE | change.old``, and returns the state of the models after it. They are
-Django's, unless ``disable_syzygy`` is false: then ``makemigrations`` refuses what is unsafe.
+``refused`` has a word of the message with which ``migrate --pre-deploy`` refuses the
+case; without it, the case goes through. ``develop(project, state, step)`` writes the
+migrations of a step, the first of which is ``BASE | change.old``, and returns the state
+of the models after it. They are Django's, unless ``disable_syzygy`` is false: then
+``makemigrations`` refuses what is unsafe.
 """
 
 from __future__ import annotations
@@ -138,7 +141,9 @@ class Size(IntegerField):
 
 
 class Unit(CharField):
-    def contribute_to_class(self, cls: Any, name: str, private_only: bool = False) -> None:
+    def contribute_to_class(
+        self, cls: Any, name: str, private_only: bool = False
+    ) -> None:
         if name not in [field.name for field in cls._meta.fields]:
             super().contribute_to_class(cls, name, private_only)
 
@@ -146,7 +151,9 @@ class Unit(CharField):
 class Amount(IntegerField):
     """A field that adds another one to its model, as those for money do."""
 
-    def contribute_to_class(self, cls: Any, name: str, private_only: bool = False) -> None:
+    def contribute_to_class(
+        self, cls: Any, name: str, private_only: bool = False
+    ) -> None:
         cls.add_to_class(f"{name}_unit", Unit(max_length=20, default="EUR"))
         super().contribute_to_class(cls, name, private_only)
 
@@ -198,9 +205,14 @@ MODEL_FOR_LINKS: list[Operation] = [
                     ("product", refer("shop.Product")),
                     ("brand", brand()),
                 ],
-                {"db_table": "shop_product_brands", "unique_together": {("product", "brand")}},
+                {
+                    "db_table": "shop_product_brands",
+                    "unique_together": {("product", "brand")},
+                },
             ),
-            m.AlterField("Product", "brands", ManyToManyField("shop.Brand", through="shop.Link")),
+            m.AlterField(
+                "Product", "brands", ManyToManyField("shop.Brand", through="shop.Link")
+            ),
         ]
     )
 ]
@@ -550,7 +562,8 @@ REFUSED = {
     "add-unique-null-then-add-unique-text": "NULL",
     "add-with-together-then-add-with-check": "Move one",
     "add-with-together-then-add-with-unique-set": "Move one",
-    # The second pull request lifts a restriction of the first, which is more than a constraint.
+    # The second pull request lifts a restriction of the first, which is more than a
+    # constraint.
     "db-default-removed-and-back": "lifts",
     "db-default-removed-then-db-default-changed": "lifts",
     "db-default-removed-then-remove-db-default": "lifts",
@@ -575,7 +588,12 @@ REFUSED = {
 def follow_ups(first: Change) -> Iterator[tuple[str, Step]]:
     """Yield what takes a change back, and other changes of the same thing, each with an id."""
     old, step = BASE | first.old, first.steps[0]
-    if len(first.steps) > 1 or isinstance(step, list) or None in step.values() or first.refused:
+    if (
+        len(first.steps) > 1
+        or isinstance(step, list)
+        or None in step.values()
+        or first.refused
+    ):
         return
     back = {
         key: {name: old.get(key, {}).get(name, UNSET[name]) for name in value}
@@ -594,7 +612,8 @@ def follow_ups(first: Change) -> Iterator[tuple[str, Step]]:
             and all(map(may_follow, map(step.get, second), second.values()))
             # A constraint needs its field, and docs/limits.rst names the other one.
             and not (
-                None in second.values() and ("Product" in step or first.id == "required-to-null")
+                None in second.values()
+                and ("Product" in step or first.id == "required-to-null")
             )
         ):
             yield f"then-{other.id}", second
@@ -608,12 +627,20 @@ def may_follow(one: Any, other: Any) -> bool:
 
 def describe(models: dict[str, Any]) -> str:
     """Return a text that is the same for equal fields."""
-    fields = {k: v.deconstruct()[1:] if isinstance(v, Field) else v for k, v in models.items()}
+    fields = {
+        k: v.deconstruct()[1:] if isinstance(v, Field) else v for k, v in models.items()
+    }
     return repr(fields)
 
 
 PAIRS = [
-    change(name := f"{each.id}-{end}", each.old, *each.steps, step, refused=REFUSED.get(name, ""))
+    change(
+        name := f"{each.id}-{end}",
+        each.old,
+        *each.steps,
+        step,
+        refused=REFUSED.get(name, ""),
+    )
     for each in CHANGES
     for end, step in follow_ups(each)
 ]
@@ -623,9 +650,13 @@ def changed(state: ProjectState, step: dict[str, Any]) -> ProjectState:
     """The models after a step."""
     state = ProjectState({key: model.clone() for key, model in state.models.items()})
     for key, value in step.items():
-        app_label, path = ("press", key[6:]) if key.startswith("press.") else ("shop", key)
+        app_label, path = (
+            ("press", key[6:]) if key.startswith("press.") else ("shop", key)
+        )
         name, _, field = path.partition(".")
-        model = state.models.get((app_label, name.lower())) or ModelState(app_label, name, [])
+        model = state.models.get((app_label, name.lower())) or ModelState(
+            app_label, name, []
+        )
         state.models[app_label, name.lower()] = model
         if field:
             model.fields[field] = value
@@ -635,7 +666,8 @@ def changed(state: ProjectState, step: dict[str, Any]) -> ProjectState:
             del state.models[app_label, name.lower()]
         else:
             model.options.update(value)
-    return ProjectState.from_apps(state.apps)  # As Django sees models that are written in Python.
+    # As Django sees models that are written in Python.
+    return ProjectState.from_apps(state.apps)
 
 
 def develop(

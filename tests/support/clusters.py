@@ -13,7 +13,8 @@ from tests.support.processes import Process, wait_until
 from tests.support.project import Project
 from tests.support.servers import is_listening, running
 
-# Notes who runs it, waits while the file "hold" exists, and fails if there is one named "fail".
+# Notes who runs it, waits while the file "hold" exists, and fails if there is one named
+# "fail".
 MIGRATION = """
 import os, time
 from pathlib import Path
@@ -77,12 +78,19 @@ class Clusters:
         number = len(self._processes)
         # With fewer apps a process starts sooner.
         settings = {"INSTALLED_APPS": ["syzygy", "tests.shop"], **settings}
-        lines = ["from tests.settings import *", *(f"{k} = {v!r}" for k, v in settings.items())]
+        lines = [
+            "from tests.settings import *",
+            *(f"{k} = {v!r}" for k, v in settings.items()),
+        ]
         (self._project.folder / f"settings_{number}.py").write_text("\n".join(lines))
-        environment = self._project.environment(DJANGO_SETTINGS_MODULE=f"settings_{number}")
+        environment = self._project.environment(
+            DJANGO_SETTINGS_MODULE=f"settings_{number}"
+        )
         log = self._project.folder / f"{number}.log"
         start = self._project.processes.start
-        process = start("migrate", *options, environment=environment, outputs=(log, log))
+        process = start(
+            "migrate", *options, environment=environment, outputs=(log, log)
+        )
         self._processes.append(Migrate(process, log))
         return self._processes[-1]
 
@@ -102,7 +110,9 @@ class Clusters:
         """End the processes; pytest shows what they said if the test has failed."""
         for process in self._processes:
             process.kill()
-            sys.stdout.write(f"{process.pid} ended with {process.end()}:\n{process.output}\n")
+            sys.stdout.write(
+                f"{process.pid} ended with {process.end()}:\n{process.output}\n"
+            )
 
 
 @contextmanager

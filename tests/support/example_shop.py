@@ -48,7 +48,9 @@ class Shop:
             *arguments,
             script=script,
             folder=self.folder,
-            environment={key: value for key, value in os.environ.items() if key[:6] != "DJANGO"},
+            environment={
+                key: value for key, value in os.environ.items() if key[:6] != "DJANGO"
+            },
             outputs=(output, output),
         )
         code = process.end()

@@ -1,7 +1,7 @@
 """``kill -9`` before each lasting change that "migrate" makes, until it gets through.
 
-That is a commit, or a statement outside of a transaction. Wherever else a process ends, the server
-undoes the transaction: the kill before its commit stands for all of them.
+That is a commit, or a statement outside of a transaction. Wherever else a process ends,
+the server undoes the transaction: the kill before its commit stands for all of them.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from django.db.migrations.loader import MigrationLoader
 if TYPE_CHECKING:
     from tests.support.project import Project
 
-# Those that change a table, and those that change rows. MySQL commits the former at once.
+# Those that change a table, and those that change rows. MySQL commits the former at
+# once.
 TABLES = "ALTER", "COMMENT", "CREATE", "DROP", "RENAME"
 ROWS = "DELETE", "INSERT", "REPLACE", "UPDATE"
 
@@ -33,7 +34,8 @@ ROWS = "DELETE", "INSERT", "REPLACE", "UPDATE"
 def before_each_change(see: Callable[[str], None]) -> Iterator[None]:
     """Call ``see`` before each lasting change, with its statements.
 
-    Their numbers and temporary names are left out, so that one text stands for one change.
+    Their numbers and temporary names are left out, so that one text stands for one
+    change.
     """
     connection = connections["default"]
     commit, rollback = connection.commit, connection.rollback
@@ -79,7 +81,8 @@ def run_killed(project: Project, *arguments: str) -> None:
 
 def main(*arguments: str) -> None:
     """Do that, and print the change before each kill."""
-    settings.INSTALLED_APPS.remove("django.contrib.auth")  # That saves half of the time.
+    # That saves half of the time.
+    settings.INSTALLED_APPS.remove("django.contrib.auth")
     django.setup()
     MigrationLoader(None)  # It imports them once.
     seen: set[str] = set()

@@ -3,10 +3,10 @@
     python -m tests.support.old_release install APP.MIGRATION...
     python -m tests.support.old_release serve APP.MIGRATION...
 
-The arguments name the last migrations of the release; other apps are taken as they are now.
-``install`` applies the migrations of the release. ``serve`` reads, inserts, updates and deletes
-rows with each of its historical models. It writes the same rows to databases that have the same
-contents, so that the databases can be compared afterwards.
+The arguments name the last migrations of the release; other apps are taken as they are
+now. ``install`` applies the migrations of the release. ``serve`` reads, inserts,
+updates and deletes rows with each of its historical models. It writes the same rows to
+databases that have the same contents, so that the databases can be compared afterwards.
 """
 
 from __future__ import annotations
@@ -85,7 +85,9 @@ def main(action: str, *last_migrations: str) -> None:
     if action == "install":
         state = executor.migrate(targets)
         state.clear_delayed_apps_cache()
-        emit_post_migrate_signal(verbosity=0, interactive=False, db="default", apps=state.apps)
+        emit_post_migrate_signal(
+            verbosity=0, interactive=False, db="default", apps=state.apps
+        )
     else:
         apps = executor.loader.project_state(targets).apps
         serve(sorted(apps.get_models(), key=lambda model: model._meta.label))

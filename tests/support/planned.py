@@ -11,8 +11,11 @@ from typing import Any
 from django.core.management import CommandError, call_command
 from django.db import connection
 
-_DDL = re.compile(r"\s*(ALTER|COMMENT|CREATE|DROP|GRANT|RENAME|REVOKE)\b", re.IGNORECASE)
-# The statements on temporary tables, by which Syzygy asks the server what a statement does.
+_DDL = re.compile(
+    r"\s*(ALTER|COMMENT|CREATE|DROP|GRANT|RENAME|REVOKE)\b", re.IGNORECASE
+)
+# The statements on temporary tables, by which Syzygy asks the server what a statement
+# does.
 _PROBE = re.compile(r"syzygy_probe|pg_temp\.")
 
 Step = dict[str, Any]
@@ -65,7 +68,9 @@ def _compare(steps: list[Step], sent: list[str]) -> None:
         assert sql in planned or is_excused, f"The plan lacks: {sql}"
     if not uncertain:
         for expected, actual in zip_longest(filter(_DDL.match, planned), sent):
-            assert actual == expected, f"The plan has {expected} where migrate has sent {actual}"
+            assert actual == expected, (
+                f"The plan has {expected} where migrate has sent {actual}"
+            )
 
 
 def _may_send(step: Step, sql: str) -> bool:
@@ -73,8 +78,15 @@ def _may_send(step: Step, sql: str) -> bool:
     reasons = " ".join(step["unknown"])
     tables = [effect["table"] for effect in step["tables"]]
     tables += re.findall(r"constraints of (\S+)", reasons)
-    names_no_table = sql.startswith(("DROP INDEX", "ALTER INDEX", "DROP TRIGGER", "DROP FUNCTION"))
-    return not tables or "Python" in reasons or names_no_table or any(t in sql for t in tables)
+    names_no_table = sql.startswith(
+        ("DROP INDEX", "ALTER INDEX", "DROP TRIGGER", "DROP FUNCTION")
+    )
+    return (
+        not tables
+        or "Python" in reasons
+        or names_no_table
+        or any(t in sql for t in tables)
+    )
 
 
 def _normalize(sql: str) -> str:

@@ -21,7 +21,8 @@ import pytest
 from tests.settings import VENDOR
 from tests.support.servers import ServerUnavailable, database_server, find_programs
 
-# When an assertion in one of these helpers fails, pytest shows the values, as it does in a test.
+# When an assertion in one of these helpers fails, pytest shows the values, as it does
+# in a test.
 pytest.register_assert_rewrite(
     "tests.support.books", "tests.support.example_shop", "tests.support.rollout"
 )
@@ -71,7 +72,9 @@ def pytest_sessionstart(session: pytest.Session) -> None:
         raise pytest.UsageError(str(error)) from None
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(
+    config: pytest.Config, items: list[pytest.Item]
+) -> None:
     """Deselect the tests that don't apply to the selected database, or aren't in the sample."""
     applying = [item for item in items if applies(item)]
     sampled = [item for item in applying if item.get_closest_marker("sampled")]

@@ -1,6 +1,7 @@
 """Commands of Django in processes of their own.
 
-Importing Django takes longer than most commands do. So one process does it, and forks for each.
+Importing Django takes longer than most commands do. So one process does it, and forks
+for each.
 """
 
 from __future__ import annotations
@@ -99,7 +100,12 @@ class ForkServer:
         assert self._server.stdout
         for path in outputs:
             path.touch()
-        job = environment, str(folder or Path.cwd()), [*map(str, outputs)], [script, *arguments]
+        job = (
+            environment,
+            str(folder or Path.cwd()),
+            [*map(str, outputs)],
+            [script, *arguments],
+        )
         print(json.dumps(job), file=self._server.stdin, flush=True)
         return Process(int(self._server.stdout.readline()), self._codes)
 
@@ -110,8 +116,17 @@ def fork_server() -> Iterator[ForkServer]:
     with (
         tempfile.TemporaryDirectory() as codes,
         subprocess.Popen(
-            [python, "-P", "-c", PROGRAM, codes, f"{DATABASES['default']['ENGINE']}.base"],
-            env={key: value for key, value in os.environ.items() if key[:6] != "DJANGO"},
+            [
+                python,
+                "-P",
+                "-c",
+                PROGRAM,
+                codes,
+                f"{DATABASES['default']['ENGINE']}.base",
+            ],
+            env={
+                key: value for key, value in os.environ.items() if key[:6] != "DJANGO"
+            },
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

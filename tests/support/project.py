@@ -43,10 +43,16 @@ class Project:
         importlib.invalidate_caches()
 
     def add(
-        self, app_label: str, name: str, operations: Sequence[Operation], **attributes: object
+        self,
+        app_label: str,
+        name: str,
+        operations: Sequence[Operation],
+        **attributes: object,
     ) -> None:
         """Write a migration that follows the app's last one, unless told otherwise."""
-        names = sorted(path.stem for path in self.path(app_label, "").parent.glob("0*.py"))
+        names = sorted(
+            path.stem for path in self.path(app_label, "").parent.glob("0*.py")
+        )
         migration = Migration(name, app_label)
         migration.operations = list(operations)
         migration.dependencies = [(app_label, names[-1])] if names else []
@@ -54,7 +60,9 @@ class Project:
         text = source.as_string()
         for attribute, value in attributes.items():
             text = text.replace(
-                "    operations = [", f"    {attribute} = {value!r}\n\n    operations = [", 1
+                "    operations = [",
+                f"    {attribute} = {value!r}\n\n    operations = [",
+                1,
             )
         self.write(app_label, name, text)
 
@@ -69,7 +77,9 @@ class Project:
             *arguments, script=script, environment=environment, outputs=outputs
         )
         code = process.end()
-        return CompletedProcess(arguments, code, *(path.read_text() for path in outputs))
+        return CompletedProcess(
+            arguments, code, *(path.read_text() for path in outputs)
+        )
 
     def environment(self, **more: str) -> dict[str, str]:
         return {

@@ -31,7 +31,9 @@ class Rollout:
         options: dict[str, Any] | None = None,
     ) -> None:
         self.project = project
-        fields: dict[str, Any] = {f"Product.{name}": field for name, field in old.items()}
+        fields: dict[str, Any] = {
+            f"Product.{name}": field for name, field in old.items()
+        }
         fields["Product"] = options or {}
         self.state = develop(project, ProjectState(), fields)
         migrate()

@@ -42,7 +42,9 @@ def schema(alias: str = "default") -> list[str]:
     with connections[alias].cursor() as cursor:
         if connection.vendor == "mysql":
             return sorted(
-                line for line in describe_on_mysql(cursor) if not line.startswith(JOURNAL)
+                line
+                for line in describe_on_mysql(cursor)
+                if not line.startswith(JOURNAL)
             )
         cursor.execute(SCHEMA[connection.vendor])
         found = cursor.fetchall()
@@ -62,9 +64,12 @@ def describe_on_mysql(cursor: Any) -> Iterator[str]:
         cursor.execute(f"SHOW CREATE TABLE `{table}`")
         text = re.sub(r" AUTO_INCREMENT=\d+", "", cursor.fetchone()[1])
         # Django leaves the DEFAULTs of JSON, TEXT and BLOB. Syzygy doesn't.
-        text = re.sub(r"(?m)((?:json|text|blob)\b.*?) DEFAULT .*?(?=,?$| CHECK)", r"\1", text)
-        # Each foreign key needs an index. For one that comes back, Syzygy makes it before the
-        # constraint, as both releases use it. Django makes both at once, and they have one name.
+        text = re.sub(
+            r"(?m)((?:json|text|blob)\b.*?) DEFAULT .*?(?=,?$| CHECK)", r"\1", text
+        )
+        # Each foreign key needs an index. For one that comes back, Syzygy makes it
+        # before the constraint, as both releases use it. Django makes both at once, and
+        # they have one name.
         for columns in re.findall(r"FOREIGN KEY (\(.*?\))", text):
             text = re.sub(rf"\n  KEY `.*` {re.escape(columns)}", "", text)
         yield from (f"{table} {line.strip(' ,')}" for line in text.splitlines())

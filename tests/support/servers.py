@@ -1,7 +1,8 @@
 """Throwaway servers for the tests and the benchmarks.
 
-Each server listens on a free port of the loopback interface, and runs until the end of a ``with``
-block. A script gets the database server that ``SYZYGY_TEST_DB`` selects like this::
+Each server listens on a free port of the loopback interface, and runs until the end of
+a ``with`` block. A script gets the database server that ``SYZYGY_TEST_DB`` selects like
+this::
 
     with database_server():
         create_database("default")
@@ -35,8 +36,8 @@ PASSWORD = "syzygy"
 MEMORY = "/dev/shm"
 STARTUP_TIMEOUT = 120  # seconds
 
-# The data is thrown away, so the servers don't wait for the disk. The tests of "migrate --wait"
-# need pg_stat_statements or the Performance Schema.
+# The data is thrown away, so the servers don't wait for the disk. The tests of "migrate
+# --wait" need pg_stat_statements or the Performance Schema.
 POSTGRESQL_OPTIONS = [
     "--fsync=off",
     "--full_page_writes=off",
@@ -69,15 +70,18 @@ class ServerUnavailable(Exception):
 def database_server() -> Iterator[None]:
     """Provide the database server that ``SYZYGY_TEST_DB`` selects.
 
-    If the variable names a kind of server, start one. Within the block, ``settings.DATABASES``
-    points to that server, and the variable holds its URL, so that subprocesses share the server.
-    Django may be set up before the block or within it. Raise ``ServerUnavailable``.
+    If the variable names a kind of server, start one. Within the block,
+    ``settings.DATABASES`` points to that server, and the variable holds its URL, so
+    that subprocesses share the server. Django may be set up before the block or within
+    it. Raise ``ServerUnavailable``.
     """
     if settings.VENDOR == "sqlite":
         yield
         return
     if settings.VENDOR == "mysql" and not find_spec("MySQLdb"):
-        raise ServerUnavailable("The driver for MySQL is missing. Run: pip install mysqlclient")
+        raise ServerUnavailable(
+            "The driver for MySQL is missing. Run: pip install mysqlclient"
+        )
 
     selection = os.environ["SYZYGY_TEST_DB"]
     if "://" in selection:
@@ -102,10 +106,14 @@ def check_reachable(url: str) -> None:
     address = settings.parse_url(url)
     host, port = address["HOST"], address["PORT"]
     if not is_listening(port, host):
-        raise ServerUnavailable(f"SYZYGY_TEST_DB names {host}:{port}, but no server listens there.")
+        raise ServerUnavailable(
+            f"SYZYGY_TEST_DB names {host}:{port}, but no server listens there."
+        )
 
 
-def throwaway_server(kind: str, options: Sequence[str] = ()) -> AbstractContextManager[int]:
+def throwaway_server(
+    kind: str, options: Sequence[str] = ()
+) -> AbstractContextManager[int]:
     """Return a context manager that runs a database server of this kind and yields its port.
 
     ``options`` are more arguments for MySQL and MariaDB.
@@ -118,7 +126,9 @@ def throwaway_server(kind: str, options: Sequence[str] = ()) -> AbstractContextM
 
 
 @contextmanager
-def postgresql_server(major_version: str, primary_port: int | None = None) -> Iterator[int]:
+def postgresql_server(
+    major_version: str, primary_port: int | None = None
+) -> Iterator[int]:
     """Run PostgreSQL and yield its port. If ``major_version`` is empty, any version will do.
 
     With ``primary_port`` it is a standby of the server there.
@@ -133,7 +143,12 @@ def postgresql_server(major_version: str, primary_port: int | None = None) -> It
 
     def is_ready() -> bool:
         # PostgreSQL listens before it accepts connections.
-        check: Command = [programs / "pg_isready", "--quiet", f"--host={HOST}", f"--port={port}"]
+        check: Command = [
+            programs / "pg_isready",
+            "--quiet",
+            f"--host={HOST}",
+            f"--port={port}",
+        ]
         return subprocess.run(check, check=False).returncode == 0
 
     with server_directory() as directory:
@@ -141,11 +156,16 @@ def postgresql_server(major_version: str, primary_port: int | None = None) -> It
         if primary_port:
             primary = [f"--host={HOST}", f"--port={primary_port}", f"--username={USER}"]
             options = ["--no-sync", "--checkpoint=fast", "--write-recovery-conf"]
-            initialize([programs / "pg_basebackup", *primary, *options, "-D", data], directory)
+            initialize(
+                [programs / "pg_basebackup", *primary, *options, "-D", data], directory
+            )
         else:
-            locale = ["--locale=C", "--encoding=UTF8"]  # C.UTF-8 doesn't exist on every system.
+            # C.UTF-8 doesn't exist on every system.
+            locale = ["--locale=C", "--encoding=UTF8"]
             account = [f"--username={USER}", "--auth=trust"]
-            initialize([programs / "initdb", "--no-sync", *locale, *account, data], directory)
+            initialize(
+                [programs / "initdb", "--no-sync", *locale, *account, data], directory
+            )
         address = [f"--listen_addresses={HOST}", f"--port={port}"]
         with running(
             [postgres, "-D", data, *address, *POSTGRESQL_OPTIONS],
@@ -161,7 +181,9 @@ def postgresql_server(major_version: str, primary_port: int | None = None) -> It
 def mysql_server(options: Sequence[str] = ()) -> Iterator[int]:
     """Run MySQL and yield its port."""
     # MariaDB installs a program of the same name.
-    mysqld = find_server("MySQL", program="mysqld", version_pattern=r"Ver (?!.*MariaDB)")
+    mysqld = find_server(
+        "MySQL", program="mysqld", version_pattern=r"Ver (?!.*MariaDB)"
+    )
     with server_directory() as directory:
         command: Command = [mysqld, "--no-defaults", f"--datadir={directory}/data"]
         initialize([*command, "--initialize-insecure"], directory)
@@ -182,13 +204,19 @@ def mariadb_server(options: Sequence[str] = ()) -> Iterator[int]:
 
 
 @contextmanager
-def running_mysqld(command: Command, directory: Path, options: Sequence[str]) -> Iterator[int]:
+def running_mysqld(
+    command: Command, directory: Path, options: Sequence[str]
+) -> Iterator[int]:
     """Run MySQL or MariaDB with an account for the tests, and yield the port."""
     port = free_port()
     init_file = directory / "account.sql"
     init_file.write_text(MYSQL_ACCOUNT)
     init_file.chmod(0o644)
-    address = [f"--bind-address={HOST}", f"--port={port}", f"--socket={directory}/socket"]
+    address = [
+        f"--bind-address={HOST}",
+        f"--port={port}",
+        f"--socket={directory}/socket",
+    ]
     with running(
         [*command, *address, f"--init-file={init_file}", *MYSQL_OPTIONS, *options],
         lambda: is_listening(port),
@@ -214,17 +242,24 @@ class Replication:
             self.execute(self.replica_port, "STOP REPLICA SQL_THREAD")
             return
         self.execute(self.replica_port, "SELECT pg_wal_replay_pause()")
-        while self.execute(self.replica_port, "SELECT pg_get_wal_replay_pause_state()") != "paused":
+        while (
+            self.execute(self.replica_port, "SELECT pg_get_wal_replay_pause_state()")
+            != "paused"
+        ):
             time.sleep(0.01)
 
     def resume(self) -> None:
         is_mysql = settings.VENDOR == "mysql"
-        sql = "START REPLICA SQL_THREAD" if is_mysql else "SELECT pg_wal_replay_resume()"
+        sql = (
+            "START REPLICA SQL_THREAD" if is_mysql else "SELECT pg_wal_replay_resume()"
+        )
         self.execute(self.replica_port, sql)
 
     def enable_gtids(self) -> None:
         """Turn MySQL's GTIDs on. Each server may be only one mode ahead of the other."""
-        modes = [f"gtid_mode = {mode}" for mode in ("OFF_PERMISSIVE", "ON_PERMISSIVE", "ON")]
+        modes = [
+            f"gtid_mode = {mode}" for mode in ("OFF_PERMISSIVE", "ON_PERMISSIVE", "ON")
+        ]
         for assignment in ["enforce_gtid_consistency = ON", *modes]:
             for port in (self.primary_port, self.replica_port):
                 self.execute(port, f"SET GLOBAL {assignment}")
@@ -244,7 +279,9 @@ class Replication:
 
     def execute(self, port: int, sql: str, name: str = "") -> Any:
         """Run a statement on one of the servers, and return the first value of its result."""
-        connection = ConnectionHandler({"default": self.get_settings(port, name)})["default"]
+        connection = ConnectionHandler({"default": self.get_settings(port, name)})[
+            "default"
+        ]
         with closing(connection), connection.cursor() as cursor:
             cursor.execute(sql)
             row = cursor.fetchone() if cursor.description else None
@@ -256,17 +293,24 @@ def replicated_servers(kind: str) -> Iterator[Replication]:
     """Run a primary and a replica of this kind. MySQL has no GTIDs, which is its default."""
     if kind.startswith("postgresql"):
         version = kind.removeprefix("postgresql")
-        with postgresql_server(version) as primary, postgresql_server(version, primary) as replica:
+        with (
+            postgresql_server(version) as primary,
+            postgresql_server(version, primary) as replica,
+        ):
             yield Replication(kind, primary, replica)
         return
     with (
-        throwaway_server(kind, ["--server-id=1", "--log-bin=binlog", "--sync-binlog=0"]) as primary,
+        throwaway_server(
+            kind, ["--server-id=1", "--log-bin=binlog", "--sync-binlog=0"]
+        ) as primary,
         throwaway_server(kind, ["--server-id=2"]) as replica,
     ):
         replication = Replication(kind, primary, replica)
         word = "MASTER" if kind == "mariadb" else "SOURCE"
         source = {"HOST": HOST, "PORT": primary, "USER": USER, "PASSWORD": PASSWORD}
-        clauses = ", ".join(f"{word}_{name} = {value!r}" for name, value in source.items())
+        clauses = ", ".join(
+            f"{word}_{name} = {value!r}" for name, value in source.items()
+        )
         if kind == "mariadb":
             replication.execute(replica, f"CHANGE MASTER TO {clauses}")
         else:
@@ -295,7 +339,9 @@ def find_server(title: str, program: str, version_pattern: str = "") -> Path:
     for path in find_programs(program):
         if not version_pattern:
             return path
-        result = subprocess.run([path, "--version"], capture_output=True, text=True, check=False)
+        result = subprocess.run(
+            [path, "--version"], capture_output=True, text=True, check=False
+        )
         if re.search(version_pattern, result.stdout):
             return path
     raise ServerUnavailable(
@@ -312,13 +358,19 @@ def unprivileged(directory: Path) -> dict[str, Any]:
     if os.geteuid() != 0:
         return {"cwd": directory}
     nobody = pwd.getpwnam("nobody")
-    return {"cwd": directory, "user": nobody.pw_uid, "group": nobody.pw_gid, "extra_groups": []}
+    return {
+        "cwd": directory,
+        "user": nobody.pw_uid,
+        "group": nobody.pw_gid,
+        "extra_groups": [],
+    }
 
 
 @contextmanager
 def server_directory() -> Iterator[Path]:
     """Yield a temporary directory that an ``unprivileged`` program can write to."""
-    # Servers create and drop tables faster in memory. Containers often have little of it.
+    # Servers create and drop tables faster in memory. Containers often have little of
+    # it.
     is_roomy = os.access(MEMORY, os.W_OK) and shutil.disk_usage(MEMORY).free > 8 * 2**30
     parent = MEMORY if is_roomy else None
     with tempfile.TemporaryDirectory(prefix="syzygy-server-", dir=parent) as name:

@@ -79,10 +79,16 @@ def execute(sql: str, database: str = DATABASE) -> list[Any]:
 
 
 @pytest.fixture(scope="module")
-def original(tmp_path_factory: pytest.TempPathFactory, processes: ForkServer) -> Iterator[Path]:
+def original(
+    tmp_path_factory: pytest.TempPathFactory, processes: ForkServer
+) -> Iterator[Path]:
     """The files of a shop with three tenants, whose database is kept as a template."""
     require_module("django_tenants")
-    shop = Shop(ROOT / "docs" / "examples" / "shop", tmp_path_factory.mktemp("tenants"), processes)
+    shop = Shop(
+        ROOT / "docs" / "examples" / "shop",
+        tmp_path_factory.mktemp("tenants"),
+        processes,
+    )
     engine = "django_tenants.postgresql_backend"
     server = {**settings.DATABASES["default"], "ENGINE": engine, "NAME": DATABASE}
     shop.write("config/settings.py", SETTINGS.format(server=server))
@@ -138,13 +144,17 @@ def find_signalled(output: str) -> list[str]:
     return re.findall(r"post_migrate in (\w+)", output)
 
 
-def test_both_releases_use_all_tenants_during_a_rollout_and_its_undo(shop: Shop) -> None:
+def test_both_releases_use_all_tenants_during_a_rollout_and_its_undo(
+    shop: Shop,
+) -> None:
     start = timezone.now().isoformat()
     output = succeed(shop, "migrate_schemas --pre-deploy --executor=multiprocessing")
     assert "To undo it: migrate --pre-deploy --undo 1 --schema acme" in output
     assert "Traceback" not in output
     assert find_tenants("name, phone") == find_tenants("name, email") == TENANTS
-    code = "from tenants.models import Tenant; Tenant.objects.create(schema_name='late')"
+    code = (
+        "from tenants.models import Tenant; Tenant.objects.create(schema_name='late')"
+    )
     succeed(shop, f'shell -c "{code}"')
     assert can_insert("name, phone", "late")
     assert can_insert("name, email", "late")
@@ -163,7 +173,10 @@ def test_tenants_that_are_up_to_date_are_skipped(shop: Shop) -> None:
     assert find_signalled(succeed(shop, "migrate")) == ["public", "template", "globex"]
     output = succeed(shop, "migrate --pre-deploy")
     assert find_signalled(output) == ["public"]
-    assert "Tenants: 0 migrated, 3 skipped because they are up to date, 0 failed." in output
+    assert (
+        "Tenants: 0 migrated, 3 skipped because they are up to date, 0 failed."
+        in output
+    )
     # That was a release without migrations, so its rollback has nothing to revert.
     succeed(shop, "migrate --undo")
     assert find_tenants("name, email") == TENANTS
@@ -175,19 +188,26 @@ def test_older_release_is_refused_by_tenants_that_it_cannot_use(shop: Shop) -> N
     for name in ("0002_email", "0003_phone"):
         (shop.folder / f"shop/migrations/{name}.py").unlink()
     output = fail(shop, "migrate --pre-deploy")
-    assert 'Error in the schema "acme": This release can\'t write to shop_customer' in output
+    assert (
+        'Error in the schema "acme": This release can\'t write to shop_customer'
+        in output
+    )
 
 
 @pytest.mark.parametrize("executor", ["standard", "multiprocessing", "subprocess"])
 def test_broken_tenant_does_not_stop_the_others(
     shop: Shop, executor: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("PYTHONPATH", str(ROOT))  # For the processes of --executor=subprocess.
+    # For the processes of --executor=subprocess.
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
     execute("ALTER TABLE template.shop_customer ADD COLUMN email text")
     output = fail(shop, f"migrate --pre-deploy --executor={executor}")
     assert 'Error in the schema "template": shop.0002_email' in output
     assert 'column "email" of relation "shop_customer" already exists' in output
-    assert "Tenants: 2 migrated, 0 skipped because they are up to date, 1 failed." in output
+    assert (
+        "Tenants: 2 migrated, 0 skipped because they are up to date, 1 failed."
+        in output
+    )
     assert "template: See the error above." in output
     assert "Traceback" not in output
     for tenant in ("acme", "globex"):
@@ -222,7 +242,9 @@ def test_undo_is_refused_if_it_would_revert_different_releases(shop: Shop) -> No
     add_migration(shop, "0004_name", 'migrations.RemoveField("customer", "name")')
     succeed(shop, "migrate --pre-deploy --schema acme")
     assert "an id needs --schema" in fail(shop, "migrate --undo 1", code=2)
-    assert "hasn't reached public, template, globex" in fail(shop, "migrate --undo", code=2)
+    assert "hasn't reached public, template, globex" in fail(
+        shop, "migrate --undo", code=2
+    )
     assert find_tenants("name, email") == TENANTS
 
 
@@ -231,7 +253,9 @@ def test_plan_and_check_look_at_all_schemas(shop: Shop) -> None:
     succeed(shop, "migrate --pre-deploy --schema globex")
     plans = json.loads(succeed(shop, "migrate --plan --format json"))["plans"]
     assert [plan["schemas"] for plan in plans] == [["template", "acme"], ["globex"]]
-    output = fail(shop, "migrate --pre-deploy --plan --check --executor=multiprocessing")
+    output = fail(
+        shop, "migrate --pre-deploy --plan --check --executor=multiprocessing"
+    )
     assert "In template, acme:" in output
     assert find_tenants("name, email") == ["globex"]
 
@@ -271,7 +295,9 @@ def test_tenants_get_the_same_schema_from_the_shared_migrations(shop: Shop) -> N
     """This release skips a constraint and splits a migration, which changes the graph."""
     unique = 'models.UniqueConstraint(fields=["name"], name="one_name")'
     add_migration(shop, "0004_add", f'migrations.AddConstraint("product", {unique})')
-    add_migration(shop, "0005_remove", 'migrations.RemoveConstraint("product", "one_name")')
+    add_migration(
+        shop, "0005_remove", 'migrations.RemoveConstraint("product", "one_name")'
+    )
     convert = (
         'migrations.AddField("product", "cents", models.IntegerField(default=0)), '
         'ConvertFields("product", '
@@ -280,7 +306,9 @@ def test_tenants_get_the_same_schema_from_the_shared_migrations(shop: Shop) -> N
     )
     add_migration(shop, "0006_cents", convert)
     for price, tenant in enumerate(TENANTS):
-        execute(f"INSERT INTO {tenant}.shop_product (name, price) VALUES ('a', {price})")
+        execute(
+            f"INSERT INTO {tenant}.shop_product (name, price) VALUES ('a', {price})"
+        )
     succeed(shop, "migrate --pre-deploy")
     for tenant in TENANTS:
         execute(f"INSERT INTO {tenant}.shop_product (name, price) VALUES ('a', 5)")
@@ -294,15 +322,22 @@ def test_quorum_is_awaited_before_any_schema_is_changed(shop: Shop) -> None:
     succeed(shop, "migrate --shared")  # Only the tenants have something to do.
     backend = 'MIGRATION_QUORUM_BACKEND = "syzygy.quorum.backends.cache.CacheQuorum"'
     shop.write("config/settings.py", backend)
-    assert "1 of 2 clusters" in fail(shop, "migrate --quorum 2 --quorum-timeout 0.1", code=3)
+    assert "1 of 2 clusters" in fail(
+        shop, "migrate --quorum 2 --quorum-timeout 0.1", code=3
+    )
     assert find_tenants("name, phone") == TENANTS
 
 
 def test_wrong_settings_are_reported(shop: Shop) -> None:
     wrong = "from config.settings import *\nINSTALLED_APPS.reverse()\n"
     shop.write("config/reversed.py", wrong)
-    assert 'Put "syzygy.tenants" before' in succeed(shop, "check --settings config.reversed")
-    shop.write("config/plain.py", "from config.settings import *\ndel TENANT_BASE_MIGRATE_COMMAND")
+    assert 'Put "syzygy.tenants" before' in succeed(
+        shop, "check --settings config.reversed"
+    )
+    shop.write(
+        "config/plain.py",
+        "from config.settings import *\ndel TENANT_BASE_MIGRATE_COMMAND",
+    )
     output = fail(shop, "migrate --pre-deploy --settings config.plain", code=2)
     assert "syzygy.W007" in output
     assert "would migrate the schemas without Syzygy" in output
@@ -320,9 +355,13 @@ def test_rehearsal_needs_settings_with_all_apps_shared(shop: Shop) -> None:
 def test_tenants_with_other_pending_migrations_get_their_own_models(shop: Shop) -> None:
     """Tenants share the rendered models of equal states, but not those that differ in an option."""
     field = "models.CharField(max_length={})"
-    add_migration(shop, "0004_a", f'migrations.AlterField("product", "name", {field.format(200)})')
+    add_migration(
+        shop, "0004_a", f'migrations.AlterField("product", "name", {field.format(200)})'
+    )
     succeed(shop, "migrate --schema acme")
-    add_migration(shop, "0005_b", f'migrations.AlterField("product", "name", {field.format(300)})')
+    add_migration(
+        shop, "0005_b", f'migrations.AlterField("product", "name", {field.format(300)})'
+    )
     succeed(shop, "migrate")
     lengths = execute(
         "SELECT character_maximum_length FROM information_schema.columns "

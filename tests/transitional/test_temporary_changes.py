@@ -45,7 +45,9 @@ PRE = "--pre-deploy"
 POSITIVE = CheckConstraint(condition=Q(n__gt=0), name="positive")
 CONVERSION = [
     m.AddField("Book", "label", char(default="")),
-    ConvertFields("Book", {"label": Cast("n", char())}, {"n": Cast("label", IntegerField())}),
+    ConvertFields(
+        "Book", {"label": Cast("n", char())}, {"n": Cast("label", IntegerField())}
+    ),
     m.RemoveField("Book", "n"),
 ]
 
@@ -72,14 +74,18 @@ CHANGES = {
         REMOVE,
         {"dropped NOT NULL", "dropped foreign key"},
     ),
-    "join-table": Change(ManyToManyField("shop.Book"), {}, REMOVE, {"dropped foreign key"}),
+    "join-table": Change(
+        ManyToManyField("shop.Book"), {}, REMOVE, {"dropped foreign key"}
+    ),
     "unique": Change(
         IntegerField(unique=True, null=True),
         {},
         m.AlterField("Book", "n", IntegerField()),
         {"dropped UNIQUE"},
     ),
-    "decimal": Change(price(6, 2), {}, m.AlterField("Book", "n", price(6, 3)), {"widened column"}),
+    "decimal": Change(
+        price(6, 2), {}, m.AlterField("Book", "n", price(6, 3)), {"widened column"}
+    ),
     "sign": Change(
         PositiveIntegerField(null=True),
         {},
@@ -107,7 +113,9 @@ def withdraw(books: Books, *numbers: int) -> None:
 
 
 @each_change
-def test_change_is_on_record_until_its_migration_is_applied(books: Books, change: Change) -> None:
+def test_change_is_on_record_until_its_migration_is_applied(
+    books: Books, change: Change
+) -> None:
     books.deploy(n=change.field, options=change.options)
     books.add(change.operation)
     migrate(PRE)
@@ -120,12 +128,18 @@ def test_change_is_on_record_until_its_migration_is_applied(books: Books, change
     migrate(PRE, "--check")
     migrate()
     status = read_status()
-    assert (status["postponed"], status["temporary"], status["next"]) == ([], [], "Nothing.")
+    assert (status["postponed"], status["temporary"], status["next"]) == (
+        [],
+        [],
+        "Nothing.",
+    )
     books.assert_same_as_django()
 
 
 @each_change
-@pytest.mark.parametrize("command", [["shop", "0001"], ["--undo"]], ids=["target", "undo"])
+@pytest.mark.parametrize(
+    "command", [["shop", "0001"], ["--undo"]], ids=["target", "undo"]
+)
 @pytest.mark.sampled
 def test_old_code_ends_the_changes_of_a_withdrawn_release(
     books: Books, change: Change, command: list[str]
@@ -138,7 +152,8 @@ def test_old_code_ends_the_changes_of_a_withdrawn_release(
     assert len(read_status()["temporary"]) == len(change.kinds)
     migrate(*command)
     assert read_status()["next"] == "Nothing."
-    # Django gives some constraints another name when it creates them for an existing column.
+    # Django gives some constraints another name when it creates them for an existing
+    # column.
     assert len(schema()) == len(schema("other"))
     assert count_restrictions("default") == count_restrictions("other")
 
@@ -148,8 +163,12 @@ def count_restrictions(alias: str) -> list[int]:
     return [" ".join(schema(alias)).count(word) for word in words]
 
 
-@pytest.mark.parametrize("command", [["shop", "0001"], ["--undo"]], ids=["target", "undo"])
-def test_withdrawn_conversion_loses_its_triggers(books: Books, command: list[str]) -> None:
+@pytest.mark.parametrize(
+    "command", [["shop", "0001"], ["--undo"]], ids=["target", "undo"]
+)
+def test_withdrawn_conversion_loses_its_triggers(
+    books: Books, command: list[str]
+) -> None:
     books.deploy("'a', 1", n=IntegerField())
     books.add(m.AddField("Book", "size", IntegerField(default=3)))
     books.add(*CONVERSION)
@@ -174,7 +193,9 @@ def test_withdrawn_rename_keeps_both_names(books: Books) -> None:
     assert column("n") == column("size") == [1, 2]
 
 
-def test_rows_that_violate_a_restored_constraint_keep_it_on_record(books: Books) -> None:
+def test_rows_that_violate_a_restored_constraint_keep_it_on_record(
+    books: Books,
+) -> None:
     books.deploy(n=IntegerField(), options={"constraints": [POSITIVE]})
     books.add(m.RemoveConstraint("Book", "positive"))
     migrate(PRE)
@@ -198,12 +219,16 @@ def test_target_keeps_what_its_postponed_ancestor_has_relaxed(books: Books) -> N
     execute("INSERT INTO shop_book (title) VALUES ('a')")
 
 
-def test_name_of_a_renamed_column_is_taken_until_its_rollout_is_complete(books: Books) -> None:
+def test_name_of_a_renamed_column_is_taken_until_its_rollout_is_complete(
+    books: Books,
+) -> None:
     books.deploy(n=IntegerField())
     books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
     migrate(PRE)
     books.add(m.AddField("Book", "n", char(null=True)))
-    with pytest.raises(CommandError, match=r"shadow column n\..*\nRollout 1 isn't complete"):
+    with pytest.raises(
+        CommandError, match=r"shadow column n\..*\nRollout 1 isn't complete"
+    ):
         migrate(PRE)
     migrate()
     books.assert_same_as_django()
@@ -251,7 +276,10 @@ def test_relaxed_and_restored_column_keeps_what_sql_has_added(books: Books) -> N
 
 def test_status_names_the_holder_of_the_lock(books: Books) -> None:
     books.deploy()
-    assert migrate("--status") == "No rollout is on record.\nMigration lock: free\nNext: Nothing.\n"
+    assert (
+        migrate("--status")
+        == "No rollout is on record.\nMigration lock: free\nNext: Nothing.\n"
+    )
     with migration_lock(connection, print):
         output = books.project.run("migrate", "--status").stdout
     assert "Migration lock: held by " in output
@@ -265,7 +293,10 @@ def test_status_names_the_next_command(books: Books) -> None:
     assert read_status()["next"] == "When only the new release is running: migrate"
     migrate()
     migrate(PRE, "--undo")
-    assert read_status()["next"] == "When only the old release is running: migrate --undo 1"
+    assert (
+        read_status()["next"]
+        == "When only the old release is running: migrate --undo 1"
+    )
 
 
 def test_format_needs_status(books: Books) -> None:
@@ -273,7 +304,9 @@ def test_format_needs_status(books: Books) -> None:
         migrate("--format", "json")
 
 
-def test_late_migrate_keeps_what_the_next_release_needs_of_the_same_field(books: Books) -> None:
+def test_late_migrate_keeps_what_the_next_release_needs_of_the_same_field(
+    books: Books,
+) -> None:
     books.deploy("'a', 1", n=price(6, 2))
     books.add(m.AlterField("Book", "n", price(6, 3)))
     migrate(PRE)
@@ -300,11 +333,17 @@ def test_default_ends_after_its_model_has_moved_to_another_app(books: Books) -> 
     size = IntegerField(default=3)
     books.add(m.AddField("Book", "size", size))
     books.add_pre_deploy(m.SeparateDatabaseAndState([], [m.DeleteModel("Book")]))
-    fields: Any = [("id", BigAutoField(primary_key=True)), ("title", char()), ("size", size)]
+    fields: Any = [
+        ("id", BigAutoField(primary_key=True)),
+        ("title", char()),
+        ("size", size),
+    ]
     create = m.SeparateDatabaseAndState(
         [], [m.CreateModel("Book", fields, {"db_table": "shop_book"})]
     )
-    books.project.add("press", "0001_step", [create], dependencies=[("shop", "0003_step")])
+    books.project.add(
+        "press", "0001_step", [create], dependencies=[("shop", "0003_step")]
+    )
     books.declare_pre_deploy("press", "0001_step")
     migrate(PRE)
     migrate()
@@ -351,7 +390,9 @@ def test_time_is_removed_without_time_zones(books: Books, settings: Any) -> None
 
 
 @pytest.mark.parametrize("default", ["5% %s", 'it\'s "a" b\\c', "é日本"])
-@pytest.mark.parametrize(("kind", "options"), [(CharField, {"max_length": 20}), (TextField, {})])
+@pytest.mark.parametrize(
+    ("kind", "options"), [(CharField, {"max_length": 20}), (TextField, {})]
+)
 def test_default_outlasts_a_later_alteration(
     books: Books, kind: Any, options: dict[str, Any], default: str
 ) -> None:
@@ -360,7 +401,9 @@ def test_default_outlasts_a_later_alteration(
     books.add(m.AddField("Book", "note", kind(default=default, **options)))
     migrate(PRE)
     books.add(
-        m.AlterField("Book", "note", kind(default=default, db_comment="Free text", **options)),
+        m.AlterField(
+            "Book", "note", kind(default=default, db_comment="Free text", **options)
+        ),
         m.AlterField("Book", "title", char(30)),
     )
     migrate(PRE)

@@ -12,7 +12,14 @@ from django.db import DatabaseError, ProgrammingError
 from django.db.models import CharField, TextField
 
 from syzygy.backends import errors
-from syzygy.backends.base import PROBE_TABLE, Backend, Column, LogPosition, Progress, SyncedSide
+from syzygy.backends.base import (
+    PROBE_TABLE,
+    Backend,
+    Column,
+    LogPosition,
+    Progress,
+    SyncedSide,
+)
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.mysql import binlog, locks, online, probe
 from syzygy.backends.mysql.editor import MySQLEditor
@@ -58,8 +65,8 @@ _FIND_BLOCKER = """
     FROM information_schema.innodb_trx
     WHERE trx_mysql_thread_id <> connection_id() ORDER BY trx_started LIMIT 1
 """
-# When its digest table is full, the Performance Schema counts all other queries in one row, whose
-# digest and text are NULL.
+# When its digest table is full, the Performance Schema counts all other queries in one
+# row, whose digest and text are NULL.
 _FIND_QUERIES = """
     SELECT coalesce(digest_text, 'SELECT ...'), count_star
     FROM performance_schema.events_statements_summary_by_digest
@@ -70,10 +77,12 @@ _MIGRATION_LOCK = "CONCAT('syzygy:', SHA2(DATABASE(), 224))"
 _WORK_LOCK = "CONCAT('syzygy:', SHA2(CONCAT(DATABASE(), ' ', %s), 224))"
 
 _CHANGED_TABLE = re.compile(
-    r"\b(?:TABLE|VIEW|ON)\s+(?:IF\s+(?:NOT\s+)?EXISTS\s+)?(`[^`]+`|[^\s(]+)", re.IGNORECASE
+    r"\b(?:TABLE|VIEW|ON)\s+(?:IF\s+(?:NOT\s+)?EXISTS\s+)?(`[^`]+`|[^\s(]+)",
+    re.IGNORECASE,
 )
-# The errors of SHOW CREATE TABLE if the table doesn't exist yet, or if _CHANGED_TABLE has matched a
-# word in a RunSQL that isn't a table name (1064: syntax error, 1103: incorrect table name).
+# The errors of SHOW CREATE TABLE if the table doesn't exist yet, or if _CHANGED_TABLE
+# has matched a word in a RunSQL that isn't a table name (1064: syntax error, 1103:
+# incorrect table name).
 _NO_TABLE = {*errors.UNDEFINED_TABLE, 1064, 1103}
 _NEEDS_SUPER_PRIVILEGE = 1419
 
@@ -91,9 +100,18 @@ class MySQLBackend(Backend):
     coalesces_json_to_text = True
     has_recent_query_statistics = True
     blocking_changes = frozenset(
-        {"add-constraint", "alter-key", "compute", "convert-fields", "exclude", "narrow", "widen"}
+        {
+            "add-constraint",
+            "alter-key",
+            "compute",
+            "convert-fields",
+            "exclude",
+            "narrow",
+            "widen",
+        }
     )
-    sql_is_same = "CAST({} AS BINARY) <=> CAST({} AS BINARY)"  # A collation may ignore case.
+    # A collation may ignore case.
+    sql_is_same = "CAST({} AS BINARY) <=> CAST({} AS BINARY)"
     sql_random_uuid = {"uuid": "uuid()", "char(32)": "replace(uuid(), '-', '')"}
     long_lock_advice = (
         "To copy a table without blocking writes, make the change with pt-online-schema-change "
@@ -124,9 +142,13 @@ class MySQLBackend(Backend):
             sql = f"SELECT /*+ MAX_EXECUTION_TIME({round(timeout * 1000)}) */ {count}"
         return int(self.query_value(sql))
 
-    def get_exchange_sql(self, editor: Any, table: str, column: str, other: str) -> list[str]:
+    def get_exchange_sql(
+        self, editor: Any, table: str, column: str, other: str
+    ) -> list[str]:
         # One statement is atomic.
-        renames = f"RENAME COLUMN {column} TO {other}, RENAME COLUMN {other} TO {column}"
+        renames = (
+            f"RENAME COLUMN {column} TO {other}, RENAME COLUMN {other} TO {column}"
+        )
         return [f"ALTER TABLE {table} {renames}"]
 
     def read_definition(self, statement: str) -> str:
@@ -145,13 +167,16 @@ class MySQLBackend(Backend):
         for is_nullable, text, is_sql in self.query_rows(_FIND_COLUMN, table, name):
             default = None if is_sql and text == "NULL" else text
             if default and is_sql and not self.is_mariadb:
-                default = re.sub(r"\\(.)", r"\1", default)  # MySQL escapes the quotes once more.
+                # MySQL escapes the quotes once more.
+                default = re.sub(r"\\(.)", r"\1", default)
             return Column(bool(is_nullable), default, bool(is_sql))
         return None
 
     def read_default(self, table: str, name: str, field: Any) -> Column | None:
         column = self.read_column(table, name)
-        has_text_default = isinstance(field, (CharField, TextField)) and field.has_default()
+        has_text_default = (
+            isinstance(field, (CharField, TextField)) and field.has_default()
+        )
         if column and column.default is not None and has_text_default:
             default = field.get_default()
             if not str(default).isascii():  # information_schema garbles it.
@@ -177,8 +202,8 @@ class MySQLBackend(Backend):
         return rows
 
     def find_views(self, table: str, column: str | None) -> list[str]:
-        # The server stores a definition with each table as `database`.`table`, followed by its
-        # alias, and with each column qualified by the table's name or alias.
+        # The server stores a definition with each table as `database`.`table`, followed
+        # by its alias, and with each column qualified by the table's name or alias.
         views = []
         for name, definition, database in self.query_rows(_FIND_VIEWS, f"`{table}`"):
             qualified = f"`{database}`.`{table}`"
@@ -187,12 +212,16 @@ class MySQLBackend(Backend):
             aliases = re.findall(rf"{re.escape(qualified)} (`[^`]+`)", definition)
             prefixes = [f"`{table}`", *aliases]
             references = [f"{prefix}.`{column}`" for prefix in prefixes]
-            if column is None or any(reference in definition for reference in references):
+            if column is None or any(
+                reference in definition for reference in references
+            ):
                 views.append(name)
         return sorted(views)
 
     def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
-        prober = self._prober if self._is_worth_probing(statement.table, forecast) else None
+        prober = (
+            self._prober if self._is_worth_probing(statement.table, forecast) else None
+        )
         access = locks.analyze(statement, forecast, prober)
         return [access] if access else []
 
@@ -211,17 +240,21 @@ class MySQLBackend(Backend):
         return probe.Prober(self)
 
     def _is_worth_probing(self, table: str, forecast: Forecast) -> bool:
-        return self.is_large(forecast.get_current_name(table)) and not forecast.creates(table)
+        return self.is_large(forecast.get_current_name(table)) and not forecast.creates(
+            table
+        )
 
     def prepare_backfill(self) -> None:
-        # The server scans the whole table for (a, b) > (1, 2). Make Django write the equivalent
-        # a > 1 OR a = 1 AND b > 2, which can use the index.
+        # The server scans the whole table for (a, b) > (1, 2). Make Django write the
+        # equivalent a > 1 OR a = 1 AND b > 2, which can use the index.
         self.connection.features.supports_tuple_lookups = False
 
     def find_automatic_timestamps(self, table: str) -> list[str]:
         return [column for (column,) in self.query_rows(_FIND_TIMESTAMPS, table)]
 
-    def get_is_stored_sql(self, column: str, value: str, cast: str, *, is_text: bool) -> str:
+    def get_is_stored_sql(
+        self, column: str, value: str, cast: str, *, is_text: bool
+    ) -> str:
         if is_text:  # Regardless of the column's collation and character set.
             as_bytes = "CAST(CONVERT({} USING utf8mb4) AS BINARY)".format
             return f"{as_bytes(column)} <=> {as_bytes(value)}"
@@ -288,7 +321,8 @@ class MySQLBackend(Backend):
         try:
             yield
         except BaseException:
-            # Django's cursors refuse to work until the failed transaction is rolled back.
+            # Django's cursors refuse to work until the failed transaction is rolled
+            # back.
             if self.connection.connection and self.connection.is_usable():
                 self.connection.connection.cursor().execute(f"SET SESSION {defaults}")
             raise
@@ -302,14 +336,18 @@ class MySQLBackend(Backend):
         percentage = "nullif(progress, 0)" if self.is_mariadb else "NULL"
         sql = f"SELECT state, {percentage} FROM information_schema.processlist WHERE id = %s"
         for phase, percent in self.query_rows(sql, work_id):
-            return Progress(phase or "", None if percent is None else float(percent) / 100)
+            return Progress(
+                phase or "", None if percent is None else float(percent) / 100
+            )
         return Progress()
 
     def describe_blocker(self, statement: str) -> str | None:
         description: str | None = self.query_value(_FIND_BLOCKER)
         return description
 
-    def read_query_statistics(self, pattern: str, seconds: int) -> dict[str, int] | None:
+    def read_query_statistics(
+        self, pattern: str, seconds: int
+    ) -> dict[str, int] | None:
         try:
             return dict(self.query_rows(_FIND_QUERIES, seconds, pattern))
         except ProgrammingError as error:
@@ -325,21 +363,25 @@ class MySQLBackend(Backend):
             "performance_schema_digests_size."
         )
 
-    def attempt_migration_lock(self, check: Callable[[], None]) -> Generator[bool, None, None]:
+    def attempt_migration_lock(
+        self, check: Callable[[], None]
+    ) -> Generator[bool, None, None]:
         # The connection that migrates holds the lock itself.
         try:
             while True:
                 yield self.query_value(f"SELECT GET_LOCK({_MIGRATION_LOCK}, 0)") == 1
         finally:
-            # A closed session has already lost its locks. An open session holds the lock once for
-            # each successful GET_LOCK(), so a single RELEASE_LOCK() wouldn't be enough.
+            # A closed session has already lost its locks. An open session holds the
+            # lock once for each successful GET_LOCK(), so a single RELEASE_LOCK()
+            # wouldn't be enough.
             if self.connection.connection is not None and self.connection.is_usable():
                 self.connection.connection.cursor().execute("DO RELEASE_ALL_LOCKS()")
 
     def attempt_work_locks(
         self, names: Sequence[str], check: Callable[[], None]
     ) -> Generator[bool, None, None]:
-        # The session may have the migration lock too, so each lock is released by its name.
+        # The session may have the migration lock too, so each lock is released by its
+        # name.
         def release() -> None:
             if self.connection.connection is not None and self.connection.is_usable():
                 calls = ", ".join(f"RELEASE_LOCK({_WORK_LOCK})" for _ in names)
@@ -347,7 +389,8 @@ class MySQLBackend(Backend):
 
         try:
             while not all(
-                self.query_value(f"SELECT GET_LOCK({_WORK_LOCK}, 0)", name) for name in names
+                self.query_value(f"SELECT GET_LOCK({_WORK_LOCK}, 0)", name)
+                for name in names
             ):
                 release()
                 yield False
@@ -367,7 +410,9 @@ class MySQLBackend(Backend):
         return match[0] if match else None
 
     def read_server_id(self) -> str:
-        return str(self.query_value("SELECT concat_ws(' ', @@server_id, @@hostname, @@port)"))
+        return str(
+            self.query_value("SELECT concat_ws(' ', @@server_id, @@hostname, @@port)")
+        )
 
     def read_log_position(self) -> LogPosition:
         return binlog.read_position(self, is_mariadb=self.is_mariadb)

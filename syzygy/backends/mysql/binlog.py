@@ -1,7 +1,8 @@
 """Positions in the binary log of MySQL and MariaDB.
 
-MariaDB always has GTIDs, and MySQL with ``gtid_mode = ON``. Comparing them takes no privilege.
-Otherwise a position is a file and an offset, and reading it takes REPLICATION CLIENT.
+MariaDB always has GTIDs, and MySQL with ``gtid_mode = ON``. Comparing them takes no
+privilege. Otherwise a position is a file and an offset, and reading it takes
+REPLICATION CLIENT.
 """
 
 from typing import Any
@@ -31,7 +32,11 @@ def has_replayed(replica: Backend, position: LogPosition, *, is_mariadb: bool) -
     if isinstance(position, FilePosition):
         return _has_replayed_file(replica, position)
     if not is_mariadb:
-        return bool(replica.query_value("SELECT GTID_SUBSET(%s, @@global.gtid_executed)", position))
+        return bool(
+            replica.query_value(
+                "SELECT GTID_SUBSET(%s, @@global.gtid_executed)", position
+            )
+        )
     if not replica.query_value("SELECT @@global.gtid_slave_pos"):
         raise NotSupportedError(_NO_REPLICA)
     return bool(replica.query_value("SELECT MASTER_GTID_WAIT(%s, 0) = 0", position))
@@ -40,11 +45,14 @@ def has_replayed(replica: Backend, position: LogPosition, *, is_mariadb: bool) -
 def _has_replayed_file(replica: Backend, position: FilePosition) -> bool:
     has_new_names = _get_version(replica) >= (8, 0, 26)
     function = "SOURCE_POS_WAIT" if has_new_names else "MASTER_POS_WAIT"
-    # It returns -1 after the timeout, and NULL unless replication runs. A timeout of 0 is no limit.
+    # It returns -1 after the timeout, and NULL unless replication runs. A timeout of 0
+    # is no limit.
     events = replica.query_value(f"SELECT {function}(%s, %s, 0.01)", *position)
     if events is not None:
         return bool(events >= 0)
-    if not replica.query_rows("SHOW REPLICA STATUS" if has_new_names else "SHOW SLAVE STATUS"):
+    if not replica.query_rows(
+        "SHOW REPLICA STATUS" if has_new_names else "SHOW SLAVE STATUS"
+    ):
         raise NotSupportedError(_NO_REPLICA)
     return False
 

@@ -24,7 +24,9 @@ _FIND_ATTRIBUTES = """
     FROM information_schema.columns JOIN information_schema.tables USING (table_schema, table_name)
     WHERE table_schema = database() AND table_name = %s AND column_name = %s
 """
-_LITERAL_DEFAULT_OF_TEXT = re.compile(r"^(\w*text) DEFAULT ('.*')((?: NOT)? NULL)$", re.DOTALL)
+_LITERAL_DEFAULT_OF_TEXT = re.compile(
+    r"^(\w*text) DEFAULT ('.*')((?: NOT)? NULL)$", re.DOTALL
+)
 
 
 @dataclass(frozen=True)
@@ -37,13 +39,19 @@ class _LiteralDefault:
 def _with_default(field: Any, sql: str, *, null: bool) -> Any:
     """Return a copy of a field that has only this default, so that Django updates no rows."""
     changed = copy(field)
-    options = {"db_default": _LiteralDefault(sql), "default": NOT_PROVIDED, "null": null}
+    options = {
+        "db_default": _LiteralDefault(sql),
+        "default": NOT_PROVIDED,
+        "null": null,
+    }
     internals.set_field_options(changed, options)
     return changed
 
 
 def _defaults_to_now(field: Any) -> bool:
-    is_automatic = getattr(field, "auto_now", False) or getattr(field, "auto_now_add", False)
+    is_automatic = getattr(field, "auto_now", False) or getattr(
+        field, "auto_now_add", False
+    )
     is_now = is_automatic or field.default is timezone.now
     return is_now and isinstance(field, (DateField, TimeField))
 
@@ -82,8 +90,9 @@ class MySQLEditor(Editor):
     def add_field(self, model: Any, field: Any) -> None:
         """Add a column. One with a temporary default is added without copying the table.
 
-        MySQL copies it for a new column whose default is an expression, and for text that is the
-        only kind of default. But it can instantly give such a default to an existing column.
+        MySQL copies it for a new column whose default is an expression, and for text
+        that is the only kind of default. But it can instantly give such a default to an
+        existing column.
         """
         default = field.db_default
         is_constant = isinstance(default, Value)
@@ -100,7 +109,8 @@ class MySQLEditor(Editor):
             super().add_field(model, field)
 
     def _add_timestamp(self, model: Any, field: Any) -> None:
-        # Existing rows get Django's value, and so do those inserted before the second statement.
+        # Existing rows get Django's value, and so do those inserted before the second
+        # statement.
         timestamp = self.quote_value(self.effective_default(field))
         super().add_field(model, _with_default(field, timestamp, null=field.null))
         default, params = self.db_default_sql(field)
@@ -111,14 +121,19 @@ class MySQLEditor(Editor):
         if getattr(self.connection, "mysql_is_mariadb", False):
             super().add_field(model, _with_default(field, "''", null=field.null))
             return
-        # Outside of strict mode, MySQL discards DEFAULT '' with a warning, but notes that an INSERT
-        # may omit the column. So the old release can insert rows before the second statement.
-        # NOT NULL gives the existing rows ''. If the field is nullable, the second statement
-        # rebuilds the table without blocking it, where Django would update all rows at once.
-        super().add_field(model, _with_default(field, f"'' {online.NOT_STRICT}", null=False))
+        # Outside of strict mode, MySQL discards DEFAULT '' with a warning, but notes
+        # that an INSERT may omit the column. So the old release can insert rows before
+        # the second statement. NOT NULL gives the existing rows ''. If the field is
+        # nullable, the second statement rebuilds the table without blocking it, where
+        # Django would update all rows at once.
+        super().add_field(
+            model, _with_default(field, f"'' {online.NOT_STRICT}", null=False)
+        )
         final_field = _with_default(field, "('')", null=field.null)
         definition, params = self.column_sql(model, final_field)
-        self._alter_table(model, f"MODIFY {self.quote_name(field.column)} {definition}", params)
+        self._alter_table(
+            model, f"MODIFY {self.quote_name(field.column)} {definition}", params
+        )
 
     def _alter_table(self, model: Any, changes: str, params: Any) -> None:
         parts = {"table": self.quote_name(model._meta.db_table), "changes": changes}
@@ -138,14 +153,23 @@ class MySQLEditor(Editor):
         return quoted.decode() if isinstance(quoted, bytes) else quoted
 
     def get_default_change(
-        self, build: Callable[[], Fragment], model: Any, fields: tuple[Any, Any], *, drop: bool
+        self,
+        build: Callable[[], Fragment],
+        model: Any,
+        fields: tuple[Any, Any],
+        *,
+        drop: bool,
     ) -> Fragment:
         """Return the clause that changes the default of a column."""
         old_field, new_field = fields
-        # After DROP DEFAULT, a column that allows NULL has no default at all, not even NULL.
+        # After DROP DEFAULT, a column that allows NULL has no default at all, not even
+        # NULL.
         sets_null = drop and new_field.null
-        if self.is_large_object(new_field) and (sets_null or _has_temporary_default(new_field)):
-            # MySQL has no SET DEFAULT for these types. NULL or NOT NULL changes in another clause.
+        if self.is_large_object(new_field) and (
+            sets_null or _has_temporary_default(new_field)
+        ):
+            # MySQL has no SET DEFAULT for these types. NULL or NOT NULL changes in
+            # another clause.
             field = copy(new_field)
             field.null = old_field.null
             definition, params = self.column_sql(model, field)
@@ -156,7 +180,10 @@ class MySQLEditor(Editor):
             sql = f"MODIFY {self.quote_name(field.column)} {definition}"
             return self._keep_attributes(model, old_field, sql), list(params or ())
         if sets_null:
-            return f"ALTER COLUMN {self.quote_name(new_field.column)} SET DEFAULT NULL", []
+            return (
+                f"ALTER COLUMN {self.quote_name(new_field.column)} SET DEFAULT NULL",
+                [],
+            )
         return build()
 
     def amend_column_type(self, field: Any, definition: str) -> str:
@@ -169,7 +196,11 @@ class MySQLEditor(Editor):
 
     def amend_column_change(self, model: Any, field: Any, sql: str) -> str:
         """In a temporary change, keep the column attributes that were added with raw SQL."""
-        return self._keep_attributes(model, field, sql) if self.syzygy_options.is_temporary else sql
+        return (
+            self._keep_attributes(model, field, sql)
+            if self.syzygy_options.is_temporary
+            else sql
+        )
 
     def _keep_attributes(self, model: Any, field: Any, sql: str) -> str:
         """Add to a MODIFY clause what the column has, and the clause would remove."""

@@ -6,19 +6,20 @@ from syzygy.backends.mysql import online, probe
 from syzygy.backends.mysql.online import Algorithm, Refusal
 from syzygy.backends.statements import Access, Blocks, Lock, Statement, Work
 
-# Every ALTER TABLE takes the metadata lock for a moment. The other two are what the server holds
-# meanwhile, by the names of its LOCK clause. See "Online DDL Operations" in the manual of MySQL.
+# Every ALTER TABLE takes the metadata lock for a moment. The other two are what the
+# server holds meanwhile, by the names of its LOCK clause. See "Online DDL Operations"
+# in the manual of MySQL.
 METADATA_LOCK = Lock(Blocks.READS_AND_WRITES, "metadata lock")
 ONLINE = Lock(Blocks.NOTHING, "LOCK=NONE")
 SHARED = Lock(Blocks.WRITES, "LOCK=SHARED")
 
 _ADDS_INDEX = r"^CREATE\b|\bUNIQUE\b|\bADD (INDEX|KEY|CONSTRAINT)\b"
-_CHANGES_ONLY_INDEXES_OR_NAMES = (
-    r"^CREATE\b|^ALTER TABLE \S+ (ADD CONSTRAINT \S+ UNIQUE|(ADD|DROP|RENAME) INDEX|RENAME COLUMN) "
-)
+_CHANGES_ONLY_INDEXES_OR_NAMES = r"^CREATE\b|^ALTER TABLE \S+ (ADD CONSTRAINT \S+ UNIQUE|(ADD|DROP|RENAME) INDEX|RENAME COLUMN) "
 
 
-def analyze(statement: Statement, forecast: Forecast, prober: probe.Prober | None) -> Access | None:
+def analyze(
+    statement: Statement, forecast: Forecast, prober: probe.Prober | None
+) -> Access | None:
     """Return what a statement does to its table. Without a ``prober``, its text has to tell."""
     table = statement.table
     if statement.matches(r"^(UPDATE|DELETE|INSERT|REPLACE)\b"):
@@ -41,7 +42,9 @@ def _analyze_alteration(
     try:
         result = prober.probe(statement, forecast)
     except probe.CannotProbe as error:
-        return _assume_copy(statement, f"the statement can't be tried on an empty copy: {error}")
+        return _assume_copy(
+            statement, f"the statement can't be tried on an empty copy: {error}"
+        )
     return _interpret(statement, result)
 
 
@@ -57,14 +60,18 @@ def _analyze_without_probe(statement: Statement) -> Access | None:
     if online.matches(sql, r"\bLOCK( ?= ?| )NONE\b"):
         return Access(table, ONLINE, _estimate_work_in_place(sql))
     if online.checks_foreign_key(sql):
-        return Access(table, SHARED, Work.REWRITE, reason=_explain_copy("to check a foreign key"))
+        return Access(
+            table, SHARED, Work.REWRITE, reason=_explain_copy("to check a foreign key")
+        )
     return None
 
 
 def _interpret(statement: Statement, result: probe.Result) -> Access:
     table, sql = statement.table, statement.sql
     if isinstance(result.answer, Refusal):
-        detail = f"({result.answer.reason})" if result.answer.reason else "for this change"
+        detail = (
+            f"({result.answer.reason})" if result.answer.reason else "for this change"
+        )
         return Access(table, SHARED, Work.REWRITE, reason=_explain_copy(detail))
     if result.answer is Algorithm.INSTANT:
         work = Work.NONE
@@ -95,7 +102,9 @@ def _estimate_work_in_place(sql: str) -> Work:
 def _estimate(statement: Statement) -> Access:
     """Return what a statement usually does, for a table so small that a mistake does no harm."""
     table, sql = statement.table, statement.sql
-    may_copy = r"\b(MODIFY|CHANGE|CONVERT|ENGINE|PRIMARY KEY|STORED|FULLTEXT|SPATIAL|CHECK)\b"
+    may_copy = (
+        r"\b(MODIFY|CHANGE|CONVERT|ENGINE|PRIMARY KEY|STORED|FULLTEXT|SPATIAL|CHECK)\b"
+    )
     if online.matches(sql, rf"{may_copy}|\bADD .* DEFAULT \("):
         return _assume_copy(statement, "statements are tried only for large tables")
     if online.matches(sql, _ADDS_INDEX):

@@ -1,7 +1,7 @@
 """Online DDL: with the clauses ALGORITHM and LOCK, the server refuses a statement that would block.
 
-A plan tries the algorithms on an empty copy of a table. ``migrate`` tries them in the same order on
-the table itself, where a refusal costs nothing either.
+A plan tries the algorithms on an empty copy of a table. ``migrate`` tries them in the
+same order on the table itself, where a refusal costs nothing either.
 """
 
 import re
@@ -15,29 +15,36 @@ from django.db import DatabaseError
 
 from syzygy.backends import errors
 
-# Marks the statement that adds a text column with an implicit default. See MySQLEditor.add_field().
+# Marks the statement that adds a text column with an implicit default. See
+# MySQLEditor.add_field().
 NOT_STRICT = "/* without strict mode */"
 _STRICT_MODES = {"STRICT_ALL_TABLES", "STRICT_TRANS_TABLES", "TRADITIONAL"}
 
-# A new nullable foreign key. The column is empty, but to check that, the server would copy the
-# table and block writes meanwhile. With foreign_key_checks = 0 it doesn't.
+# A new nullable foreign key. The column is empty, but to check that, the server would
+# copy the table and block writes meanwhile. With foreign_key_checks = 0 it doesn't.
 _NEW_RELATION = re.compile(
     r"ALTER TABLE \S+ ADD COLUMN \S+ [\w()]+( UNSIGNED)? NULL( UNIQUE)? ?, ADD CONSTRAINT .+"
 )
 
-# The server doesn't know the algorithm, or can't use it or the lock. The last three say that the
-# table has reached a limit of ALGORITHM=INSTANT: row versions, the size of a row, and columns.
+# The server doesn't know the algorithm, or can't use it or the lock. The last three say
+# that the table has reached a limit of ALGORITHM=INSTANT: row versions, the size of a
+# row, and columns.
 _REFUSALS = {1800, 1845, 1846, 4092, 4157, 4158}
 
 _QUOTED = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|`[^`]*`""", re.DOTALL)
-_ALTERS_TABLE = r"^(ALTER TABLE|CREATE (UNIQUE |FULLTEXT |SPATIAL )?INDEX \S+ ON) [\w?$]+[ (]"
-# Further statements, comments, and clauses that concern other tables, files or the algorithm.
+_ALTERS_TABLE = (
+    r"^(ALTER TABLE|CREATE (UNIQUE |FULLTEXT |SPATIAL )?INDEX \S+ ON) [\w?$]+[ (]"
+)
+# Further statements, comments, and clauses that concern other tables, files or the
+# algorithm.
 _UNUSUAL = (
     r";|--|#|/\*|\bRENAME (?!COLUMN|INDEX|KEY)|\bENGINE\b(?! ?= ?InnoDB)"
     r"|\b(ALGORITHM|LOCK|PARTITION|PARTITIONING|TABLESPACE|DIRECTORY|ORDER BY)\b"
 )
 # It changes only the catalog.
-DROPS_CONSTRAINT = r"^ALTER TABLE \S+ DROP (FOREIGN KEY|CHECK|CONSTRAINT( IF EXISTS)?) [\w?$]+$"
+DROPS_CONSTRAINT = (
+    r"^ALTER TABLE \S+ DROP (FOREIGN KEY|CHECK|CONSTRAINT( IF EXISTS)?) [\w?$]+$"
+)
 
 
 class Algorithm(Enum):
@@ -87,7 +94,9 @@ def takes_algorithm(sql: str) -> bool:
 
 def checks_foreign_key(sql: str) -> bool:
     """Return whether a statement adds a foreign key for which the server copies the table."""
-    return matches(sql, r"\bFOREIGN KEY\b.*\bREFERENCES\b") and not _NEW_RELATION.match(sql)
+    return matches(sql, r"\bFOREIGN KEY\b.*\bREFERENCES\b") and not _NEW_RELATION.match(
+        sql
+    )
 
 
 def execute_online(
@@ -108,8 +117,9 @@ def execute_online(
 
 
 def _list_algorithms(connection: Any, sql: str) -> Iterator[Algorithm]:
-    # MySQL refuses INSTANT for renaming a column that a foreign key refers to, which a copy of the
-    # table doesn't show. With INPLACE, a rename changes only the catalog as well.
+    # MySQL refuses INSTANT for renaming a column that a foreign key refers to, which a
+    # copy of the table doesn't show. With INPLACE, a rename changes only the catalog as
+    # well.
     if not matches(sql, r"^CREATE\b|\bRENAME COLUMN\b"):
         yield Algorithm.INSTANT
     yield Algorithm.INPLACE
@@ -147,4 +157,6 @@ def _changing_variable(
     finally:
         # Django's cursors refuse to work until a failed transaction is rolled back.
         if connection.connection and connection.is_usable():
-            connection.connection.cursor().execute(f"SET SESSION {name} = %s", [original])
+            connection.connection.cursor().execute(
+                f"SET SESSION {name} = %s", [original]
+            )

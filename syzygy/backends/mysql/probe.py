@@ -1,8 +1,9 @@
 """Tries statements on an empty copy of a table, to see which algorithm the server has for them.
 
-A temporary table won't do, because the server always alters those by copying them. So the copy is a
-real table. It has no foreign keys, which would lock their parents. A connection of its own creates
-it, so that no transaction is committed and no session variable has to be restored.
+A temporary table won't do, because the server always alters those by copying them. So
+the copy is a real table. It has no foreign keys, which would lock their parents. A
+connection of its own creates it, so that no transaction is committed and no session
+variable has to be restored.
 """
 
 import re
@@ -20,9 +21,11 @@ from syzygy.backends.mysql import online
 from syzygy.backends.mysql.online import Algorithm, Refusal
 from syzygy.backends.statements import TABLE_NAME, Statement
 
-# Not the temporary table's name, because a temporary table hides a table of the same name.
+# Not the temporary table's name, because a temporary table hides a table of the same
+# name.
 COPY = f"{PROBE_TABLE}_copy"
-# One process at a time has the copy. So a copy that the lock's new holder finds is a leftover.
+# One process at a time has the copy. So a copy that the lock's new holder finds is a
+# leftover.
 _LOCK = "CONCAT('syzygy?', SHA2(DATABASE(), 224))"
 _LOCK_TIMEOUT_SECONDS = 10
 
@@ -36,13 +39,16 @@ _CHANGED_TABLE = re.compile(
     rf"{TABLE_NAME}(?=[\s(;]|$)",
     re.IGNORECASE,
 )
-# A line of SHOW CREATE TABLE. The names of these constraints are unique in the whole database.
+# A line of SHOW CREATE TABLE. The names of these constraints are unique in the whole
+# database.
 _FOREIGN_KEY_OR_CHECK = re.compile(r",\n  CONSTRAINT .*?(?=,?\n)")
 _NEW_COLUMN_WITH_FOREIGN_KEY = re.compile(
     r"(?P<column>ALTER TABLE \S+ ADD COLUMN .+), "
     r"ADD CONSTRAINT (?P<name>\S+) FOREIGN KEY (?P<key>\S+) REFERENCES [^,]+"
 )
-_NAME_OF_CHECK = re.compile(rf"\bCONSTRAINT\s+{TABLE_NAME}\s+(?=CHECK\b)", re.IGNORECASE)
+_NAME_OF_CHECK = re.compile(
+    rf"\bCONSTRAINT\s+{TABLE_NAME}\s+(?=CHECK\b)", re.IGNORECASE
+)
 
 
 class CannotProbe(Exception):
@@ -53,7 +59,8 @@ class CannotProbe(Exception):
 class Result:
     """How the server runs a statement, and the ``definition`` that the table has afterwards.
 
-    ``is_rebuilt`` is ``None`` if the user doesn't have the PROCESS privilege to find out.
+    ``is_rebuilt`` is ``None`` if the user doesn't have the PROCESS privilege to find
+    out.
     """
 
     answer: Algorithm | Refusal
@@ -92,7 +99,9 @@ class Prober:
             if _can_try(planned.sql)
         ]
         try:
-            definition = _read_definition(self.backend, self.backend.quote(current_name))
+            definition = _read_definition(
+                self.backend, self.backend.quote(current_name)
+            )
             for sql in earlier:
                 definition = self._get_result(definition, sql).definition
             return self._get_result(definition, statement.sql)
@@ -110,7 +119,8 @@ class Prober:
     @contextmanager
     def _empty_copy(self, definition: str) -> Iterator[Backend]:
         """Provide a new session in which ``COPY`` exists."""
-        # An administrator could write to a read-only replica, and must not do so by accident.
+        # An administrator could write to a read-only replica, and must not do so by
+        # accident.
         if self.backend.query_rows(_FIND_READ_ONLY):
             raise CannotProbe("the server or the session is read-only")
         if not re.search(r"^\) ENGINE=InnoDB\b", definition, re.MULTILINE):
@@ -119,9 +129,12 @@ class Prober:
             session = Backend(connection)
             session.execute(f"SET SESSION lock_wait_timeout = {_LOCK_TIMEOUT_SECONDS}")
             _leave_binary_log(session)
-            if not session.query_value(f"SELECT GET_LOCK({_LOCK}, {_LOCK_TIMEOUT_SECONDS})"):
+            if not session.query_value(
+                f"SELECT GET_LOCK({_LOCK}, {_LOCK_TIMEOUT_SECONDS})"
+            ):
                 raise CannotProbe(f"another process has been using {COPY} for too long")
-            # It comes first also because a user who may not drop the copy must not create it.
+            # It comes first also because a user who may not drop the copy must not
+            # create it.
             session.execute(f"DROP TABLE IF EXISTS {COPY}")
             session.execute(definition)
             try:
@@ -142,7 +155,8 @@ def _leave_binary_log(session: Backend) -> None:
 def _read_definition(backend: Backend, quoted_table: str) -> str:
     """Return the statement that creates the copy of a table."""
     [(_, definition, *_)] = backend.query_rows(f"SHOW CREATE TABLE {quoted_table}")
-    if isinstance(definition, bytes):  # The default of a binary column may be any bytes.
+    # The default of a binary column may be any bytes.
+    if isinstance(definition, bytes):
         definition = definition.decode(errors="replace")
     definition, count = _CREATED_TABLE.subn(f"CREATE TABLE {COPY} (", definition)
     if not count:
@@ -173,8 +187,8 @@ def _run(session: Backend, sql: str) -> Result:
     try:
         answer = _alter(session, sql)
     except DatabaseError as error:
-        # Django looks up indexes in the catalog, which doesn't show the earlier steps of a plan.
-        # Either such a statement won't be sent, or it fails at once.
+        # Django looks up indexes in the catalog, which doesn't show the earlier steps
+        # of a plan. Either such a statement won't be sent, or it fails at once.
         if errors.get_code(error) not in errors.ALREADY_DONE:
             raise
         answer = Algorithm.INSTANT

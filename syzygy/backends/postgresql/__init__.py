@@ -31,7 +31,8 @@ _FIND_DERIVED_CONSTRAINTS = """
     JOIN pg_constraint own ON (own.oid, own.conrelid) = (derived.conparentid, derived.conrelid)
     WHERE own.conrelid = to_regclass(%s)
 """
-# reltuples is as old as the last ANALYZE, and the count of live rows as the last statistics reset.
+# reltuples is as old as the last ANALYZE, and the count of live rows as the last
+# statistics reset.
 _FIND_SIZE = """
     SELECT sum(greatest(reltuples, pg_stat_get_live_tuples(oid)))::bigint,
         sum(pg_relation_size(oid))::bigint, sum(pg_total_relation_size(oid))::bigint
@@ -66,8 +67,8 @@ _FIND_RESTRICTED_ROLE = """
     WHERE oid = to_regclass(%s) AND row_security_active(oid)
     AND (relhassubclass OR pg_relation_size(oid) > 0)
 """
-# The oldest transaction that has a lock on a table of a statement, and that table. The server
-# shows the age and the query only to some roles.
+# The oldest transaction that has a lock on a table of a statement, and that table. The
+# server shows the age and the query only to some roles.
 _FIND_BLOCKER = """
     SELECT concat(
         'Process ', pid, ' has been using ', relation::regclass,
@@ -79,7 +80,8 @@ _FIND_BLOCKER = """
     AND relkind IN ('r', 'p') AND strpos(%s, format('"%%s"', relname)) > 0
     ORDER BY xact_start LIMIT 1
 """
-# By the table and not by the process, which differs from statement to statement behind a pooler.
+# By the table and not by the process, which differs from statement to statement behind
+# a pooler.
 _FIND_PROGRESS = """
     SELECT phase,
         coalesce(tuples_done::float / nullif(tuples_total, 0),
@@ -123,13 +125,16 @@ _FIND_MIGRATION_LOCK_HOLDER = """
     AND objid = hashtext(coalesce(current_schema(), ''))::oid
 """
 
-# Standbys receive only what is flushed. An asynchronous commit is flushed a moment later.
+# Standbys receive only what is flushed. An asynchronous commit is flushed a moment
+# later.
 _FIND_LOG_POSITION = """
     SELECT CASE current_setting('synchronous_commit')
         WHEN 'off' THEN pg_current_wal_insert_lsn() ELSE pg_current_wal_flush_lsn()
     END::text
 """
-_HAS_REPLAYED = "SELECT pg_last_wal_replay_lsn() >= %s::pg_lsn WHERE pg_is_in_recovery()"
+_HAS_REPLAYED = (
+    "SELECT pg_last_wal_replay_lsn() >= %s::pg_lsn WHERE pg_is_in_recovery()"
+)
 
 
 class PostgreSQLEditor(Editor):
@@ -150,7 +155,9 @@ class PostgreSQLEditor(Editor):
         backend = PostgreSQLBackend(self.connection)
         is_taken = backend.query_value("SELECT to_regclass(%s)", self.quote_name(name))
         if is_taken and self.syzygy_options.forecast.changes(model._meta.db_table):
-            self.syzygy_options.forecast.add_caveat(f"the name {name} may be free by then")
+            self.syzygy_options.forecast.add_caveat(
+                f"the name {name} may be free by then"
+            )
         options = {} if is_taken or len(name) > 63 else {"name": name}
         self.execute(self.get_unique_statement(field, **options), None)
 
@@ -160,7 +167,8 @@ class PostgreSQLBackend(Backend):
 
     editor_class = PostgreSQLEditor
     has_lock_timeout = True
-    # The server looks for deadlocks after a second. By then the migration has released its locks.
+    # The server looks for deadlocks after a second. By then the migration has released
+    # its locks.
     default_lock_timeout = 0.2
     has_replication = True
     backfills_online = True
@@ -205,16 +213,27 @@ class PostgreSQLBackend(Backend):
         ]
 
     def read_column(self, table: str, name: str) -> Column | None:
-        for is_nullable, default in self.query_rows(_FIND_COLUMN, *map(self.quote, (table, name))):
-            return Column(is_nullable, None if default == "NULL" else default, is_sql=True)
+        for is_nullable, default in self.query_rows(
+            _FIND_COLUMN, *map(self.quote, (table, name))
+        ):
+            return Column(
+                is_nullable, None if default == "NULL" else default, is_sql=True
+            )
         return None
 
-    def select_constraints(self, read: Callable[[], Constraints], table: str) -> Constraints:
+    def select_constraints(
+        self, read: Callable[[], Constraints], table: str
+    ) -> Constraints:
         constraints = super().select_constraints(read, table)
-        # A foreign key has another constraint for each partition that it refers to. They are
-        # dropped with it, so that Django would fail to drop them.
-        if sum(bool(constraint["foreign_key"]) for constraint in constraints.values()) > 1:
-            for (name,) in self.query_rows(_FIND_DERIVED_CONSTRAINTS, self.quote(table)):
+        # A foreign key has another constraint for each partition that it refers to.
+        # They are dropped with it, so that Django would fail to drop them.
+        if (
+            sum(bool(constraint["foreign_key"]) for constraint in constraints.values())
+            > 1
+        ):
+            for (name,) in self.query_rows(
+                _FIND_DERIVED_CONSTRAINTS, self.quote(table)
+            ):
                 constraints.pop(name, None)
         return constraints
 
@@ -224,7 +243,9 @@ class PostgreSQLBackend(Backend):
         return super().has_table(table)
 
     def read_size(self, table: str) -> TableSize | None:
-        [(rows, data_bytes, total_bytes)] = self.query_rows(_FIND_SIZE, self.quote(table))
+        [(rows, data_bytes, total_bytes)] = self.query_rows(
+            _FIND_SIZE, self.quote(table)
+        )
         return None if data_bytes is None else TableSize(rows, data_bytes, total_bytes)
 
     def read_largest_size(self) -> int:
@@ -234,14 +255,18 @@ class PostgreSQLBackend(Backend):
 
     def find_key_columns(self, table: str) -> list[str]:
         # Django finds no table outside of the search path.
-        return [name for (name,) in self.query_rows(_FIND_KEY_COLUMNS, self.quote(table))]
+        return [
+            name for (name,) in self.query_rows(_FIND_KEY_COLUMNS, self.quote(table))
+        ]
 
     def find_views(self, table: str, column: str | None) -> list[str]:
         rows = self.query_rows(_FIND_VIEWS, self.quote(table), column, column)
         return sorted(name for (name,) in rows)
 
     def find_obstacle_to_shadow_column(self, table: str, column: str) -> str | None:
-        return allowlist.find_obstacle_to_copy(self, self.quote(table), self.quote(column))
+        return allowlist.find_obstacle_to_copy(
+            self, self.quote(table), self.quote(column)
+        )
 
     def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
         return locks.analyze(self, statement, forecast)
@@ -249,7 +274,8 @@ class PostgreSQLBackend(Backend):
     @contextmanager
     def without_time_limits(self, *, is_atomic: bool) -> Iterator[None]:
         names = ["statement_timeout", "transaction_timeout"]
-        if not is_atomic:  # CREATE INDEX CONCURRENTLY waits for old transactions as for a lock.
+        # CREATE INDEX CONCURRENTLY waits for old transactions as for a lock.
+        if not is_atomic:
             names.append("lock_timeout")
         limits = self.query_rows(_FIND_TIME_LIMITS, names)
         if limits and is_atomic:
@@ -258,7 +284,8 @@ class PostgreSQLBackend(Backend):
                     self.execute(f"SET LOCAL {name} = 0")
                 yield
             return
-        if limits and self._is_pooled():  # The setting could reach another client instead.
+        # The setting could reach another client instead.
+        if limits and self._is_pooled():
             limits = []
         for name, _ in limits:
             self.execute(f"SET SESSION {name} = 0")
@@ -276,18 +303,25 @@ class PostgreSQLBackend(Backend):
 
     def copy_connection(self) -> BaseDatabaseWrapper:
         connection = self.connection.copy()
-        for name in ("pool", "prepare_threshold"):  # A prepared SELECT keeps its snapshot.
+        # A prepared SELECT keeps its snapshot.
+        for name in ("pool", "prepare_threshold"):
             connection.settings_dict["OPTIONS"].pop(name, None)
         return connection
 
     def find_work_id(self, table: str) -> int | None:
-        oid: int | None = self.query_value("SELECT to_regclass(%s)::oid", self.quote(table))
+        oid: int | None = self.query_value(
+            "SELECT to_regclass(%s)::oid", self.quote(table)
+        )
         return oid
 
     def read_progress(self, work_id: int | None) -> Progress:
-        # PostgreSQL reports nothing about VALIDATE CONSTRAINT, or about the rewrite of a table.
-        for phase, fraction, blocker_id, blocker in self.query_rows(_FIND_PROGRESS, work_id):
-            if not phase.startswith("waiting"):  # The other columns keep their last values.
+        # PostgreSQL reports nothing about VALIDATE CONSTRAINT, or about the rewrite of
+        # a table.
+        for phase, fraction, blocker_id, blocker in self.query_rows(
+            _FIND_PROGRESS, work_id
+        ):
+            # The other columns keep their last values.
+            if not phase.startswith("waiting"):
                 return Progress(phase, fraction)
             return Progress(phase, None, blocker_id, " ".join(blocker.split()))
         return Progress()
@@ -300,7 +334,9 @@ class PostgreSQLBackend(Backend):
         return role
 
     def find_triggers(self, table: str) -> list[str]:
-        return [name for (name,) in self.query_rows(triggers.FIND_NAMES, self.quote(table))]
+        return [
+            name for (name,) in self.query_rows(triggers.FIND_NAMES, self.quote(table))
+        ]
 
     def has_sync_triggers(self, name: str) -> bool:
         return bool(self.query_rows(triggers.FIND_ANYWHERE, name))
@@ -327,7 +363,8 @@ class PostgreSQLBackend(Backend):
         # Not for the session, as a pooler may give that to another client.
         self.execute(f"SET LOCAL lock_timeout = {max(1, round(seconds * 1000))}")
         yield
-        self.execute("SET LOCAL lock_timeout = DEFAULT")  # After an error, the rollback does so.
+        # After an error, the rollback does so.
+        self.execute("SET LOCAL lock_timeout = DEFAULT")
 
     def describe_blocker(self, statement: str) -> str | None:
         with transaction.atomic(self.connection.alias):
@@ -344,12 +381,17 @@ class PostgreSQLBackend(Backend):
                 self.execute("SET LOCAL lock_timeout = '5s'")
                 self.execute(f"LOCK TABLE {table} IN SHARE UPDATE EXCLUSIVE MODE")
         except DatabaseError as error:
-            # The caller waits for the same lock, and reports who has it. A table that a foreign
-            # key refers to may belong to another role.
-            if errors.get_code(error) not in errors.LOCK_NOT_GRANTED | errors.ACCESS_DENIED:
+            # The caller waits for the same lock, and reports who has it. A table that a
+            # foreign key refers to may belong to another role.
+            if (
+                errors.get_code(error)
+                not in errors.LOCK_NOT_GRANTED | errors.ACCESS_DENIED
+            ):
                 raise
 
-    def read_query_statistics(self, pattern: str, seconds: int) -> dict[str, int] | None:
+    def read_query_statistics(
+        self, pattern: str, seconds: int
+    ) -> dict[str, int] | None:
         try:
             return dict(self.query_rows(_FIND_QUERIES, pattern))
         except DatabaseError as error:
@@ -357,15 +399,17 @@ class PostgreSQLBackend(Backend):
                 raise
             return None
 
-    def attempt_migration_lock(self, check: Callable[[], None]) -> Generator[bool, None, None]:
+    def attempt_migration_lock(
+        self, check: Callable[[], None]
+    ) -> Generator[bool, None, None]:
         return self.attempt_work_locks(["migrate"], check)
 
     def attempt_work_locks(
         self, names: Sequence[str], check: Callable[[], None]
     ) -> Generator[bool, None, None]:
-        # An open transaction of a separate connection holds the lock, so that it works through
-        # PgBouncer. No process waits inside a transaction or keeps a snapshot, because CREATE INDEX
-        # CONCURRENTLY would wait for that.
+        # An open transaction of a separate connection holds the lock, so that it works
+        # through PgBouncer. No process waits inside a transaction or keeps a snapshot,
+        # because CREATE INDEX CONCURRENTLY would wait for that.
 
         def check_and_execute(execute: Callable[..., Any], sql: Any, *args: Any) -> Any:
             # Without the lock, nothing else would stop work that is in no transaction.
@@ -400,11 +444,18 @@ class PostgreSQLBackend(Backend):
             self.execute('LOCK TABLE "django_migrations" IN SHARE ROW EXCLUSIVE MODE')
 
     def find_imitation(self) -> str | None:
-        return "CockroachDB" if "CockroachDB" in self.query_value("SELECT version()") else None
+        return (
+            "CockroachDB"
+            if "CockroachDB" in self.query_value("SELECT version()")
+            else None
+        )
 
     def read_server_id(self) -> str:
-        # A standby has the system identifier of its primary, but not its microsecond of starting.
-        return str(self.query_value("SELECT extract(epoch FROM pg_postmaster_start_time())"))
+        # A standby has the system identifier of its primary, but not its microsecond of
+        # starting.
+        return str(
+            self.query_value("SELECT extract(epoch FROM pg_postmaster_start_time())")
+        )
 
     def read_log_position(self) -> LogPosition:
         return str(self.query_value(_FIND_LOG_POSITION))
@@ -412,5 +463,7 @@ class PostgreSQLBackend(Backend):
     def has_replayed(self, position: LogPosition) -> bool:
         has_replayed = self.query_value(_HAS_REPLAYED, position)
         if has_replayed is None:
-            raise NotSupportedError("it isn't a physical standby, so its lag is unknown")
+            raise NotSupportedError(
+                "it isn't a physical standby, so its lag is unknown"
+            )
         return bool(has_replayed)

@@ -1,8 +1,9 @@
 """Decides from the catalog whether a table may get a shadow column.
 
-A shadow column adds a column to a table, updates every row, and on a change of type replaces the
-original column. That is safe only for the objects that are listed here. Anything else that the
-catalog shows, including kinds of objects that a future server introduces, is an obstacle.
+A shadow column adds a column to a table, updates every row, and on a change of type
+replaces the original column. That is safe only for the objects that are listed here.
+Anything else that the catalog shows, including kinds of objects that a future server
+introduces, is an obstacle.
 """
 
 from collections.abc import Collection
@@ -26,8 +27,17 @@ _UNAFFECTED = {
     "temporary",
     "view",
 }
-# The kinds of objects on the replaced column that are created again for its shadow column.
-_CARRIED_OVER = {"check", "default", "index", "key", "not null", "sequence", "temporary"}
+# The kinds of objects on the replaced column that are created again for its shadow
+# column.
+_CARRIED_OVER = {
+    "check",
+    "default",
+    "index",
+    "key",
+    "not null",
+    "sequence",
+    "temporary",
+}
 
 # Every object that depends on a table, on one of its columns, or on its row type.
 _FIND_DEPENDENTS = """
@@ -94,7 +104,8 @@ _FIND_TABLE_PROPERTIES = """
     WHERE t.oid = to_regclass(%s) AND is_set
 """
 
-# The properties that a column, its indexes, constraints and sequence lose if it is replaced.
+# The properties that a column, its indexes, constraints and sequence lose if it is
+# replaced.
 _FIND_COLUMN_PROPERTIES = """
     WITH att AS (
         SELECT * FROM pg_attribute
@@ -133,8 +144,8 @@ _FIND_COLUMN_PROPERTIES = """
     WHERE is_set
 """
 
-# The catalog doesn't track what the body of a function uses, or whether it relies on the order of
-# the columns, as "INSERT INTO t SELECT NEW.*" does.
+# The catalog doesn't track what the body of a function uses, or whether it relies on
+# the order of the columns, as "INSERT INTO t SELECT NEW.*" does.
 _FIND_FUNCTIONS = r"""
     SELECT p.oid::regprocedure::text FROM pg_proc p, pg_class t
     WHERE t.oid = to_regclass(%s) AND proname !~ '^syzygy_'
@@ -155,8 +166,8 @@ class _Dependent(NamedTuple):
 def find_obstacle_to_copy(backend: Backend, table: str, column: str) -> str | None:
     """Return why a column can't get a shadow column beside it, or ``None`` if it can.
 
-    ``table`` and ``column`` are quoted names. The reason is a clause about the table, such as
-    "it has row-level security".
+    ``table`` and ``column`` are quoted names. The reason is a clause about the table,
+    such as "it has row-level security".
     """
     for (reason,) in backend.query_rows(_FIND_TABLE_PROPERTIES, column, table):
         return str(reason)
@@ -171,8 +182,8 @@ def find_obstacle_to_replacement(
 ) -> str | None:
     """Return why a shadow column can't replace a column, or ``None`` if it can.
 
-    ``dropped`` has the names of the constraints that the migration drops before it changes the
-    column. Django drops and recreates the foreign keys itself.
+    ``dropped`` has the names of the constraints that the migration drops before it
+    changes the column. Django drops and recreates the foreign keys itself.
     """
     if obstacle := find_obstacle_to_copy(backend, table, column):
         return obstacle
@@ -188,4 +199,6 @@ def find_obstacle_to_replacement(
 
 
 def _find_dependents(backend: Backend, table: str, column: str) -> list[_Dependent]:
-    return [_Dependent(*row) for row in backend.query_rows(_FIND_DEPENDENTS, column, table)]
+    return [
+        _Dependent(*row) for row in backend.query_rows(_FIND_DEPENDENTS, column, table)
+    ]

@@ -1,6 +1,7 @@
 """Which lock a statement takes on PostgreSQL, and whether it scans or rewrites its table.
 
-The facts are from "Explicit Locking" and from the page on ALTER TABLE in PostgreSQL's manual.
+The facts are from "Explicit Locking" and from the page on ALTER TABLE in PostgreSQL's
+manual.
 """
 
 import re
@@ -9,14 +10,23 @@ from dataclasses import replace
 from syzygy.backends.base import ROW_LOCKS, UNKNOWN_WORK, Backend
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import probe
-from syzygy.backends.statements import TABLE_NAME, Access, Blocks, Lock, Statement, Work, unquote
+from syzygy.backends.statements import (
+    TABLE_NAME,
+    Access,
+    Blocks,
+    Lock,
+    Statement,
+    Work,
+    unquote,
+)
 
 ACCESS_EXCLUSIVE = Lock(Blocks.READS_AND_WRITES, "ACCESS EXCLUSIVE")
 SHARE_ROW_EXCLUSIVE = Lock(Blocks.WRITES, "SHARE ROW EXCLUSIVE")
 SHARE = Lock(Blocks.WRITES, "SHARE")
 SHARE_UPDATE_EXCLUSIVE = Lock(Blocks.NOTHING, "SHARE UPDATE EXCLUSIVE")
 
-# The first pattern that a statement matches decides. One that matches none locks no table.
+# The first pattern that a statement matches decides. One that matches none locks no
+# table.
 _STATEMENTS = [
     (r"^CREATE (UNIQUE )?INDEX CONCURRENTLY\b", SHARE_UPDATE_EXCLUSIVE, Work.SCAN),
     (r"^REINDEX\b.*\bCONCURRENTLY\b", SHARE_UPDATE_EXCLUSIVE, Work.SCAN),
@@ -26,22 +36,38 @@ _STATEMENTS = [
         SHARE_UPDATE_EXCLUSIVE,
         Work.NONE,
     ),
-    (r"^(CREATE (\w+ )?TRIGGER|ALTER TABLE .* TRIGGER)\b", SHARE_ROW_EXCLUSIVE, Work.NONE),
+    (
+        r"^(CREATE (\w+ )?TRIGGER|ALTER TABLE .* TRIGGER)\b",
+        SHARE_ROW_EXCLUSIVE,
+        Work.NONE,
+    ),
     (r"^(CLUSTER|VACUUM FULL)\b", ACCESS_EXCLUSIVE, Work.REWRITE),
     (r"^(UPDATE|DELETE)\b", ROW_LOCKS, Work.SCAN),
     (r"^INSERT\b", ROW_LOCKS, Work.NONE),
-    (r"^ALTER TABLE [^,]* VALIDATE CONSTRAINT [^,]*$", SHARE_UPDATE_EXCLUSIVE, Work.SCAN),
+    (
+        r"^ALTER TABLE [^,]* VALIDATE CONSTRAINT [^,]*$",
+        SHARE_UPDATE_EXCLUSIVE,
+        Work.SCAN,
+    ),
     (r"^ALTER TABLE [^,]* FOREIGN KEY\b.*\bNOT VALID$", SHARE_ROW_EXCLUSIVE, Work.NONE),
     (r"^ALTER TABLE [^,]* FOREIGN KEY\b", SHARE_ROW_EXCLUSIVE, Work.SCAN),
     (r"^ALTER TABLE .*\bSET NOT NULL\b", ACCESS_EXCLUSIVE, Work.SCAN),
-    (r"^ALTER TABLE .*\b(NOT VALID$|USING INDEX (?!TABLESPACE))", ACCESS_EXCLUSIVE, Work.NONE),
-    (r"^ALTER TABLE .*\bSET (TABLESPACE|LOGGED|UNLOGGED)\b", ACCESS_EXCLUSIVE, Work.REWRITE),
+    (
+        r"^ALTER TABLE .*\b(NOT VALID$|USING INDEX (?!TABLESPACE))",
+        ACCESS_EXCLUSIVE,
+        Work.NONE,
+    ),
+    (
+        r"^ALTER TABLE .*\bSET (TABLESPACE|LOGGED|UNLOGGED)\b",
+        ACCESS_EXCLUSIVE,
+        Work.REWRITE,
+    ),
     (r"^ALTER TABLE .*\b(UNIQUE|CHECK|EXCLUDE|KEY)\b", ACCESS_EXCLUSIVE, Work.SCAN),
     (r"^ALTER TABLE .*\bDEFAULT\b.*\bREFERENCES\b", ACCESS_EXCLUSIVE, Work.SCAN),
     (r"^(ALTER TABLE|CREATE TABLE|DROP|LOCK|TRUNCATE)\b", ACCESS_EXCLUSIVE, Work.NONE),
 ]
-# Only the server can tell whether these rewrite the table: a new type, and a new column whose
-# value may differ from row to row.
+# Only the server can tell whether these rewrite the table: a new type, and a new column
+# whose value may differ from row to row.
 _MAY_REWRITE = (
     r"^ALTER TABLE .*\bALTER (COLUMN )?\S+ (SET DATA )?TYPE\b"
     r"|^ALTER TABLE .*\bADD\b(?! CONSTRAINT).*\b(DEFAULT [^,]*\w\(|STORED\b|\w*SERIAL\b)"
@@ -55,7 +81,8 @@ _RUNS_QUERY = (
     r"^(SELECT|WITH|CALL|MERGE|REFRESH)\b"
     r"|^(INSERT|CREATE (\w+ )?TABLE|CREATE MATERIALIZED VIEW)\b.*\bSELECT\b"
 )
-# A table, or the table of an index, by a name that may have a schema, and capitals without quotes.
+# A table, or the table of an index, by a name that may have a schema, and capitals
+# without quotes.
 _RESOLVE_TABLE = """
     SELECT CASE WHEN pg_table_is_visible(c.oid) THEN '' ELSE nspname || '"."' END || relname
     FROM to_regclass(%s) AS target LEFT JOIN pg_index ON indexrelid = target
@@ -82,7 +109,9 @@ def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[
             break
     if statement.is_prepared:
         accesses = [Access(access.table, access.lock) for access in accesses]
-    elif statement.matches(_MAY_REWRITE) and (rewrite := _probe(backend, statement, forecast)):
+    elif statement.matches(_MAY_REWRITE) and (
+        rewrite := _probe(backend, statement, forecast)
+    ):
         accesses = [rewrite]
     for table in _REFERENCED_TABLE.findall(statement.sql):
         accesses.append(Access(unquote(table), SHARE_ROW_EXCLUSIVE))
@@ -113,8 +142,12 @@ def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access
     return Access(table, ACCESS_EXCLUSIVE, work) if work else None
 
 
-def _rebuilds_partitioned_index(backend: Backend, statement: Statement, forecast: Forecast) -> bool:
+def _rebuilds_partitioned_index(
+    backend: Backend, statement: Statement, forecast: Forecast
+) -> bool:
     """Return whether a column with a partitioned index gets a new type, even a longer varchar."""
     table = backend.quote(forecast.get_current_name(statement.table))
     columns = _RETYPED_COLUMN.findall(statement.sql)
-    return any(backend.query_rows(_FIND_PARTITIONED_INDEX, table, unquote(c)) for c in columns)
+    return any(
+        backend.query_rows(_FIND_PARTITIONED_INDEX, table, unquote(c)) for c in columns
+    )

@@ -1,7 +1,8 @@
 """The SQL that builds indexes and constraints of large tables without a long lock.
 
-Each is built before its migration, under a temporary name that stands for Django's statement. The
-migration only gives it its own name. To support another statement, add it to :func:`get_recipe`.
+Each is built before its migration, under a temporary name that stands for Django's
+statement. The migration only gives it its own name. To support another statement, add
+it to :func:`get_recipe`.
 
 The names of tables and columns in this module are quoted.
 """
@@ -21,7 +22,8 @@ from syzygy.backends.statements import unquote
 # The names of the shadow columns that take the place of columns, by table and column.
 ShadowColumns: TypeAlias = Mapping[tuple[str, str], str]
 
-# The parameters are a temporary name and a table. A table that was renamed since is still found.
+# The parameters are a temporary name and a table. A table that was renamed since is
+# still found.
 _FIND_OBJECTS = """
     SELECT drop_sql, is_valid FROM (
         SELECT conname, conrelid::regclass,
@@ -48,7 +50,8 @@ _SET_NOT_NULL = re.compile(".*ALTER COLUMN (.+) SET NOT NULL")
 class CatalogObject(NamedTuple):
     """An object with a temporary name.
 
-    ``is_valid`` tells that an index or a constraint is complete, or that a trigger is enabled.
+    ``is_valid`` tells that an index or a constraint is complete, or that a trigger is
+    enabled.
     """
 
     drop_sql: str
@@ -59,9 +62,10 @@ class CatalogObject(NamedTuple):
 class Build:
     """An index or a constraint to build. ``name`` is what it is called in the end.
 
-    ``validation`` is the statement that reads the rows. A constraint is first added without that,
-    by its ``preparation``. ``not_null_column`` is the column for whose NOT NULL a check stands.
-    The ``partitions`` inherit the constraint, and are validated first.
+    ``validation`` is the statement that reads the rows. A constraint is first added
+    without that, by its ``preparation``. ``not_null_column`` is the column for whose
+    NOT NULL a check stands. The ``partitions`` inherit the constraint, and are
+    validated first.
     """
 
     table: str
@@ -95,9 +99,14 @@ def get_temporary_name(sql: str) -> str:
     return PREBUILT_PREFIX + sha256(sql.encode()).hexdigest()[:20]
 
 
-def find_objects(backend: Backend, table: str, temporary_name: str) -> list[CatalogObject]:
+def find_objects(
+    backend: Backend, table: str, temporary_name: str
+) -> list[CatalogObject]:
     """Return the objects that have a temporary name, in the order in which they can be dropped."""
-    return [CatalogObject(*row) for row in backend.query_rows(_FIND_OBJECTS, temporary_name, table)]
+    return [
+        CatalogObject(*row)
+        for row in backend.query_rows(_FIND_OBJECTS, temporary_name, table)
+    ]
 
 
 def exists(backend: Backend, forecast: Forecast, table: str) -> bool:
@@ -112,7 +121,9 @@ def find_column_number(backend: Backend, table: str, column: str) -> int | None:
         SELECT attnum FROM pg_attribute
         WHERE attrelid = to_regclass(%s) AND attname = (parse_ident(%s))[1]::name
     """
-    number: int | None = backend.query_value(sql, backend.quote(table), backend.quote(column))
+    number: int | None = backend.query_value(
+        sql, backend.quote(table), backend.quote(column)
+    )
     return number
 
 
@@ -152,7 +163,11 @@ def get_recipe(
     alter = f"ALTER TABLE {table}"
     validation = get_validation_sql(table, temporary_name)
     preparation = column = None
-    if template.startswith("CREATE ") and " INDEX " in template and "CONCURRENTLY" not in template:
+    if (
+        template.startswith("CREATE ")
+        and " INDEX " in template
+        and "CONCURRENTLY" not in template
+    ):
         validation = _concurrently(template % renamed)
         finish = [f"ALTER INDEX {_qualify(table, temporary_name)} RENAME TO {name}"]
     elif template == editor.sql_create_unique:
@@ -166,14 +181,19 @@ def get_recipe(
         # With a valid check to this effect, SET NOT NULL doesn't read the table.
         column = match[1]
         name = f"{column} IS NOT NULL"
-        preparation = f"{editor.sql_create_check % {**renamed, 'check': name}} NOT VALID"
+        preparation = (
+            f"{editor.sql_create_check % {**renamed, 'check': name}} NOT VALID"
+        )
         finish = [sql, f"{alter} DROP CONSTRAINT {temporary_name}"]
     else:
         return None
-    for (_, original), shadow in shadow_columns.items():  # It has the column's name by then.
+    # It has the column's name by then.
+    for (_, original), shadow in shadow_columns.items():
         name = name.replace(shadow, original)
         finish = [statement.replace(shadow, original) for statement in finish]
-    return Recipe([Build(table, temporary_name, name, validation, preparation, column)], finish)
+    return Recipe(
+        [Build(table, temporary_name, name, validation, preparation, column)], finish
+    )
 
 
 def _concurrently(create_index: str) -> str:
@@ -186,7 +206,9 @@ def _qualify(table: str, index: str) -> str:
     return f'"{schema}".{index}' if schema else index
 
 
-def _use_shadow_columns(parts: Mapping[str, str], shadow_columns: ShadowColumns) -> dict[str, str]:
+def _use_shadow_columns(
+    parts: Mapping[str, str], shadow_columns: ShadowColumns
+) -> dict[str, str]:
     """Return the parts of a statement, with shadow columns in place of their columns."""
     parts = dict(parts)
     for (table, column), shadow in shadow_columns.items():

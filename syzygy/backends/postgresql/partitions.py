@@ -1,8 +1,9 @@
 """The SQL that builds indexes and constraints of a partitioned table, one partition at a time.
 
-PostgreSQL can't build an index of a partitioned table concurrently, and before version 18 it can't
-add a foreign key to one as NOT VALID. But if each partition has a matching object already, Django's
-statement only attaches these, and reads no rows. See "Partition Maintenance" in its manual.
+PostgreSQL can't build an index of a partitioned table concurrently, and before version
+18 it can't add a foreign key to one as NOT VALID. But if each partition has a matching
+object already, Django's statement only attaches these, and reads no rows. See
+"Partition Maintenance" in its manual.
 
 The names of tables in this module are quoted.
 """
@@ -20,7 +21,8 @@ from syzygy.backends.statements import Statement, unquote
 MAX_NAME_BYTES = 63
 
 _IS_PARTITIONED = "SELECT relkind = 'p' FROM pg_class WHERE oid = to_regclass(%s)"
-# A partition that is a foreign table has no indexes, and its constraints aren't validated.
+# A partition that is a foreign table has no indexes, and its constraints aren't
+# validated.
 _FIND_PARTITIONS = """
     SELECT CASE WHEN pg_table_is_visible(relid) THEN '' ELSE '"' || nspname || '".' END
         || '"' || relname || '"'
@@ -28,7 +30,8 @@ _FIND_PARTITIONS = """
     JOIN pg_class c ON c.oid = relid JOIN pg_namespace n ON n.oid = relnamespace
     WHERE relkind = 'r' ORDER BY 1
 """
-# The prebuilt indexes of a table's partitions that are attached to an index of the table.
+# The prebuilt indexes of a table's partitions that are attached to an index of the
+# table.
 _FIND_ATTACHED_INDEXES = """
     SELECT indexrelid::regclass::text, partition.relname, partition.relnamespace,
         (SELECT string_agg(attname, '_' ORDER BY attnum) FROM pg_attribute
@@ -40,8 +43,8 @@ _FIND_ATTACHED_INDEXES = """
     WHERE index.relispartition AND starts_with(index.relname, %s) ORDER BY indexrelid
 """
 _IS_NAME_TAKEN = "SELECT 1 FROM pg_class WHERE relnamespace = %s::oid AND relname = %s"
-# A foreign key has a constraint for each partition that it refers to. Since PostgreSQL 18, their
-# names are that of the foreign key and a number.
+# A foreign key has a constraint for each partition that it refers to. Since PostgreSQL
+# 18, their names are that of the foreign key and a number.
 _FIND_DERIVED_CONSTRAINTS = """
     SELECT conname FROM pg_constraint WHERE conrelid = to_regclass(%s) AND starts_with(conname, %s)
 """
@@ -76,7 +79,8 @@ def get_recipe(editor: Any, statement: Statement, partition: str) -> Recipe:
     if recipe is None:
         raise ValueError(f"Nothing can be built for {statement.sql}")
     [build] = recipe.builds
-    if not build.is_index:  # The foreign key of a partition has the name of the table's.
+    # The foreign key of a partition has the name of the table's.
+    if not build.is_index:
         return recipe
     if statement.template != editor.sql_create_unique:
         return Recipe([build], [])
@@ -104,7 +108,9 @@ def get_rename_indexes_sql(backend: Backend, table: str) -> Iterator[str]:
 def get_rename_derived_sql(backend: Backend, build: online.Build) -> Iterator[str]:
     """Yield what renames the constraints that a foreign key to a partitioned table has created."""
     prefix = f"{build.temporary_name}_"
-    for (derived,) in backend.query_rows(_FIND_DERIVED_CONSTRAINTS, build.table, prefix):
+    for (derived,) in backend.query_rows(
+        _FIND_DERIVED_CONSTRAINTS, build.table, prefix
+    ):
         name = _make_name(unquote(build.name), "", derived.removeprefix(prefix))
         yield f'ALTER TABLE {build.table} RENAME CONSTRAINT {derived} TO "{name}"'
 

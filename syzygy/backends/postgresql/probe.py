@@ -13,7 +13,8 @@ from syzygy.backends.statements import TABLE_NAME, Statement, Work
 
 COPY = f"pg_temp.{PROBE_TABLE}"
 
-# The indexes and checks of a table: the words that create one, its name, and its definition.
+# The indexes and checks of a table: the words that create one, its name, and its
+# definition.
 _FIND_INDEXES_AND_CHECKS = """
     SELECT CASE WHEN indisunique THEN 'CREATE UNIQUE INDEX' ELSE 'CREATE INDEX' END, relname,
         substring(pg_get_indexdef(indexrelid) FROM ' USING (.*)')
@@ -23,8 +24,12 @@ _FIND_INDEXES_AND_CHECKS = """
     SELECT '', conname, pg_get_expr(conbin, conrelid) FROM pg_constraint
     WHERE conrelid = to_regclass(%s) AND contype = 'c' AND conname !~ '^syzygy_'
 """
-_ALTERED_TABLE = re.compile(rf"^\s*ALTER TABLE\s+(?:ONLY\s+)?{TABLE_NAME}", re.IGNORECASE)
-_CHANGES_COLUMNS = r"^ALTER TABLE\b(?!.*\bREFERENCES\b).*\b(ADD|ALTER|DROP|RENAME) COLUMN\b"
+_ALTERED_TABLE = re.compile(
+    rf"^\s*ALTER TABLE\s+(?:ONLY\s+)?{TABLE_NAME}", re.IGNORECASE
+)
+_CHANGES_COLUMNS = (
+    r"^ALTER TABLE\b(?!.*\bREFERENCES\b).*\b(ADD|ALTER|DROP|RENAME) COLUMN\b"
+)
 
 
 class CannotProbe(Exception):
@@ -50,9 +55,13 @@ def empty_copy(backend: Backend, table: str, forecast: Forecast) -> Iterator[Non
                 f"CREATE TEMP TABLE {COPY} (LIKE {original} "
                 "INCLUDING CONSTRAINTS INCLUDING DEFAULTS INCLUDING GENERATED)"
             )
-            for create_index, name, definition in find_indexes_and_checks(backend, original):
+            for create_index, name, definition in find_indexes_and_checks(
+                backend, original
+            ):
                 if create_index:
-                    backend.execute(f'{create_index} "{name}" ON {COPY} USING {definition}')
+                    backend.execute(
+                        f'{create_index} "{name}" ON {COPY} USING {definition}'
+                    )
             _replay(backend, forecast.statements.get(table, []))
             yield
             transaction.set_rollback(True, alias)
@@ -64,7 +73,9 @@ def empty_copy(backend: Backend, table: str, forecast: Forecast) -> Iterator[Non
 
 def _replay(backend: Backend, planned: list[Statement]) -> None:
     for statement in planned:
-        is_replayed = statement.matches(_CHANGES_COLUMNS) and not statement.matches(r"\bIDENTITY\b")
+        is_replayed = statement.matches(_CHANGES_COLUMNS) and not statement.matches(
+            r"\bIDENTITY\b"
+        )
         if is_replayed and ";" not in statement.sql:
             backend.execute(_redirect(statement))
 
@@ -80,7 +91,8 @@ def is_rewritten_by(backend: Backend, statement: Statement) -> bool:
 def measure_work(backend: Backend, statement: Statement) -> Work:
     """Run an ALTER TABLE on the copy, and return how much of the table PostgreSQL goes through.
 
-    Without a rewrite, a new type may still have it validate checks, and build indexes again.
+    Without a rewrite, a new type may still have it validate checks, and build indexes
+    again.
     """
     count_scans = f"SELECT pg_stat_get_xact_numscans('{COPY}'::regclass)"
     before = backend.query_value(count_scans)
@@ -90,7 +102,8 @@ def measure_work(backend: Backend, statement: Statement) -> Work:
 
 
 def _redirect(statement: Statement) -> str:
-    # Even one that seems to be in a string. What follows it would run on the real table.
+    # Even one that seems to be in a string. What follows it would run on the real
+    # table.
     if ";" in statement.sql:
         raise CannotProbe("the SQL may have several statements")
     sql, count = _ALTERED_TABLE.subn(f"ALTER TABLE {COPY}", statement.sql)

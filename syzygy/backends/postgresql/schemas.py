@@ -1,7 +1,7 @@
 """Queries for django-tenants that stay fast with a thousand schemas.
 
-None of them reads the catalog of all tenants, as Django's introspection does to find one table.
-The names of the journal's tables and columns are those of ``journal.py``.
+None of them reads the catalog of all tenants, as Django's introspection does to find
+one table. The names of the journal's tables and columns are those of ``journal.py``.
 """
 
 from collections import defaultdict
@@ -11,7 +11,11 @@ from django.conf import settings
 
 from syzygy.backends.base import Backend
 
-_HISTORY, _ROLLOUTS, _CHANGES = "django_migrations", "syzygy_rollout", "syzygy_temporary_change"
+_HISTORY, _ROLLOUTS, _CHANGES = (
+    "django_migrations",
+    "syzygy_rollout",
+    "syzygy_temporary_change",
+)
 _FIND_TABLES = """
     SELECT nspname, relname FROM pg_namespace
     LEFT JOIN pg_class ON relnamespace = pg_namespace.oid AND relname IN (%s, %s, %s)
@@ -100,7 +104,9 @@ def read_rows(backend: Backend, schema: str, tables: set[str]) -> Rows:
     for table, subquery in _SUBQUERIES.items():
         sql = subquery.format(table=f"{backend.quote(schema)}.{table}")
         columns.append(f"({sql})" if table in tables else "NULL")
-    [(migrations, rollouts, changes)] = backend.query_rows(f"SELECT {', '.join(columns)}")
+    [(migrations, rollouts, changes)] = backend.query_rows(
+        f"SELECT {', '.join(columns)}"
+    )
     rollout_rows = [RolloutRow(*row) for row in rollouts or []]
     return Rows(migrations or [], rollout_rows, changes or [])
 

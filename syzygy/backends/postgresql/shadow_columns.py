@@ -1,13 +1,15 @@
 """The SQL that changes the type of a column while its table is in use.
 
-PostgreSQL would rewrite the table, and lock it meanwhile. Instead the column gets a shadow column
-of the new type, which a sync trigger and a backfill keep equal to it. Its indexes and constraints
-are built again for the shadow column. Once the server has confirmed that both columns are equal in
-every row, the migration's transaction drops the column, and gives its name to the shadow column.
+PostgreSQL would rewrite the table, and lock it meanwhile. Instead the column gets a
+shadow column of the new type, which a sync trigger and a backfill keep equal to it. Its
+indexes and constraints are built again for the shadow column. Once the server has
+confirmed that both columns are equal in every row, the migration's transaction drops
+the column, and gives its name to the shadow column.
 
-An empty copy of the table tells what PostgreSQL makes of Django's statements: whether it rewrites
-the table, and which indexes, constraints and defaults the column has afterwards.
-:mod:`~syzygy.backends.postgresql.allowlist` decides which tables may get a shadow column.
+An empty copy of the table tells what PostgreSQL makes of Django's statements: whether
+it rewrites the table, and which indexes, constraints and defaults the column has
+afterwards. :mod:`~syzygy.backends.postgresql.allowlist` decides which tables may get a
+shadow column.
 
 The names of tables and columns in this module are quoted.
 """
@@ -25,7 +27,8 @@ from syzygy.backends.postgresql import allowlist, online, probe, triggers
 from syzygy.backends.postgresql.online import Recipe
 from syzygy.backends.statements import Statement, unquote
 
-# The changes of type that every value survives. The sync trigger of another one may reject a write.
+# The changes of type that every value survives. The sync trigger of another one may
+# reject a write.
 _LOSSLESS = {("smallint", "integer"), ("smallint", "bigint"), ("integer", "bigint")}
 # The privileges on a sequence, apart from those of its owner.
 _FIND_GRANTS = """
@@ -33,7 +36,8 @@ _FIND_GRANTS = """
         is_grantable
     FROM pg_class, aclexplode(relacl) WHERE oid = to_regclass(%s) AND grantee <> relowner
 """
-# The privileges that ALTER DEFAULT PRIVILEGES gives to a new sequence in the schema of this one.
+# The privileges that ALTER DEFAULT PRIVILEGES gives to a new sequence in the schema of
+# this one.
 _FIND_DEFAULT_GRANTEES = """
     SELECT DISTINCT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
     FROM pg_class c, pg_default_acl, aclexplode(defaclacl)
@@ -126,7 +130,8 @@ class ShadowColumn:
 class TypeChange:
     """The shadow columns of one table, and the indexes and checks that the table has with them.
 
-    ``late_drops`` are the statements that drop a constraint which has gone with its column by then.
+    ``late_drops`` are the statements that drop a constraint which has gone with its
+    column by then.
     """
 
     table: str
@@ -180,12 +185,18 @@ def plan_type_change(
                 is_constraint = "DROP CONSTRAINT" in statement.template
                 if is_own and change.columns and is_constraint and name in existing:
                     change.late_drops.append(statement)
-            elif is_own and (shadow := _try_statement(backend, statement, current, dropped)):
+            elif is_own and (
+                shadow := _try_statement(backend, statement, current, dropped)
+            ):
                 change.columns.append(shadow)
         for shadow in change.columns:
             # An interrupted run may have added it.
-            backend.execute(f"ALTER TABLE {probe.COPY} DROP COLUMN IF EXISTS {shadow.name}")
-            backend.execute(f"ALTER TABLE {probe.COPY} RENAME {shadow.column} TO {shadow.name}")
+            backend.execute(
+                f"ALTER TABLE {probe.COPY} DROP COLUMN IF EXISTS {shadow.name}"
+            )
+            backend.execute(
+                f"ALTER TABLE {probe.COPY} RENAME {shadow.column} TO {shadow.name}"
+            )
         change.indexes_and_checks = probe.find_indexes_and_checks(backend, probe.COPY)
     return change
 
@@ -209,15 +220,21 @@ def _try_statement(
     old = _read_definition(backend, probe.COPY, column)
     if not probe.is_rewritten_by(backend, statement):
         return None
-    if obstacle := allowlist.find_obstacle_to_replacement(backend, current_table, column, dropped):
+    if obstacle := allowlist.find_obstacle_to_replacement(
+        backend, current_table, column, dropped
+    ):
         raise CannotReplace(obstacle)
     new = _read_definition(backend, probe.COPY, column)
     has_cast = f" USING {column}::" in statement.sql
     cast = f"::{new.type}" if has_cast else ""
     if statement.matches(r"\bUSING\b") and not cast:  # Such as ST_Force3D() of PostGIS.
-        raise CannotReplace(f"the database backend converts {column} with an expression of its own")
+        raise CannotReplace(
+            f"the database backend converts {column} with an expression of its own"
+        )
     name = online.get_temporary_name(statement.key)
-    return ShadowColumn(statement.key, statement.get("table"), column, name, old.type, new, cast)
+    return ShadowColumn(
+        statement.key, statement.get("table"), column, name, old.type, new, cast
+    )
 
 
 def _read_definition(backend: Backend, table: str, column: str) -> _Definition:
@@ -225,34 +242,47 @@ def _read_definition(backend: Backend, table: str, column: str) -> _Definition:
     return _Definition(*rows[0]) if rows else _Definition()
 
 
-def fits_current_type(backend: Backend, backfill: Statement, value: str, new_type: str) -> bool:
+def fits_current_type(
+    backend: Backend, backfill: Statement, value: str, new_type: str
+) -> bool:
     """Return whether a column can store a value unchanged before it gets its new type."""
-    old_type = _read_definition(backend, backfill.get("table"), backfill.get("column")).type
+    old_type = _read_definition(
+        backend, backfill.get("table"), backfill.get("column")
+    ).type
     stored = f"(({value})::{old_type})::{new_type}::text"
     expected = f"({value})::{new_type}::text"
     try:
         return bool(backend.query_value(f"SELECT {stored} = {expected}"))
-    except (DataError, ProgrammingError):  # It is out of range, or there is no such cast.
+    except (DataError, ProgrammingError):
+        # It is out of range, or there is no such cast.
         return False
 
 
 def is_in_sync(backend: Backend, shadow: ShadowColumn) -> bool:
     """Return whether a shadow column exists, and its trigger is enabled."""
     trigger_and_column = online.find_objects(backend, shadow.table, shadow.name)
-    return len(trigger_and_column) == 2 and all(part.is_valid for part in trigger_and_column)
+    return len(trigger_and_column) == 2 and all(
+        part.is_valid for part in trigger_and_column
+    )
 
 
 def get_backfill_sql(change: TypeChange) -> tuple[str, str]:
     """Return the assignments that backfill the shadow columns, and the condition for the rows."""
-    assignments = [f"{shadow.name} = {shadow.column}{shadow.cast}" for shadow in change.columns]
+    assignments = [
+        f"{shadow.name} = {shadow.column}{shadow.cast}" for shadow in change.columns
+    ]
     is_empty = [
-        f"{shadow.name} IS NULL AND {shadow.column} IS NOT NULL" for shadow in change.columns
+        f"{shadow.name} IS NULL AND {shadow.column} IS NOT NULL"
+        for shadow in change.columns
     ]
     return ", ".join(assignments), " OR ".join(is_empty)
 
 
 def get_recipes(
-    backend: Backend, editor: Any, change: TypeChange, shadow_columns: online.ShadowColumns
+    backend: Backend,
+    editor: Any,
+    change: TypeChange,
+    shadow_columns: online.ShadowColumns,
 ) -> Iterator[tuple[ShadowColumn, Recipe]]:
     """Yield how to build for each shadow column what its column has.
 
@@ -262,10 +292,19 @@ def get_recipes(
     remaining = list(change.indexes_and_checks)
     for shadow in change.columns:
         if shadow.new.is_required:
-            parts = {"table": table, "changes": f"ALTER COLUMN {shadow.name} SET NOT NULL"}
-            if recipe := online.get_recipe(editor, editor.sql_alter_column, parts, shadow_columns):
-                finish = [sql.replace(shadow.name, shadow.column) for sql in recipe.finish]
-                builds = [replace(recipe.builds[0], name=f"{shadow.column} IS NOT NULL")]
+            parts = {
+                "table": table,
+                "changes": f"ALTER COLUMN {shadow.name} SET NOT NULL",
+            }
+            if recipe := online.get_recipe(
+                editor, editor.sql_alter_column, parts, shadow_columns
+            ):
+                finish = [
+                    sql.replace(shadow.name, shadow.column) for sql in recipe.finish
+                ]
+                builds = [
+                    replace(recipe.builds[0], name=f"{shadow.column} IS NOT NULL")
+                ]
                 yield shadow, Recipe(builds, finish)
         for create_index, name, definition in list(remaining):
             if shadow.name not in definition:
@@ -295,10 +334,13 @@ def get_late_drop_sql(statement: Statement) -> str:
     return statement.sql.replace(" DROP CONSTRAINT ", " DROP CONSTRAINT IF EXISTS ", 1)
 
 
-def get_swap_sql(backend: Backend, shadow: ShadowColumn, finish: Sequence[str]) -> list[str]:
+def get_swap_sql(
+    backend: Backend, shadow: ShadowColumn, finish: Sequence[str]
+) -> list[str]:
     """Return the statements by which a shadow column replaces its column.
 
-    ``finish`` are those of its indexes and constraints. The table has to be locked when they run.
+    ``finish`` are those of its indexes and constraints. The table has to be locked when
+    they run.
     """
     table, column, name = shadow.table, shadow.column, shadow.name
     old = _read_definition(backend, table, column)
@@ -316,7 +358,9 @@ def get_swap_sql(backend: Backend, shadow: ShadowColumn, finish: Sequence[str]) 
     if old.comment:
         statements.append(f"COMMENT ON COLUMN {table}.{column} IS {old.comment}")
     if shadow.new.default:
-        statements.append(f"{alter} ALTER COLUMN {column} SET DEFAULT {shadow.new.default}")
+        statements.append(
+            f"{alter} ALTER COLUMN {column} SET DEFAULT {shadow.new.default}"
+        )
     if old.sequence and old.add_identity:
         statements.append(f"{alter} ALTER COLUMN {column} {old.add_identity}")
         statements += _get_sequence_sql(backend, old.sequence)

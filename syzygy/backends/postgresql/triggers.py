@@ -5,7 +5,8 @@ FIND_ANYWHERE = """
     SELECT 1 FROM pg_proc p JOIN pg_trigger ON tgfoid = p.oid
     WHERE proname = %s AND pg_function_is_visible(p.oid)
 """
-# An open connection expects the old types of columns in a function until the function is altered.
+# An open connection expects the old types of columns in a function until the function
+# is altered.
 REFRESH = (
     "DO $$ DECLARE name regproc; BEGIN FOR name IN "
     "SELECT oid FROM pg_proc WHERE proname ~ '^syzygy_' AND pg_function_is_visible(oid) "
@@ -16,8 +17,8 @@ REFRESH = (
 def get_create_sql(table: str, name: str, code: str) -> list[str]:
     """Return the statements that run PL/pgSQL code for each row that is written to a quoted table.
 
-    Triggers fire in the order of their names, so the tilde puts it after the project's own. It also
-    fires for the writes of logical replication.
+    Triggers fire in the order of their names, so the tilde puts it after the project's
+    own. It also fires for the writes of logical replication.
     """
     return [
         f"CREATE FUNCTION {name}() RETURNS trigger LANGUAGE plpgsql AS "

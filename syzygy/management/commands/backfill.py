@@ -31,7 +31,10 @@ class Command(Interruptible):
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options."""
         parser.add_argument(
-            "--database", choices=connections, default="default", help="The database to work on."
+            "--database",
+            choices=connections,
+            default="default",
+            help="The database to work on.",
         )
         parser.add_argument(
             "--post-deploy",
@@ -59,7 +62,9 @@ class Command(Interruptible):
         with printing_to(self.stdout), lock_timeouts(get_backend(connection)):
             jobs = list(plan().find_jobs())
             if not jobs:
-                self.stdout.write("No pending migration has slow work that can be done ahead.")
+                self.stdout.write(
+                    "No pending migration has slow work that can be done ahead."
+                )
             for job in jobs:
                 self.stdout.write(f"{job.migration}:", self.style.MIGRATE_LABEL)
                 if not (job.preparation or job.backfills):
@@ -77,7 +82,9 @@ class Command(Interruptible):
         jobs = list(planner.find_jobs())
         job = next((job for job in jobs if job.key == planned.key), None)
         if job is None or not job.locks <= planned.locks:
-            self.stdout.write("  Skipped: another process has done it, or has changed the plan.")
+            self.stdout.write(
+                "  Skipped: another process has done it, or has changed the plan."
+            )
             return True
         executor = Executor(planner.planner, stdout=self.stdout)
         if job.preparation:

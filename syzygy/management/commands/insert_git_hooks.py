@@ -14,9 +14,9 @@ from syzygy.git import run_git, top_level
 
 BEGIN = "# >>> syzygy: written by insert_git_hooks. You can delete these lines.\n"
 END = "# <<< syzygy\n"
-# Git runs the hook in the root of the work tree, and passes the file with the commit message.
-# The first commit is skipped because nothing is deployed yet, and a merge because its migrations
-# were checked when they were committed.
+# Git runs the hook in the root of the work tree, and passes the file with the commit
+# message. The first commit is skipped because nothing is deployed yet, and a merge
+# because its migrations were checked when they were committed.
 SCRIPT = """\
 if git rev-parse --quiet --verify HEAD >/dev/null &&
     ! git rev-parse --quiet --verify MERGE_HEAD >/dev/null &&
@@ -43,8 +43,11 @@ class Command(BaseCommand):
         command = _get_check_command()
         shebang, _, other_commands = _read_hook(hook).partition("\n")
         if not re.match(r"#!.*sh\b", shebang):
-            raise CommandError(f"{hook} isn't a shell script. Add this command to it: {command}")
-        # The check comes first, because the other commands may end with "exit" or "exec".
+            raise CommandError(
+                f"{hook} isn't a shell script. Add this command to it: {command}"
+            )
+        # The check comes first, because the other commands may end with "exit" or
+        # "exec".
         script = SCRIPT.format(command=command)
         hook.parent.mkdir(parents=True, exist_ok=True)
         text = f"{shebang}\n{BEGIN}{script}{END}{other_commands}"

@@ -19,7 +19,8 @@ from syzygy.rehearsal.run import rehearse
 class Command(Interruptible):
     """Rehearses the next deployment.
 
-    Exits with status 1 if it finds a problem, or 2 if the ``--since`` commit doesn't exist.
+    Exits with status 1 if it finds a problem, or 2 if the ``--since`` commit doesn't
+    exist.
     """
 
     help = "Run the next deployment in a scratch database, and report what breaks either release."
@@ -60,7 +61,8 @@ class Command(Interruptible):
             deployed = find_deployed(alias, options["since"])
             rehearsal = rehearse(alias, deployed, revert=options["revert"])
             if options["since"] is None:
-                # The real database may have triggers or policies that no migration creates.
+                # The real database may have triggers or policies that no migration
+                # creates.
                 rehearsal.add_refusal(find_refusal(connections[alias]))
             rehearsal.findings += find_missing_migrations()
 

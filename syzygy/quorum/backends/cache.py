@@ -16,11 +16,11 @@ from syzygy.legacy.quorum import QuorumBase
 class CacheQuorum(QuorumBase):
     """Keeps the state of a quorum in a cache that all parties can reach.
 
-    ``alias`` is the name of the cache in ``CACHES``, and ``version`` the version of its keys. A
-    counter expires ``timeout`` seconds after its first use.
+    ``alias`` is the name of the cache in ``CACHES``, and ``version`` the version of its
+    keys. A counter expires ``timeout`` seconds after its first use.
 
-    The constructor raises ``ImproperlyConfigured`` for an unknown alias. The methods raise
-    ``CommandError`` if the cache is unavailable.
+    The constructor raises ``ImproperlyConfigured`` for an unknown alias. The methods
+    raise ``CommandError`` if the cache is unavailable.
     """
 
     def __init__(
@@ -48,7 +48,9 @@ class CacheQuorum(QuorumBase):
             entries = cache.get_many(keys, version=self._version)
         return list(entries.values())
 
-    def write(self, namespace: str, name: str | int, value: object, timeout: int) -> None:
+    def write(
+        self, namespace: str, name: str | int, value: object, timeout: int
+    ) -> None:
         """Set an entry, which expires after ``timeout`` seconds."""
         with self._using_cache() as cache:
             cache.set(_make_key(namespace, name), value, timeout, version=self._version)
@@ -66,10 +68,13 @@ class CacheQuorum(QuorumBase):
         cache = caches[self._alias]
         try:
             yield cache
-        except Exception as error:  # The client libraries have no exception class in common.
-            # A client avoids a server that failed for up to a minute; a new client doesn't.
+        except Exception as error:
+            # The client libraries have no exception class in common. A client avoids a
+            # server that failed for up to a minute; a new client doesn't.
             del caches[self._alias]
-            raise CommandError(f'The cache "{self._alias}" can\'t be used: {error}') from error
+            raise CommandError(
+                f'The cache "{self._alias}" can\'t be used: {error}'
+            ) from error
 
 
 def _make_key(namespace: str, name: str | int) -> str:

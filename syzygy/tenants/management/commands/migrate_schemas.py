@@ -33,10 +33,14 @@ from syzygy.output import format_time, printing_to
 from syzygy.planning import usage
 from syzygy.planning.steps import Database, Step
 from syzygy.planning.undo import LAST
-from syzygy.quorum import Quorum, my_turn
+from syzygy.quorum import Quorum, waiting_for_turn
 from syzygy.rollouts import RolloutTracker
 from syzygy.tenants import running, status
-from syzygy.tenants.options import add_own_options, as_arguments, get_schema_command_class
+from syzygy.tenants.options import (
+    add_own_options,
+    as_arguments,
+    get_schema_command_class,
+)
 from syzygy.tenants.survey import Record, Schema, Survey, list_tenants, make_survey
 
 # With one of these, even a tenant that is up to date may have something to do.
@@ -46,7 +50,8 @@ _OPTIONS_FOR_EVERY_TENANT = ("no_skip", "undo", "app_label", "prune", "run_syncd
 class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
     """Migrates the public schema, and then each tenant that has something to do."""
 
-    check = without_stages()(migrate_schemas.Command.check)  # Each schema looks at its plan.
+    # Each schema looks at its plan.
+    check = without_stages()(migrate_schemas.Command.check)
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options of django-tenants and of Syzygy."""
@@ -57,7 +62,8 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
             action="store_true",
             help="Also run in the tenants that are up to date, so that they get post_migrate.",
         )
-        # This command sets these for its schemas. --executor=subprocess needs them as arguments.
+        # This command sets these for its schemas. --executor=subprocess needs them as
+        # arguments.
         parser.add_argument("--progress-file", help=SUPPRESS)
         parser.add_argument("--awaited", type=json.loads, help=SUPPRESS)
         parser.set_defaults(is_command_line=bool(parser.called_from_command_line))
@@ -68,7 +74,9 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Run the command. SIGTERM stays the silent way in which a pool ends its workers."""
-        os.register_at_fork(after_in_child=partial(signal.signal, signal.SIGTERM, signal.SIG_DFL))
+        os.register_at_fork(
+            after_in_child=partial(signal.signal, signal.SIGTERM, signal.SIG_DFL)
+        )
         super().run_from_argv(argv)
 
     @explained()
@@ -76,18 +84,26 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
         """Run the command in the selected schemas."""
         self.connection: Any = connections[options["database"]]
         if not hasattr(self.connection, "set_schema"):  # This database has no tenants.
-            migrate.Command().execute(**{**options, "skip_checks": True, "stdout": self.stdout})
+            migrate.Command().execute(
+                **{**options, "skip_checks": True, "stdout": self.stdout}
+            )
             return
-        if utils.get_tenant_base_migrate_command_class() is not get_schema_command_class():
+        if (
+            utils.get_tenant_base_migrate_command_class()
+            is not get_schema_command_class()
+        ):
             raise CommandError(
                 "django-tenants would migrate the schemas without Syzygy. Nothing was applied. Add "
                 'to the settings: TENANT_BASE_MIGRATE_COMMAND = "syzygy.tenants.schema.Command"',
                 returncode=2,
             )
-        SyncCommon.handle(self, *args, **options)  # It reads --shared, --tenant and --schema.
+        # It reads --shared, --tenant and --schema.
+        SyncCommon.handle(self, *args, **options)
         self.options: dict[str, Any] = {**options, "skip_checks": True}
         if options["undo"] is not None:
-            self.options["undo"] = LAST if options["undo"] is True else str(options["undo"])
+            self.options["undo"] = (
+                LAST if options["undo"] is True else str(options["undo"])
+            )
         if self.schema_name or not self.sync_tenant:
             self._handle_one(self.schema_name or utils.get_public_schema_name())
             return
@@ -106,8 +122,8 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
             return
         is_new_copy = options["fake"] and options["tenant"] and not options["app_label"]
         if is_new_copy and not options["is_command_line"]:
-            # django-tenants fakes all migrations in a copy of TENANT_BASE_SCHEMA. The postponed
-            # ones haven't run in the original, so they have to stay pending.
+            # django-tenants fakes all migrations in a copy of TENANT_BASE_SCHEMA. The
+            # postponed ones haven't run in the original, so they have to stay pending.
             options["stage"] = Stage.PRE_DEPLOY
         path = options["progress_file"]
         with running.ProgressFile(Path(path)).recording() if path else nullcontext():
@@ -177,14 +193,20 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
         survey = make_survey(self.connection, list_tenants())
         selected = set(self._select(survey))
         if self.options["stage"] is Stage.PRE_DEPLOY:
-            skipped = {key: survey.records[key] for key in survey.records.keys() - selected}
+            skipped = {
+                key: survey.records[key] for key in survey.records.keys() - selected
+            }
             selected.update(self._record_empty_rollouts(skipped))
         tenants = [tenant for tenant in survey.records if tenant in selected]
         failed = []
         if tenants:
             with running.create_progress_file() as progress:
-                executor = self._make_executor({**self.options, "progress_file": progress.path})
-                failed = running.run_tenants(executor, tenants, progress, self.stderr.write)
+                executor = self._make_executor(
+                    {**self.options, "progress_file": progress.path}
+                )
+                failed = running.run_tenants(
+                    executor, tenants, progress, self.stderr.write
+                )
         if self.options["verbosity"] and (survey.records or survey.unreadable):
             self.stdout.write(
                 f"Tenants: {len(tenants) - len(failed)} migrated, "
@@ -192,13 +214,16 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
                 f"{len(failed) + len(survey.unreadable)} failed."
             )
         errors = {**dict.fromkeys(failed, "See the error above."), **survey.unreadable}
-        _raise_for(errors, "The other schemas are done. Correct the cause, and run it again.")
+        _raise_for(
+            errors, "The other schemas are done. Correct the cause, and run it again."
+        )
 
     def _record_empty_rollouts(self, skipped: dict[Schema, Record]) -> list[Schema]:
         """Record a release without migrations, so that ``--undo`` spares the release before it.
 
-        That is all that ``--pre-deploy`` would do in a skipped tenant. Returns the tenants that
-        another process has locked: these need the whole command, which waits for the lock.
+        That is all that ``--pre-deploy`` would do in a skipped tenant. Returns the
+        tenants that another process has locked: these need the whole command, which
+        waits for the lock.
         """
         known = Loader(None).get_known()
         locked = []
@@ -224,12 +249,20 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
         if self.options["undo"] != LAST:
             return
         records = self._survey().records
-        last = {key: record.rollouts[-1] for key, record in records.items() if record.rollouts}
+        last = {
+            key: record.rollouts[-1]
+            for key, record in records.items()
+            if record.rollouts
+        }
         if len({rollout.migrations for rollout in last.values()}) <= 1:
             return
         newest = max(last.values(), key=lambda rollout: rollout.began).migrations
-        others = [schema for schema, rollout in last.items() if rollout.migrations != newest]
-        began = min(rollout.began for rollout in last.values() if rollout.migrations == newest)
+        others = [
+            schema for schema, rollout in last.items() if rollout.migrations != newest
+        ]
+        began = min(
+            rollout.began for rollout in last.values() if rollout.migrations == newest
+        )
         raise CommandError(
             f"The last rollout hasn't reached {status.abbreviate(others)}, where --undo would "
             f"revert an earlier release. {advice.format(format_time(began))}",
@@ -241,20 +274,30 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
         options = self.options
         if options["quorum"] == 1:
             return
-        names = "stage", "app_label", "migration_name", "fake", "undo", "drop_now", "tenant"
+        names = (
+            "stage",
+            "app_label",
+            "migration_name",
+            "fake",
+            "undo",
+            "drop_now",
+            "tenant",
+        )
         goal = [options.get(name) for name in names]
         quorum = Quorum(options["quorum"], options["quorum_timeout"], goal)
 
         def is_done() -> bool:
             return not self._has_pending_changes(self._survey())
 
-        with my_turn(self.connection, quorum, is_done, self._say):
+        with waiting_for_turn(self.connection, quorum, is_done, self._say):
             options["quorum"] = 1
 
     def _wait_until_unused(self) -> None:
         """Carry out ``--wait``. The statistics of the server don't tell the schemas apart."""
         options = self.options
-        is_only_recording = options["prune"] or (options["fake"] and not options["undo"])
+        is_only_recording = options["prune"] or (
+            options["fake"] and not options["undo"]
+        )
         if is_only_recording or not options["wait"]:
             return
         database, losses = Database(Journal(self.connection)), self._find_losses()
@@ -264,7 +307,8 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
                     if options["verbosity"]:
                         self._say(f"{step.description}...")
                     step.run()
-        # A schema still waits for anything else, such as a held drop that becomes due meanwhile.
+        # A schema still waits for anything else, such as a held drop that becomes due
+        # meanwhile.
         options["awaited"] = [sorted(names) for names in losses]
 
     @contextmanager
@@ -281,7 +325,11 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
         has_rollout = bool(self._survey().get_unfinished())
         if self.options["verbosity"]:
             self._say(f"Wait for {replicas.format_aliases(aliases)} to catch up...")
-        wait = replicas.wait_until_replayed if has_rollout else replicas.wait_until_migrated
+        wait = (
+            replicas.wait_until_replayed
+            if has_rollout
+            else replicas.wait_until_migrated
+        )
         with printing_to(self.stdout):
             wait(self.connection, limit)
 
@@ -298,7 +346,8 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
                 with self._using(schema):
                     losses = get_schema_command_class()().find_losses(self.options)
             except CommandError:
-                # The schema fails in the same way when it is its turn, and mustn't stop the others.
+                # The schema fails in the same way when it is its turn, and mustn't stop
+                # the others.
                 continue
             planned.add(fingerprint)
             total.dropped.update(losses.dropped)
@@ -342,7 +391,9 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
             self.stdout.write(json.dumps({"plans": plans}, indent=2))
         elif schemas_by_plan or errors:
             for plan, schemas in schemas_by_plan.items():
-                self.stdout.write(f"In {status.abbreviate(schemas)}:", self.style.MIGRATE_HEADING)
+                self.stdout.write(
+                    f"In {status.abbreviate(schemas)}:", self.style.MIGRATE_HEADING
+                )
                 self.stdout.write(plan)
         else:
             self.stdout.write("All schemas are up to date.")
@@ -352,7 +403,9 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
         """Return whether ``--check`` fails in any schema."""
         for schema in self._select(survey):
             try:
-                self._run_here(schema, StringIO(), plan=False, check_unapplied=True, format="text")
+                self._run_here(
+                    schema, StringIO(), plan=False, check_unapplied=True, format="text"
+                )
             except SystemExit:
                 return True
         _raise_for(survey.unreadable, "The other schemas have nothing pending.")
@@ -372,6 +425,11 @@ def _raise_for(errors: dict[Schema, str], consequence: str) -> None:
     schemas_by_error: dict[str, list[Schema]] = defaultdict(list)
     for schema, error in errors.items():
         schemas_by_error[error].append(schema)
-    lines = [f"{status.abbreviate(group)}: {error}" for error, group in schemas_by_error.items()]
+    lines = [
+        f"{status.abbreviate(group)}: {error}"
+        for error, group in schemas_by_error.items()
+    ]
     if lines:
-        raise CommandError("\n".join(["The command has failed in:", *lines, consequence]))
+        raise CommandError(
+            "\n".join(["The command has failed in:", *lines, consequence])
+        )
