@@ -1,4 +1,4 @@
-"""The journal: the record of each rollout, and of each temporary change that it has made.
+"""The journal: the record of each rollout, and of the temporary changes that it makes.
 
 Its two tables are created on demand, as Django creates ``django_migrations``: in each
 database, and in each tenant's schema. A new database has no rollouts, and gets no
@@ -6,17 +6,20 @@ tables. The journal holds names and parameters. The only SQL in it is what an
 interrupted operation on MySQL has left to run.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from copy import deepcopy
 from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime
 from enum import Enum
 from functools import cache
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, TypedDict
 
 from django.apps.registry import Apps
 from django.db import models, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.recorder import MigrationRecorder
+from django.db.models import Model, QuerySet
 from django.utils import timezone
 
 from syzygy.backends import get_backend
@@ -25,7 +28,15 @@ from syzygy.constants import Stage
 ROLLOUTS_TABLE = "syzygy_rollout"
 CHANGES_TABLE = "syzygy_temporary_change"
 
-MigrationKey: TypeAlias = tuple[str, str]  # The app label and the name.
+# The app label and the name.
+MigrationKey: TypeAlias = tuple[str, str]
+# The parameters of a temporary change, as JSON. Each kind of change has its own.
+Definition: TypeAlias = dict[str, Any]
+# A row of one of the journal's tables, by the names of its columns.
+_Row: TypeAlias = Mapping[str, Any]
+
+# The number of rollouts whose timings are used for estimates.
+_TIMED_ROLLOUTS = 100
 
 
 class Status(Enum):
@@ -33,10 +44,11 @@ class Status(Enum):
 
     # "migrate --pre-deploy" has begun, and hasn't succeeded yet.
     EXPANDING = "expanding"
-    EXPANDED = "expanded"  # Both releases can run. The rollout waits for "migrate".
+    # Both releases can run. The rollout waits for "migrate".
+    EXPANDED = "expanded"
     # "migrate" has begun without a preceding "migrate --pre-deploy".
     APPLYING = "applying"
-    # It has ended, but MIGRATION_DROP_DELAY holds back some migrations.
+    # The rollout has ended, but MIGRATION_DROP_DELAY holds back some migrations.
     HOLDING = "holding"
     COMPLETE = "complete"
     UNDOING = "undoing"
@@ -78,7 +90,7 @@ class Rollout:
 
 @dataclass(frozen=True)
 class Timing:
-    """How long a slow step took on a table. ``activity`` is its kind, such as "index build"."""
+    """How long a slow step took. ``activity`` is its kind, such as "index build"."""
 
     activity: str
     table: str
@@ -87,7 +99,7 @@ class Timing:
 
 
 class Kind(Enum):
-    """A way in which the database differs from the applied migrations during a rollout."""
+    """A way in which the database temporarily differs from the applied migrations."""
 
     TEMPORARY_DEFAULT = "temporary default"
     DROPPED_NOT_NULL = "dropped NOT NULL"
@@ -118,8 +130,13 @@ class Kind(Enum):
     @property
     def is_transitional(self) -> bool:
         """Whether it is a part of the schema that the two releases share."""
-        others = {Kind.UNFINISHED_STATEMENT, Kind.HELD_DROP, Kind.ENQUEUED_BACKFILL}
-        return not self.is_prebuilt and self not in others
+        if self.is_prebuilt:
+            return False
+        return self not in {
+            Kind.UNFINISHED_STATEMENT,
+            Kind.HELD_DROP,
+            Kind.ENQUEUED_BACKFILL,
+        }
 
 
 class ChangeStatus(Enum):
@@ -146,60 +163,130 @@ class ChangeKey(NamedTuple):
 
 @dataclass(frozen=True)
 class TemporaryChange:
-    """A temporary change, and the migration that it is for. ``definition`` has its parameters."""
+    """A temporary change. ``owner`` is the migration that the change is made for."""
 
     key: ChangeKey
     owner: MigrationKey
-    definition: dict[str, Any]
+    definition: Definition
     status: ChangeStatus
     since: datetime = field(default_factory=timezone.now)
     id: int | None = None
 
     @property
     def ahead(self) -> Stage | None:
-        """The stage for which ``backfill`` has built this object, or ``None`` if it hasn't."""
-        return Stage(self.definition["ahead"]) if "ahead" in self.definition else None
+        """The stage for which ``backfill`` has built this object, if it has."""
+        if "ahead" not in self.definition:
+            return None
+        return Stage(self.definition["ahead"])
 
     def describe(self) -> str:
         """Name the change, such as "shop_book.code: temporary default"."""
-        place = ".".join(filter(None, [self.key.table, self.key.column]))
-        return f"{place}: {self.key.kind.value}"
+        kind, table, column = self.key
+        place = ".".join(name for name in (table, column) if name)
+        return f"{place}: {kind.value}"
+
+
+@dataclass
+class _Cache:
+    """What a journal has read since its last write. ``rows`` is by name of a query."""
+
+    are_tables_missing: bool = False
+    rows: dict[str, list[_Row]] = field(default_factory=dict)
 
 
 class Journal:
-    """Reads and writes the journal of one database. Reading never creates its tables."""
+    """Reads and writes the journal of one database. Reading never creates tables."""
 
     tables = ROLLOUTS_TABLE, CHANGES_TABLE
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self.connection = connection
         self._has_tables = False
+        self._is_caching = False
+        self._cache = _Cache()
+
+    # Caching.
+
+    def caching(self) -> AbstractContextManager[None]:
+        """Read each table only once during the block, and again after each write.
+
+        The planner asks dozens of questions between two steps, which adds up with many
+        tenants. The cache doesn't notice the writes of other processes, nor a
+        rollback. So use :meth:`not_caching` for anything that waits, or that runs in a
+        transaction of its own.
+        """
+        return self._switching_cache(is_caching=True)
+
+    def not_caching(self) -> AbstractContextManager[None]:
+        """Suspend :meth:`caching` during the block, and discard the cached rows."""
+        return self._switching_cache(is_caching=False)
+
+    @contextmanager
+    def _switching_cache(self, *, is_caching: bool) -> Iterator[None]:
+        was_caching = self._is_caching
+        self._is_caching = is_caching
+        self._discard_cache()
+        try:
+            yield
+        finally:
+            self._is_caching = was_caching
+            self._discard_cache()
+
+    def _discard_cache(self) -> None:
+        self._cache = _Cache()
+
+    def _read_cached(
+        self, name: str, select: Callable[[], QuerySet[Model]]
+    ) -> list[_Row]:
+        if name in self._cache.rows:
+            return self._cache.rows[name]
+        rows = self._read(select)
+        if self._is_caching:
+            self._cache.rows[name] = rows
+        return rows
+
+    def _read(self, select: Callable[[], QuerySet[Model]]) -> list[_Row]:
+        if not self.exists():
+            return []
+        return list(select().values())
+
+    # The tables.
 
     def exists(self) -> bool:
         """Return whether the database has the journal's tables."""
-        if not self._has_tables:
-            self._has_tables = get_backend(self.connection).has_table(ROLLOUTS_TABLE)
+        if self._has_tables:
+            return True
+        if self._cache.are_tables_missing:
+            return False
+        backend = get_backend(self.connection)
+        self._has_tables = backend.has_table(ROLLOUTS_TABLE)
+        if self._is_caching:
+            self._cache.are_tables_missing = not self._has_tables
         return self._has_tables
 
     def get_create_sql(self) -> list[str]:
         """Return the statements that create the missing tables.
 
-        These get the privileges of ``django_migrations``, so that backups keep working.
+        The tables get the privileges of ``django_migrations``, so that backups keep
+        working.
         """
         backend = get_backend(self.connection)
         statements = []
-        # On MySQL an interruption may leave one table. The last one tells that both
-        # exist.
+        # On MySQL an interruption may leave only one table. The table of the rollouts
+        # is created last, so that it proves that both exist.
         for model in (_get_change_model(), _get_rollout_model()):
-            if not backend.has_table(model._meta.db_table):
+            table = model._meta.db_table
+            if not backend.has_table(table):
                 statements += backend.get_create_table_sql(model)
-                statements += backend.get_grant_sql(model._meta.db_table)
+                statements += backend.get_grant_sql(table)
         return statements
 
     def ensure_tables(self) -> None:
         """Create the tables if they are missing."""
         if not self.exists():
-            get_backend(self.connection).execute_all(self.get_create_sql())
+            backend = get_backend(self.connection)
+            backend.execute_all(self.get_create_sql())
+            self._discard_cache()
 
     def get_drop_sql(self) -> list[str]:
         """Return the statements that drop the tables."""
@@ -207,114 +294,110 @@ class Journal:
 
     def drop_tables_if_empty(self) -> None:
         """Drop the tables, unless they hold a record."""
-        if self.exists() and not (self._rows.exists() or self._changes.exists()):
-            get_backend(self.connection).execute_all(self.get_drop_sql())
-            self._has_tables = False
+        if not self.exists():
+            return
+        if self._rollouts().exists() or self._changes().exists():
+            return
+        backend = get_backend(self.connection)
+        backend.execute_all(self.get_drop_sql())
+        self._has_tables = False
+
+    def _rollouts(self) -> QuerySet[Model]:
+        return QuerySet(_get_rollout_model(), using=self.connection.alias)
+
+    def _changes(self) -> QuerySet[Model]:
+        return QuerySet(_get_change_model(), using=self.connection.alias)
+
+    # Rollouts.
 
     def get_open(self) -> list[Rollout]:
-        """Return the rollouts that are neither complete nor undone, the oldest first."""
-        return self._read(ended__isnull=True)
+        """Return the rollouts that are neither complete nor undone, oldest first."""
+        rows = self._read_cached("open", lambda: self._rollouts().filter(ended=None))
+        return [_to_rollout(row) for row in rows]
 
     def get_since(self, start: int | datetime) -> list[Rollout]:
-        """Return the rollouts from an id on, or those begun since a time, the oldest first."""
+        """Return the rollouts from an id on, or begun since a time, oldest first."""
         if isinstance(start, datetime):
-            return self._read(began__gte=start)
-        return self._read(id__gte=start)
+            rollouts = self._rollouts().filter(began__gte=start)
+        else:
+            rollouts = self._rollouts().filter(id__gte=start)
+        return [_to_rollout(row) for row in self._read(rollouts.all)]
 
     def get_last(self, before: int | None = None) -> Rollout | None:
-        """Return the newest rollout, or the newest one before an id. ``None`` if there is none."""
+        """Return the newest rollout, or the newest one before an id, if any."""
         if not self.exists():
             return None
-        rows = self._rows if before is None else self._rows.filter(id__lt=before)
-        row = rows.order_by("id").last()
-        return _to_rollout(row) if row else None
+        rollouts = self._rollouts()
+        if before is not None:
+            rollouts = rollouts.filter(id__lt=before)
+        row = rollouts.values().last()
+        if row is None:
+            return None
+        return _to_rollout(row)
+
+    def get_open_migrations(self) -> set[MigrationKey]:
+        """Return the migrations of all open rollouts."""
+        return _collect_migrations(self.get_open())
 
     def get_first_parts(self) -> dict[MigrationKey, list[int]]:
-        """Return the migrations that are applied in part, with the positions of what has run."""
-        return {
-            key: entry.first_part
-            for rollout in self.get_open()
-            for key, entry in rollout.migrations.items()
-            if entry.first_part
-        }
+        """Return the partially applied migrations.
+
+        Each one has the positions of its operations that have run.
+        """
+        first_parts = {}
+        for rollout in self.get_open():
+            for key, entry in rollout.migrations.items():
+                if entry.first_part:
+                    first_parts[key] = entry.first_part
+        return first_parts
 
     def get_postponed(self) -> set[MigrationKey]:
-        """Return the migrations that open rollouts have postponed. Some may be applied by now."""
-        unsettled = {Status.EXPANDING, Status.UNDOING}
-        return {
-            key
-            for rollout in self.get_open()
-            for key, entry in rollout.migrations.items()
-            if entry.stage is Stage.POST_DEPLOY and rollout.status not in unsettled
-        }
+        """Return the migrations that open rollouts have postponed.
 
-    def get_held_migrations(self) -> set[MigrationKey]:
-        """Return the pending migrations that wait for a drop to be due, their own or another."""
-        holding = [
-            rollout for rollout in self.get_open() if rollout.status is Status.HOLDING
-        ]
-        return self._select_pending(holding) | {
-            row.owner for row in self.get_held_drops()
-        }
-
-    def get_held_drops(self) -> list[TemporaryChange]:
-        """Return an entry for each column and table that a held migration is going to drop."""
-        rows = [row for row in self.get_changes() if row.key.kind is Kind.HELD_DROP]
-        if not rows:
-            return []
-        staying = [
+        Some of them may be applied by now.
+        """
+        rollouts = [
             rollout
             for rollout in self.get_open()
-            if rollout.status is not Status.UNDOING
+            if rollout.status not in {Status.EXPANDING, Status.UNDOING}
         ]
-        pending = self._select_pending(staying)
-        return [row for row in rows if row.owner in pending]
-
-    def _select_pending(self, rollouts: list[Rollout]) -> set[MigrationKey]:
-        applied = (
-            MigrationRecorder(self.connection).applied_migrations() if rollouts else {}
-        )
-        return {
-            key
-            for rollout in rollouts
-            for key in rollout.migrations
-            if key not in applied
-        }
-
-    def forget_ended_holds(self) -> None:
-        """Delete the entries of the drops that have run, or whose rollout was undone."""
-        rows = [row for row in self.get_changes() if row.key.kind is Kind.HELD_DROP]
-        current = self.get_held_drops() if rows else []
-        for row in rows:
-            if row not in current:
-                self.delete_change(row)
+        postponed = set()
+        for rollout in rollouts:
+            for key, entry in rollout.migrations.items():
+                if entry.stage is Stage.POST_DEPLOY:
+                    postponed.add(key)
+        return postponed
 
     def get_postponed_by_deployed(self) -> set[MigrationKey]:
-        """Return the postponed migrations of the rollouts whose pre-deploy stage has succeeded."""
-        statuses = {Status.EXPANDED, Status.HOLDING}
-        rollouts = [
-            rollout for rollout in self.get_open() if rollout.status in statuses
+        """Return the postponed migrations whose pre-deploy stage has succeeded."""
+        deployed = [
+            rollout
+            for rollout in self.get_open()
+            if rollout.status in {Status.EXPANDED, Status.HOLDING}
         ]
-        return {
-            key for rollout in rollouts for key in rollout.migrations
-        } & self.get_postponed()
+        return _collect_migrations(deployed) & self.get_postponed()
 
     def add(self, status: Status, migrations: Mapping[MigrationKey, Entry]) -> Rollout:
-        """Record a rollout that begins now."""
+        """Record a rollout that begins now, and return it."""
         self.ensure_tables()
+        self._discard_cache()
         began = timezone.now()
-        row = self._rows.create(
+        row = self._rollouts().create(
             status=status.value,
             began=began,
             ended=began if status.is_closed else None,
             migrations=_to_json(migrations),
         )
-        return _to_rollout(row)
+        return _to_rollout(vars(row))
 
     def save(self, rollout: Rollout) -> None:
-        """Write a rollout that has changed. Its end is set or cleared to match its status."""
-        rollout.ended = timezone.now() if rollout.status.is_closed else None
-        self._rows.filter(id=rollout.id).update(
+        """Write a changed rollout. Its end is set or cleared to match its status."""
+        self._discard_cache()
+        if rollout.status.is_closed:
+            rollout.ended = timezone.now()
+        else:
+            rollout.ended = None
+        self._rollouts().filter(id=rollout.id).update(
             status=rollout.status.value,
             began=rollout.began,
             ended=rollout.ended,
@@ -322,126 +405,187 @@ class Journal:
         )
 
     def set_first_part(self, key: MigrationKey, positions: list[int]) -> None:
-        """Record which operations of a migration have run. With none, it isn't applied in part."""
+        """Record which operations of a migration have run.
+
+        With no positions, the migration is no longer partially applied.
+        """
         owners = [rollout for rollout in self.get_open() if key in rollout.migrations]
         for rollout in owners:
             rollout.migrations[key].first_part = positions
             self.save(rollout)
-        # "migrate APP NAME --pre-deploy" reverts the other part.
         if positions and not owners:
-            self.add(Status.UNDOING, {key: Entry(first_part=positions)})
+            # "migrate APP NAME --pre-deploy" has reverted the other part.
+            entry = Entry(first_part=positions)
+            self.add(Status.UNDOING, {key: entry})
+
+    # Held drops.
+
+    def get_held_migrations(self) -> set[MigrationKey]:
+        """Return the pending migrations that wait for a drop to become due.
+
+        The drop may be their own, or that of a migration that they depend on.
+        """
+        holding = [
+            rollout for rollout in self.get_open() if rollout.status is Status.HOLDING
+        ]
+        pending = self._select_pending(holding)
+        owners = {drop.owner for drop in self.get_held_drops()}
+        return pending | owners
+
+    def get_held_drops(self) -> list[TemporaryChange]:
+        """Return an entry for each column and table that a held migration drops."""
+        drops = self._get_recorded_drops()
+        if not drops:
+            return []
+        staying = [
+            rollout
+            for rollout in self.get_open()
+            if rollout.status is not Status.UNDOING
+        ]
+        pending = self._select_pending(staying)
+        return [drop for drop in drops if drop.owner in pending]
+
+    def forget_ended_holds(self) -> None:
+        """Delete the entries of drops that have run, or whose rollout was undone."""
+        recorded = self._get_recorded_drops()
+        if not recorded:
+            return
+        still_held = self.get_held_drops()
+        for drop in recorded:
+            if drop not in still_held:
+                self.delete_change(drop)
+
+    def _get_recorded_drops(self) -> list[TemporaryChange]:
+        changes = self.get_changes()
+        return [change for change in changes if change.key.kind is Kind.HELD_DROP]
+
+    def _select_pending(self, rollouts: list[Rollout]) -> set[MigrationKey]:
+        if not rollouts:
+            return set()
+        applied = MigrationRecorder(self.connection).applied_migrations()
+        return _collect_migrations(rollouts).difference(applied)
+
+    # Timings.
 
     def get_timings(self) -> list[Timing]:
         """Return the timings of the last 100 rollouts, the newest first."""
         if not self.exists():
             return []
-        by_rollout = self._rows.order_by("-id").values_list("timings", flat=True)[:100]
-        return [
-            Timing(**timing) for timings in by_rollout for timing in reversed(timings)
-        ]
+        newest_first = self._rollouts().reverse()
+        timings: list[Timing] = []
+        for row in newest_first.values("timings")[:_TIMED_ROLLOUTS]:
+            timings += [Timing(**timing) for timing in reversed(row["timings"])]
+        return timings
 
     def add_timing(self, timing: Timing) -> None:
-        """Add a timing to the newest rollout. Without any rollout, it isn't recorded."""
-        row = self._rows.order_by("id").last() if self.exists() else None
-        if row:
-            self._rows.filter(id=row.id).update(timings=[*row.timings, asdict(timing)])
+        """Add a timing to the newest rollout. Without a rollout, it isn't recorded."""
+        if not self.exists():
+            return
+        row = self._rollouts().values("id", "timings").last()
+        if row is None:
+            return
+        timings = [*row["timings"], asdict(timing)]
+        self._rollouts().filter(id=row["id"]).update(timings=timings)
+
+    # Temporary changes.
 
     def get_changes(self) -> list[TemporaryChange]:
         """Return the temporary changes, the oldest first."""
-        if not self.exists():
-            return []
-        return [_to_change(row) for row in self._changes.order_by("id")]
+        rows = self._read_cached("changes", self._changes)
+        return [_to_change(row) for row in rows]
 
     def find_change(self, key: ChangeKey) -> TemporaryChange | None:
         """Return the temporary change with this key, if there is one."""
-        return next(
-            (change for change in self.get_changes() if change.key == key), None
-        )
+        for change in self.get_changes():
+            if change.key == key:
+                return change
+        return None
 
     def add_change(self, change: TemporaryChange) -> TemporaryChange:
-        """Record a temporary change. Returns it with its id."""
+        """Record a temporary change, and return it with its id."""
         self.ensure_tables()
-        kind, table, column = change.key
-        row = self._changes.create(
-            kind=kind.value,
-            table_name=table,
-            column_name=column,
+        row = self._changes().create(
+            kind=change.key.kind.value,
+            table_name=change.key.table,
+            column_name=change.key.column,
             since=change.since,
             **self._get_details(change),
         )
-        return replace(change, id=row.id)
+        self._discard_cache()
+        return replace(change, id=row.pk)
 
     def save_change(self, change: TemporaryChange) -> None:
         """Write the owner, the definition and the status of a recorded change."""
-        self._changes.filter(id=change.id).update(**self._get_details(change))
+        details = self._get_details(change)
+        self._changes().filter(id=change.id).update(**details)
+        self._discard_cache()
 
     def update_definition(
-        self, change: TemporaryChange, update: Callable[[dict[str, Any]], None]
+        self, change: TemporaryChange, update: Callable[[Definition], None]
     ) -> None:
-        """Call ``update`` on a change's stored definition and save it, if the change exists."""
-        rows = self._changes.filter(id=change.id)
+        """Let ``update`` modify the stored definition of a change, if it still exists.
+
+        Several processes may do this at once.
+        """
+        self._discard_cache()
+        rows = self._changes().filter(id=change.id)
         with transaction.atomic(self.connection.alias):
-            # It takes the lock, even on SQLite.
+            # Unlike select_for_update(), this also takes a lock on SQLite.
             rows.update(status=change.status.value)
             for definition in rows.values_list("definition", flat=True):
                 update(definition)
                 rows.update(definition=definition)
 
     def put_change(self, change: TemporaryChange) -> None:
-        """Record a temporary change, in place of one with the same key if there is one."""
-        if existing := self.find_change(change.key):
-            self.save_change(replace(change, id=existing.id, since=existing.since))
-        else:
+        """Record a temporary change, in place of any change with the same key."""
+        existing = self.find_change(change.key)
+        if existing is None:
             self.add_change(change)
+            return
+        replacement = replace(change, id=existing.id, since=existing.since)
+        self.save_change(replacement)
 
     def delete_change(self, change: TemporaryChange) -> None:
         """Forget a temporary change that has ended."""
-        self._changes.filter(id=change.id).delete()
+        self._discard_cache()
+        self._changes().filter(id=change.id).delete()
 
-    def _get_details(self, change: TemporaryChange) -> dict[str, Any]:
-        rollouts = [
-            rollout.id
-            for rollout in self.get_open()
-            if change.owner in rollout.migrations
-        ]
+    def _get_details(self, change: TemporaryChange) -> dict[str, object]:
+        """Return the columns of a change that may be updated."""
+        rollout_id = None
+        for rollout in self.get_open():
+            if change.owner in rollout.migrations:
+                rollout_id = rollout.id
+        app_label, name = change.owner
         return {
-            "rollout": rollouts[-1] if rollouts else None,
-            "app": change.owner[0],
-            "migration": change.owner[1],
+            "rollout": rollout_id,
+            "app": app_label,
+            "migration": name,
             "definition": change.definition,
             "status": change.status.value,
         }
 
-    @property
-    def _rows(self) -> Any:
-        return _get_rollout_model().objects.using(self.connection.alias)
-
-    @property
-    def _changes(self) -> Any:
-        return _get_change_model().objects.using(self.connection.alias)
-
-    def _read(self, **conditions: Any) -> list[Rollout]:
-        if not self.exists():
-            return []
-        return [
-            _to_rollout(row) for row in self._rows.filter(**conditions).order_by("id")
-        ]
-
 
 class DraftJournal(Journal):
-    """The journal as it is going to be. Its temporary changes are read once, and kept in memory."""
+    """The journal as it is going to be, for a preview.
+
+    Its temporary changes are read once, and from then on are kept in memory.
+    """
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         super().__init__(connection)
-        self._drafts = {change.id: change for change in super().get_changes()}
+        changes = super().get_changes()
+        self._drafts = {change.id: change for change in changes}
 
     def get_changes(self) -> list[TemporaryChange]:
         """Return the temporary changes, the oldest first."""
         return list(self._drafts.values())
 
     def add_change(self, change: TemporaryChange) -> TemporaryChange:
-        """Add a temporary change. Returns it with an id that the database hasn't used."""
-        change = replace(change, id=max(filter(None, self._drafts), default=0) + 1)
+        """Add a temporary change, and return it with an unused id."""
+        used_ids = [draft_id for draft_id in self._drafts if draft_id]
+        last_id = max(used_ids, default=0)
+        change = replace(change, id=last_id + 1)
         self.save_change(change)
         return change
 
@@ -454,11 +598,12 @@ class DraftJournal(Journal):
         self._drafts.pop(change.id, None)
 
 
-@cache
-def _get_rollout_model() -> Any:
-    """Return the model of the rollouts. No model can be defined before the apps are loaded."""
+# No model can be defined before the apps are loaded, so functions define these two.
 
-    class RolloutRow(models.Model):  # noqa: DJ008 - it is never shown
+
+@cache
+def _get_rollout_model() -> type[Model]:
+    class RolloutRow(Model):  # noqa: DJ008 - it is never shown
         id = models.BigAutoField(primary_key=True)
         status = models.CharField(max_length=20)
         began = models.DateTimeField()
@@ -470,15 +615,16 @@ def _get_rollout_model() -> Any:
             apps = Apps()
             app_label = "syzygy"
             db_table = ROLLOUTS_TABLE
+            ordering = ["id"]
 
     return RolloutRow
 
 
 @cache
-def _get_change_model() -> Any:
-    class ChangeRow(models.Model):  # noqa: DJ008 - it is never shown
+def _get_change_model() -> type[Model]:
+    class ChangeRow(Model):  # noqa: DJ008 - it is never shown
         id = models.BigAutoField(primary_key=True)
-        # For people: the open one that has the owner.
+        # The open rollout of the migration. Only people read this column.
         rollout = models.BigIntegerField(null=True)
         app = models.CharField(max_length=255)
         migration = models.CharField(max_length=255)
@@ -493,19 +639,42 @@ def _get_change_model() -> Any:
             apps = Apps()
             app_label = "syzygy"
             db_table = CHANGES_TABLE
+            ordering = ["id"]
 
     return ChangeRow
 
 
-def _to_change(row: Any) -> TemporaryChange:
-    key = ChangeKey(Kind(row.kind), row.table_name, row.column_name)
-    owner = row.app, row.migration
+class _StoredEntry(TypedDict):
+    """An item of the column ``migrations`` of a rollout."""
+
+    app: str
+    name: str
+    stage: str | None
+    faked: bool
+    first_part: list[int]
+
+
+def _collect_migrations(rollouts: Collection[Rollout]) -> set[MigrationKey]:
+    keys: set[MigrationKey] = set()
+    for rollout in rollouts:
+        keys.update(rollout.migrations)
+    return keys
+
+
+def _to_change(row: _Row) -> TemporaryChange:
+    kind = Kind(row["kind"])
     return TemporaryChange(
-        key, owner, row.definition, ChangeStatus(row.status), row.since, row.id
+        key=ChangeKey(kind, row["table_name"], row["column_name"]),
+        owner=(row["app"], row["migration"]),
+        # The row may be cached, and the caller may modify the definition.
+        definition=deepcopy(row["definition"]),
+        status=ChangeStatus(row["status"]),
+        since=row["since"],
+        id=row["id"],
     )
 
 
-def _to_json(migrations: Mapping[MigrationKey, Entry]) -> list[dict[str, Any]]:
+def _to_json(migrations: Mapping[MigrationKey, Entry]) -> list[_StoredEntry]:
     return [
         {
             "app": app_label,
@@ -518,10 +687,24 @@ def _to_json(migrations: Mapping[MigrationKey, Entry]) -> list[dict[str, Any]]:
     ]
 
 
-def _to_rollout(row: Any) -> Rollout:
+def _to_entry(stored: _StoredEntry) -> Entry:
+    stage = stored["stage"]
+    return Entry(
+        stage=Stage(stage) if stage else None,
+        is_faked=stored["faked"],
+        first_part=list(stored["first_part"]),
+    )
+
+
+def _to_rollout(row: _Row) -> Rollout:
     migrations = {}
-    for item in row.migrations:
-        stage = Stage(item["stage"]) if item["stage"] else None
-        key = item["app"], item["name"]
-        migrations[key] = Entry(stage, item["faked"], item["first_part"])
-    return Rollout(row.id, Status(row.status), row.began, row.ended, migrations)
+    for stored in row["migrations"]:
+        key = stored["app"], stored["name"]
+        migrations[key] = _to_entry(stored)
+    return Rollout(
+        id=row["id"],
+        status=Status(row["status"]),
+        began=row["began"],
+        ended=row["ended"],
+        migrations=migrations,
+    )

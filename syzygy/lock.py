@@ -1,7 +1,7 @@
-"""Ensure that one process at a time migrates a database, and that each migration runs once.
+"""Ensure that one process at a time migrates a database, and each migration runs once.
 
-The work locks do the same for one piece of slow work, which ``backfill`` may do
-instead.
+The work locks do the same for a piece of slow work, which ``backfill`` may do in place
+of ``migrate``.
 """
 
 import threading
@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Generator, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
 from hashlib import sha256
+from typing import NamedTuple
 
 from django.core.management import CommandError
 from django.db import Error
@@ -21,44 +22,59 @@ from syzygy.backends import get_backend
 from syzygy.loader import Recorder
 
 _LOST = (
-    "The server has ended the connection that held the migration lock, so another process may be "
-    "migrating. Run the command again."
+    "The server has ended the connection that held the migration lock, so another "
+    "process may be migrating. Run the command again."
 )
 _LOST_WORK = (
-    "The server has ended the connection that kept other processes from doing the same work. Run "
-    "the command again."
+    "The server has ended the connection that kept other processes from doing the same "
+    "work. Run the command again."
 )
 _RETRY_INTERVAL = 0.3  # Seconds.
+_NAMES_SHOWN = 3
+# Servers limit the length of a lock's name.
+_DIGEST_LENGTH = 24
 
-# The locks that are held, by the id of the thread and the alias of the database. Each
-# step of a generator tries to acquire its lock, or confirms that it is still held, and
-# yields the result.
-_held: dict[tuple[int, str], Generator[bool, None, None]] = {}
-# The names of the work locks that each thread has, in the same way.
-_held_work: dict[tuple[int, str], frozenset[str]] = {}
+
+class _Holder(NamedTuple):
+    """A thread that works on a database."""
+
+    thread_id: int
+    alias: str
+
+
+# The migration locks that are held. Each step of a generator tries to acquire its lock,
+# or confirms that the lock is still held, and yields the result.
+_held: dict[_Holder, Generator[bool, None, None]] = {}
+# The names of the work locks that are held.
+_held_work: dict[_Holder, frozenset[str]] = {}
+
+
+def _get_holder(connection: BaseDatabaseWrapper) -> _Holder:
+    return _Holder(threading.get_ident(), connection.alias)
 
 
 @contextmanager
 def migration_lock(
     connection: BaseDatabaseWrapper, say: Callable[[str], None]
 ) -> Iterator[None]:
-    """Wait until no other process migrates this database, and hold the lock during the block.
+    """Wait until no other process migrates this database, and hold the lock.
 
-    ``say`` prints a line of progress. The lock is released if the process dies.
-    ``MIGRATION_LOCK = False`` turns it off.
+    ``say`` prints a line of progress. The lock is released at the end of the block, or
+    if the process dies. ``MIGRATION_LOCK = False`` turns it off.
     """
-    holder = threading.get_ident(), connection.alias
+    holder = _get_holder(connection)
     # A migration that calls "migrate" runs under the lock of the outer command.
     if holder in _held or not conf.get("MIGRATION_LOCK"):
         yield
         return
-    attempts = get_backend(connection).attempt_migration_lock(
-        partial(check_lock, connection)
-    )
-    with closing(attempts) as lock:
+    backend = get_backend(connection)
+    check = partial(check_lock, connection)
+    lock = backend.attempt_migration_lock(check)
+    with closing(lock):
         if not next(lock):
             say("Another process is migrating this database. Waiting for it to finish.")
-            connection.close()  # The server may close the connection while it is idle.
+            # The server may close the connection while it is idle.
+            connection.close()
             while not next(lock):
                 time.sleep(_RETRY_INTERVAL)
         _held[holder] = lock
@@ -74,20 +90,27 @@ def work_locks(
 ) -> Iterator[None]:
     """Wait until no other process has any of these locks, and hold them all.
 
-    They are released when the process dies. ``MIGRATION_LOCK = False`` turns them off.
+    The locks are released at the end of the block, or if the process dies.
+    ``MIGRATION_LOCK = False`` turns them off.
     """
     with try_work_locks(connection, names) as attempt:
         if not attempt():
-            busy = [name for name in sorted(names) if not _is_free(connection, name)]
-            output.say(
-                f'"backfill" or "migrate" is working on {", ".join(busy[:3]) or "the same table"}. '
-                "Waiting for it to finish. It is safe to stop a backfill instead."
-            )
+            _announce_wait(connection, names)
+            backend = get_backend(connection)
             while not attempt():
                 time.sleep(_RETRY_INTERVAL)
-                # Or it may be ended as idle.
-                get_backend(connection).query_value("SELECT 1")
+                # Otherwise the server may close the connection as idle.
+                backend.query_value("SELECT 1")
         yield
+
+
+def _announce_wait(connection: BaseDatabaseWrapper, names: Collection[str]) -> None:
+    busy = [name for name in sorted(names) if not _is_free(connection, name)]
+    subject = ", ".join(busy[:_NAMES_SHOWN]) or "the same table"
+    output.say(
+        f'"backfill" or "migrate" is working on {subject}. '
+        "Waiting for it to finish. It is safe to stop a backfill instead."
+    )
 
 
 def _is_free(connection: BaseDatabaseWrapper, name: str) -> bool:
@@ -99,13 +122,16 @@ def _is_free(connection: BaseDatabaseWrapper, name: str) -> bool:
 def try_work_locks(
     connection: BaseDatabaseWrapper, names: Collection[str]
 ) -> Iterator[Callable[[], bool]]:
-    """Provide a function that takes all of these locks until the end of the block, or none.
+    """Provide a function that takes all of these locks, or none of them.
 
-    The function doesn't wait, and returns whether it has succeeded.
+    The function doesn't wait, and returns whether it has succeeded. The locks are held
+    until the end of the block. If they are lost, the next statement raises
+    ``CommandError``.
     """
-    holder = threading.get_ident(), connection.alias
-    before = _held_work.get(holder, frozenset())
-    missing = set(names) - before  # A migration may call "migrate".
+    holder = _get_holder(connection)
+    # A migration may call "migrate", and then the thread has some locks already.
+    held_before = _held_work.get(holder, frozenset())
+    missing = set(names) - held_before
     if not missing or not conf.get("MIGRATION_LOCK"):
         yield lambda: True
         return
@@ -119,27 +145,32 @@ def try_work_locks(
     def attempt() -> bool:
         is_taken = next(lock)
         if is_taken:
-            _held_work[holder] = before | missing
+            _held_work[holder] = held_before | missing
         return is_taken
 
-    hashes = [sha256(name.encode()).hexdigest() for name in missing]
-    digests = sorted(full_hash[:24] for full_hash in hashes)
+    digests = sorted(_get_digest(name) for name in missing)
+    backend = get_backend(connection)
+    lock = backend.attempt_work_locks(digests, check)
     try:
-        with closing(
-            get_backend(connection).attempt_work_locks(digests, check)
-        ) as lock:
+        with closing(lock):
             yield attempt
     finally:
-        _held_work[holder] = before
+        _held_work[holder] = held_before
+
+
+def _get_digest(name: str) -> str:
+    digest = sha256(name.encode()).hexdigest()
+    return digest[:_DIGEST_LENGTH]
 
 
 def claim(recorder: Recorder, migration: Migration, *, is_applied: bool) -> None:
-    """Make sure that no other process has applied or reverted a migration, or is about to.
+    """Make sure that no other process applies or reverts a migration, or has done so.
 
     ``is_applied`` is the state of the migration that the plan expects. Call this at the
     start of the migration's transaction: it blocks other processes until that
-    transaction ends, even if the migration lock is lost in the meantime. Raises
-    ``CommandError``.
+    transaction ends, even if the migration lock is lost in the meantime.
+
+    Raises ``CommandError`` if the lock is lost, or the migration is in another state.
     """
     connection = recorder.connection
     check_lock(connection)
@@ -153,12 +184,13 @@ def claim(recorder: Recorder, migration: Migration, *, is_applied: bool) -> None
 
 def check_lock(connection: BaseDatabaseWrapper) -> None:
     """Raise ``CommandError`` if this process had the lock, and has lost it."""
-    lock = _held.get((threading.get_ident(), connection.alias))
+    lock = _held.get(_get_holder(connection))
     if lock is None:
         return
     try:
         is_held = next(lock, False)
     except Error as error:
-        raise CommandError(f"{_LOST}\n{error}".strip()) from error
+        message = f"{_LOST}\n{error}"
+        raise CommandError(message.strip()) from error
     if not is_held:
         raise CommandError(_LOST)
