@@ -1,4 +1,4 @@
-"""Keeps what follows from the migration files alone, while one command migrates many tenants.
+"""Keeps what follows from the migration files alone, while many tenants are migrated.
 
 Outside of :func:`remembering` nothing is kept, because tests change the files between
 commands. All tenants get the same objects, so a caller must copy what it is going to
@@ -8,7 +8,7 @@ modify.
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar, cast
 
 from django.db.migrations import Migration
 
@@ -22,10 +22,11 @@ _USUAL_SIZE = 100
 
 
 class _Entry(NamedTuple):
-    result: Any
+    result: object
     size: int
 
 
+# In the order of their last use.
 _entries: ContextVar[dict[Hashable, _Entry] | None] = ContextVar(
     "entries", default=None
 )
@@ -33,7 +34,7 @@ _entries: ContextVar[dict[Hashable, _Entry] | None] = ContextVar(
 
 @contextmanager
 def remembering() -> Iterator[None]:
-    """Make :func:`recall` keep its results until the end of the block. Forks inherit them."""
+    """Make :func:`recall` keep its results during the block. Forks inherit them."""
     token = _entries.set({})
     try:
         yield
@@ -49,20 +50,31 @@ def is_remembering() -> bool:
 def recall(key: Hashable, compute: Callable[[], T], size: int = _USUAL_SIZE) -> T:
     """Return the result of ``compute``, or of an earlier call with an equal key.
 
-    The key has to cover everything that the result depends on. Errors aren't
-    remembered.
+    The key has to cover everything that the result depends on. ``size`` is the memory
+    that the result takes, counted in model classes. Errors aren't remembered.
     """
     entries = _entries.get()
     if entries is None:
         return compute()
-    entry = entries.pop(key, None) or _Entry(compute(), size)
-    entries[key] = entry  # The dictionary is in the order of the last use.
-    while sum(kept.size for kept in entries.values()) > CAPACITY:
-        del entries[next(iter(entries))]
-    result: T = entry.result
-    return result
+    entry = entries.pop(key, None)
+    if entry is None:
+        entry = _Entry(compute(), size)
+    entries[key] = entry
+    _evict(entries)
+    return cast("T", entry.result)
+
+
+def _evict(entries: dict[Hashable, _Entry]) -> None:
+    """Remove the least recently used entries that exceed the capacity."""
+    total = sum(entry.size for entry in entries.values())
+    while total > CAPACITY:
+        oldest = next(iter(entries))
+        total -= entries.pop(oldest).size
 
 
 def identify(migrations: Iterable[Migration]) -> Hashable:
-    """Return a key for migrations. The name isn't enough: one may be split or skip an operation."""
+    """Return a key for migrations.
+
+    The name isn't enough, because a migration may be split, or may skip an operation.
+    """
     return tuple((str(migration), *migration.operations) for migration in migrations)

@@ -47,10 +47,14 @@ class RolloutTracker:
             self.current = self.journal.add(Status.EXPANDING, entries)
         elif pending:
             self.current = self._find_owner(pending)
-        elif last and is_same_release:
-            self._begin_without_migrations(last)
+        else:
+            self.record_release_without_migrations(known)
 
-    def _begin_without_migrations(self, last: Rollout) -> None:
+    def record_release_without_migrations(self, known: Container[MigrationKey]) -> None:
+        """Record that ``migrate --pre-deploy`` has found no pending migration."""
+        last = self.journal.get_last()
+        if last is None or not _is_from_release(last, known):
+            return
         if last.status is Status.UNDOING:
             # The rollback is called off.
             self.current = last

@@ -28,115 +28,134 @@ from syzygy.transitional.schema import TransitionalSchema
 
 
 class PreDeployPlanner(Planner):
-    """Plans what is compatible with both releases, and lets both write to all columns."""
+    """Plans the changes after which both releases can use the database."""
 
     stage = Stage.PRE_DEPLOY
 
-    def select(self, targets: Iterable[Any]) -> Plan:
-        """Make the schedule, and return the part of the plan that is compatible with both releases.
+    # Which migrations run.
 
-        Raises ``AmbiguousStage`` and ``AmbiguousPlan``.
+    def select(self, targets: Iterable[Any]) -> Plan:
+        """Make the schedule, and return the migrations that run before the rollout.
+
+        Raises ``AmbiguousStage``, ``AmbiguousPlan`` and ``CommandError``.
         """
         plan = super().select(targets)
         if not plan or not self.database.is_in_use:
             return plan
-        held = self._check_held_names()
+        held = self._find_held_drops()
+        if held:
+            policy = holds.HoldPolicy(self.database, self.loader, self.get_state())
+            policy.check_pre_deploy(self.order, held)
         try:
             self.schedule = self.make_schedule()
-            if not (self.request.is_fake or self.schedule.is_backward):
+            if self._applies_migrations():
                 refuse_destructive_sql(self.schedule)
         except StageError as refusal:
             self.note_forgotten_migrate(refusal)
             self._note_held_blockers(refusal, held)
             raise
-        for migration in self.schedule.running:
-            if get_key(migration) in held:  # A fallback in the settings has hurried it.
-                reason = f"This release needs {migration} before the rollout."
-                raise holds.make_refusal(self.loader, get_key(migration), reason)
-        applied: dict[Key, Any] = self.loader.applied_migrations
-        for key in self.schedule.verdicts:
-            if is_applied(key, applied):  # On the way back, it was split just now.
-                applied[key] = self.loader.graph.nodes[key]
+        self._refuse_early_drops(held)
+        self._note_applied_parts()
         return self.schedule.plan
 
-    def _select_holds(self) -> list[holds.Hold]:
-        return []  # This stage postpones these migrations anyway.
+    def _applies_migrations(self) -> bool:
+        """Return whether the command neither reverts nor fakes its migrations."""
+        return not (self.schedule.is_backward or self.request.is_fake)
 
-    def _check_held_names(self) -> set[Key]:
-        """Return the migrations whose drops are held, unless this release needs their names."""
-        if self.schedule.is_backward or self.request.is_fake:
+    def _select_holds(self) -> list[holds.Hold]:
+        # This stage postpones such migrations anyway.
+        return []
+
+    def _find_held_drops(self) -> set[Key]:
+        """Return the planned migrations whose drops are held."""
+        if not self._applies_migrations():
             return set()
-        held = {row.owner for row in self.database.journal.get_held_drops()}
-        held.intersection_update(map(get_key, self.order))
-        if held:
-            policy = holds.HoldPolicy(self.database, self.loader, self.get_state())
-            policy.check_pre_deploy(self.order, held)
-        return held
+        drops = self.database.journal.get_held_drops()
+        owners = {drop.owner for drop in drops}
+        return owners & self._get_planned_keys()
+
+    def _refuse_early_drops(self, held: set[Key]) -> None:
+        """Refuse a held migration that a fallback in the settings would run now."""
+        for migration in self.schedule.running:
+            key = get_key(migration)
+            if key in held:
+                reason = f"This release needs {migration} before the rollout."
+                raise holds.make_refusal(self.loader, key, reason)
+
+    def _note_applied_parts(self) -> None:
+        """Tell the loader of the applied migrations that the schedule has split."""
+        applied = self.loader.applied_migrations
+        for key in self.schedule.verdicts:
+            if is_applied(key, applied):
+                applied[key] = self.loader.graph.nodes[key]
 
     def _note_held_blockers(self, refusal: Exception, held: set[Key]) -> None:
-        """Add to a refusal the held migrations that a migration of this release can't overtake."""
-        new = (
-            set(map(get_key, self.order)) - self.database.journal.get_held_migrations()
-        )
-        blockers = {
-            other
-            for key in new
-            for other in find_blockers(self.loader.graph, key, held)
-        }
+        """Add to a refusal the held migrations that this release can't overtake."""
+        already_held = self.database.journal.get_held_migrations()
+        blockers = set()
+        for key in self._get_planned_keys() - already_held:
+            blockers.update(find_blockers(self.loader.graph, key, held))
         for blocker in sorted(blockers):
-            refusal.add_note(holds.advise_drop_now(self.loader, blocker))
+            advice = holds.advise_drop_now(self.loader, blocker)
+            refusal.add_note(advice)
+
+    def note_forgotten_migrate(self, refusal: Exception) -> None:
+        """Add to a refusal each earlier rollout that waits for its ``migrate``."""
+        if self.schedule.is_backward:
+            return
+        planned = self._get_planned_keys()
+        option = name_database(self.connection.alias)
+        for rollout in self.database.journal.get_open():
+            is_this_release = planned.issubset(rollout.migrations)
+            if rollout.status is Status.EXPANDED and not is_this_release:
+                refusal.add_note(
+                    f"Rollout {rollout.id} isn't complete, which may be the cause. If "
+                    f'its release is live, run "migrate{option}" with the code of that '
+                    "release, and then this command again."
+                )
+
+    # The steps.
 
     def steps(self, state: ProjectState, *, validates: bool = True) -> Steps:
-        """Yield the steps of the command, of which the last one waits for the replicas."""
+        """Yield the steps of the command. The last one waits for the replicas."""
         yield from super().steps(state, validates=validates)
+        yield from self._wait_for_replicas()
+
+    def _wait_for_replicas(self) -> Steps:
         aliases = replicas.find_replicas(self.connection)
-        if not aliases or not self.request.wait or self.database.is_test:
+        if self.database.is_test or not (aliases and self.request.wait):
             return
-        # Without any pending migration, lag alone mustn't hold up a deployment. But an
-        # earlier run may have applied migrations that a replica hasn't replayed.
-        has_rollout = self.schedule.planned or self.loader.get_unapplied()
-        wait = (
-            replicas.wait_until_replayed
-            if has_rollout
-            else replicas.wait_until_migrated
-        )
+        if self._has_rollout():
+            wait = replicas.wait_until_replayed
+        else:
+            # Lag alone mustn't hold up a deployment without migrations. But an earlier
+            # run may have applied migrations that a replica hasn't replayed.
+            wait = replicas.wait_until_migrated
+        names = replicas.format_aliases(aliases)
         run = partial(wait, self.connection, self.request.wait)
-        yield Step(
-            StepKind.CHECK,
-            f"Wait for {replicas.format_aliases(aliases)} to catch up",
-            run,
-        )
+        yield Step(StepKind.CHECK, f"Wait for {names} to catch up", run)
+
+    def _has_rollout(self) -> bool:
+        """Return whether any migration is planned or pending."""
+        return bool(self.schedule.planned or self.loader.get_unapplied())
 
     def validate(self, schema: TransitionalSchema) -> None:
-        """Raise ``CommandError`` also if a release couldn't use the tables during the rollout."""
+        """Also raise ``CommandError`` if a release couldn't use the tables."""
         super().validate(schema)
-        if not self.schedule.is_backward:  # Pods of an older release may run "migrate".
+        if not self.schedule.is_backward:
+            # Pods of an older release may also run "migrate".
             check_columns(self.loader, schema.models)
+        if not self.schedule.planned:
+            return
         try:
-            if self.schedule.planned:
-                changes.validate(self._get_rollout(schema, self.schedule.planned))
+            rollout = self._get_rollout(schema, self.schedule.planned)
+            changes.validate(rollout)
         except CommandError as refusal:
             self.note_forgotten_migrate(refusal)
             raise
 
-    def note_forgotten_migrate(self, refusal: Exception) -> None:
-        """Add to a refusal that an earlier rollout still waits for its ``migrate``, if one does."""
-        if self.schedule.is_backward:
-            return
-        pending = set(map(get_key, self.order))
-        for rollout in self.database.journal.get_open():
-            if (
-                rollout.status is Status.EXPANDED
-                and not pending <= rollout.migrations.keys()
-            ):
-                refusal.add_note(
-                    f"Rollout {rollout.id} isn't complete, which may be the cause. If its release "
-                    f'is live, run "migrate{name_database(self.connection.alias)}" with the code '
-                    "of that release, and then this command again."
-                )
-
     def read_rollout(self) -> PlannedRollout:
-        """Return the rollout of the schedule. Raises ``CommandError`` if it would be refused."""
+        """Return the rollout of the schedule. Raises ``CommandError`` if refused."""
         schema = self.database.read_schema(self.get_state())
         self.validate(schema)
         return self._get_rollout(schema, self.schedule.planned)
@@ -144,96 +163,115 @@ class PreDeployPlanner(Planner):
     def _get_rollout(
         self, schema: TransitionalSchema, migrations: Sequence[Migration]
     ) -> PlannedRollout:
-        new = self.schedule.judged[-1].new if self.schedule.judged else ReleaseChanges()
-        state = self.get_state(self.schedule.plan)
-        return PlannedRollout(schema, migrations, state, new, self.schedule.is_backward)
+        schedule = self.schedule
+        new = ReleaseChanges()
+        if schedule.judged:
+            new = schedule.judged[-1].new
+        state = self.get_state(schedule.plan)
+        return PlannedRollout(schema, migrations, state, new, schedule.is_backward)
 
     def _check(self, schema: TransitionalSchema) -> Steps:
-        if self.schedule.planned or self.loader.get_unapplied():
-            self.synchronizer.select(self._get_rollout(schema, self.schedule.planned))
+        if self._has_rollout():
+            rollout = self._get_rollout(schema, self.schedule.planned)
+            self.synchronizer.select(rollout)
         yield from self.synchronizer.try_rows()
 
     def find_obsolete_prebuilt(self) -> list[TemporaryChange]:
-        """Return what ``backfill --post-deploy`` has built, if the next release may violate it."""
-        journal = self.database.journal
-        rows = [row for row in journal.get_changes() if row.ahead is Stage.POST_DEPLOY]
-        rows = [row for row in rows if row.key.kind is not Kind.PREBUILT_COLUMN]
-        if not rows:
+        """Return the prebuilt objects that the next release may violate.
+
+        ``backfill --post-deploy`` has built these. The objects of one migration are
+        obsolete together.
+        """
+        prebuilt = [
+            change
+            for change in self.database.journal.get_changes()
+            if change.ahead is Stage.POST_DEPLOY
+            and change.key.kind is not Kind.PREBUILT_COLUMN
+        ]
+        if not prebuilt:
             return []
-        known, postponed, models = (
-            self.loader.get_known(),
-            journal.get_postponed_by_deployed(),
-            self.get_state().models,
-        )
-        altered = {
-            get_table(model, models)
-            for migration in self.order
-            if get_key(migration) not in postponed
-            for operation in flatten(migration.operations)
-            if not isinstance(operation, ADDITIONS)
-            and (model := model_key(operation, migration.app_label))
-        }
-        owners = {
-            row.owner
-            for row in rows
-            if row.key.table in altered
-            or row.owner not in known
-            or self.withdraws(row.owner)
-        }
-        return [row for row in rows if row.owner in owners]
+        known = self.loader.get_known()
+        altered_tables = self._find_altered_tables()
+        owners = set()
+        for change in prebuilt:
+            is_abandoned = change.owner not in known or self.withdraws(change.owner)
+            if is_abandoned or change.key.table in altered_tables:
+                owners.add(change.owner)
+        return [change for change in prebuilt if change.owner in owners]
+
+    def _find_altered_tables(self) -> set[str]:
+        """Return the tables in which the next release does more than add something."""
+        postponed = self.database.journal.get_postponed_by_deployed()
+        models = self.get_state().models
+        tables = set()
+        for migration in self.order:
+            if get_key(migration) in postponed:
+                continue
+            for operation in flatten(migration.operations):
+                if isinstance(operation, ADDITIONS):
+                    continue
+                model = model_key(operation, migration.app_label)
+                if model:
+                    tables.add(get_table(model, models))
+        return tables
 
     def _prepare(self, schema: TransitionalSchema) -> Steps:
-        yield from online.drop_prebuilt(self.database, self.find_obsolete_prebuilt())
-        if self.schedule.judged:
-            earlier = (
-                self._get_state_without_planned() if self.schedule.is_backward else None
-            )
-            rollout = self._get_rollout(schema, self.schedule.planned)
+        schedule = self.schedule
+        obsolete = self.find_obsolete_prebuilt()
+        yield from online.drop_prebuilt(self.database, obsolete)
+        if schedule.judged:
+            earlier = None
+            if schedule.is_backward:
+                earlier = self._get_state_without_planned()
+            rollout = self._get_rollout(schema, schedule.planned)
             yield from renames.add_shadow_columns(self.database, rollout, earlier)
-        if self.schedule.plan and not self.schedule.is_backward:
-            # The data migrations that run now can omit the columns that are about to be
+        if schedule.plan and not schedule.is_backward:
+            # The data migrations that run now may omit the columns that are about to be
             # dropped.
             yield from self._relax(schema)
 
     def _finish(self, schema: TransitionalSchema) -> Steps:
-        # A renamed field may be back.
-        if self.schedule.is_backward and self.schedule.judged:
-            rollout = self._get_rollout(schema, self.schedule.postponed)
+        schedule = self.schedule
+        if schedule.is_backward and schedule.judged:
+            # A renamed field may be back.
+            rollout = self._get_rollout(schema, schedule.postponed)
             yield from renames.add_shadow_columns(self.database, rollout)
         yield from self._relax(schema)
 
     def _relax(self, schema: TransitionalSchema) -> Steps:
         """Yield the steps after which both releases can write to all columns."""
-        yield from relaxing.relax(self.database, schema, self._get_postponed())
-        # The old release keeps inserting such rows, so "--check" can't wait for the
-        # last one.
-        keys = schema.changed_keys
+        postponed = self._get_postponed()
+        yield from relaxing.relax(self.database, schema, postponed)
+        # The old release keeps inserting rows without these fields, so "--check" can't
+        # wait for the last such row.
         yield from temporary.fill_unique_fields(
-            self.database, schema, keys, is_optional=True
+            self.database, schema, schema.changed_keys, is_optional=True
         )
         yield from self.synchronizer.begin()
 
     def _get_postponed(self) -> list[Migration]:
-        """Return the migrations that only one of the two releases has."""
-        # They are in the order in which they are reverted.
-        if self.schedule.is_backward:
-            return [*reversed(self.schedule.postponed), *self.loader.get_unapplied()]
-        return self.schedule.postponed
+        """Return the migrations that only one release has, in the order of applying."""
+        postponed = self.schedule.postponed
+        if not self.schedule.is_backward:
+            return postponed
+        # The schedule has them in the order of reverting.
+        return [*reversed(postponed), *self.loader.get_unapplied()]
 
     def _precede_migration(
         self, migration: Migration, state: ProjectState
     ) -> StepsToState:
-        """Give a default to each column of a large table that is about to become required."""
-        backend = self.database.backend
-        parts = find_early_defaults(migration, state) if backend.builds_online else {}
-        if not parts or not backend.has_large_table():
+        """In large tables, give a default to each column that becomes required."""
+        database = self.database
+        if not database.backend.builds_online:
             return state
-        schema = TransitionalSchema(self.database.journal, self._declared, {})
+        parts = find_early_defaults(migration, state)
+        if not parts or not database.backend.has_large_table():
+            return state
+        schema = TransitionalSchema(database.journal, self._declared, {})
         schema.state = state
+        owner = get_key(migration)
         for alteration in list(schema.compare(parts)):
-            yield from temporary.alter(
-                self.database, schema, alteration, get_key(migration)
-            )
+            yield from temporary.alter(database, schema, alteration, owner)
         return schema.state
 
     def _follow_migration(self, migration: Migration, state: ProjectState) -> Steps:

@@ -2,6 +2,7 @@
 
 import json
 from argparse import Action, ArgumentParser
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from django.core.management import BaseCommand, CommandParser
@@ -13,11 +14,11 @@ from syzygy.tenants import schema
 
 
 def get_schema_command_class() -> type[schema.Command]:
-    """Return the command for one schema. A project may have a subclass with more options."""
+    """Return the command for one schema. A project's subclass may have more options."""
     command_class: type = get_tenant_base_migrate_command_class()
-    return (
-        command_class if issubclass(command_class, schema.Command) else schema.Command
-    )
+    if issubclass(command_class, schema.Command):
+        return command_class
+    return schema.Command
 
 
 def find_own_options(*, is_command_line: bool) -> list[Action]:
@@ -25,12 +26,14 @@ def find_own_options(*, is_command_line: bool) -> list[Action]:
 
     Some defaults depend on whether the command is called from the command line.
     """
-    django_options = _list_options(migrate.Command(), is_command_line)
-    names = {name for option in django_options for name in option.option_strings}
+    django_names: set[str] = set()
+    for option in _list_options(migrate.Command(), is_command_line):
+        django_names.update(option.option_strings)
+    command_class = get_schema_command_class()
     return [
         option
-        for option in _list_options(get_schema_command_class()(), is_command_line)
-        if not names.issuperset(option.option_strings)
+        for option in _list_options(command_class(), is_command_line)
+        if not django_names.issuperset(option.option_strings)
     ]
 
 
@@ -46,28 +49,34 @@ def add_own_options(parser: ArgumentParser, *, is_command_line: bool) -> None:
         internals.add_option(parser, option)
 
 
-def as_arguments(options: dict[str, Any]) -> list[str]:
-    """Return the part of a command line that ``--executor=subprocess`` doesn't pass on itself."""
-    arguments = [
-        options[name] for name in ("app_label", "migration_name") if options[name]
-    ]
+def as_arguments(options: Mapping[str, Any]) -> list[str]:
+    """Return the arguments that ``--executor=subprocess`` doesn't pass on by itself."""
+    targets = options["app_label"], options["migration_name"]
+    arguments = [target for target in targets if target]
     for option in find_own_options(is_command_line=True):
-        name, value = option.option_strings[0], options[option.dest]
-        if value == option.default:
-            continue
-        if value == option.const:
-            arguments.append(name)
-        elif option.nargs == 0:
-            # Another option with this destination has set the value.
-            continue
-        elif option.nargs in {"+", "*"}:
-            arguments += [name, *map(str, value)]
-        elif isinstance(value, list):  # The option may be repeated.
-            arguments += [f"{name}={item}" for item in value]
-        else:
-            arguments.append(f"{name}={value}")
+        arguments += _format_option(option, options[option.dest])
     if options["awaited"]:
-        arguments.append(f"--awaited={json.dumps(options['awaited'])}")
+        awaited = json.dumps(options["awaited"])
+        arguments.append(f"--awaited={awaited}")
     if options["progress_file"]:
         arguments.append(f"--progress-file={options['progress_file']}")
     return arguments
+
+
+def _format_option(option: Action, value: object) -> list[str]:
+    """Return the arguments that give an option this value."""
+    name = option.option_strings[0]
+    if value == option.default:
+        return []
+    if value == option.const:
+        return [name]
+    if option.nargs == 0:
+        # Another option with the same destination has set the value.
+        return []
+    if option.nargs in {"+", "*"} and isinstance(value, Iterable):
+        items = [str(item) for item in value]
+        return [name, *items]
+    if isinstance(value, list):
+        # The option may be repeated.
+        return [f"{name}={item}" for item in value]
+    return [f"{name}={value}"]

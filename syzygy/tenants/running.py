@@ -1,25 +1,31 @@
-"""Hands tenants to an executor of django-tenants, and continues with the rest if one fails."""
+"""Hands tenants to an executor of django-tenants, and continues if one fails."""
 
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from enum import StrEnum
 from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
-from typing import Any
 
-from django.db import connections
+from django.dispatch import Signal
 from django_tenants import signals, utils
+from django_tenants.migration_executors.base import MigrationExecutor
 
-from syzygy.tenants.schema import SchemaFailed
+from syzygy.tenants.schema import SchemaFailed, get_connection
 from syzygy.tenants.survey import Schema
 
-_STARTED, _FINISHED = "started", "finished"
+
+class Event(StrEnum):
+    """What has happened to a schema."""
+
+    STARTED = "started"
+    FINISHED = "finished"
 
 
 @dataclass(frozen=True)
 class ProgressFile:
-    """Where all processes of an executor note which schemas they have started and finished.
+    """Where the processes of an executor note the schemas that they start and finish.
 
     The executors of django-tenants stop at an error, and don't tell how far they have
     come.
@@ -31,10 +37,11 @@ class ProgressFile:
     def recording(self) -> Iterator[None]:
         """Note the schemas of this process, and of its forks."""
 
-        def note(signal: Any, schema_name: str, **arguments: Any) -> None:
-            event = _FINISHED if signal is signals.schema_migrated else _STARTED
-            with self.path.open("a", encoding="utf-8") as file:
-                file.write(f"{event} {schema_name}\n")
+        def note(signal: Signal, schema_name: str, **arguments: object) -> None:
+            if signal is signals.schema_migrated:
+                self._append(Event.FINISHED, schema_name)
+            else:
+                self._append(Event.STARTED, schema_name)
 
         signals.schema_pre_migration.connect(note)
         signals.schema_migrated.connect(note)
@@ -44,12 +51,16 @@ class ProgressFile:
             signals.schema_pre_migration.disconnect(note)
             signals.schema_migrated.disconnect(note)
 
-    def read(self, event: str) -> set[str]:
+    def _append(self, event: Event, schema_name: str) -> None:
+        with self.path.open("a", encoding="utf-8") as file:
+            file.write(f"{event} {schema_name}\n")
+
+    def read(self, event: Event) -> set[str]:
         """Return the names of the schemas that have an event."""
-        lines = self.path.read_text(encoding="utf-8").split("\n")
-        return {
-            line.removeprefix(f"{event} ") for line in lines if line.startswith(event)
-        }
+        prefix = f"{event} "
+        text = self.path.read_text(encoding="utf-8")
+        lines = text.split("\n")
+        return {line.removeprefix(prefix) for line in lines if line.startswith(prefix)}
 
 
 @contextmanager
@@ -67,7 +78,7 @@ def create_progress_file() -> Iterator[ProgressFile]:
 
 
 def run_tenants(
-    executor: Any,
+    executor: MigrationExecutor,
     tenants: Sequence[Schema],
     progress: ProgressFile,
     say: Callable[[str], None],
@@ -83,10 +94,10 @@ def run_tenants(
         try:
             with progress.recording():
                 _execute(executor, remaining)
+        # SystemExit tells that a subprocess has failed.
         except (Exception, SystemExit) as error:
-            # The latter tells that a subprocess has failed.
-            started = progress.read(_STARTED)
-            unfinished = started - progress.read(_FINISHED)
+            started = progress.read(Event.STARTED)
+            unfinished = started - progress.read(Event.FINISHED)
             culprits = [tenant for tenant in remaining if tenant.name in unfinished]
             if not culprits:
                 raise
@@ -103,17 +114,17 @@ def run_tenants(
     return failed
 
 
-def _execute(executor: Any, tenants: Sequence[Schema]) -> None:
+def _execute(executor: MigrationExecutor, tenants: Sequence[Schema]) -> None:
     if utils.has_multi_type_tenants():
-        executor.run_multi_type_migrations(
-            tenants=[(tenant.name, tenant.tenant_type) for tenant in tenants]
-        )
+        names_and_types = [(tenant.name, tenant.tenant_type) for tenant in tenants]
+        executor.run_multi_type_migrations(tenants=names_and_types)
     else:
-        executor.run_migrations(tenants=[tenant.name for tenant in tenants])
+        names = [tenant.name for tenant in tenants]
+        executor.run_migrations(tenants=names)
 
 
 def _reconnect(alias: str) -> None:
-    connection: Any = connections[alias]
+    connection = get_connection(alias)
     connection.set_schema_to_public()
     if not connection.in_atomic_block:
         connection.close()

@@ -1,11 +1,13 @@
-"""The ``migrate`` of one schema. ``TENANT_BASE_MIGRATE_COMMAND`` names this command."""
+"""The ``migrate`` of one schema, which ``TENANT_BASE_MIGRATE_COMMAND`` names."""
 
 import traceback
-from typing import Any
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any
 
 from django.core.management import CommandError
 from django.db import Error, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import Migration
 from django.db.migrations.autodetector import MigrationAutodetector
 from django_tenants.utils import get_public_schema_name
 
@@ -17,17 +19,25 @@ from syzygy.planning.planner import Planner
 from syzygy.planning.usage import Losses
 from syzygy.tenants.states import SharedState, can_share_models
 
+if TYPE_CHECKING:
+    from django_tenants.postgresql_backend.base import DatabaseWrapper
+
+
+def get_connection(alias: str) -> "DatabaseWrapper":
+    """Return the connection of a database that has tenants."""
+    return connections[alias]
+
 
 class SchemaFailed(CommandError):
-    """The migrations of one tenant among many have failed, and the reason has been printed."""
+    """One tenant among many has failed, and the reason has been printed."""
 
 
 class Command(migrate.Command):
     """Migrates the schema that the connection is set to."""
 
     def execute(self, *args: Any, **options: Any) -> Any:
-        """Run the command. For one tenant among many, print the error with the tenant's name."""
-        connection: Any = connections[options["database"]]
+        """Run the command. For one tenant among many, print an error with its name."""
+        connection = get_connection(options["database"])
         schema_name = connection.schema_name
         if schema_name != get_public_schema_name():
             self.autodetector = _NoChanges  # type: ignore[misc]
@@ -37,71 +47,82 @@ class Command(migrate.Command):
             if not options.get("progress_file"):
                 raise
             # An executor passes on only the first error, and only if it can be pickled.
-            reason = (
-                str(error)
-                if isinstance(error, CommandError)
-                else traceback.format_exc()
-            )
-            self.stderr.write(f'Error in the schema "{schema_name}": {reason}')
+            self._print_error(schema_name, error)
             if not connection.in_atomic_block:
-                # It may be broken, and the next tenant would use it.
+                # The connection may be broken, and the next tenant would use it.
                 connection.close()
-            raise SchemaFailed(
-                f'The migrations of "{schema_name}" have failed.'
-            ) from None
+            message = f'The migrations of "{schema_name}" have failed.'
+            raise SchemaFailed(message) from None
+
+    def _print_error(self, schema_name: str, error: Exception) -> None:
+        if isinstance(error, CommandError):
+            reason = str(error)
+        else:
+            reason = "".join(traceback.format_exception(error))
+        self.stderr.write(f'Error in the schema "{schema_name}": {reason}')
 
     def _make_planner(
-        self, connection: BaseDatabaseWrapper, options: dict[str, Any]
+        self, connection: BaseDatabaseWrapper, options: migrate.Options
     ) -> Planner:
         planner = super()._make_planner(connection, options)
-        if options.get("awaited"):
-            name_sets = [set(map(tuple, names)) for names in options["awaited"]]
-            planner.awaited = Losses(*name_sets)
+        awaited = options.get("awaited")
+        if awaited:
+            dropped, defaults = awaited
+            planner.awaited = Losses(_to_columns(dropped), _to_columns(defaults))
         may_revert = planner.undo or planner.request.migration_name
         if not may_revert and can_share_models(planner.loader):
             planner.loader.state_class = SharedState
         return planner
 
-    def _migrate(self, options: dict[str, Any]) -> None:
+    def _migrate(self, options: migrate.Options) -> None:
         try:
             super()._migrate(options)
         except BaseException as error:
             try:
                 self._reopen_rollout()
-            except (CommandError, Error) as failure:  # The first error matters more.
+            except (CommandError, Error) as failure:
+                # The first error matters more.
                 error.add_note(
                     f"The journal can't be updated: {get_reason(failure)}\n"
-                    'If "migrate --status" calls this schema up to date, it still needs a run '
-                    "with --schema, which sends post_migrate."
+                    'If "migrate --status" calls this schema up to date, it still '
+                    "needs a run with --schema, which sends post_migrate."
                 )
             raise
 
     def _reopen_rollout(self) -> None:
-        """Keep the next run from skipping a tenant in which ``post_migrate`` has failed."""
-        # Without an executor nothing has changed. A transaction is rolled back by its
-        # owner.
-        if not hasattr(self, "_executor") or self._executor.connection.in_atomic_block:
+        """Keep the next run from skipping a tenant whose ``post_migrate`` failed."""
+        if not hasattr(self, "_executor"):
+            # Nothing has changed.
+            return
+        if self._executor.connection.in_atomic_block:
+            # The owner of the transaction rolls it back.
             return
         tracker = self._executor.rollouts
         if tracker.current is None:
             return
         # The tracker's copy of the rollout may be out of date.
-        for rollout in tracker.journal.get_since(tracker.current.id)[:1]:
-            if rollout.status is Status.COMPLETE:
-                tracker.set_status([rollout], Status.APPLYING)
+        rollouts = tracker.journal.get_since(tracker.current.id)
+        if rollouts and rollouts[0].status is Status.COMPLETE:
+            tracker.set_status([tracker.current], Status.APPLYING)
 
     @explained()
-    def find_losses(self, options: dict[str, Any]) -> Losses:
-        """Return the columns that these options would drop, and those that would lose a default."""
+    def find_losses(self, options: migrate.Options) -> Losses:
+        """Return the columns that the command drops, and those that lose a default."""
         self._select_silently(options)
         planner = self._planner
         if not planner.database.is_in_use:
             return Losses(set(), set())
-        return planner.find_losses(planner.database.read_schema(planner.get_state()))
+        schema = planner.database.read_schema(planner.get_state())
+        return planner.find_losses(schema)
 
 
 class _NoChanges(MigrationAutodetector):
-    """Saves comparing the models with the migrations again. The public schema has done that."""
+    """Skips comparing the models with the migrations. The public schema does that."""
 
-    def changes(self, *args: Any, **options: Any) -> dict[str, Any]:
+    def changes(self, *args: Any, **options: Any) -> dict[str, list[Migration]]:
         return {}
+
+
+def _to_columns(pairs: Iterable[Sequence[str]]) -> set[tuple[str, str]]:
+    """Return tables and columns as tuples. JSON has turned them into lists."""
+    return {(table, column) for table, column in pairs}

@@ -1,4 +1,4 @@
-"""Lets tenants share the model classes of a state. Rendering them is half of a tenant's time.
+"""Lets tenants share the model classes of a state, which take long to render.
 
 Django renders a state once, and then replaces the classes that each operation affects.
 That also modifies their neighbours, so such classes can't be shared. A
@@ -10,8 +10,11 @@ from functools import cached_property
 from typing import Any
 
 from django.apps import apps
+from django.contrib.contenttypes.models import ContentTypeManager
 from django.db.migrations import operations as ops
+from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ModelState, ProjectState, StateApps
+from django.db.models import Field
 from django.db.models.signals import pre_migrate
 
 from syzygy import memo
@@ -37,38 +40,46 @@ _READ_ONLY_OPERATIONS = {
 
 
 def can_share_models(loader: Loader) -> bool:
-    """Return whether the pending migrations are few, and leave the model classes as they are."""
-    # The receivers get the classes. The contenttypes receiver doesn't use them.
-    if len(pre_migrate.receivers) > int(
-        apps.is_installed("django.contrib.contenttypes")
-    ):
+    """Return whether the pending migrations are few, and don't modify the classes."""
+    if not memo.is_remembering() or _has_custom_pre_migrate_receiver():
         return False
-    pending = [
-        operation
-        for migration in loader.get_unapplied()
-        for operation in migration.operations
-    ]
-    for operation in pending:
-        # Django writes a one-off default into the field of the class.
-        has_one_off_default = not getattr(operation, "preserve_default", True)
-        if type(operation) not in _READ_ONLY_OPERATIONS or has_one_off_default:
-            return False
-    # Each operation and its temporary change make a version. They all have to fit into
-    # the memo.
+    pending = []
+    for migration in loader.get_unapplied():
+        pending += migration.operations
+    if not all(_is_read_only(operation) for operation in pending):
+        return False
+    # Each operation and its temporary change make a version, and so do the first and
+    # the last state. They all have to fit into the memo.
     versions = 2 * len(pending) + 2
-    return (
-        memo.is_remembering() and versions * len(apps.get_models()) <= memo.CAPACITY / 2
-    )
+    size = versions * len(apps.get_models())
+    return size <= memo.CAPACITY / 2
+
+
+def _has_custom_pre_migrate_receiver() -> bool:
+    """Return whether ``pre_migrate`` gives the classes to code that may use them."""
+    # The receiver of contenttypes doesn't use them.
+    harmless_count = int(apps.is_installed("django.contrib.contenttypes"))
+    return len(pre_migrate.receivers) > harmless_count
+
+
+def _is_read_only(operation: Operation) -> bool:
+    if type(operation) not in _READ_ONLY_OPERATIONS:
+        return False
+    # Django writes a one-off default into the field of the class.
+    return getattr(operation, "preserve_default", True)
 
 
 class SharedState(ProjectState):
-    """A state whose ``apps`` are rendered on demand, and only once for all equal states."""
+    """A state whose ``apps`` are rendered on demand, once for all equal states."""
 
     @cached_property
     def apps(self) -> StateApps:
         """The model classes, which nothing may modify."""
-        snapshot = copy_models(self)
-        return memo.recall(_Models(snapshot), self._render, size=len(self.models))
+        return self._recall_apps("operations")
+
+    def _recall_apps(self, purpose: str) -> StateApps:
+        snapshot = _Models(copy_models(self))
+        return memo.recall((purpose, snapshot), self._render, size=len(self.models))
 
     def _render(self) -> StateApps:
         real_apps: Any = self.real_apps
@@ -79,8 +90,29 @@ class SharedState(ProjectState):
         return copy_models(self)
 
     def clear_delayed_apps_cache(self) -> None:
-        """Render classes for this state alone. Django calls this before ``post_migrate``."""
-        vars(self)["apps"] = self._render()
+        """Switch to the classes for ``post_migrate``, as Django is about to send it.
+
+        The receivers query these classes, so nothing that one tenant's queries have
+        cached may reach the next tenant.
+        """
+        if self._has_unmigrated_models() or not self._has_only_django_managers():
+            # Django replaces the classes of unmigrated models, and a custom manager may
+            # have a cache.
+            vars(self)["apps"] = self._render()
+            return
+        shared_apps = self._recall_apps("post_migrate")
+        _clear_content_types(shared_apps)
+        vars(self)["apps"] = shared_apps
+
+    def _has_unmigrated_models(self) -> bool:
+        return any(apps.get_app_config(label).models for label in self.real_apps)
+
+    def _has_only_django_managers(self) -> bool:
+        for model in self.models.values():
+            for _, manager in model.managers:
+                if not type(manager).__module__.startswith("django."):
+                    return False
+        return True
 
     def reload_model(self, *args: Any, **options: Any) -> None:
         """Forget the classes, because a model has changed."""
@@ -94,6 +126,14 @@ class SharedState(ProjectState):
         super().remove_model(app_label, model_name)
 
 
+def _clear_content_types(state_apps: StateApps) -> None:
+    """Empty the cache of content types, whose ids differ from tenant to tenant."""
+    for model in state_apps.get_models():
+        for manager in model._meta.managers:
+            if isinstance(manager, ContentTypeManager):
+                manager.clear_cache()
+
+
 class _Models:
     """A key that is equal for states which Django renders alike."""
 
@@ -105,27 +145,35 @@ class _Models:
         return hash(tuple(names))
 
     def __eq__(self, other: object) -> bool:
-        if not isinstance(other, _Models) or list(self.models) != list(other.models):
+        if not isinstance(other, _Models):
             return False
-        return all(map(_is_same_model, self.models.values(), other.models.values()))
+        if list(self.models) != list(other.models):
+            return False
+        return all(
+            _is_same_model(model, other.models[key])
+            for key, model in self.models.items()
+        )
 
 
 def _is_same_model(first: ModelState, second: ModelState) -> bool:
-    """Compare as ``ModelState`` does, but with the order of the fields, and much faster."""
+    """Compare as ``ModelState`` does, but faster, and with the order of the fields."""
     return (
         first.name == second.name
         and first.options == second.options
         and first.bases == second.bases
         and first.managers == second.managers
         and list(first.fields) == list(second.fields)
-        and all(map(_is_same_field, first.fields.values(), second.fields.values()))
+        and all(
+            _is_same_field(field, second.fields[name])
+            for name, field in first.fields.items()
+        )
     )
 
 
-def _is_same_field(first: Any, second: Any) -> bool:
-    if first is second:  # True of all but the fields with temporary changes.
+def _is_same_field(first: Field, second: Field) -> bool:
+    if first is second:
+        # True of all fields but those with temporary changes.
         return True
-    return (
-        get_class(first) is get_class(second)
-        and first.deconstruct() == second.deconstruct()
-    )
+    if get_class(first) is not get_class(second):
+        return False
+    return first.deconstruct() == second.deconstruct()

@@ -1,7 +1,6 @@
-"""What ``migrate --status`` tells about many schemas: how many are at which stage."""
+"""What ``migrate --status`` tells about many schemas: how many are in each state."""
 
 from collections.abc import Sequence
-from typing import Any
 
 from syzygy.tenants.survey import Schema, State, Survey
 
@@ -21,10 +20,12 @@ _NAMES_SHOWN = 5
 
 def as_text(survey: Survey) -> str:
     """Return a survey for people."""
-    lines = [f"Schemas: {len(survey.records) + len(survey.unreadable)}"]
+    total = len(survey.records) + len(survey.unreadable)
+    lines = [f"Schemas: {total}"]
     for state, members in _group_by_state(survey).items():
+        description = _DESCRIPTIONS[state]
         names = abbreviate(members)
-        lines.append(f"  {len(members)} {_DESCRIPTIONS[state]}: {names}")
+        lines.append(f"  {len(members)} {description}: {names}")
     if survey.unreadable:
         lines.append(f"  {len(survey.unreadable)} unreadable:")
     for schema, reason in survey.unreadable.items():
@@ -35,25 +36,26 @@ def as_text(survey: Survey) -> str:
     return "\n".join(lines)
 
 
-def as_json(survey: Survey) -> dict[str, Any]:
-    """Return a survey for programs: all names by state, and the reasons of the unreadable."""
-    groups = _group_by_state(survey)
-    return {
-        "schemas": {
-            state.value: [schema.name for schema in members]
-            for state, members in groups.items()
-        },
-        "unreadable": {
-            schema.name: reason for schema, reason in survey.unreadable.items()
-        },
-    }
+def as_json(survey: Survey) -> dict[str, object]:
+    """Return a survey for programs.
+
+    "schemas" has the names by state, and "unreadable" has the reasons by name.
+    """
+    names_by_state = {}
+    for state, members in _group_by_state(survey).items():
+        names_by_state[state.value] = [schema.name for schema in members]
+    reasons = {schema.name: reason for schema, reason in survey.unreadable.items()}
+    return {"schemas": names_by_state, "unreadable": reasons}
 
 
 def abbreviate(members: Sequence[Schema]) -> str:
     """Return the first few names, and how many more there are."""
-    names = ", ".join(schema.name for schema in members[:_NAMES_SHOWN])
-    hidden = len(members) - _NAMES_SHOWN
-    return f"{names} and {hidden} more" if hidden > 0 else names
+    shown = members[:_NAMES_SHOWN]
+    names = ", ".join(schema.name for schema in shown)
+    hidden_count = len(members) - len(shown)
+    if hidden_count:
+        return f"{names} and {hidden_count} more"
+    return names
 
 
 def _group_by_state(survey: Survey) -> dict[State, list[Schema]]:

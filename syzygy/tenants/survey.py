@@ -1,4 +1,4 @@
-"""Reads how far each schema has come, with one query for each, and without taking a lock."""
+"""Reads how far each schema has come, with one query for each, and without locks."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -18,7 +18,7 @@ from syzygy.loader import Loader
 
 @dataclass(frozen=True)
 class Schema:
-    """The public schema, or a tenant's schema. Only multi-type tenants have a ``tenant_type``."""
+    """The public schema, or a tenant's. Only multi-type tenants have a type."""
 
     name: str
     tenant_type: str = ""
@@ -40,7 +40,7 @@ class State(Enum):
 
 
 @dataclass(frozen=True)
-class Rollout:
+class RolloutSummary:
     """What a survey reads of a rollout."""
 
     status: Status
@@ -57,19 +57,27 @@ class Record:
     """
 
     state: State
-    rollouts: list[Rollout]
+    rollouts: list[RolloutSummary]
     fingerprint: int
+
+    @property
+    def ends_with_migrations(self) -> bool:
+        """Whether the last rollout is complete, and had migrations."""
+        if not self.rollouts:
+            return False
+        last = self.rollouts[-1]
+        return last.status is Status.COMPLETE and bool(last.migrations)
 
 
 @dataclass(frozen=True)
 class Survey:
-    """The ``records`` of some schemas, and for each of the others why it is ``unreadable``."""
+    """The records of the schemas, and why any of them are unreadable."""
 
     records: dict[Schema, Record]
     unreadable: dict[Schema, str]
 
     def get_unfinished(self) -> list[Schema]:
-        """Return the schemas in which a command without a target may have something to do."""
+        """Return the schemas in which a command without a target may have work."""
         return [
             schema
             for schema, record in self.records.items()
@@ -78,17 +86,20 @@ class Survey:
 
 
 def list_tenants(name: str | None = None) -> list[Schema]:
-    """Return all tenants in the order of ``TENANT_MIGRATION_ORDER``, or the one with this name."""
+    """Return the tenant with a name, or all of them in ``TENANT_MIGRATION_ORDER``."""
     model = utils.get_tenant_model()
     connection = connections[router.db_for_read(model)]
-    with utils.schema_context(utils.get_public_schema_name()):
-        # A new database.
-        if not get_backend(connection).has_table(model._meta.db_table):
+    backend = get_backend(connection)
+    public = utils.get_public_schema_name()
+    with utils.schema_context(public):
+        if not backend.has_table(model._meta.db_table):
+            # The database is new.
             return []
-    tenants = model.objects.exclude(schema_name=utils.get_public_schema_name())
+    tenants = model.objects.exclude(schema_name=public)
     if name:
         tenants = tenants.filter(schema_name=name)
-    if order := utils.get_tenant_migration_order():
+    order = utils.get_tenant_migration_order()
+    if order:
         tenants = tenants.order_by(*order)
     fields = ["schema_name"]
     if utils.has_multi_type_tenants():
@@ -97,7 +108,7 @@ def list_tenants(name: str | None = None) -> list[Schema]:
 
 
 def make_survey(connection: BaseDatabaseWrapper, selected: Iterable[Schema]) -> Survey:
-    """Read the records of schemas, and compare them with the migration files. Changes nothing."""
+    """Read the records of schemas, and compare them with the migration files."""
     backend = get_backend(connection)
     loader = Loader(None)
     known = loader.get_known()
@@ -122,39 +133,56 @@ def _make_record(
     rows: schemas.Rows, known: set[MigrationKey], app_labels: set[str]
 ) -> Record:
     applied = [(app_label, name) for app_label, name in rows.migrations]
-    rollouts = [
-        Rollout(
-            Status(row.status),
-            datetime.fromisoformat(row.began),
-            frozenset((entry["app"], entry["name"]) for entry in row.migrations),
-        )
-        for row in rows.rollouts
-    ]
-    holding = [rollout for rollout in rollouts if rollout.status is Status.HOLDING]
-    held = [key for rollout in holding for key in rollout.migrations]
-    unfinished = [
-        rollout
-        for rollout in rollouts
-        if not rollout.status.is_closed and rollout not in holding
-    ]
-    # Older records without a file are common after a squash, and don't mean a newer
-    # release.
-    newest = {app_label: name for app_label, name in applied if app_label in app_labels}
-    if unfinished:
-        state = State(unfinished[-1].status.value)
-    elif known.difference(applied, held):
-        state = State.PENDING
-    elif holding:
-        state = State.HOLDING
-    elif rows.changes:
-        state = State.RELAXED
-    elif not known.issuperset(newest.items()):
+    rollouts = [_summarize(row) for row in rows.rollouts]
+    changes = frozenset(tuple(change) for change in rows.changes)
+    state = _get_state_of_work(rollouts, known.difference(applied), bool(changes))
+    if state is State.CURRENT and _is_ahead(applied, known, app_labels):
         state = State.AHEAD
-    else:
-        state = State.CURRENT
-    contents = (
-        frozenset(applied),
-        tuple((rollout.status, rollout.migrations) for rollout in rollouts),
-        frozenset(map(tuple, rows.changes)),
+    progress = tuple((rollout.status, rollout.migrations) for rollout in rollouts)
+    fingerprint = hash((frozenset(applied), progress, changes))
+    return Record(state, rollouts, fingerprint)
+
+
+def _summarize(row: schemas.RolloutRow) -> RolloutSummary:
+    migrations = [(entry["app"], entry["name"]) for entry in row.migrations]
+    return RolloutSummary(
+        status=Status(row.status),
+        began=datetime.fromisoformat(row.began),
+        migrations=frozenset(migrations),
     )
-    return Record(state, rollouts, hash(contents))
+
+
+def _get_state_of_work(
+    rollouts: list[RolloutSummary], pending: set[MigrationKey], has_changes: bool
+) -> State:
+    """Return the state that the rollouts and the pending migrations amount to."""
+    held: set[MigrationKey] = set()
+    is_holding = False
+    for rollout in reversed(rollouts):
+        if rollout.status is Status.HOLDING:
+            is_holding = True
+            held.update(rollout.migrations)
+        elif not rollout.status.is_closed:
+            return State(rollout.status.value)
+    if pending - held:
+        return State.PENDING
+    if is_holding:
+        return State.HOLDING
+    if has_changes:
+        return State.RELAXED
+    return State.CURRENT
+
+
+def _is_ahead(
+    applied: list[MigrationKey], known: set[MigrationKey], app_labels: set[str]
+) -> bool:
+    """Return whether the last applied migration of an app is from a newer release.
+
+    Older records without a file are common after a squash, and mean nothing.
+    """
+    # A later migration of an app replaces an earlier one.
+    last_names = dict(applied)
+    return any(
+        app_label in app_labels and (app_label, name) not in known
+        for app_label, name in last_names.items()
+    )

@@ -7,25 +7,28 @@ import sys
 from argparse import SUPPRESS
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from io import StringIO
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
 from django.core.management import CommandError, CommandParser
-from django.db import connections, transaction
+from django.db import transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django_tenants import utils
 from django_tenants.management.commands import SyncCommon, migrate_schemas
+from django_tenants.migration_executors.base import MigrationExecutor
 
 from syzygy import internals, memo, replicas
 from syzygy.backends import get_backend
+from syzygy.backends.postgresql.lock_connections import reusing_lock_connections
 from syzygy.backends.postgresql.schemas import try_migration_lock
 from syzygy.checks import without_stages
 from syzygy.constants import Stage
 from syzygy.diagnosis import explained
-from syzygy.journal import Journal, Status
+from syzygy.journal import Journal
 from syzygy.loader import Loader
 from syzygy.management import Interruptible
 from syzygy.management.commands import migrate
@@ -41,73 +44,80 @@ from syzygy.tenants.options import (
     as_arguments,
     get_schema_command_class,
 )
-from syzygy.tenants.survey import Record, Schema, Survey, list_tenants, make_survey
+from syzygy.tenants.schema import get_connection
+from syzygy.tenants.survey import Schema, Survey, list_tenants, make_survey
 
 # With one of these, even a tenant that is up to date may have something to do.
 _OPTIONS_FOR_EVERY_TENANT = ("no_skip", "undo", "app_label", "prune", "run_syncdb")
+# The clusters of a quorum must agree on these.
+_OPTIONS_OF_GOAL = (
+    "stage",
+    "app_label",
+    "migration_name",
+    "fake",
+    "undo",
+    "drop_now",
+    "tenant",
+)
 
 
 class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
     """Migrates the public schema, and then each tenant that has something to do."""
 
-    # Each schema looks at its plan.
+    # The system check of the stages is redundant, because each schema lints its plan.
     check = without_stages()(migrate_schemas.Command.check)
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options of django-tenants and of Syzygy."""
         super().add_arguments(parser)
-        add_own_options(parser, is_command_line=bool(parser.called_from_command_line))
+        is_command_line = bool(parser.called_from_command_line)
+        add_own_options(parser, is_command_line=is_command_line)
         parser.add_argument(
             "--no-skip",
             action="store_true",
-            help="Also run in the tenants that are up to date, so that they get post_migrate.",
+            help="Also run in the tenants that are up to date, so that they get "
+            "post_migrate.",
         )
         # This command sets these for its schemas. --executor=subprocess needs them as
         # arguments.
         parser.add_argument("--progress-file", help=SUPPRESS)
         parser.add_argument("--awaited", type=json.loads, help=SUPPRESS)
-        parser.set_defaults(is_command_line=bool(parser.called_from_command_line))
+        parser.set_defaults(is_command_line=is_command_line)
 
-    def get_check_kwargs(self, options: Any) -> Any:
-        """Check the database too, as Django's ``migrate`` does. The schemas skip their checks."""
-        return {**super().get_check_kwargs(options), "databases": [options["database"]]}
+    def get_check_kwargs(self, options: dict[str, Any]) -> dict[str, object]:
+        """Also check the database, as Django's ``migrate`` does. The schemas don't."""
+        arguments = super().get_check_kwargs(options)
+        return {**arguments, "databases": [options["database"]]}
 
     def run_from_argv(self, argv: list[str]) -> None:
-        """Run the command. SIGTERM stays the silent way in which a pool ends its workers."""
-        os.register_at_fork(
-            after_in_child=partial(signal.signal, signal.SIGTERM, signal.SIG_DFL)
-        )
+        """Run the command. A pool can still end its workers silently, by SIGTERM."""
+        restore_sigterm = partial(signal.signal, signal.SIGTERM, signal.SIG_DFL)
+        os.register_at_fork(after_in_child=restore_sigterm)
         super().run_from_argv(argv)
 
     @explained()
     def handle(self, *args: Any, **options: Any) -> None:
         """Run the command in the selected schemas."""
-        self.connection: Any = connections[options["database"]]
-        if not hasattr(self.connection, "set_schema"):  # This database has no tenants.
-            migrate.Command().execute(
-                **{**options, "skip_checks": True, "stdout": self.stdout}
-            )
+        self.connection = get_connection(options["database"])
+        options["skip_checks"] = True
+        if not hasattr(self.connection, "set_schema"):
+            # This database has no tenants.
+            options["stdout"] = self.stdout
+            migrate.Command().execute(**options)
             return
-        if (
-            utils.get_tenant_base_migrate_command_class()
-            is not get_schema_command_class()
-        ):
-            raise CommandError(
-                "django-tenants would migrate the schemas without Syzygy. Nothing was applied. Add "
-                'to the settings: TENANT_BASE_MIGRATE_COMMAND = "syzygy.tenants.schema.Command"',
-                returncode=2,
-            )
-        # It reads --shared, --tenant and --schema.
+        _check_settings()
+        # This reads --shared, --tenant and --schema.
         SyncCommon.handle(self, *args, **options)
-        self.options: dict[str, Any] = {**options, "skip_checks": True}
-        if options["undo"] is not None:
-            self.options["undo"] = (
-                LAST if options["undo"] is True else str(options["undo"])
-            )
+        self.options = migrate.read_options(options)
         if self.schema_name or not self.sync_tenant:
-            self._handle_one(self.schema_name or utils.get_public_schema_name())
+            name = self.schema_name or utils.get_public_schema_name()
+            self._handle_one(name)
             return
-        with memo.remembering(), internals.finding_history(_has_table):
+        with (
+            memo.remembering(),
+            internals.finding_history(_has_table),
+            reusing_lock_connections(),
+        ):
             self._handle_many()
 
     # One schema.
@@ -116,24 +126,33 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
         if not utils.schema_exists(name, self.connection.alias):
             raise CommandError(f'The schema "{name}" doesn\'t exist.', returncode=2)
         options = self.options
-        if options["status"] or options["plan"] or options["check_unapplied"]:
-            schemas = list_tenants(name) if utils.has_multi_type_tenants() else []
-            self._run_here(schemas[0] if schemas else Schema(name), self.stdout)
+        if options["status"] or migrate.is_preview(options):
+            self._run_here(_find_schema(name), self.stdout)
             return
-        is_new_copy = options["fake"] and options["tenant"] and not options["app_label"]
-        if is_new_copy and not options["is_command_line"]:
-            # django-tenants fakes all migrations in a copy of TENANT_BASE_SCHEMA. The
-            # postponed ones haven't run in the original, so they have to stay pending.
+        if self._is_new_copy():
+            # The postponed migrations haven't run in the original, so they have to stay
+            # pending in the copy.
             options["stage"] = Stage.PRE_DEPLOY
-        path = options["progress_file"]
-        with running.ProgressFile(Path(path)).recording() if path else nullcontext():
+        path = options.get("progress_file")
+        with ExitStack() as stack:
+            if path:
+                progress = running.ProgressFile(Path(path))
+                stack.enter_context(progress.recording())
             super().handle(*as_arguments(options), **options)
 
-    def _run_here(self, schema: Schema, stdout: Any, **options: Any) -> None:
+    def _is_new_copy(self) -> bool:
+        """Return whether django-tenants fakes all migrations in a cloned tenant."""
+        options = self.options
+        if options.get("is_command_line") or options["app_label"]:
+            return False
+        return bool(options["fake"] and options.get("tenant"))
+
+    def _run_here(self, schema: Schema, stdout: object, **overrides: object) -> None:
         """Run a command that changes nothing, without an executor and its prefixes."""
+        options = {**self.options, **overrides, "stdout": stdout}
+        command_class = get_schema_command_class()
         with self._using(schema):
-            command = get_schema_command_class()()
-            command.execute(**{**self.options, **options, "stdout": stdout})
+            command_class().execute(**options)
 
     @contextmanager
     def _using(self, schema: Schema) -> Iterator[None]:
@@ -152,14 +171,13 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
             self._show_status()
             return
         if options["undo"] and not options["app_label"]:
-            self._refuse_ambiguous_undo()
-        if options["plan"] or options["check_unapplied"]:
+            self._refuse_ambiguous_undo(options["undo"])
+        if migrate.is_preview(options):
             self._preview()
             return
-        if options["undo"] and options["interactive"] and sys.stdin.isatty():
+        if migrate.needs_confirmation(options):
             self._show_plans(self._survey())
-            if input('To undo all of this, type "yes": ') != "yes":
-                raise CommandError("Nothing was undone.")
+            migrate.confirm_undo()
             options["interactive"] = False
         self._wait_for_quorum()
         if options["stage"] is Stage.PRE_DEPLOY:
@@ -170,22 +188,28 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
             self._migrate_all()
 
     def _migrate_all(self) -> None:
-        if self.sync_public:  # If it fails, no tenant is touched.
+        # If the public schema fails, no tenant is touched.
+        if self.sync_public:
+            public = utils.get_public_schema_name()
             executor = self._make_executor(self.options)
-            executor.run_migrations(tenants=[utils.get_public_schema_name()])
+            executor.run_migrations(tenants=[public])
         self._migrate_tenants()
 
     def _survey(self) -> Survey:
-        public = [Schema(utils.get_public_schema_name())] if self.sync_public else []
-        return make_survey(self.connection, [*public, *list_tenants()])
+        """Read the records of all schemas that the command is for."""
+        selected = list_tenants()
+        if self.sync_public:
+            public = Schema(utils.get_public_schema_name())
+            selected.insert(0, public)
+        return make_survey(self.connection, selected)
 
     def _select(self, survey: Survey) -> list[Schema]:
         """Return the schemas in which the command may have something to do."""
-        if any(self.options[name] for name in _OPTIONS_FOR_EVERY_TENANT):
+        if any(self.options.get(name) for name in _OPTIONS_FOR_EVERY_TENANT):
             return list(survey.records)
         return survey.get_unfinished()
 
-    def _make_executor(self, options: dict[str, Any]) -> Any:
+    def _make_executor(self, options: migrate.Options) -> MigrationExecutor:
         executor_class = migrate_schemas.GET_EXECUTOR_FUNCTION(codename=self.executor)
         return executor_class(as_arguments(options), options)
 
@@ -193,97 +217,98 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
         survey = make_survey(self.connection, list_tenants())
         selected = set(self._select(survey))
         if self.options["stage"] is Stage.PRE_DEPLOY:
-            skipped = {
-                key: survey.records[key] for key in survey.records.keys() - selected
-            }
-            selected.update(self._record_empty_rollouts(skipped))
+            locked = self._record_empty_rollouts(survey, selected)
+            selected.update(locked)
         tenants = [tenant for tenant in survey.records if tenant in selected]
-        failed = []
-        if tenants:
-            with running.create_progress_file() as progress:
-                executor = self._make_executor(
-                    {**self.options, "progress_file": progress.path}
-                )
-                failed = running.run_tenants(
-                    executor, tenants, progress, self.stderr.write
-                )
-        if self.options["verbosity"] and (survey.records or survey.unreadable):
+        failed = self._run_executor(tenants)
+        has_tenants = survey.records or survey.unreadable
+        if self.options["verbosity"] and has_tenants:
+            migrated_count = len(tenants) - len(failed)
+            skipped_count = len(survey.records) - len(tenants)
+            failed_count = len(failed) + len(survey.unreadable)
             self.stdout.write(
-                f"Tenants: {len(tenants) - len(failed)} migrated, "
-                f"{len(survey.records) - len(tenants)} skipped because they are up to date, "
-                f"{len(failed) + len(survey.unreadable)} failed."
+                f"Tenants: {migrated_count} migrated, "
+                f"{skipped_count} skipped because they are up to date, "
+                f"{failed_count} failed."
             )
-        errors = {**dict.fromkeys(failed, "See the error above."), **survey.unreadable}
+        errors = dict.fromkeys(failed, "See the error above.")
+        errors.update(survey.unreadable)
         _raise_for(
             errors, "The other schemas are done. Correct the cause, and run it again."
         )
 
-    def _record_empty_rollouts(self, skipped: dict[Schema, Record]) -> list[Schema]:
-        """Record a release without migrations, so that ``--undo`` spares the release before it.
+    def _run_executor(self, tenants: list[Schema]) -> list[Schema]:
+        """Migrate tenants, and return those that have failed."""
+        if not tenants:
+            return []
+        with running.create_progress_file() as progress:
+            options = self.options.copy()
+            options["progress_file"] = str(progress.path)
+            executor = self._make_executor(options)
+            return running.run_tenants(executor, tenants, progress, self.stderr.write)
 
-        That is all that ``--pre-deploy`` would do in a skipped tenant. Returns the
-        tenants that another process has locked: these need the whole command, which
-        waits for the lock.
+    def _record_empty_rollouts(
+        self, survey: Survey, selected: set[Schema]
+    ) -> list[Schema]:
+        """Record a release without migrations in the tenants that aren't selected.
+
+        That is all that ``--pre-deploy`` would do in them, and it makes ``--undo``
+        spare the release before this one. Returns the tenants that another process has
+        locked: these need the whole command, which waits for the lock.
         """
         known = Loader(None).get_known()
+        backend = get_backend(self.connection)
         locked = []
-        for tenant, record in skipped.items():
-            last = record.rollouts[-1] if record.rollouts else None
-            if not (last and last.migrations and last.status is Status.COMPLETE):
+        for tenant, record in survey.records.items():
+            if tenant in selected or not record.ends_with_migrations:
                 continue
             with self._using(tenant), transaction.atomic(self.connection.alias):
-                if try_migration_lock(get_backend(self.connection)):
-                    RolloutTracker(Journal(self.connection)).begin_pre_deploy({}, known)
+                if try_migration_lock(backend):
+                    tracker = RolloutTracker(Journal(self.connection))
+                    tracker.record_release_without_migrations(known)
                 else:
                     locked.append(tenant)
         return locked
 
     # What happens once for all schemas.
 
-    def _refuse_ambiguous_undo(self) -> None:
-        """Raise ``CommandError`` if ``--undo`` may mean different releases in different schemas."""
-        advice = 'Nothing was undone. Name the time at which the deployment began: --undo "{}"'
-        if self.options["undo"].isdecimal():
+    def _refuse_ambiguous_undo(self, argument: str) -> None:
+        """Refuse an ``--undo`` that may mean another release in each schema."""
+        advice = "Nothing was undone. Name the time at which the deployment began:"
+        if argument.isdecimal():
             problem = "Each schema numbers its own rollouts, so an id needs --schema."
-            raise CommandError(f"{problem} {advice.format('TIME')}", returncode=2)
-        if self.options["undo"] != LAST:
+            raise CommandError(f'{problem} {advice} --undo "TIME"', returncode=2)
+        if argument != LAST:
             return
-        records = self._survey().records
-        last = {
-            key: record.rollouts[-1]
-            for key, record in records.items()
+        last_rollouts = {
+            schema: record.rollouts[-1]
+            for schema, record in self._survey().records.items()
             if record.rollouts
         }
-        if len({rollout.migrations for rollout in last.values()}) <= 1:
+        if not last_rollouts:
             return
-        newest = max(last.values(), key=lambda rollout: rollout.began).migrations
-        others = [
-            schema for schema, rollout in last.items() if rollout.migrations != newest
-        ]
-        began = min(
-            rollout.began for rollout in last.values() if rollout.migrations == newest
-        )
-        raise CommandError(
-            f"The last rollout hasn't reached {status.abbreviate(others)}, where --undo would "
-            f"revert an earlier release. {advice.format(format_time(began))}",
-            returncode=2,
-        )
+        newest = max(last_rollouts.values(), key=attrgetter("began"))
+        began = newest.began
+        behind = []
+        for schema, rollout in last_rollouts.items():
+            if rollout.migrations == newest.migrations:
+                began = min(began, rollout.began)
+            else:
+                behind.append(schema)
+        if behind:
+            names = status.abbreviate(behind)
+            raise CommandError(
+                f"The last rollout hasn't reached {names}, where --undo would revert "
+                f'an earlier release. {advice} --undo "{format_time(began)}"',
+                returncode=2,
+            )
 
     def _wait_for_quorum(self) -> None:
-        """Wait for the other clusters. Afterwards the lock of each schema decides who migrates."""
+        """Wait for the other clusters. Then each schema's lock decides who migrates."""
         options = self.options
         if options["quorum"] == 1:
             return
-        names = (
-            "stage",
-            "app_label",
-            "migration_name",
-            "fake",
-            "undo",
-            "drop_now",
-            "tenant",
-        )
-        goal = [options.get(name) for name in names]
+        goal = [options.get(name) for name in _OPTIONS_OF_GOAL]
         quorum = Quorum(options["quorum"], options["quorum_timeout"], goal)
 
         def is_done() -> bool:
@@ -293,49 +318,47 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
             options["quorum"] = 1
 
     def _wait_until_unused(self) -> None:
-        """Carry out ``--wait``. The statistics of the server don't tell the schemas apart."""
+        """Carry out ``--wait``. The server's statistics don't tell schemas apart."""
         options = self.options
-        is_only_recording = options["prune"] or (
-            options["fake"] and not options["undo"]
-        )
-        if is_only_recording or not options["wait"]:
+        is_faked = options["fake"] and not options["undo"]
+        if is_faked or options["prune"] or not options["wait"]:
             return
-        database, losses = Database(Journal(self.connection)), self._find_losses()
+        database = Database(Journal(self.connection))
+        dropped, defaults = self._find_losses()
+        steps = usage.wait_until_unused(database, dropped, defaults, options["wait"])
         with printing_to(self.stdout):
-            for step in usage.wait_until_unused(database, *losses, options["wait"]):
+            for step in steps:
                 if isinstance(step, Step):
-                    if options["verbosity"]:
-                        self._say(f"{step.description}...")
+                    self._announce(step.description)
                     step.run()
         # A schema still waits for anything else, such as a held drop that becomes due
         # meanwhile.
-        options["awaited"] = [sorted(names) for names in losses]
+        options["awaited"] = [sorted(dropped), sorted(defaults)]
 
     @contextmanager
     def _waiting_for_replicas(self) -> Iterator[None]:
         """Wait for the replicas after the last schema, instead of after each."""
-        limit = self.options["wait"]
+        seconds = self.options["wait"]
         aliases = replicas.find_replicas(self.connection)
-        if not (limit and aliases):
+        if not (seconds and aliases):
             yield
             return
         self.options["wait"] = 0
         yield
-        # Without a rollout, lag alone mustn't hold up a deployment.
         has_rollout = bool(self._survey().get_unfinished())
-        if self.options["verbosity"]:
-            self._say(f"Wait for {replicas.format_aliases(aliases)} to catch up...")
-        wait = (
-            replicas.wait_until_replayed
-            if has_rollout
-            else replicas.wait_until_migrated
-        )
+        names = replicas.format_aliases(aliases)
+        self._announce(f"Wait for {names} to catch up")
         with printing_to(self.stdout):
-            wait(self.connection, limit)
+            if has_rollout:
+                replicas.wait_until_replayed(self.connection, seconds)
+            else:
+                # Lag alone mustn't hold up a deployment without migrations.
+                replicas.wait_until_migrated(self.connection, seconds)
 
     def _find_losses(self) -> usage.Losses:
-        """Return the columns that any schema drops, and those that lose a default in any."""
+        """Return the columns that are dropped, or lose a default, in any schema."""
         survey = self._survey()
+        command_class = get_schema_command_class()
         total = usage.Losses(set(), set())
         planned: set[int] = set()
         for schema in self._select(survey):
@@ -344,7 +367,7 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
                 continue
             try:
                 with self._using(schema):
-                    losses = get_schema_command_class()().find_losses(self.options)
+                    losses = command_class().find_losses(self.options)
             except CommandError:
                 # The schema fails in the same way when it is its turn, and mustn't stop
                 # the others.
@@ -359,9 +382,10 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
     def _show_status(self) -> None:
         survey = self._survey()
         if self.options["format"] == "json":
-            self.stdout.write(json.dumps(status.as_json(survey), indent=2))
+            text = json.dumps(status.as_json(survey), indent=2)
         else:
-            self.stdout.write(status.as_text(survey))
+            text = status.as_text(survey)
+        self.stdout.write(text)
 
     def _preview(self) -> None:
         """Carry out ``--plan`` and ``--check``."""
@@ -372,7 +396,7 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
             sys.exit(1)
 
     def _show_plans(self, survey: Survey) -> None:
-        """Print the plan of each schema that has something to do. Equal plans are printed once."""
+        """Print the plan of each schema that has work. Equal plans are printed once."""
         schemas_by_plan = defaultdict(list)
         errors = dict(survey.unreadable)
         for schema in self._select(survey):
@@ -382,18 +406,14 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
             except CommandError as error:
                 errors[schema] = str(error)
             else:
-                schemas_by_plan[output.getvalue()].append(schema)
+                plan = output.getvalue()
+                schemas_by_plan[plan].append(schema)
         if self.options["format"] == "json":
-            plans = [
-                {"schemas": [schema.name for schema in schemas], **json.loads(plan)}
-                for plan, schemas in schemas_by_plan.items()
-            ]
-            self.stdout.write(json.dumps({"plans": plans}, indent=2))
+            self.stdout.write(_join_json_plans(schemas_by_plan))
         elif schemas_by_plan or errors:
-            for plan, schemas in schemas_by_plan.items():
-                self.stdout.write(
-                    f"In {status.abbreviate(schemas)}:", self.style.MIGRATE_HEADING
-                )
+            for plan, members in schemas_by_plan.items():
+                heading = f"In {status.abbreviate(members)}:"
+                self.stdout.write(heading, self.style.MIGRATE_HEADING)
                 self.stdout.write(plan)
         else:
             self.stdout.write("All schemas are up to date.")
@@ -411,25 +431,57 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
         _raise_for(survey.unreadable, "The other schemas have nothing pending.")
         return False
 
+    def _announce(self, description: str) -> None:
+        if self.options["verbosity"]:
+            self._say(f"{description}...")
+
     def _say(self, message: str) -> None:
         self.stdout.write(message)
         self.stdout.flush()
+
+
+def _check_settings() -> None:
+    configured = utils.get_tenant_base_migrate_command_class()
+    if configured is not get_schema_command_class():
+        raise CommandError(
+            "django-tenants would migrate the schemas without Syzygy. Nothing was "
+            "applied. Add to the settings: "
+            'TENANT_BASE_MIGRATE_COMMAND = "syzygy.tenants.schema.Command"',
+            returncode=2,
+        )
+
+
+def _find_schema(name: str) -> Schema:
+    """Return a schema with the type of its tenant, if tenants have types."""
+    if utils.has_multi_type_tenants():
+        tenants = list_tenants(name)
+        if tenants:
+            return tenants[0]
+    return Schema(name)
 
 
 def _has_table(connection: BaseDatabaseWrapper, table: str) -> bool:
     return get_backend(connection).has_table(table)
 
 
+def _join_json_plans(schemas_by_plan: dict[str, list[Schema]]) -> str:
+    plans = []
+    for plan, members in schemas_by_plan.items():
+        names = [schema.name for schema in members]
+        plans.append({"schemas": names, **json.loads(plan)})
+    return json.dumps({"plans": plans}, indent=2)
+
+
 def _raise_for(errors: dict[Schema, str], consequence: str) -> None:
-    """Raise ``CommandError`` if any schema has an error. Each message is printed once."""
+    """Raise ``CommandError`` if any schema has an error. Equal errors are joined."""
+    if not errors:
+        return
     schemas_by_error: dict[str, list[Schema]] = defaultdict(list)
     for schema, error in errors.items():
         schemas_by_error[error].append(schema)
-    lines = [
-        f"{status.abbreviate(group)}: {error}"
-        for error, group in schemas_by_error.items()
-    ]
-    if lines:
-        raise CommandError(
-            "\n".join(["The command has failed in:", *lines, consequence])
-        )
+    lines = ["The command has failed in:"]
+    for error, members in schemas_by_error.items():
+        names = status.abbreviate(members)
+        lines.append(f"{names}: {error}")
+    lines.append(consequence)
+    raise CommandError("\n".join(lines))
