@@ -244,7 +244,7 @@ def test_files_that_are_no_migrations_are_ignored(shop: Project, settings: Any) 
 
 
 def run_with_package(project: Project, files: dict[str, str]) -> str:
-    """What "manage.py check" says where the package "acme" is installed, before this app."""
+    """Return the output of "manage.py check" with "acme" installed before this app."""
     for name, text in files.items():
         path = project.folder / "site-packages/acme" / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -252,7 +252,8 @@ def run_with_package(project: Project, files: dict[str, str]) -> str:
         path.write_text(text)
     settings = "from tests.settings import *\nINSTALLED_APPS.insert(0, 'acme')"
     (project.folder / "acme_settings.py").write_text(settings)
-    folders = f"{project.environment()['PYTHONPATH']}{os.pathsep}{project.folder}/site-packages"
+    python_path = project.environment()["PYTHONPATH"]
+    folders = f"{python_path}{os.pathsep}{project.folder}/site-packages"
     done = project.run(
         "check", DJANGO_SETTINGS_MODULE="acme_settings", PYTHONPATH=folders
     )

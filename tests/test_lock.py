@@ -101,7 +101,8 @@ def test_migration_is_recorded_once_if_the_lock_is_lost(
     wait_until(lambda: clusters.runs)
     with connection.cursor() as cursor:
         cursor.execute(
-            "SELECT pg_terminate_backend(pid) FROM pg_locks JOIN pg_database d ON d.oid = database "
+            "SELECT pg_terminate_backend(pid) FROM pg_locks "
+            "JOIN pg_database d ON d.oid = database "
             "WHERE locktype = 'advisory' AND datname = current_database()"
         )
     second = clusters.start()
@@ -192,7 +193,7 @@ unix_socket_dir =
 
 @postgresql
 def test_lock_works_through_pgbouncer(clusters: Clusters, tmp_path: Path) -> None:
-    """A pooled connection serves one client after another, but for open transactions."""
+    """A pooled connection serves another client after each transaction."""
     default, port = DATABASES["default"], free_port()
     file = tmp_path / "pgbouncer.ini"
     file.write_text(POOLER.format(listen=port, **default))
@@ -224,7 +225,8 @@ def test_lock_outlasts_the_timeout_for_idle_transactions(database: None) -> None
         time.sleep(0.2)
         with connection.cursor() as cursor:
             cursor.execute(
-                "SELECT count(*) FROM pg_locks JOIN pg_database ON database = pg_database.oid "
+                "SELECT count(*) FROM pg_locks "
+                "JOIN pg_database ON database = pg_database.oid "
                 "WHERE locktype = 'advisory' AND datname = current_database()"
             )
             assert cursor.fetchone() == (1,)

@@ -91,7 +91,7 @@ def slugs() -> list[Any]:
 
 @pytest.fixture
 def products(project: Project, database: None) -> Project:
-    """A table with five rows, of which the first has a slug, and the last name is "e"."""
+    """A table with five rows. The first has a slug, and the last is named "e"."""
     columns: list[tuple[str, Any]] = [
         ("id", models.BigAutoField(primary_key=True)),
         ("name", models.CharField(max_length=20)),
@@ -172,7 +172,7 @@ def test_only_a_row_that_the_database_refuses_is_named(
 def test_batches_grow_slowly(
     products: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One that is quick by chance isn't followed by a big one, for which others have to wait."""
+    """A batch that is quick by chance isn't followed by a large, blocking one."""
     monkeypatch.setattr(batches, "SMALLEST_BATCH", 1)
     products.add("shop", "0002_fill", [Backfill("Product", "slug", "x")], atomic=False)
     with CaptureQueriesContext(connection) as queries:
@@ -299,7 +299,7 @@ def test_backfill_releases_its_rows_while_another_one_is_locked(
     is_ready = Event()
 
     def lock_last() -> None:
-        """Lock the last row until the fill has locked the second one, and let it go again."""
+        """Lock the last row until the backfill has locked the second one."""
         with closing(connection), transaction.atomic():
             run("SELECT 1 FROM shop_product WHERE name = 'e' FOR UPDATE")
             is_ready.set()

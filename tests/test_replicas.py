@@ -60,7 +60,7 @@ def replication(_databases: None) -> Iterator[Replication]:
 
 
 class Site:
-    """A project with a table of books, which has a database of its own on both servers."""
+    """A project with a table of books, and its own database on both servers."""
 
     def __init__(self, project: Project, replication: Replication) -> None:
         self.project = project

@@ -1,4 +1,4 @@
-"""The journal records each rollout, and ``--undo`` reverts exactly those that it is given."""
+"""The journal records each rollout, and ``--undo`` reverts exactly the given ones."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def has_journal() -> bool:
 
 @pytest.fixture
 def two_rollouts(books: Books) -> Books:
-    """The first rollout has added a field, and the second has only removed another one."""
+    """The first rollout has added a field; the second has only removed another."""
     books.deploy("'a', '12'", code=char())
     add_nullable(books, "size")
     roll_out()

@@ -140,7 +140,7 @@ class Shop:
 
     @contextmanager
     def step(self, name: str) -> Iterator[None]:
-        """Say what happens, and then how many requests failed meanwhile and shortly after."""
+        """Print the step, then how many requests failed during it and just after."""
         print(f"{name:<43}", end="", flush=True)
         yield
         cells = ["", ""]
@@ -188,9 +188,10 @@ def main() -> int:
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: interrupted.set())
     print(
-        "Release 1 of a shop is running. Release 2 has three more pull requests, each with a"
+        "Release 1 of a shop is running. "
+        "Release 2 has three more pull requests, each with a\n"
+        "migration: orders get a currency, lose their coupon, and can be gifts."
     )
-    print("migration: orders get a currency, lose their coupon, and can be gifts.")
     print("\nWITH SYZYGY")
     failed = deploy("syzygy shop", with_syzygy)
     print("\nWITH PLAIN DJANGO")

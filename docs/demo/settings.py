@@ -1,4 +1,7 @@
-"""Settings of both releases. ``DEMO_APPS`` names the installed apps, with Syzygy or without it."""
+"""Settings of both releases.
+
+``DEMO_APPS`` names the installed apps, with Syzygy or without it.
+"""
 
 import logging
 import os

@@ -1,4 +1,4 @@
-"""Database backends with a schema editor of their own: django-postgres-extra and PostGIS.
+"""Backends with a schema editor of their own: django-postgres-extra and PostGIS.
 
 The database "default" is migrated by Syzygy, and "other" by Django's own command.
 """
@@ -109,7 +109,8 @@ class Site:
         self.add(CREATE_BOOK)
         self.migrate()
         execute(
-            "INSERT INTO shop_book (title, pages) SELECT n, n FROM generate_series(1, 30000) n"
+            "INSERT INTO shop_book (title, pages) "
+            "SELECT n, n FROM generate_series(1, 30000) n"
         )
 
     def start(self, *arguments: str, settings: str = "with_syzygy") -> Process:
@@ -189,7 +190,8 @@ def test_large_table_changes_online_and_ends_as_with_django(site: Site) -> None:
 @pytest.mark.parametrize("site", ["postgis"], indirect=True)
 def test_conversion_of_the_backend_is_not_replaced_by_a_cast(site: Site) -> None:
     site.add(
-        'migrations.AddField("Book", "place", PointField(null=True, spatial_index=False))'
+        'migrations.AddField("Book", "place", '
+        "PointField(null=True, spatial_index=False))"
     )
     site.migrate()
     execute("UPDATE shop_book SET place = 'SRID=4326;POINT(1 2)' WHERE id = 1")

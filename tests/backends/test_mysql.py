@@ -1,4 +1,4 @@
-"""Online DDL on MySQL and MariaDB: the probe, the clauses that enforce it, and instant defaults."""
+"""Online DDL on MySQL and MariaDB: the probe, enforcing clauses, instant defaults."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def summarize(step: Step) -> str:
 
 
 def read_table_id() -> int:
-    """Return the number that InnoDB has for the table of books. A copy gets another one."""
+    """Return InnoDB's ID of the table of books. A copy gets another ID."""
     view = "innodb_sys_tables" if is_mariadb() else "innodb_tables"
     name = "concat(database(), '/shop_book')"
     [(table_id,)] = query(
@@ -83,7 +83,7 @@ def is_mariadb() -> bool:
 
 @contextmanager
 def as_user(books: Books, privileges: str) -> Iterator[None]:
-    """Connect as a user who has only these privileges, and only on the database of the test."""
+    """Connect as a user with only these privileges, only on the test's database."""
     database = connection.settings_dict["NAME"]
     user = f"user_{database}"[-32:]
     execute(f"CREATE USER '{user}' IDENTIFIED BY 'secret'")
@@ -293,7 +293,7 @@ def test_temporary_defaults_are_added_instantly_while_the_old_release_inserts(
 
 @contextmanager
 def interrupted_after(fragment: str) -> Iterator[None]:
-    """End the command without any cleanup once the server has run a statement with this text."""
+    """End the command without cleanup after a statement with this text has run."""
 
     def interrupt(run: Callable[..., Any], sql: str, *args: Any) -> Any:
         result = run(sql, *args)

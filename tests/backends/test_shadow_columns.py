@@ -61,7 +61,8 @@ OBSTACLES = {
         "it has partitions or inherits",
     ),
     "function-of-the-row": (
-        "CREATE FUNCTION label(shop_book) RETURNS text LANGUAGE sql AS 'SELECT $1.title'",
+        "CREATE FUNCTION label(shop_book) RETURNS text "
+        "LANGUAGE sql AS 'SELECT $1.title'",
         "function label(shop_book)",
     ),
     "function-that-inserts": (

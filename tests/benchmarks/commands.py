@@ -24,7 +24,9 @@ COMMANDS = [
 ]
 SETTINGS = """
 INSTALLED_APPS = [{own}{apps}]
-DATABASES = {{"default": {{"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}}}
+DATABASES = {{
+    "default": {{"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}},
+}}
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 USE_TZ = True
 """
@@ -37,7 +39,9 @@ class Migration(migrations.Migration):
     operations = [{operation}]
 """
 CREATE = """
-        migrations.CreateModel("Shelf", [("id", models.BigAutoField(primary_key=True))]),
+        migrations.CreateModel("Shelf", [
+            ("id", models.BigAutoField(primary_key=True)),
+        ]),
         migrations.CreateModel("Item", [
             ("id", models.BigAutoField(primary_key=True)),
             ("shelf", models.ForeignKey("{app}.Shelf", models.CASCADE)),

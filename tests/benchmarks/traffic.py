@@ -88,7 +88,10 @@ REST = [
 
 
 def write(release: str, *, adds_orders: bool) -> None:
-    """Write as a release does, until the input ends. Print the longest wait and the errors."""
+    """Write as a release does, until the input ends.
+
+    Print the longest wait and the errors.
+    """
     apps = MigrationLoader(connection).project_state(("shop", release)).apps
     customers, orders, lines = (
         apps.get_model("shop", n) for n in ("Customer", "Order", "Line")
@@ -194,7 +197,8 @@ def fill() -> None:
             f"INSERT INTO shop_customer (visits) SELECT 0 FROM {numbers} WHERE n < 1002"
         )
         cursor.execute(
-            f"INSERT INTO shop_order (number, stock, old) SELECT n, mod(n, 100), 1 FROM {numbers}"
+            "INSERT INTO shop_order (number, stock, old) "
+            f"SELECT n, mod(n, 100), 1 FROM {numbers}"
         )
 
 
@@ -218,7 +222,8 @@ def measure(project: Project, *, is_plain: bool, is_long: bool) -> None:
         long = f", a transaction of {LONG} s open" if is_long else ""
         sys.stdout.write(
             f"{name}{long}: {seconds:.0f} s\n{said}"
-            f"    {found['count']} writes, {found['longest']:.2f} s at most, {found['errors']}\n"
+            f"    {found['count']} writes, {found['longest']:.2f} s at most, "
+            f"{found['errors']}\n"
         )
         sys.stdout.flush()
 

@@ -57,7 +57,7 @@ def start(folder: Path, command: str) -> subprocess.Popen[bytes]:
 
 
 def fill(folder: Path, command: str) -> float:
-    """Empty the field, run a command, and return the seconds until all rows are filled."""
+    """Empty the field, run a command, and return the seconds of the backfill."""
     from tests.support.books import execute, query
 
     execute("UPDATE shop_book SET n = NULL")
@@ -103,7 +103,8 @@ def main() -> None:
 
     if connection.vendor == "sqlite":
         sys.exit(
-            "SQLite has one writer at a time. Set SYZYGY_TEST_DB to the URL of a server."
+            "SQLite has one writer at a time. "
+            "Set SYZYGY_TEST_DB to the URL of a server."
         )
     create_database("default")
     try:

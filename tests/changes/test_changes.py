@@ -41,7 +41,7 @@ class Release:
         ]
 
     def find(self, field: Any) -> Any:
-        """The field that this release has for the column of another one's field, or None."""
+        """Return this release's field for the column of another field, or None."""
         model = self.tables.get(field.model._meta.db_table)
         fields = model._meta.local_concrete_fields if model else ()
         return next((each for each in fields if each.column == field.column), None)
@@ -80,14 +80,14 @@ class Release:
         return row
 
     def refer(self, row: Any, other: Release) -> None:
-        """Create rows that refer to this one, by the relations that the other release knows."""
+        """Create rows that refer to this row, by the other release's relations."""
         for model in self.tables.values():
             for field in model._meta.local_concrete_fields:
                 if field.related_model is type(row) and other.find(field):
                     self.create(model, **{field.name: row})
 
     def flaws(self) -> Iterator[tuple[Any, Any]]:
-        """Rows with None in a column that the release declares NOT NULL, or without a parent."""
+        """Yield each row and field that lacks a parent, or is NULL but required."""
         rows = {
             model: list(model._base_manager.all()) for model in self.tables.values()
         }
@@ -116,7 +116,7 @@ def is_distinct(field: Any) -> bool:
 
 
 def example(field: Any, number: int) -> Any:
-    """A value that suits the field, another one for each number where there are enough."""
+    """Return a valid value for the field, if possible a new one for each number."""
     match field.get_internal_type():
         case "DateField" | "DateTimeField":
             return field.to_python(datetime(2000, 1, 1, tzinfo=UTC) + timedelta(number))
@@ -163,7 +163,7 @@ def exchange(one: Release, other: Release, mine: Any, kind: str) -> Any:
 
 
 def live(*releases: Release) -> None:
-    """Each release creates, reads, updates and deletes rows of its own and of the others.
+    """Let each release create, read, update and delete its own and others' rows.
 
     The newest one comes last. An older one can't delete rows to which new tables refer.
     """

@@ -1,4 +1,4 @@
-"""Fields change their shape while both releases run. SYZYGY_TEST_DB names the database."""
+"""Fields are converted while both releases run. SYZYGY_TEST_DB names the database."""
 
 from __future__ import annotations
 
@@ -187,7 +187,7 @@ def test_case_expression_converts_numbers_to_text_and_back(project: Project) -> 
 
 
 def test_both_releases_upsert_by_their_own_unique_field(project: Project) -> None:
-    """A unique field gets another unique one, by which both releases find their rows."""
+    """A unique field is converted to a unique one, so both releases find their rows."""
     old = {"number": IntegerField(unique=True), "stock": IntegerField()}
     both = Rollout(
         project, old, [{"number": 1, "stock": 10}, {"number": 2, "stock": 20}]
@@ -347,13 +347,19 @@ def test_table_with_a_composite_primary_key_is_converted(project: Project) -> No
 
 
 OWN_TRIGGER = {
-    "postgresql": "CREATE FUNCTION own() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN "
-    "NEW.price := abs(NEW.price); RETURN NEW; END$$; CREATE TRIGGER z_own "
-    "BEFORE INSERT ON shop_product FOR EACH ROW EXECUTE FUNCTION own()",
-    "mysql": "CREATE TRIGGER own BEFORE INSERT ON shop_product FOR EACH ROW "
-    "SET NEW.price = abs(NEW.price)",
-    "sqlite": "CREATE TRIGGER own AFTER INSERT ON shop_product WHEN NEW.price < 0 BEGIN "
-    "UPDATE shop_product SET price = -NEW.price WHERE id = NEW.id; END",
+    "postgresql": (
+        "CREATE FUNCTION own() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN "
+        "NEW.price := abs(NEW.price); RETURN NEW; END$$; CREATE TRIGGER z_own "
+        "BEFORE INSERT ON shop_product FOR EACH ROW EXECUTE FUNCTION own()"
+    ),
+    "mysql": (
+        "CREATE TRIGGER own BEFORE INSERT ON shop_product FOR EACH ROW "
+        "SET NEW.price = abs(NEW.price)"
+    ),
+    "sqlite": (
+        "CREATE TRIGGER own AFTER INSERT ON shop_product WHEN NEW.price < 0 BEGIN "
+        "UPDATE shop_product SET price = -NEW.price WHERE id = NEW.id; END"
+    ),
 }
 
 

@@ -248,10 +248,15 @@ def test_releases_keep_writing_while_a_rename_is_applied_and_reverted(
             with closing(connection.copy()) as mine, mine.cursor() as cursor:
                 while not done.is_set():
                     count[0] += 1
-                    for sql in (
-                        f"INSERT INTO shop_product ({one}, {other}) VALUES ({count[0]}, 1)",
-                        f"UPDATE shop_product SET {one} = {one} + 1 WHERE id = {count[0] % 300}",
-                    ):
+                    insert = (
+                        f"INSERT INTO shop_product ({one}, {other}) "
+                        f"VALUES ({count[0]}, 1)"
+                    )
+                    update = (
+                        f"UPDATE shop_product SET {one} = {one} + 1 "
+                        f"WHERE id = {count[0] % 300}"
+                    )
+                    for sql in (insert, update):
                         try:
                             cursor.execute(sql)
                         except Exception as error:  # noqa: BLE001

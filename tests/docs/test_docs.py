@@ -1,12 +1,12 @@
-"""The documentation is run: its examples are written to files, its commands give its outputs.
+"""Run the examples in the documentation, and compare the output of its commands.
 
 Each page starts from the shop in ``docs/examples/shop``, with its database and a git
 repository. So does what follows a comment ``.. A fresh shop.`` in a page. There,
 
-- a Python block is the file that its caption names, or a part of it: then its classes replace
-  those of the same name;
-- the lines of a ``console`` block that begin with ``$`` are run. What they print has to be what
-  the block shows, in which ``...`` stands for anything;
+- a Python block is the file that its caption names, or a part of it: then its classes
+  replace those of the same name;
+- the lines of a ``console`` block that begin with ``$`` are run. What they print has to
+  be what the block shows, in which ``...`` stands for anything;
 - of other blocks, such as YAML, the commands of ``manage.py`` are run.
 """
 

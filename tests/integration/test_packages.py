@@ -68,7 +68,9 @@ class Secret(models.Model):
 CURRENCY = {"old": "EUR", "fresh": "USD"}["old"]
 
 class Price(models.Model):
-    old_price = MoneyField(max_digits=8, decimal_places=2, default=1, default_currency=CURRENCY)
+    old_price = MoneyField(
+        max_digits=8, decimal_places=2, default=1, default_currency=CURRENCY
+    )
 
 class Page(models.Model):
     name = models.TextField()

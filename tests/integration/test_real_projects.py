@@ -1,4 +1,4 @@
-"""The migrations of Wagtail and django-oscar give the same database with and without Syzygy.
+"""Wagtail and django-oscar get the same database with and without Syzygy.
 
 These tests need PostgreSQL and the dependency group ``real-projects``. To run them:
 ``tox run -e real-projects``.
@@ -57,9 +57,11 @@ import oscar
 from oscar.defaults import *
 
 INSTALLED_APPS = [*oscar.INSTALLED_APPS]
-HAYSTACK_CONNECTIONS = {"default": {"ENGINE": "haystack.backends.simple_backend.SimpleEngine"}}
+HAYSTACK_CONNECTIONS = {
+    "default": {"ENGINE": "haystack.backends.simple_backend.SimpleEngine"},
+}
 SITE_ID = 1
-# The project serves no requests, so it has no middleware and no templates for the admin.
+# The project serves no requests, so the admin has no middleware and no templates.
 SILENCED_SYSTEM_CHECKS = ["admin.E403", "admin.E408", "admin.E409", "admin.E410"]
 """
 
@@ -121,7 +123,7 @@ class Installation:
         return snapshot(self.alias)
 
     def rows(self) -> dict[str, list[str]]:
-        """Return the rows of each table as JSON, without the values that differ in each run."""
+        """Return each table's rows as JSON, without the values that vary by run."""
         connection = connections[self.alias]
         tables = [
             name

@@ -1,4 +1,7 @@
-"""What projects written for 1.x use; its operations and its quorum are tested beside the others."""
+"""The API that projects written for 1.x use.
+
+The operations and the quorum of 1.x are tested beside the current ones.
+"""
 
 from __future__ import annotations
 

@@ -186,9 +186,13 @@ def unused():
 class Migration(migrations.Migration):
     dependencies = [("shop", "0001_initial")]
     operations = [
-        migrations.AddField("product", "code", models.CharField(max_length=10, null=True)),
         migrations.AddField(
-            "product", "brand", models.ForeignKey("Brand", django.db.models.deletion.CASCADE)
+            "product", "code", models.CharField(max_length=10, null=True)
+        ),
+        migrations.AddField(
+            "product",
+            "brand",
+            models.ForeignKey("Brand", django.db.models.deletion.CASCADE),
         ),
         migrations.RunPython(fill),
     ]
@@ -313,7 +317,10 @@ def test_migration_with_a_duplicate_default_really_fails(
         cursor.execute(
             "INSERT INTO shop_product (name, stock) VALUES ('a', 0), ('b', 0)"
         )
-    field = "models.IntegerField(unique=True, default=__import__('itertools').count().__next__)"
+    field = (
+        "models.IntegerField(unique=True, "
+        "default=__import__('itertools').count().__next__)"
+    )
     write(shop, f'operations = [migrations.AlterField("product", "sku", {field})]')
     assert "duplicate-default" in codes()
     with pytest.raises(CommandError) as error:
@@ -355,7 +362,8 @@ UPDATE = 'migrations.RunSQL("UPDATE shop_product SET name = 1", "")'
         ),
         # Nobody knows what it does.
         (
-            "type('Own', (migrations.operations.base.Operation,), {'state_forwards': print})()",
+            "type('Own', (migrations.operations.base.Operation,), "
+            "{'state_forwards': print})()",
             ["undeclared-stage"],
         ),
     ],
@@ -385,7 +393,8 @@ def test_markdown_report_has_the_stage_and_the_locks_of_each_migration(
         "| shop_product, briefly |",
         "| shop.0003_change | post-deploy | Remove field stock from product "
         "| shop_product, briefly |",
-        "| shop.0004_change | pre-deploy | Raw SQL operation | depends on its Python code or SQL |",
+        "| shop.0004_change | pre-deploy | Raw SQL operation "
+        "| depends on its Python code or SQL |",
         "| shop.0005_change | pre-deploy |  | none |",
     ]
     assert text.endswith("4 migrations checked.\n1 error, 1 warning.\n```\n")
@@ -396,7 +405,10 @@ def test_conversion_is_reported_as_split_and_batched(
 ) -> None:
     call_command("migrate", "shop", verbosity=0)
     add = 'migrations.AddField("product", "size", models.IntegerField(default=0))'
-    convert = 'ConvertFields("product", {"size": models.F("stock")}, {"stock": models.F("size")})'
+    convert = (
+        'ConvertFields("product", {"size": models.F("stock")}, '
+        '{"stock": models.F("size")})'
+    )
     write(
         shop,
         f'operations = [{add}, {convert}, migrations.RemoveField("product", "stock")]',
@@ -450,7 +462,8 @@ def test_long_lock_is_reported_only_for_a_large_table_without_online_ddl(
     assert codes() == set()
     with connection.cursor() as cursor:
         cursor.execute(
-            "INSERT INTO shop_product (name, stock) SELECT 'x', n FROM generate_series(0, 30000) n"
+            "INSERT INTO shop_product (name, stock) "
+            "SELECT 'x', n FROM generate_series(0, 30000) n"
         )
     assert codes() == {"long-lock"}
     settings.MIGRATION_ONLINE_DDL = True
@@ -506,7 +519,10 @@ def test_github_and_gitlab_reports_give_the_file_and_the_line(
     def report(name: str) -> Any:
         return run("--all", "--format", name, status=1)
 
-    start = f"::error file={path},line=8,title=rename-field::Rename field name on product to title"
+    start = (
+        f"::error file={path},line=8,title=rename-field::"
+        "Rename field name on product to title"
+    )
     assert report("github").startswith(f"{start}: {reason}%0AKeep the column")
     (issue,) = json.loads(report("gitlab"))
     assert issue["location"] == {"path": path, "lines": {"begin": 8}}

@@ -1,4 +1,4 @@
-"""``backfill`` does slow work ahead of ``migrate``, and only what the live releases allow."""
+"""``backfill`` does slow work before ``migrate``, as far as live releases allow."""
 
 from __future__ import annotations
 
@@ -395,7 +395,8 @@ def test_backfill_operation_runs_only_once_it_is_postponed(large: Books) -> None
         "  Backfill field n on Book... OK",
         "shop.0003_step:",
         "  Backfill field title on Book... OK",
-        '  Left for migrate: Backfill field k on Book: with "where", it may not be safe to repeat.',
+        "  Left for migrate: Backfill field k on Book: "
+        'with "where", it may not be safe to repeat.',
     ]
     assert (column("n"), column("k")) == ([1, 6], [5, 6])
 

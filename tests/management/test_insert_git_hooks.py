@@ -83,7 +83,7 @@ def test_hook_does_not_check_a_merge_again(repository: Project) -> None:
 def test_hook_works_in_a_subdirectory_and_in_another_worktree(
     repository: Project,
 ) -> None:
-    """A project in a folder of its repository, and a work tree that shares the hooks."""
+    """A project in a subfolder of its repository; a work tree shares the hooks."""
     commit(repository, "The first commit")
     call_command("insert_git_hooks")
     subprocess.run(["git", "worktree", "add", "--quiet", "tree"], check=True)

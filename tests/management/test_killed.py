@@ -151,7 +151,7 @@ def test_each_kind_of_operation_is_completed(project: Project, database: None) -
 def test_failed_statement_is_retried_although_the_table_has_changed(
     project: Project, database: None, kind: Any
 ) -> None:
-    """What the server has refused isn't taken for done, though the table is another one by then."""
+    """A refused statement doesn't count as done, even if the table changes later."""
     state = develop(
         project, ProjectState(), {"Product.number": IntegerField(), "Product": {}}
     )

@@ -42,7 +42,7 @@ def char(**options: Any) -> CharField[Any, Any]:
 
 @pytest.fixture
 def shop(project: Project, database: None) -> Project:
-    """The old release is deployed; two pull requests are new: a removal and an addition."""
+    """The old release is deployed; a removal and an addition are pending."""
     fields = [
         ("id", BigAutoField(primary_key=True)),
         ("name", char(null=True)),
@@ -94,7 +94,7 @@ def insert(**values: Any) -> None:
 
 
 def without_steps(plan: str) -> list[str]:
-    """Return the lines of a plan that are about migrations. test_planning.py tests the others."""
+    """Return a plan's lines about migrations. test_planning.py tests the others."""
     return re.sub(r"Steps:\n(  .*\n)+", "", plan).splitlines()
 
 
@@ -167,7 +167,8 @@ def test_large_table_gets_a_query_instead_of_a_count_of_violations(
     with connection.cursor() as cursor:
         for _ in range(15):
             cursor.execute(
-                "INSERT INTO shop_product (name, old) SELECT name, old FROM shop_product"
+                "INSERT INTO shop_product (name, old) "
+                "SELECT name, old FROM shop_product"
             )
     check = CheckConstraint(condition=~Q(name="it's 1 %"), name="other")
     shop.add("shop", "0004_check", [m.AddConstraint("Product", check)])
@@ -394,7 +395,10 @@ def test_reverted_code_is_refused_only_if_it_cannot_use_the_schema(
 def test_code_with_squashed_migrations_is_not_taken_for_an_older_release(
     project: Project, database: None
 ) -> None:
-    """It isn't older than the database. Here a trigger may fill what the models lack."""
+    """The release isn't older than the database.
+
+    Here a trigger may fill the columns that the models lack.
+    """
     table = (
         "CREATE TABLE shop_product (id integer PRIMARY KEY, number integer NOT NULL)"
     )
@@ -623,7 +627,7 @@ def test_a_history_with_a_gap_is_refused(shop: Project) -> None:
 def test_column_stays_relaxed_while_rows_violate_its_foreign_key(
     project: Project, database: None, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The new release deletes what rows refer to by a field that only the old one knows."""
+    """The new release deletes rows that a field of only the old release refers to."""
     key = ("id", BigAutoField(primary_key=True))
     brand = ("brand", ForeignKey("shop.Brand", CASCADE))
     models = [m.CreateModel("Brand", [key]), m.CreateModel("Product", [key, brand])]
@@ -640,9 +644,9 @@ def test_column_stays_relaxed_while_rows_violate_its_foreign_key(
         migrate("shop", "0001", verbosity=1)
         said = capsys.readouterr().out
         assert (
-            "because existing rows violate the models:\n  shop: Alter field brand on product\n"
-            in said
-        )
+            "because existing rows violate the models:\n"
+            "  shop: Alter field brand on product\n"
+        ) in said
     insert(brand_id=2)  # There is still no constraint.
 
 
@@ -708,11 +712,15 @@ def test_conflicting_migrations_are_an_error(shop: Project) -> None:
 BAD_FILES = {
     "1 +": r"0003_add\.py:1: SyntaxError",
     "from nowhere import nothing": r"0003_add\.py:1: ModuleNotFoundError",
-    "from django.db.models import TextField\nTextField(nul=1)": r"0003_add\.py:2: TypeError",
+    "from django.db.models import TextField\nTextField(nul=1)": (
+        r"0003_add\.py:2: TypeError"
+    ),
     "": "no Migration class",
     "dependencies = [('shop', '0003_add')]": "depend on each other: shop.0003_add",
     "dependencies = [('shop', '0002_gone')]": "0002_gone",
-    "operations = [m.RemoveField('Product', 'gone')]": "Remove field gone from Product: .*'gone'",
+    "operations = [m.RemoveField('Product', 'gone')]": (
+        "Remove field gone from Product: .*'gone'"
+    ),
     "operations = [m.RenameModel('Gone', 'New')]": "Rename model Gone to New: .*'gone'",
 }
 
@@ -723,15 +731,11 @@ BAD_FILES = {
 @pytest.mark.parametrize("text", BAD_FILES)
 def test_bad_files_are_one_line(shop: Project, text: str, command: str) -> None:
     if "= [" in text:
-        head = (
-            "from django.db import migrations as m\n\nclass Migration(m.Migration):\n"
-        )
-        start = (
-            ""
-            if "dependencies" in text
-            else "    dependencies = [('shop', '0002_remove')]\n"
-        )
-        text = f"{head}{start}    {text}"
+        head = "from django.db import migrations as m\n\n"
+        head += "class Migration(m.Migration):\n"
+        if "dependencies" not in text:
+            head += "    dependencies = [('shop', '0002_remove')]\n"
+        text = f"{head}    {text}"
         message = BAD_FILES[text.splitlines()[-1].strip()]
     else:
         message = BAD_FILES[text]

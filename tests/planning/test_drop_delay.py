@@ -1,4 +1,4 @@
-"""With ``MIGRATION_DROP_DELAY``, removed columns and tables keep their data for a while."""
+"""``MIGRATION_DROP_DELAY`` keeps the data of removed columns and tables for a while."""
 
 import json
 from datetime import timedelta

@@ -212,7 +212,8 @@ def test_long_lock_is_found_in_any_spelling(huge: Books) -> None:
         [m.RunSQL("LOCK shop_book; UPDATE shop_book SET n = 1")],
         [
             m.RunSQL(
-                "ALTER TABLE shop_book ALTER n SET NOT NULL, ADD CHECK (n > 0) NOT VALID"
+                "ALTER TABLE shop_book ALTER n SET NOT NULL, "
+                "ADD CHECK (n > 0) NOT VALID"
             )
         ],
         [

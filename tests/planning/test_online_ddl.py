@@ -207,7 +207,8 @@ def shop(project: Project, database: None, settings: Any) -> Project:
     run("INSERT INTO shop_brand (id) VALUES (1)")
     note = "nullif(repeat('x', mod(n, 99)), '')"
     run(
-        f"INSERT INTO shop_order (number, note, price) SELECT n, {note}, 1.5 FROM {numbers}"
+        "INSERT INTO shop_order (number, note, price) "
+        f"SELECT n, {note}, 1.5 FROM {numbers}"
     )
     if VENDOR == "postgresql":
         run("ALTER TABLE shop_order RESET (fillfactor)")
@@ -231,7 +232,7 @@ def schema_of_django(*targets: tuple[str, str]) -> list[str]:
 
 
 class Killed(BaseException):
-    """What ends a process at once: nothing handles it, and the server undoes the transaction."""
+    """Stands for a kill: nothing handles it, and the server rolls back."""
 
 
 @contextmanager
@@ -323,7 +324,10 @@ def test_each_release_has_its_own_name(
             assert run(f"{insert} RETURNING {other}") == (-7,)
             update = f"UPDATE shop_order SET {one} = {one} + 1 WHERE {other} = -7"
             assert run(f"{update} RETURNING {other}") == (-6,)
-        same = "number = amount AND (note, old_brand_id) IS NOT DISTINCT FROM (text, brand_id)"
+        same = (
+            "number = amount "
+            "AND (note, old_brand_id) IS NOT DISTINCT FROM (text, brand_id)"
+        )
         assert run(f"SELECT count(*) FROM shop_order WHERE NOT ({same})") == (0,)
         migrate_in_pieces("shop", target)
         assert schema() == schema_of_django(("shop", target))
@@ -343,7 +347,7 @@ def test_online_ddl_works_with_prepared_statements(
 
 @postgresql
 def test_keys_are_exchanged_in_the_order_of_writers(shop: Project) -> None:
-    """Else each attempt might meet one who has a row of a brand, and wants to add its order."""
+    """Otherwise each attempt might meet a client that locks a brand, then an order."""
     shop.add("shop", "0002_change", CHANGES["type-of-key"][::-1])
     statements: list[str] = []
     with observed(statements.append):
@@ -352,7 +356,7 @@ def test_keys_are_exchanged_in_the_order_of_writers(shop: Project) -> None:
 
 
 class Output(StringIO):
-    """What a migration prints. It starts a timer when it says that it waits for a lock."""
+    """The output of a migration. A message about a lock wait starts a timer."""
 
     def __init__(self, timer: Timer) -> None:
         super().__init__()
@@ -370,7 +374,10 @@ class Output(StringIO):
 def test_migration_retries_after_a_lock_timeout_and_names_the_blocker(
     role: str, shop: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Somebody writes to the table. The constraint comes last, when Django ends its transaction."""
+    """A client writes to the table.
+
+    The constraint comes last, when Django ends its transaction.
+    """
     shop.add(
         "shop",
         "0002_line",
@@ -443,7 +450,7 @@ def test_does_not_wait_for_a_connection_that_is_gone(shop: Project) -> None:
 @postgresql
 @pytest.mark.parametrize("table", ["shop_order", '"other"."orders"'])
 def test_long_locks_are_avoided(table: str, shop: Project) -> None:
-    """All rows are read before the transaction, and NULLs filled that came after the first look."""
+    """All rows are read before the transaction, and late NULLs are backfilled too."""
     if table != "shop_order":
         move = "CREATE SCHEMA other; ALTER TABLE shop_order SET SCHEMA other"
         run(f"{move}; ALTER TABLE other.shop_order RENAME TO orders")
@@ -507,7 +514,7 @@ def full_disk() -> Iterator[None]:
 def test_shadow_column_of_a_deleted_migration_stays_until_a_target_is_named(
     shop: Project, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """What a full disk has interrupted stays for the next run, until somebody says that it goes."""
+    """Work that a full disk interrupted stays for the next run, unless it is undone."""
     before = schema()
     shop.add(
         "shop", "0002_change", [m.AlterField("Order", "number", BigIntegerField())]
@@ -543,7 +550,10 @@ def test_abandoned_shadow_column_does_not_break_a_later_rename(shop: Project) ->
 def test_open_connection_can_insert_after_a_renamed_column_changes_its_type(
     shop: Project,
 ) -> None:
-    """PostgreSQL has prepared the trigger there for the old type, and would refuse each INSERT."""
+    """PostgreSQL has prepared the session's trigger for the old type.
+
+    It would refuse each INSERT.
+    """
     insert = "INSERT INTO shop_order (number, price, weight) VALUES (1, 1, 1)"
     rename = RenameField("Order", "weight", "mass", Stage.PRE_DEPLOY)
     shop.add("shop", "0002_name", [rename])
@@ -561,7 +571,7 @@ def test_open_connection_can_insert_after_a_renamed_column_changes_its_type(
 
 @postgresql
 def test_type_of_a_column_in_another_schema_is_changed(shop: Project) -> None:
-    """Nobody finds the table by its name, so that its columns are altered without a look."""
+    """The table isn't found by its name, so its columns are altered uninspected."""
     run("CREATE SCHEMA far")
     options = {"db_table": 'far"."away'}
     shop.add(
@@ -613,7 +623,7 @@ def test_nothing_is_renamed_if_one_column_cannot_have_two_names(
     names: Any,
     refusal: str,
 ) -> None:
-    """If one of two columns can't have two names, neither has, and nothing is applied."""
+    """If one of two columns can't have two names, nothing is applied to either."""
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
     run(f"ALTER TABLE shop_order ALTER note {change}")
     new = m.AddField("Brand", "new", IntegerField(null=True))
@@ -654,7 +664,7 @@ def test_obstacles_are_named(shop: Project, capsys: pytest.CaptureFixture[str]) 
 
 @postgresql
 def test_killed_restoration_of_a_foreign_key_is_resumed(shop: Project) -> None:
-    """What the first run has built isn't taken for the constraint that it stands for."""
+    """What the first run has built isn't mistaken for the final constraint."""
 
     def kill(sql: str) -> None:
         if "VALIDATE" in sql:
@@ -688,7 +698,8 @@ def test_killed_index_build_leaves_no_invalid_index_after_the_next_run(
         process.signal(SIGKILL)
         process.end()
         run(
-            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query ~ '^CREATE UNIQUE'"
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity "
+            "WHERE query ~ '^CREATE UNIQUE'"
         )
     if change == "another":
         shop.path("shop", "0002_change").unlink()

@@ -167,7 +167,8 @@ def test_postponed_migration_keeps_a_column_as_wide_as_a_later_one_makes_it(
     books.add(m.AlterField("Book", "price", price(8, 4, unique=True)))
     migrate(PRE)
     execute(
-        "INSERT INTO shop_book (title, price) VALUES ('old', 1), ('old', 1), ('new', 1.2345)"
+        "INSERT INTO shop_book (title, price) "
+        "VALUES ('old', 1), ('old', 1), ('new', 1.2345)"
     )
     execute("DELETE FROM shop_book WHERE title = 'old'")
     migrate()
@@ -175,7 +176,7 @@ def test_postponed_migration_keeps_a_column_as_wide_as_a_later_one_makes_it(
 
 
 def test_new_field_becomes_required_while_the_old_release_inserts(books: Books) -> None:
-    """On a large table, the NOT NULL check is enforced before the migration's transaction."""
+    """On a large table, NOT NULL is enforced before the migration's transaction."""
     books.deploy("'a'")
     books.count_as_large()
     books.add(m.AddField("Book", "size", IntegerField(null=True)))

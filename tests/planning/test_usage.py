@@ -1,4 +1,7 @@
-"""``migrate`` waits for those who use what it removes. SYZYGY_TEST_DB names the database."""
+"""``migrate`` waits until no client uses the columns and tables that it drops.
+
+SYZYGY_TEST_DB names the database.
+"""
 
 from __future__ import annotations
 
@@ -152,7 +155,8 @@ def test_migrate_does_not_wait_without_query_statistics(
         ('UPDATE "shop_book" SET "code" = $1', "shop_book.code"),
         ('UPDATE "shop_book" SET "name" = $1', ""),
         (
-            'UPDATE "shop_pen" SET "code" = $1 WHERE "id" IN (SELECT U0."id" FROM "shop_book" U0)',
+            'UPDATE "shop_pen" SET "code" = $1 '
+            'WHERE "id" IN (SELECT U0."id" FROM "shop_book" U0)',
             "",
         ),
         (

@@ -235,7 +235,7 @@ def local(settings: Any) -> Any:
 
 
 def test_quorum_is_noticed_within_seconds(database: None, local: Any) -> None:
-    """The last one migrates soon after it came, and who is too late returns with the others."""
+    """The last cluster migrates promptly, and a latecomer returns with the others."""
     times: list[float] = []
 
     def take_part() -> None:

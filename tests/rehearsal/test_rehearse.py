@@ -1,4 +1,4 @@
-"""Rehearsals: what gets through a deployment is clean, and what breaks one has its cause."""
+"""A rehearsal passes if the deployment would, and otherwise names the cause."""
 
 from __future__ import annotations
 
@@ -168,7 +168,7 @@ def test_operation_in_the_wrong_stage_is_blamed(
 def test_conversion_is_a_finding_only_if_it_loses_values(
     back: Any, loss: bool, project: Project, database: None
 ) -> None:
-    """Values that differ as the expressions say are right, unless the old release loses its own."""
+    """Values may differ as the expressions say, unless the old release loses data."""
     state = develop(project, ProjectState(), {"Product.price": IntegerField()})
     convert = ConvertFields("product", {"amount": F("price")}, {"price": back})
     add = m.AddField("product", "amount", money(8, 2))
@@ -200,7 +200,8 @@ def test_problem_that_is_not_reproduced_gets_a_note(
         (m.RunSQL("DROP TABLE nowhere"), '"migrate" fails', ""),
         (
             m.RunSQL("SELECT 1", "ALTER TABLE shop_product DROP COLUMN name"),
-            '--pre-deploy", the old release fails to run SELECT, INSERT, UPDATE, DELETE on',
+            '--pre-deploy", the old release fails to run '
+            "SELECT, INSERT, UPDATE, DELETE on",
             "Fix the reverse of this operation.",
         ),
         (
@@ -209,8 +210,10 @@ def test_problem_that_is_not_reproduced_gets_a_note(
                 "ALTER TABLE shop_product DROP COLUMN colour",
                 [m.AddField("Product", "color", IntegerField(null=True))],
             ),
-            "the new release fails to run SELECT, INSERT, UPDATE, DELETE on shop.Product",
-            "Changing the stage won't help: the models don't match the resulting schema.",
+            "the new release fails to run SELECT, INSERT, UPDATE, DELETE "
+            "on shop.Product",
+            "Changing the stage won't help: "
+            "the models don't match the resulting schema.",
         ),
     ],
     ids=["fails", "backwards", "typo"],
@@ -277,8 +280,8 @@ TRIGGERS = {
     "mysql": "FOR EACH ROW SIGNAL SQLSTATE '45000' SET MESSAGE_TEXT = 'kept'",
 }
 FUNCTION = (
-    "CREATE FUNCTION refuse() RETURNS trigger AS $$ BEGIN RAISE EXCEPTION 'kept'; END $$ "
-    "LANGUAGE plpgsql"
+    "CREATE FUNCTION refuse() RETURNS trigger "
+    "AS $$ BEGIN RAISE EXCEPTION 'kept'; END $$ LANGUAGE plpgsql"
 )
 
 
@@ -290,8 +293,8 @@ FILL = {
         UPDATE shop_product SET search = 'by ' || name WHERE id = NEW.id; END
     """,
     "postgresql": """
-        CREATE FUNCTION fill() RETURNS trigger AS $$ BEGIN NEW.search := 'by ' || NEW.name;
-        RETURN NEW; END $$ LANGUAGE plpgsql;
+        CREATE FUNCTION fill() RETURNS trigger AS $$
+        BEGIN NEW.search := 'by ' || NEW.name; RETURN NEW; END $$ LANGUAGE plpgsql;
         CREATE TRIGGER a BEFORE INSERT OR UPDATE ON shop_product
         FOR EACH ROW EXECUTE FUNCTION fill()
     """,
@@ -419,7 +422,7 @@ def test_data_migration_finds_permissions(
 def test_ordinary_models_are_tested(
     project: Project, database: None, settings: Any
 ) -> None:
-    """A false alarm is as bad as none: ordering, constraints, generic relations, inheritance."""
+    """No false alarms for ordering, constraints, generic relations and inheritance."""
     settings.INSTALLED_APPS += ["django.contrib.contenttypes"]
 
     def model(name: str, *bases: str, **fields: Any) -> m.CreateModel:
@@ -531,7 +534,10 @@ def test_what_a_release_cannot_do_alone_is_no_finding(
     project.add("shop", "0002_person", [m.CreateModel("Person", fields)])
     report = rehearse(start=["shop.0001"])
     assert not report.findings, as_text(report)
-    what = "The database rejects INSERT on shop.Person by the new release, because of a constraint"
+    what = (
+        "The database rejects INSERT on shop.Person by the new release, "
+        "because of a constraint"
+    )
     assert report.notes[0].startswith(what)
 
 

@@ -1,4 +1,4 @@
-"""No column is dropped before the server has confirmed that its replacement holds the data."""
+"""A column is dropped only after its replacement is verified to hold the data."""
 
 from __future__ import annotations
 
@@ -341,7 +341,8 @@ def test_backfill_leaves_automatic_timestamps_alone(
         "'a', '12', '2020-01-01'", code=char(), changed=DateTimeField(null=True)
     )
     execute(
-        "ALTER TABLE shop_book MODIFY changed datetime(6) NULL ON UPDATE CURRENT_TIMESTAMP(6)"
+        "ALTER TABLE shop_book MODIFY changed datetime(6) NULL "
+        "ON UPDATE CURRENT_TIMESTAMP(6)"
     )
     books.add(*operations)
     migrate(PRE)
@@ -360,7 +361,7 @@ def test_account_of_the_sync_triggers_is_named(books: Books) -> None:
 
 
 def test_renamed_column_gets_no_default_during_the_rollout(books: Books) -> None:
-    """The old release omits the new name, so the default would replace what it writes."""
+    """The old release omits the new name, so the default would replace its value."""
     books.deploy("'a', '12'", code=char())
     books.add(RenameField("Book", "code", "isbn", Stage.PRE_DEPLOY))
     books.add(m.AlterField("Book", "isbn", char(db_default="none")))

@@ -370,7 +370,7 @@ class ToggleRule(FieldChange):
 
 @dataclass(frozen=True)
 class RenameKeepingColumn(FieldChange):
-    """Rename a field, and keep its column with ``db_column``, as makemigrations advises."""
+    """Rename a field but keep its column (``db_column``), as makemigrations says."""
 
     # Django doesn't detect the rename of a field that also changes in another way.
     stands_alone = True
@@ -391,7 +391,10 @@ class RenameKeepingColumn(FieldChange):
 
 @dataclass(frozen=True)
 class ChangeType(FieldChange):
-    """Turn an integer into text or back. With a new column, makemigrations writes a conversion."""
+    """Turn an integer into text or back.
+
+    With a new column, makemigrations writes a conversion.
+    """
 
     stands_alone = True
 
@@ -483,7 +486,7 @@ class FillWithBackfill(FillNulls):
 
 @dataclass(frozen=True)
 class SaveAllRows(Change):
-    """A data migration that reads and writes all columns of a model, and changes no value."""
+    """A data migration that reads all columns of a model, and writes them back."""
 
     stands_alone = True
 
@@ -492,7 +495,7 @@ class SaveAllRows(Change):
 
 @dataclass(frozen=True)
 class Squash(Change):
-    """Squash the last migrations of the model's app, whether they are deployed or not."""
+    """Squash the last migrations of the model's app, whether deployed or not."""
 
     stands_alone = True
 

@@ -116,7 +116,7 @@ def get_new_seeds(minutes: float) -> Iterator[int]:
 
 
 class Simulator:
-    """Plays histories one after the other in the same two databases, and prints the results."""
+    """Plays histories in turn in the same two databases, and prints the results."""
 
     def __init__(self, stack: ExitStack, *, keeps_files: bool) -> None:
         """Create the databases. They are dropped when the stack is closed."""
@@ -199,12 +199,9 @@ def main() -> int:
             result = simulator.play(history)
             results.append(result)
             if result.outcome is not Outcome.OK:
-                pipelines = [
-                    rollout.pipeline for rollout in history.rollouts[: result.rollouts]
-                ]
-                say(
-                    f"{name} [{', '.join(pipelines)}] {result.outcome.name}: {result.message}"
-                )
+                played = history.rollouts[: result.rollouts]
+                pipelines = ", ".join(rollout.pipeline for rollout in played)
+                say(f"{name} [{pipelines}] {result.outcome.name}: {result.message}")
             if result.outcome.is_fault and options.shrink:
                 simulator.print_shrunk(history, result)
     say(summarize(results))

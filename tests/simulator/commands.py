@@ -175,7 +175,7 @@ def _execute(command: Command) -> Report:
 
 
 def classify(error: BaseException) -> Status:
-    """Return the status for an exception. A CommandError may only be the wrapper of another."""
+    """Return the status for an exception, which a CommandError may only wrap."""
     if isinstance(error, SystemExit) and error.code == MAKEMIGRATIONS_NEEDS_ANSWER:
         return Status.DECLINED
     if not isinstance(error, CommandError | DatabaseError):
@@ -198,7 +198,7 @@ def _classify_database_error(error: DatabaseError) -> Status:
 
 
 def _set_up_project(command: Command) -> None:
-    """Make this process one of the project. Nothing has to be restored, as the process ends."""
+    """Make this process one of the project, for the rest of its life."""
     sys.dont_write_bytecode = True
     sys.path.insert(0, str(command.folder))
     options = {"assume_role": command.role} if command.role else {}

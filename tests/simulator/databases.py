@@ -25,7 +25,8 @@ SCHEMA_QUERIES = {
         FROM sqlite_master t, pragma_table_xinfo(t.name) c WHERE t.type = 'table'
         """,
         """
-        SELECT t.name, 'index', (SELECT group_concat(name) FROM pragma_index_info(i.name)),
+        SELECT t.name, 'index',
+            (SELECT group_concat(name) FROM pragma_index_info(i.name)),
             'unique', i."unique",
             (SELECT substr(sql, instr(sql, 'WHERE')) FROM sqlite_master
                 WHERE name = i.name AND i.partial)
@@ -39,7 +40,8 @@ SCHEMA_QUERIES = {
     ],
     "postgresql": [
         """
-        SELECT relname, 'column', attname, format_type(atttypid, atttypmod), 'not null', attnotnull,
+        SELECT relname, 'column', attname, format_type(atttypid, atttypmod),
+            'not null', attnotnull,
             'default', pg_get_expr(adbin, adrelid), attidentity, attgenerated,
             col_description(attrelid, attnum)
         FROM pg_class JOIN pg_attribute ON attrelid = pg_class.oid
@@ -56,13 +58,15 @@ SCHEMA_QUERIES = {
         """
         SELECT conrelid::regclass::text, 'constraint', pg_get_constraintdef(oid),
             substring(conname FROM '^syzygy.*')
-        FROM pg_constraint WHERE connamespace = 'public'::regnamespace AND conparentid = 0
+        FROM pg_constraint
+        WHERE connamespace = 'public'::regnamespace AND conparentid = 0
         """,
-        # Plain Django's tables have no partitions, and a partition has nothing of its
-        # own.
+        # Plain Django's tables have no partitions, and a partition has nothing of
+        # its own.
         """
         SELECT relname, 'is left over' FROM pg_class
-        WHERE relnamespace = to_regnamespace('partitions') AND relkind = 'i' AND NOT relispartition
+        WHERE relnamespace = to_regnamespace('partitions')
+            AND relkind = 'i' AND NOT relispartition
         UNION ALL
         SELECT 'partitions', conname FROM pg_constraint
         WHERE connamespace = to_regnamespace('partitions') AND contype <> 'n'
@@ -71,17 +75,22 @@ SCHEMA_QUERIES = {
         SELECT 'partitions', conname FROM pg_constraint
         WHERE conparentid <> 0 AND conname LIKE 'syzygy%'
         UNION ALL
-        SELECT 'partitions', relname FROM pg_class WHERE relispartition AND relname LIKE 'syzygy%'
+        SELECT 'partitions', relname FROM pg_class
+        WHERE relispartition AND relname LIKE 'syzygy%'
         """,
-        "SELECT tgrelid::regclass::text, 'trigger', tgname FROM pg_trigger WHERE NOT tgisinternal",
-        "SELECT '', 'function', proname FROM pg_proc WHERE pronamespace = 'public'::regnamespace",
+        "SELECT tgrelid::regclass::text, 'trigger', tgname FROM pg_trigger "
+        "WHERE NOT tgisinternal",
+        "SELECT '', 'function', proname FROM pg_proc "
+        "WHERE pronamespace = 'public'::regnamespace",
     ],
     "mysql": [
         # Django leaves the defaults of text and JSON columns behind, depending on the
         # way there.
         """
-        SELECT table_name, 'column', column_name, column_type, 'null', is_nullable, 'default',
-            CASE WHEN data_type IN ('longtext', 'json') AND column_default NOT LIKE '%coalesce%'
+        SELECT table_name, 'column', column_name, column_type, 'null', is_nullable,
+            'default',
+            CASE WHEN data_type IN ('longtext', 'json')
+                AND column_default NOT LIKE '%coalesce%'
                 THEN NULL ELSE nullif(column_default, 'NULL') END,
             generation_expression, column_comment
         FROM information_schema.columns WHERE table_schema = database()
@@ -104,8 +113,8 @@ SCHEMA_QUERIES = {
         WHERE constraint_schema = database() AND check_clause NOT LIKE 'json_valid%'
         """,
         """
-        SELECT event_object_table, 'trigger', trigger_name FROM information_schema.triggers
-        WHERE trigger_schema = database()
+        SELECT event_object_table, 'trigger', trigger_name
+        FROM information_schema.triggers WHERE trigger_schema = database()
         """,
     ],
 }

@@ -19,7 +19,7 @@ PARENTS = {"Book": "Product"}
 
 
 def get_field_names(model_name: str) -> list[str]:
-    """Return the names that fields of a model can have. They are few, so that changes collide."""
+    """Return the possible field names of a model: few, so that changes collide."""
     if model_name in PARENTS:
         return ["x", "y", "z"]
     return ["a", "b", "c", "d", "e"]
@@ -148,7 +148,7 @@ class Model:
         return [rule for rule in self.rules if field_name in rule.field_names]
 
     def is_unique(self, field_name: str) -> bool:
-        """Return whether two rows may be forbidden to have the same value in a field."""
+        """Return whether a field is unique, alone or as a part of a constraint."""
         if self.fields[field_name].unique:
             return True
         return any(rule.kind in UNIQUE_RULES for rule in self.get_rules(field_name))
@@ -193,7 +193,7 @@ class Design:
         return [self.models[name] for name in MODEL_NAMES if name in self.models]
 
     def get_lineage(self, model: Model) -> list[Model]:
-        """Return the models whose tables hold a row of this model: its parent, and itself."""
+        """Return the models whose tables hold this model's row: parent and self."""
         if model.name in PARENTS:
             return [self.models[PARENTS[model.name]], model]
         return [model]

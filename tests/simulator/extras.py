@@ -30,15 +30,25 @@ class Definition:
 DEFINITIONS = {
     # Without a policy, the owner sees no row.
     Extra.ROW_SECURITY: Definition(
-        create="ALTER TABLE {table} ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY",
-        drop="ALTER TABLE {table} DISABLE ROW LEVEL SECURITY, NO FORCE ROW LEVEL SECURITY",
-        find="SELECT 1 FROM pg_class WHERE relname = '{table}' AND relrowsecurity "
-        "AND relforcerowsecurity",
+        create=(
+            "ALTER TABLE {table} ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY"
+        ),
+        drop=(
+            "ALTER TABLE {table} DISABLE ROW LEVEL SECURITY, "
+            "NO FORCE ROW LEVEL SECURITY"
+        ),
+        find=(
+            "SELECT 1 FROM pg_class "
+            "WHERE relname = '{table}' AND relrowsecurity AND relforcerowsecurity"
+        ),
     ),
     Extra.RULE: Definition(
         create="CREATE RULE read_only AS ON UPDATE TO {table} DO INSTEAD NOTHING",
         drop="DROP RULE read_only ON {table}",
-        find="SELECT 1 FROM pg_rewrite WHERE ev_class = '{table}'::regclass AND ev_enabled = 'O'",
+        find=(
+            "SELECT 1 FROM pg_rewrite "
+            "WHERE ev_class = '{table}'::regclass AND ev_enabled = 'O'"
+        ),
     ),
     Extra.TRIGGER: Definition(
         create="""
@@ -48,7 +58,9 @@ DEFINITIONS = {
                 FOR EACH ROW EXECUTE FUNCTION {table}_keep()
         """,
         drop="DROP FUNCTION IF EXISTS {table}_keep CASCADE",
-        find="SELECT 1 FROM pg_trigger WHERE tgname = '{table}_keep' AND tgenabled = 'O'",
+        find=(
+            "SELECT 1 FROM pg_trigger WHERE tgname = '{table}_keep' AND tgenabled = 'O'"
+        ),
     ),
     Extra.VIEW: Definition(
         create="CREATE VIEW {table}_report AS SELECT * FROM {table}",
@@ -60,7 +72,7 @@ DEFINITIONS = {
 
 @contextmanager
 def installed(extra: Extra, database: Database, tables: list[str]) -> Iterator[None]:
-    """Give tables an extra for a while. Raises ``Stop`` if one of them loses it meanwhile."""
+    """Give tables an extra for a while. Raises ``Stop`` if a table loses it."""
     definition = DEFINITIONS[extra]
     for table in tables:
         database.execute(f"SET ROLE {OWNER_ROLE}")

@@ -168,7 +168,7 @@ COPIES = Theme(
 def generate_history(
     seed: int, pipelines: Collection[Pipeline], *, has_partitions: bool = False
 ) -> History:
-    """Return the history for a seed. Its changes don't depend on the choice of pipelines."""
+    """Return the history for a seed. Its changes don't depend on the pipelines."""
     random = Random(seed)
     theme = random.choice([SCHEMA, SCHEMA, SCHEMA, DATA, DATA, COPIES])
     extra = random.choice(list(Extra)) if theme is COPIES else Extra.NONE
@@ -208,7 +208,7 @@ def _choose_weighted(random: Random, weights: Mapping[T, float]) -> T:
 
 
 def _fits_partitions(change: Change) -> bool:
-    """Return whether PostgreSQL accepts a change of a table that is partitioned by its key."""
+    """Return whether PostgreSQL accepts a change of a table partitioned by its key."""
     if isinstance(change, changes.ToggleRule):
         return change.kind not in UNIQUE_RULES
     return not isinstance(
@@ -257,7 +257,7 @@ class Team:
         return pull_requests
 
     def _invent_conversion(self, spare: changes.AddSpareField) -> list[PullRequest]:
-        """Return a pull request that converts a field to the spare one, or none if none can."""
+        """Return a pull request that converts a field to the spare one, if possible."""
         for name in get_field_names(spare.model):
             conversion = changes.ConvertByHand(spare.model, name, target=spare.name)
             try:

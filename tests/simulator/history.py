@@ -108,7 +108,7 @@ def _dump_changes(changes: PullRequest) -> list[dict[str, Any]]:
 
 
 def load_history(data: dict[str, Any]) -> History:
-    """Return the history for a JSON form. Other keys, such as a description, are ignored."""
+    """Return the history for a JSON form. Other keys (a description) are ignored."""
     return History(
         first_release=[_load_change(change) for change in data["first_release"]],
         rollouts=[_load_rollout(rollout) for rollout in data["rollouts"]],

@@ -10,17 +10,21 @@ FIND_DEFINITIONS = """
     SELECT format('ALTER TABLE %%s ADD CONSTRAINT %%I %%s',
         conrelid::regclass, conname, pg_get_constraintdef(oid)), contype = 'f'
     FROM pg_constraint
-    WHERE %(table)s::regclass IN (conrelid, confrelid) AND contype <> 'n' AND conparentid = 0
+    WHERE %(table)s::regclass IN (conrelid, confrelid)
+        AND contype <> 'n' AND conparentid = 0
     UNION ALL
     SELECT pg_get_indexdef(indexrelid), false FROM pg_index
     WHERE indrelid = %(table)s::regclass AND NOT indisprimary
     ORDER BY 2
 """
-FIND_JOIN_TABLES = "SELECT indrelid::regclass::text FROM pg_index WHERE indisunique AND NOT indisprimary"
+FIND_JOIN_TABLES = (
+    "SELECT indrelid::regclass::text FROM pg_index "
+    "WHERE indisunique AND NOT indisprimary"
+)
 
 
 def get_partition_sql(cursor: CursorWrapper, table: str, count: int) -> list[str]:
-    """Return what replaces an empty table with one that is partitioned by the hash of its key."""
+    """Return the SQL that replaces an empty table with one partitioned by its key."""
     cursor.execute(FIND_DEFINITIONS, {"table": table})
     definitions = [definition for definition, _ in cursor.fetchall()]
     key = cursor.db.introspection.get_primary_key_column(cursor, table)
@@ -42,7 +46,7 @@ def get_partition_sql(cursor: CursorWrapper, table: str, count: int) -> list[str
 
 
 def partition_tables(database: Database) -> None:
-    """Partition all tables but the join tables, whose unique constraints don't allow it."""
+    """Partition all tables but join tables, whose unique constraints forbid it."""
     join_tables = {table for (table,) in database.query_rows(FIND_JOIN_TABLES)}
     with database.connection.cursor() as cursor:
         for table in sorted(set(database.get_tables()) - join_tables):

@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass
 class Project:
-    """The source of one release. ``database`` is the one whose history makemigrations checks."""
+    """The source of one release. makemigrations checks the history of ``database``."""
 
     folder: Path
     design: Design
@@ -54,7 +54,7 @@ class Project:
         return sorted(path.stem for path in paths if "_squashed_" not in path.stem)
 
     def merge(self, pull_request: PullRequest) -> None:
-        """Apply the possible changes of a pull request, unless makemigrations refuses them."""
+        """Apply a pull request's possible changes, unless makemigrations refuses."""
         design = deepcopy(self.design)
         design.removed.clear()
         possible_changes = []

@@ -32,7 +32,7 @@ class Reference:
     def add_resting_rows(
         self, release: Release, full_key: int, sparse_key: int
     ) -> None:
-        """Insert a row with values, and a row with NULLs, in each table of both databases."""
+        """Insert a row of values and one of NULLs in each table of both databases."""
         with closing(Release(release.design, self.database)) as plain_release:
             for writer in (release, plain_release):
                 writer.write(full_key, full_key)
@@ -69,7 +69,7 @@ class Reference:
         return report
 
     def compare_rows(self, release: Release, step: str) -> None:
-        """Raise ``Stop`` unless a release reads the same resting rows in both databases."""
+        """Raise ``Stop`` if a release's resting rows differ between the databases."""
         if not self.resting_keys:
             return
         with closing(Release(release.design, self.database)) as plain_release:
@@ -79,10 +79,10 @@ class Reference:
             value = actual.get(cell, "missing")
             plain_value = expected.get(cell, "missing")
             if value != plain_value:
-                difference = (
+                message = (
+                    f"after {step}, a row differs from that of plain Django: "
                     f"{_describe(release.design, cell)} is {value}, not {plain_value}"
                 )
-                message = f"after {step}, a row differs from that of plain Django: {difference}"
                 raise Stop(Outcome.ROWS, message)
 
     def _read_resting_rows(self, release: Release) -> dict[Cell, object]:

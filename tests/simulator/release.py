@@ -91,7 +91,7 @@ def get_attname(name: str, field: Field) -> str:
 
 
 def load_models(design: Design) -> Apps:
-    """Execute the models.py files of a design, and return the registry with their models."""
+    """Execute the models.py files of a design, and return their app registry."""
     registry = Apps([AppConfigStub(app_label) for app_label in APPS])
     with mock.patch.object(Options, "default_apps", registry):
         for app_label in APPS:
@@ -124,7 +124,7 @@ class Release:
         return [Cell(model.identity, KEY_IDENTITY, key), *cells]
 
     def write(self, key: int, number: int) -> list[Cell]:
-        """Insert or update the row with a key in each table. Return the cells that were set."""
+        """Insert or update a key's row in each table. Return the cells set."""
         cells = []
         for model in self.design.get_models():
             values = self._get_values(model, key, number)
@@ -151,7 +151,7 @@ class Release:
             self._get_rows(model).create(pk=key, **values)
 
     def edit(self, key: int, number: int) -> list[Cell]:
-        """Load, change and save the existing rows with a key. Return the cells that were set."""
+        """Load, change and save a key's existing rows. Return the cells set."""
         cells = []
         for model in self.design.get_models():
             row = self._get_rows(model).filter(pk=key).first()
@@ -228,7 +228,7 @@ class Release:
 
     @contextmanager
     def rolled_back(self) -> Iterator[None]:
-        """Run queries in a transaction, check its deferred constraints, and roll it back."""
+        """Run queries in a transaction, check deferred constraints, and roll back."""
         with transaction.atomic(self.connection.alias):
             yield
             if self.connection.features.can_defer_constraint_checks:
@@ -240,7 +240,7 @@ class Release:
         return model_class._default_manager.using(self.connection.alias)
 
     def _get_written_fields(self, model: Model) -> Iterator[tuple[Model, str, Field]]:
-        """Yield the fields that a row has, also inherited ones, each with its model and name."""
+        """Yield a row's own and inherited fields, each with its model and name."""
         for owner in self.design.get_lineage(model):
             for name, field in owner.fields.items():
                 if field.is_written:

@@ -49,7 +49,7 @@ class Result:
 
     @property
     def signature(self) -> str:
-        """The beginning of the message without names and numbers: the same for the same fault."""
+        """The start of the message without names and numbers: it identifies a fault."""
         models = "|".join(MODEL_NAMES)
         names = rf"(shop|crm)[._][\w.]+|\b({models})[\w.]*|\"[^\"]*\"|'\w*'|\d+"
         message = re.sub(names, "_", self.message, flags=re.IGNORECASE)

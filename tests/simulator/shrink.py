@@ -22,7 +22,10 @@ class Shrinker:
         self.play = play
 
     def shrink(self) -> None:
-        """Reduce ``history``, and update ``result``. What makes later runs cheaper comes first."""
+        """Reduce ``history``, and update ``result``.
+
+        The reductions that make later runs cheaper come first.
+        """
         self._simplify(_without_rollouts)
         self._simplify(_with_rollouts_in_first_release)
         self._simplify(_without_changes)
@@ -31,7 +34,7 @@ class Shrinker:
         self._simplify(_without_first_changes)
 
     def _simplify(self, get_candidates: Callable[[History], Iterator[History]]) -> None:
-        """Go through the candidates once. After a success, those that failed are skipped."""
+        """Try the candidates once. After a success, skip those that have failed."""
         failures = 0
         candidates = list(get_candidates(self.history))
         while failures < len(candidates):
@@ -96,7 +99,7 @@ def _without_changes(history: History) -> Iterator[History]:
 
 
 def _without_unused_fields(history: History) -> Iterator[History]:
-    """Remove many changes of the first release at once: those that no rollout is about."""
+    """Remove at once the changes of the first release that no rollout is about."""
     later_changes = [
         change
         for rollout in history.rollouts

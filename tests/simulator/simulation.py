@@ -1,4 +1,4 @@
-"""Plays a history: builds each release, and deploys it with the pipeline of its rollout."""
+"""Plays a history: builds each release, and deploys it with its rollout's pipeline."""
 
 import logging
 import re
@@ -182,7 +182,7 @@ class Simulation:
         self._stop("new")
 
     def _deploy_with_downtime(self) -> None:
-        """Apply all migrations while no release is live. This is the way out of a refusal, too."""
+        """Apply all migrations while no release is live, as after a refusal."""
         self.traffic.stop("old")
         self._free_held_names()
         report = self._try_migrate()
@@ -197,7 +197,7 @@ class Simulation:
         self._promote_new_release()
 
     def _deploy_by_hand(self) -> None:
-        """Let plain Django stand in for an administrator, and record the migrations by --fake."""
+        """Let plain Django act as an administrator, then run ``migrate --fake``."""
         if not self.are_rows_proven:
             self._deploy()
             return
@@ -223,7 +223,7 @@ class Simulation:
         self._promote_new_release()
 
     def _deploy_and_roll_back(self) -> None:
-        """Roll back to a named migration. That needs a rollout with migrations of one app."""
+        """Roll back to a named migration. The rollout must concern only one app."""
         old_project = self.deployed.project
         new_files = (
             self.latest.project.get_migration_files()
@@ -283,7 +283,7 @@ class Simulation:
         self._backfill()
 
     def _backfill(self, *arguments: str) -> None:
-        """Run backfill with the latest files if the rollout does so, and let the releases serve."""
+        """If the rollout uses backfill, run it with the latest files, then serve."""
         if not self.runs_backfill:
             return
         self._check_success(self._run(self._make_command(["backfill", *arguments])))
@@ -368,7 +368,7 @@ class Simulation:
             )
 
     def _free_held_names(self, *arguments: str) -> None:
-        """Run the ``--drop-now`` commands that a refusal of this command would ask for."""
+        """Run the ``--drop-now`` commands that this command's refusal would ask for."""
         dropped = set()
         while self.history.has_drop_delay:
             report = run_command(self._make_command(["migrate", *arguments, "--check"]))
@@ -416,7 +416,7 @@ class Simulation:
         return report
 
     def _try_migrate(self, *arguments: str, build: Build | None = None) -> Report:
-        """Run migrate. If it fails cleanly because of an extra, run it again without the extra."""
+        """Run migrate. If an extra makes it fail cleanly, retry without the extra."""
         command = self._make_command(["migrate", *arguments], build)
         if self.history.extra is Extra.NONE or self.rollouts == 0:
             return self._run(command)
@@ -435,11 +435,11 @@ class Simulation:
         return self._run(command)
 
     def _migrate(self, *arguments: str, build: Build | None = None) -> None:
-        """Run migrate with the files of a build, by default the latest. It has to succeed."""
+        """Run migrate, which has to succeed, with a build: by default the latest."""
         self._check_success(self._try_migrate(*arguments, build=build))
 
     def _migrate_unless_refused(self, *arguments: str) -> bool:
-        """Run migrate, and return whether it succeeded. The only alternative is a refusal."""
+        """Run migrate, and return whether it succeeded. If not, it has to refuse."""
         snapshot = self.database.take_snapshot()
         applied_migrations = self.database.read_applied_migrations()
         report = self._try_migrate(*arguments)
@@ -461,7 +461,7 @@ class Simulation:
         return False
 
     def _kill(self, arguments: list[str], kill_at: int) -> None:
-        """Kill a command, unless it has fewer statements, and let the live release go on."""
+        """Kill a command unless it has fewer statements; the live release goes on."""
         report = self._run(replace(self._make_command(arguments), kill_at=kill_at))
         if report.status is Status.KILLED:
             self.traffic.step += " was killed"

@@ -1,4 +1,4 @@
-"""The Python source of the simulated project: its models, and hand-written migrations."""
+"""The source of the simulated project: its models, and hand-written migrations."""
 
 from collections import defaultdict
 
@@ -187,7 +187,8 @@ def _render_rule(model: Model, rule: Rule) -> str:
         return f"models.CheckConstraint({condition}, name={name!r})"
     rule_class = "Index" if _get_meta_option(rule) == "indexes" else "UniqueConstraint"
     if rule.kind in CONDITIONAL_RULES:
-        return f"models.{rule_class}(fields={rule.field_names[:1]}, {condition}, name={name!r})"
+        fields = rule.field_names[:1]
+        return f"models.{rule_class}(fields={fields}, {condition}, name={name!r})"
     return f"models.{rule_class}(fields={rule.field_names}, name={name!r})"
 
 

@@ -1,4 +1,7 @@
-"""Fixed seeds and past faults in the simulator. CONTRIBUTING.rst explains how to read a failure."""
+"""Fixed seeds and past faults in the simulator.
+
+CONTRIBUTING.rst explains how to read a failure.
+"""
 
 import json
 import subprocess

@@ -47,7 +47,7 @@ class Traffic:
                     self.converted.add(field.identity)
 
     def serve(self) -> None:
-        """Let each live release insert, read, update and delete its own rows and the other's."""
+        """Let each live release write, read and delete its own and the other's rows."""
         own_keys = {}
         for role in self.releases:
             own_keys[role] = next(self.numbers)
@@ -67,7 +67,7 @@ class Traffic:
             self.check_values(role)
 
     def correct_rows(self) -> None:
-        """Let the only live release rewrite its rows, so that none violates a constraint.
+        """Let the only live release rewrite its rows to satisfy the constraints.
 
         A team has to do this before the post-deploy stage, as docs/failures.rst says.
         """
@@ -78,7 +78,7 @@ class Traffic:
             self._write(role, key)
 
     def get_removed_values(self) -> dict[Cell, int]:
-        """Return the part of the ledger that the old release reads, and the new one lacks."""
+        """Return the part of the ledger that only the old release reads."""
         kept = {KEY_IDENTITY, *self.converted}
         kept_models = set()
         for model in self.releases["new"].design.get_models():
@@ -99,15 +99,16 @@ class Traffic:
             for name, cell, expected in self._get_expectations(model, key):
                 actual = values.get(cell, "nothing")
                 if actual != expected:
-                    problem = f"reads a wrong value: {model.name}.{name} is {actual}, not {expected}"
-                    raise Stop(
-                        Outcome.DATA, f"after {self.step}, the {role} release {problem}"
+                    message = (
+                        f"after {self.step}, the {role} release reads a wrong value: "
+                        f"{model.name}.{name} is {actual}, not {expected}"
                     )
+                    raise Stop(Outcome.DATA, message)
 
     def _get_expectations(
         self, model: Model, key: int
     ) -> Iterator[tuple[str, Cell, object]]:
-        """Yield the name, cell and value of each field of a row whose value is known."""
+        """Yield the name, cell and value of each known field of a row."""
         key_cell = Cell(model.identity, KEY_IDENTITY, key)
         if key_cell in self.ledger:
             yield "pk", key_cell, key
@@ -153,7 +154,7 @@ class Traffic:
 
     @contextmanager
     def expecting_success(self, role: str, action: str) -> Iterator[None]:
-        """Turn an error of the database, or a value that the ORM can't read, into a fault."""
+        """Turn a database error, or a value that the ORM can't read, into a fault."""
         try:
             yield
         except (DatabaseError, ValidationError, ValueError, ArithmeticError) as error:

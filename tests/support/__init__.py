@@ -1,4 +1,7 @@
-"""What the tests, the simulator and the benchmarks share. No test module imports another one."""
+"""What the tests, the simulator and the benchmarks share.
+
+No test module imports another one.
+"""
 
 from pathlib import Path
 

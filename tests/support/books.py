@@ -37,15 +37,24 @@ only_servers = pytest.mark.skipif(
 FREEZING_RULE = "CREATE RULE frozen AS ON UPDATE TO shop_book DO INSTEAD NOTHING"
 FREEZING_TRIGGER = {
     "postgresql": """
-        CREATE FUNCTION frozen() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN RETURN NULL; END$$;
-        CREATE TRIGGER frozen BEFORE UPDATE ON shop_book FOR EACH ROW EXECUTE FUNCTION frozen()
+        CREATE FUNCTION frozen() RETURNS trigger LANGUAGE plpgsql
+        AS $$BEGIN RETURN NULL; END$$;
+        CREATE TRIGGER frozen BEFORE UPDATE ON shop_book
+        FOR EACH ROW EXECUTE FUNCTION frozen()
     """,
-    "mysql": "CREATE TRIGGER frozen BEFORE UPDATE ON shop_book FOR EACH ROW SET NEW.n = OLD.n",
-    "sqlite": "CREATE TRIGGER frozen BEFORE UPDATE ON shop_book BEGIN SELECT RAISE(IGNORE); END",
+    "mysql": (
+        "CREATE TRIGGER frozen BEFORE UPDATE ON shop_book "
+        "FOR EACH ROW SET NEW.n = OLD.n"
+    ),
+    "sqlite": (
+        "CREATE TRIGGER frozen BEFORE UPDATE ON shop_book "
+        "BEGIN SELECT RAISE(IGNORE); END"
+    ),
 }[VENDOR]
 HIDING_POLICY = """
     ALTER TABLE shop_book ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
-    CREATE POLICY tenant ON shop_book USING (title = current_setting('app.tenant', true))
+    CREATE POLICY tenant ON shop_book
+    USING (title = current_setting('app.tenant', true))
 """
 # A role that every PostgreSQL server has, and that is no superuser.
 ORDINARY_ROLE = "pg_signal_backend"
@@ -92,7 +101,7 @@ def applied() -> list[str]:
 
 
 class Books:
-    """The model ``Book``, which has a title and more fields, and the pull requests that follow."""
+    """The model ``Book``, with a title and more fields, and later pull requests."""
 
     def __init__(self, project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
         self.project = project
@@ -102,7 +111,10 @@ class Books:
     def deploy(
         self, *rows: str, options: Mapping[str, Any] | None = None, **fields: Field
     ) -> None:
-        """Create the table in both databases. A row is SQL for the title and these fields."""
+        """Create the table in both databases.
+
+        A row is SQL for the title and these fields.
+        """
         columns = {"id": BigAutoField(primary_key=True), "title": char(), **fields}
         self.add(m.CreateModel("Book", list(columns.items()), dict(options or {})))
         migrate()
@@ -118,7 +130,7 @@ class Books:
         self.project.add("shop", f"{self.count:04}_step", operations, **attributes)
 
     def add_pre_deploy(self, *operations: Any) -> None:
-        """Write the next migration, and let it declare that it runs before the rollout."""
+        """Write the next migration, and declare that it runs before the rollout."""
         self.add(*operations)
         self.declare_pre_deploy("shop", f"{self.count:04}_step")
 
@@ -139,7 +151,7 @@ class Books:
 
     @contextmanager
     def as_owner(self) -> Iterator[None]:
-        """Connect as the owner of the tables, who is no superuser, as on a managed server."""
+        """Connect as the tables' owner, who is no superuser, as on a managed server."""
         execute(f"GRANT ALL ON SCHEMA public TO {ORDINARY_ROLE}")
         for table in connection.introspection.table_names():
             execute(f"ALTER TABLE {table} OWNER TO {ORDINARY_ROLE}")
@@ -154,7 +166,7 @@ class Books:
                 connection.close()
 
     def assert_same_as_django(self) -> None:
-        """Apply the pending migrations to the other database, and compare schema and rows."""
+        """Migrate the other database, and compare the schema and the rows."""
         migrate_with_django()
         assert schema() == schema("other")
         with connection.cursor() as cursor:

@@ -117,6 +117,6 @@ class Clusters:
 
 @contextmanager
 def server(port: int, program: str, *arguments: str) -> Iterator[None]:
-    """Run a server such as Redis, which listens on the port, until the end of the block."""
+    """Run a server such as Redis on the port, until the end of the block."""
     with running([require_program(program), *arguments], lambda: is_listening(port)):
         yield

@@ -1,4 +1,4 @@
-"""The project in ``docs/examples/shop``, and the code blocks of the pages that change it."""
+"""The project in ``docs/examples/shop``, and the docs' code blocks that change it."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class Shop:
         return "\n".join(lines), code
 
     def write(self, name: str, text: str) -> None:
-        """Write a whole file, which imports what it needs from Django, or change one."""
+        """Write a whole file, with the Django imports that it needs, or change one."""
         path = self.folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
         (path.parent / "__init__.py").touch()

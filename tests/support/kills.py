@@ -73,7 +73,7 @@ def before_each_change(see: Callable[[str], None]) -> Iterator[None]:
 
 
 def run_killed(project: Project, *arguments: str) -> None:
-    """Run "migrate", which is killed before each lasting change in turn, and begun again."""
+    """Run "migrate", kill it before each lasting change in turn, and restart it."""
     done = project.run(*arguments, script=__file__)
     assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
     assert done.stdout

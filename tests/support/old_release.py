@@ -28,7 +28,7 @@ FILLED_BY_MIGRATE = {"auth.Permission", "contenttypes.ContentType"}
 
 
 def example_value(field: Any, number: int) -> object:
-    """Return a value for the field. Different numbers give different values where possible."""
+    """Return a value for the field, if possible a different one for each number."""
     if isinstance(field, models.BooleanField):
         return False
     if isinstance(field, models.IntegerField | models.FloatField):
@@ -43,7 +43,7 @@ def example_value(field: Any, number: int) -> object:
 
 
 def create_row(model: Any, numbers: Iterator[int]) -> Any:
-    """Insert a row with values for all required fields, and the rows that it refers to."""
+    """Insert a row with all required values, and the rows that it refers to."""
     values: dict[str, object] = {}
     if model._meta.label in FILLED_BY_MIGRATE:
         values["pk"] = -next(numbers)

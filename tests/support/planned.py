@@ -1,4 +1,4 @@
-"""Runs ``migrate``, and checks that it sends only the DDL that ``migrate --plan`` has listed."""
+"""Runs ``migrate``, and checks that it sends only the DDL that ``--plan`` listed."""
 
 import json
 import re
@@ -22,7 +22,7 @@ Step = dict[str, Any]
 
 
 def read_plan(*arguments: str) -> list[Step]:
-    """Return the steps that ``migrate`` plans with these arguments. It must not send any DDL."""
+    """Return the steps that ``migrate`` plans. Planning must not send any DDL."""
     output = StringIO()
     with recording_ddl() as sent:
         call_command("migrate", *arguments, "--plan", "--format", "json", stdout=output)
@@ -48,7 +48,7 @@ def recording_ddl() -> Iterator[list[str]]:
 
 
 def migrate_as_planned(*arguments: str, **options: Any) -> list[Step]:
-    """Run ``migrate``, and return its plan. Raises ``AssertionError`` if the two differ."""
+    """Run ``migrate`` and return its plan. Raises ``AssertionError`` if they differ."""
     try:
         steps = read_plan(*arguments)
     except CommandError as refusal:

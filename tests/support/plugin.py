@@ -1,9 +1,9 @@
-"""A plugin for pytest: it provides the database server, and reports which tests were left out.
+"""A pytest plugin that provides the database server, and reports omitted tests.
 
 A test is left out for one of two reasons:
 
-- It doesn't apply to the selected database. Mark such a test with ``pytest.mark.skipif``; it is
-  deselected.
+- It doesn't apply to the selected database. Mark such a test with
+  ``pytest.mark.skipif``; it is deselected.
 - It needs a program or a package that isn't installed. Call ``require_program`` or
   ``require_module``; the test is skipped, but in CI it fails.
 """
@@ -47,7 +47,7 @@ def require_program(name: str) -> Path:
 
 
 def require_module(name: str) -> None:
-    """Declare that the current test needs a Python module outside of the extra "test"."""
+    """Declare that the current test needs a module outside of the extra "test"."""
     if not find_spec(name):
         leave_out(name)
 
@@ -61,7 +61,7 @@ def leave_out(requirement: str) -> NoReturn:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_sessionstart(session: pytest.Session) -> None:
-    """Start the server before pytest-xdist starts its workers, which inherit the URL."""
+    """Start the server before the workers of pytest-xdist, which inherit the URL."""
     if session.config.option.collectonly:
         return
     cleanup = ExitStack()
@@ -75,7 +75,7 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 def pytest_collection_modifyitems(
     config: pytest.Config, items: list[pytest.Item]
 ) -> None:
-    """Deselect the tests that don't apply to the selected database, or aren't in the sample."""
+    """Deselect the tests for other databases, and those outside of the sample."""
     applying = [item for item in items if applies(item)]
     sampled = [item for item in applying if item.get_closest_marker("sampled")]
     left_out = set(sampled) - set(sampled[::SAMPLE])
@@ -96,7 +96,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         if NOT_INSTALLED in reason:
             missing.append(reason.partition(NOT_INSTALLED)[2])
 
-    line = f"Left out: tests for other databases (set SYZYGY_TEST_DB to {OTHER_DATABASES[VENDOR]})"
+    others = OTHER_DATABASES[VENDOR]
+    line = f"Left out: tests for other databases (set SYZYGY_TEST_DB to {others})"
     if missing:
         names = ", ".join(sorted(set(missing)))
         line += f", and {len(missing)} that need more software (install {names})"

@@ -1,4 +1,4 @@
-"""Reach the PostgreSQL server without Django, for projects that have their own database."""
+"""Reach PostgreSQL without Django, for projects that have their own database."""
 
 from __future__ import annotations
 

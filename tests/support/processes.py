@@ -27,7 +27,9 @@ PROGRAM = """
 import importlib, json, os, runpy, signal, sys
 import django.urls
 importlib.import_module(sys.argv[2])
-from syzygy.management.commands import check_migrations, makemigrations, migrate, rehearse
+from syzygy.management.commands import (
+    check_migrations, makemigrations, migrate, rehearse
+)
 
 def note(*_):
     try:

@@ -69,7 +69,7 @@ class Project:
     def run(
         self, *arguments: str, script: str = MANAGE, **environment: str
     ) -> CompletedProcess[str]:
-        """Run a command of ``manage.py``, or another script, in a process of its own."""
+        """Run a command of ``manage.py``, or another script, in a new process."""
         number = next(_numbers)
         outputs = self.folder / f"{number}.out", self.folder / f"{number}.err"
         environment = self.environment(**environment)

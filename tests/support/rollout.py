@@ -21,7 +21,7 @@ def migrate(*arguments: str) -> None:
 
 
 class Rollout:
-    """Both releases of the model ``Product``, with rows that the old one has written."""
+    """Both releases of the model ``Product``, with rows written by the old one."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Describe the schema of a database, to compare it with the one that plain Django makes."""
+"""Describe the schema of a database, to compare it with plain Django's."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ SCHEMA = {
             WHERE relkind = 'r' AND relnamespace = current_schema()::regnamespace
         )
         SELECT relname, concat_ws(
-            ' ', attname, format_type(atttypid, atttypmod), nullif(attcollation, 0)::regcollation,
+            ' ', attname, format_type(atttypid, atttypmod),
+            nullif(attcollation, 0)::regcollation,
             CASE WHEN attnotnull THEN 'NOT NULL' END, attidentity, attgenerated,
             pg_get_expr(adbin, adrelid), col_description(attrelid, attnum)
         )
@@ -31,7 +32,8 @@ SCHEMA = {
         WHERE attnum > 0 AND NOT attisdropped UNION ALL
         SELECT relname, concat_ws(' ', conname, pg_get_constraintdef(c.oid))
         FROM tables JOIN pg_constraint c ON conrelid = tables.oid UNION ALL
-        SELECT relname, pg_get_indexdef(indexrelid) FROM tables JOIN pg_index ON indrelid = oid
+        SELECT relname, pg_get_indexdef(indexrelid)
+        FROM tables JOIN pg_index ON indrelid = oid
         UNION ALL SELECT relname, obj_description(oid, 'pg_class') FROM tables
     """,
 }
@@ -58,7 +60,7 @@ def schema(alias: str = "default") -> list[str]:
 
 
 def describe_on_mysql(cursor: Any) -> Iterator[str]:
-    """Yield the lines that make the tables, but for two things that differ from plain Django's."""
+    """Yield the table definitions, without two known differences from Django's."""
     cursor.execute("SHOW TABLES")
     for (table,) in cursor.fetchall():
         cursor.execute(f"SHOW CREATE TABLE `{table}`")

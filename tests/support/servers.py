@@ -114,7 +114,7 @@ def check_reachable(url: str) -> None:
 def throwaway_server(
     kind: str, options: Sequence[str] = ()
 ) -> AbstractContextManager[int]:
-    """Return a context manager that runs a database server of this kind and yields its port.
+    """Return a context manager that runs a server of this kind and yields its port.
 
     ``options`` are more arguments for MySQL and MariaDB.
     """
@@ -129,7 +129,7 @@ def throwaway_server(
 def postgresql_server(
     major_version: str, primary_port: int | None = None
 ) -> Iterator[int]:
-    """Run PostgreSQL and yield its port. If ``major_version`` is empty, any version will do.
+    """Run PostgreSQL and yield its port. An empty ``major_version`` means any.
 
     With ``primary_port`` it is a standby of the server there.
     """
@@ -237,7 +237,7 @@ class Replication:
     replica_port: int
 
     def pause(self) -> None:
-        """Keep the replica from replaying anything more. It goes on answering queries."""
+        """Stop the replica from replaying. It goes on answering queries."""
         if settings.VENDOR == "mysql":
             self.execute(self.replica_port, "STOP REPLICA SQL_THREAD")
             return
@@ -256,7 +256,7 @@ class Replication:
         self.execute(self.replica_port, sql)
 
     def enable_gtids(self) -> None:
-        """Turn MySQL's GTIDs on. Each server may be only one mode ahead of the other."""
+        """Turn MySQL's GTIDs on. A server may be only one mode ahead of the other."""
         modes = [
             f"gtid_mode = {mode}" for mode in ("OFF_PERMISSIVE", "ON_PERMISSIVE", "ON")
         ]
@@ -265,20 +265,23 @@ class Replication:
                 self.execute(port, f"SET GLOBAL {assignment}")
 
     def has_on_replica(self, name: str, sql: str) -> bool:
-        """Return whether a query finds a row on the replica, which may still lack the database."""
+        """Return whether a query finds a row on the replica.
+
+        The replica may still lack the database.
+        """
         try:
             return self.execute(self.replica_port, sql, name) is not None
         except (OperationalError, ProgrammingError):
             return False
 
     def get_settings(self, port: int, name: str = "") -> dict[str, Any]:
-        """Return an entry of ``DATABASES``. Without a name it is for the server's own database."""
+        """Return an entry of ``DATABASES``, by default for the system database."""
         own_database = "mysql" if settings.VENDOR == "mysql" else "postgres"
         url = f"{settings.VENDOR}://{USER}:{PASSWORD}@{HOST}:{port}"
         return settings.get_database(url, name or own_database)
 
     def execute(self, port: int, sql: str, name: str = "") -> Any:
-        """Run a statement on one of the servers, and return the first value of its result."""
+        """Run a statement on one server, and return the first value of its result."""
         connection = ConnectionHandler({"default": self.get_settings(port, name)})[
             "default"
         ]
@@ -290,7 +293,7 @@ class Replication:
 
 @contextmanager
 def replicated_servers(kind: str) -> Iterator[Replication]:
-    """Run a primary and a replica of this kind. MySQL has no GTIDs, which is its default."""
+    """Run a primary and a replica of this kind. MySQL has no GTIDs, as by default."""
     if kind.startswith("postgresql"):
         version = kind.removeprefix("postgresql")
         with (
@@ -324,7 +327,7 @@ def replicated_servers(kind: str) -> Iterator[Replication]:
 
 
 def find_programs(name: str) -> list[Path]:
-    """Return the programs of this name: those on the PATH first, then those that Debian hides."""
+    """Return the programs of this name: on the PATH, then those that Debian hides."""
     directories: list[str | Path] = [
         *os.get_exec_path(),
         "/usr/sbin",
@@ -335,7 +338,10 @@ def find_programs(name: str) -> list[Path]:
 
 
 def find_server(title: str, program: str, version_pattern: str = "") -> Path:
-    """Return the first program whose ``--version`` matches, or raise ``ServerUnavailable``."""
+    """Return the first program whose ``--version`` matches.
+
+    Raises ``ServerUnavailable`` if there is none.
+    """
     for path in find_programs(program):
         if not version_pattern:
             return path
@@ -345,13 +351,14 @@ def find_server(title: str, program: str, version_pattern: str = "") -> Path:
         if re.search(version_pattern, result.stdout):
             return path
     raise ServerUnavailable(
-        f'{title} was not found. Install it and put its program "{program}" on the PATH, '
+        f"{title} was not found. "
+        f'Install it and put its program "{program}" on the PATH, '
         "or set SYZYGY_TEST_DB to the URL of a running server."
     )
 
 
 def unprivileged(directory: Path) -> dict[str, Any]:
-    """Return the arguments for ``Popen`` that run a program in the directory, and not as root.
+    """Return ``Popen`` arguments that run a program in the directory, not as root.
 
     PostgreSQL and MySQL refuse to run as root.
     """
@@ -422,7 +429,7 @@ def running(
 
 @contextmanager
 def interrupt_on_termination() -> Iterator[None]:
-    """Treat SIGTERM and SIGHUP like Ctrl+C, so that the servers are stopped in these cases, too."""
+    """Treat SIGTERM and SIGHUP like Ctrl+C, so that they stop the servers, too."""
     # A signal that is ignored, as under nohup, stays ignored.
     fatal_signals = [
         number

@@ -57,7 +57,7 @@ def price(digits: int, places: int) -> Any:
 
 
 class Change(NamedTuple):
-    """The field "n" and the options of its model, a postponed operation, and what that needs."""
+    """The field "n", its model's options, a postponed operation, and what it needs."""
 
     field: Any
     options: dict[str, Any]
@@ -266,7 +266,8 @@ def test_relaxed_and_restored_column_keeps_what_sql_has_added(books: Books) -> N
     """
     books.deploy(code=char(unique=True))
     execute(
-        "ALTER TABLE shop_book MODIFY code varchar(20) COLLATE utf8mb4_bin NOT NULL COMMENT '5%'"
+        "ALTER TABLE shop_book MODIFY code varchar(20) "
+        "COLLATE utf8mb4_bin NOT NULL COMMENT '5%'"
     )
     books.add(m.RemoveField("Book", "code"))
     for command in (PRE, "--undo"):
@@ -396,7 +397,7 @@ def test_time_is_removed_without_time_zones(books: Books, settings: Any) -> None
 def test_default_outlasts_a_later_alteration(
     books: Books, kind: Any, options: dict[str, Any], default: str
 ) -> None:
-    """SQLite and MySQL have to repeat the default, which an earlier command has made."""
+    """SQLite and MySQL have to repeat the default that an earlier command has set."""
     books.deploy("'a'")
     books.add(m.AddField("Book", "note", kind(default=default, **options)))
     migrate(PRE)
