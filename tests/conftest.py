@@ -11,6 +11,7 @@ import sqlparse
 from django.db import connections
 
 from tests.settings import VENDOR
+from tests.support.clusters import Clusters
 from tests.support.databases import create_database, drop_database, empty_database
 from tests.support.processes import ForkServer, fork_server
 from tests.support.project import Project
@@ -89,3 +90,10 @@ def books(
 
     settings.INSTALLED_APPS = ["syzygy", "tests.shop", "tests.press"]
     return Books(project, monkeypatch)
+
+
+@pytest.fixture
+def clusters(project: Project, database: None) -> Iterator[Clusters]:
+    clusters = Clusters(project)
+    yield clusters
+    clusters.close()

@@ -3,7 +3,6 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -14,20 +13,13 @@ from django.db.migrations.recorder import MigrationRecorder
 
 from syzygy.lock import migration_lock
 from tests.settings import DATABASES, VENDOR
+from tests.support.books import only_postgresql
 from tests.support.clusters import Clusters, server
 from tests.support.processes import wait_until
 from tests.support.project import Project
 from tests.support.servers import free_port
 
 WAITING = "Another process is migrating this database."
-postgresql = pytest.mark.skipif(VENDOR != "postgresql", reason="about PostgreSQL")
-
-
-@pytest.fixture
-def clusters(project: Project, database: None) -> Iterator[Clusters]:
-    clusters = Clusters(project)
-    yield clusters
-    clusters.close()
 
 
 def is_applied() -> bool:
@@ -86,7 +78,7 @@ def test_lock_can_be_turned_off(clusters: Clusters) -> None:
     assert is_applied()
 
 
-@postgresql
+@only_postgresql
 @pytest.mark.parametrize("is_atomic", [True, False])
 def test_migration_is_recorded_once_if_the_lock_is_lost(
     clusters: Clusters, project: Project, is_atomic: bool
@@ -164,7 +156,7 @@ class Migration(migrations.Migration):
     assert clusters.start("shop", INSTALLED_APPS=apps).end() == 0
 
 
-@postgresql
+@only_postgresql
 def test_concurrent_index_does_not_wait_for_those_who_wait(
     clusters: Clusters, project: Project
 ) -> None:
@@ -191,7 +183,7 @@ unix_socket_dir =
 """
 
 
-@postgresql
+@only_postgresql
 def test_lock_works_through_pgbouncer(clusters: Clusters, tmp_path: Path) -> None:
     """A pooled connection serves another client after each transaction."""
     default, port = DATABASES["default"], free_port()
@@ -213,7 +205,7 @@ def test_lock_works_through_pgbouncer(clusters: Clusters, tmp_path: Path) -> Non
         assert len(clusters.runs) == 1
 
 
-@postgresql
+@only_postgresql
 def test_lock_outlasts_the_timeout_for_idle_transactions(database: None) -> None:
     name = connection.settings_dict["NAME"]
     with connection.cursor() as cursor:

@@ -17,7 +17,8 @@ from django.db.models import BigAutoField, IntegerField
 from syzygy import replicas
 from syzygy.operations import Backfill
 from tests.settings import VENDOR
-from tests.support.books import char, only_mysql, only_postgresql, only_servers
+from tests.support.books import only_mysql, only_postgresql, only_servers
+from tests.support.fields import char
 from tests.support.plugin import leave_out
 from tests.support.processes import Process, wait_until
 from tests.support.project import Project

@@ -16,13 +16,13 @@ from syzygy.operations import ConvertFields, RenameField
 from tests.support.books import (
     Books,
     applied,
-    char,
     column,
     execute,
     migrate,
     only_postgresql,
     query,
 )
+from tests.support.fields import char
 
 PRE = "--pre-deploy"
 CONVERSION = (

@@ -26,13 +26,13 @@ from django.db.models import (
 from tests.support.books import (
     Books,
     applied,
-    char,
     column,
     execute,
     migrate,
     only_mysql,
     query,
 )
+from tests.support.fields import char
 from tests.support.planned import Step, migrate_as_planned, read_plan, recording_ddl
 
 pytestmark = only_mysql

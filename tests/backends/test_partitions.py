@@ -19,15 +19,8 @@ from django.db.models import (
 from django.db.models.functions import Lower
 
 from syzygy.signals import post_step
-from tests.support.books import (
-    Books,
-    applied,
-    char,
-    execute,
-    migrate,
-    only_postgresql,
-    query,
-)
+from tests.support.books import Books, applied, execute, migrate, only_postgresql, query
+from tests.support.fields import char
 from tests.support.planned import migrate_as_planned, read_plan
 from tests.support.schema import schema
 

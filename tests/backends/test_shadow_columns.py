@@ -32,13 +32,13 @@ from tests.support.books import (
     HIDING_POLICY,
     ORDINARY_ROLE,
     Books,
-    char,
     column,
     execute,
     migrate,
     only_postgresql,
     query,
 )
+from tests.support.fields import char
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"

@@ -39,18 +39,11 @@ from django.db.models.functions import (
 
 from syzygy.operations import ConvertFields
 from tests.support.changes import Amount, Unit, develop
+from tests.support.fields import char, money
 from tests.support.kills import run_killed
 from tests.support.project import Project
 from tests.support.rollout import Rollout, values
 from tests.support.schema import snapshot
-
-
-def char(**options: Any) -> Field:
-    return CharField(max_length=100, **options)
-
-
-def money(**options: Any) -> Field:
-    return DecimalField(max_digits=8, decimal_places=2, **options)
 
 
 @pytest.fixture(autouse=True)
@@ -64,7 +57,7 @@ def expect_amounts(apps: Any, editor: Any) -> None:
 
 
 CENTS = [
-    m.AddField("product", "amount", money()),
+    m.AddField("product", "amount", money(8, 2)),
     ConvertFields(
         "product", forwards={"amount": F("price")}, backwards={"price": Round("amount")}
     ),
@@ -124,10 +117,10 @@ def test_field_is_split_in_two_and_merged_again(project: Project) -> None:
         "last": Substr("name", StrIndex("name", space) + 1),
     }
     rows = [{"name": "Ada Lovelace"}, {"name": "Alan Mathison Turing"}]
-    both = Rollout(project, {"name": char()}, rows)
+    both = Rollout(project, {"name": char(100)}, rows)
     both.develop(
-        m.AddField("product", "first", char()),
-        m.AddField("product", "last", char()),
+        m.AddField("product", "first", char(100)),
+        m.AddField("product", "last", char(100)),
         ConvertFields("product", words, {"name": Concat("first", space, "last")}),
         m.RemoveField("product", "name"),
     )
@@ -162,7 +155,7 @@ def test_case_expression_converts_numbers_to_text_and_back(project: Project) -> 
     texts = [When(status=number, then=Value(text)) for number, text in STATES.items()]
     numbers = [When(state=text, then=Value(number)) for number, text in STATES.items()]
     both.develop(
-        m.AddField("product", "state", char(db_index=True)),
+        m.AddField("product", "state", char(100, db_index=True)),
         ConvertFields(
             "product",
             {"state": Case(*texts, default=Value("?"))},
@@ -193,7 +186,7 @@ def test_both_releases_upsert_by_their_own_unique_field(project: Project) -> Non
         project, old, [{"number": 1, "stock": 10}, {"number": 2, "stock": 20}]
     )
     both.develop(
-        m.AddField("product", "code", char(unique=True)),
+        m.AddField("product", "code", char(100, unique=True)),
         ConvertFields(
             "product",
             {"code": Concat(Value("P"), "number", output_field=CharField())},
@@ -247,7 +240,7 @@ def test_no_release_reads_null_from_a_required_field(
     both = Rollout(project, {"price": IntegerField(null=is_old_null)}, old_rows)
     up, down = F("price"), Round("amount")
     both.develop(
-        m.AddField("product", "amount", money(null=is_new_null)),
+        m.AddField("product", "amount", money(8, 2, null=is_new_null)),
         ConvertFields(
             "product",
             {"amount": up if is_new_null else Coalesce(up, 0)},
@@ -418,7 +411,7 @@ def test_sync_triggers_survive_other_migrations_of_the_table(project: Project) -
     both.develop(*CENTS)
     both.begin()
     both.develop(
-        m.AddField("product", "note", char(default="x")),
+        m.AddField("product", "note", char(100, default="x")),
         m.AlterField("product", "size", IntegerField(null=True)),
     )
     both.begin()
@@ -436,7 +429,7 @@ def test_sync_triggers_survive_other_migrations_of_the_table(project: Project) -
         (F("name"), "no field name without db_default"),
         (F("price") * F("size"), "amount also depends on size"),
         (
-            OPERATIONS := [m.AddField("product", "cost", money())],
+            OPERATIONS := [m.AddField("product", "cost", money(8, 2))],
             "no field amount|keyword 'amount'",
         ),
     ],
@@ -445,7 +438,7 @@ def test_invalid_conversion_is_refused_before_anything_changes(
     project: Project, up: Any, why: str
 ) -> None:
     old = {"price": IntegerField(), "brand": ForeignKey("self", CASCADE, null=True)}
-    old |= {"name": char(db_default="x"), "size": IntegerField(default=1)}
+    old |= {"name": char(100, db_default="x"), "size": IntegerField(default=1)}
     both = Rollout(project, old, [])
     add, _, remove = CENTS
     if up is OPERATIONS:
@@ -466,12 +459,12 @@ def test_invalid_conversion_is_refused_before_anything_changes(
 
 def test_row_that_converts_to_null_is_named_and_can_be_fixed(project: Project) -> None:
     both = Rollout(
-        project, {"size": char()}, [{"size": "12"}, {"size": "XL"}, {"size": "7"}]
+        project, {"size": char(100)}, [{"size": "12"}, {"size": "XL"}, {"size": "7"}]
     )
     number = Cast(NullIf("size", Value("XL")), IntegerField())
     both.develop(
         m.AddField("product", "width", IntegerField()),
-        ConvertFields("product", {"width": number}, {"size": Cast("width", char())}),
+        ConvertFields("product", {"width": number}, {"size": Cast("width", char(100))}),
         m.RemoveField("product", "size"),
     )
     with pytest.raises(CommandError, match=r"Row 2 of shop_product .*width"):
@@ -533,10 +526,10 @@ def test_converted_field_can_keep_its_name(project: Project) -> None:
     both.develop(
         m.AlterField("product", "price", IntegerField(db_column="price")),
         m.RenameField("product", "price", "price_old"),
-        m.AddField("product", "price", money(db_column="price_decimal")),
+        m.AddField("product", "price", money(8, 2, db_column="price_decimal")),
         ConvertFields(
             "product",
-            {"price": Cast("price_old", money())},
+            {"price": Cast("price_old", money(8, 2))},
             {"price_old": Cast("price", IntegerField())},
         ),
         m.RemoveField("product", "price_old"),
@@ -566,9 +559,9 @@ def test_converted_field_can_keep_its_name(project: Project) -> None:
 @pytest.mark.parametrize(
     ("old", "new", "rows", "converted"),
     [
-        (IntegerField(), money(default=1), [3, 5, 7], [3, 5, Decimal("7.00")]),
-        (IntegerField(unique=True), char(unique=True), [3, 5, 7], ["3", "5", "7"]),
-        (char(null=True), IntegerField(null=True), ["3", None, "7"], [3, None, 7]),
+        (IntegerField(), money(8, 2, default=1), [3, 5, 7], [3, 5, Decimal("7.00")]),
+        (IntegerField(unique=True), char(100, unique=True), [3, 5, 7], ["3", "5", "7"]),
+        (char(100, null=True), IntegerField(null=True), ["3", None, "7"], [3, None, 7]),
     ],
 )
 def test_makemigrations_writes_a_conversion_for_a_new_type_and_column(

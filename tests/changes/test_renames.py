@@ -20,7 +20,8 @@ from django.db.models import (
 
 from syzygy.constants import Stage
 from syzygy.operations import RenameField
-from tests.support.changes import char, develop
+from tests.support.changes import develop
+from tests.support.fields import char
 from tests.support.kills import run_killed
 from tests.support.project import Project
 from tests.support.rollout import Rollout, migrate, values

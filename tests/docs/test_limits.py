@@ -9,7 +9,8 @@ import pytest
 from django.db import migrations
 from django.db.migrations.loader import MigrationLoader
 
-from tests.support.books import Books, char, column, execute, migrate, only_postgresql
+from tests.support.books import Books, column, execute, migrate, only_postgresql
+from tests.support.fields import char
 
 
 @pytest.mark.parametrize(("is_unique", "distinct_tokens"), [(False, 1), (True, 3)])

@@ -35,13 +35,13 @@ from syzygy.operations import Backfill
 from tests.support.books import (
     Books,
     applied,
-    char,
     column,
     execute,
     migrate,
     only_postgresql,
     query,
 )
+from tests.support.fields import char
 from tests.support.planned import migrate_as_planned, recording_ddl
 from tests.support.processes import Process, wait_until
 

@@ -18,7 +18,6 @@ from tests.support.books import (
     FREEZING_TRIGGER,
     Books,
     applied,
-    char,
     column,
     execute,
     migrate,
@@ -26,6 +25,7 @@ from tests.support.books import (
     only_servers,
     query,
 )
+from tests.support.fields import char
 
 PRE = "--pre-deploy"
 

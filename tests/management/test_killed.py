@@ -25,7 +25,8 @@ from django.db.models import (
 )
 from django.utils import timezone
 
-from tests.support.changes import BASE, Step, brand, char, develop, part, refer
+from tests.support.changes import BASE, Step, develop, part
+from tests.support.fields import brand, char, refer
 from tests.support.kills import run_killed
 from tests.support.project import Project
 from tests.support.rollout import migrate

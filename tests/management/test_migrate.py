@@ -18,7 +18,6 @@ from django.db.migrations.state import StateApps
 from django.db.models import (
     CASCADE,
     BigAutoField,
-    CharField,
     CheckConstraint,
     DecimalField,
     ForeignKey,
@@ -31,13 +30,10 @@ from django.db.models.functions import Lower
 from django.utils import timezone
 
 from syzygy import Stage
+from tests.support.fields import char
 from tests.support.project import Project
 
 PRE = "--pre-deploy"
-
-
-def char(**options: Any) -> CharField[Any, Any]:
-    return CharField(**{"max_length": 20, **options})
 
 
 @pytest.fixture

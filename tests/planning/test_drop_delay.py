@@ -1,6 +1,5 @@
 """``MIGRATION_DROP_DELAY`` keeps the data of removed columns and tables for a while."""
 
-import json
 from datetime import timedelta
 from typing import Any
 
@@ -23,13 +22,14 @@ from syzygy.operations import ConvertFields, RenameField
 from tests.support.books import (
     Books,
     applied,
-    char,
     column,
     execute,
     migrate,
     only_servers,
     query,
+    read_status,
 )
+from tests.support.fields import char
 from tests.support.planned import migrate_as_planned
 from tests.support.query_statistics import need_counts
 from tests.support.schema import schema
@@ -56,11 +56,6 @@ def let_the_delay_pass(migration: str = "%") -> None:
         f"UPDATE syzygy_temporary_change SET since = '2020-01-01 00:00:00' "
         f"WHERE migration LIKE '{migration}'"
     )
-
-
-def read_status() -> dict[str, Any]:
-    status: dict[str, Any] = json.loads(migrate("--status", "--format", "json"))
-    return status
 
 
 def get_held() -> list[tuple[str, str | None]]:

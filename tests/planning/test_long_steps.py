@@ -19,13 +19,13 @@ from tests.settings import VENDOR
 from tests.support.books import (
     Books,
     applied,
-    char,
     execute,
     migrate,
     only_postgresql,
     only_servers,
     query,
 )
+from tests.support.fields import char
 from tests.support.planned import migrate_as_planned, read_plan
 from tests.support.processes import wait_until
 

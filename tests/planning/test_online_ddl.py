@@ -21,7 +21,6 @@ from django.db.models import (
     AutoField,
     BigAutoField,
     BigIntegerField,
-    CharField,
     CheckConstraint,
     DateTimeField,
     DecimalField,
@@ -40,13 +39,15 @@ from django.utils import timezone
 from syzygy import Stage
 from syzygy.operations import RenameField
 from tests.settings import VENDOR
+from tests.support.books import only_postgresql
+from tests.support.fields import brand, char
 from tests.support.kills import before_each_change
 from tests.support.processes import wait_until
 from tests.support.project import Project
+from tests.support.rollout import migrate
 from tests.support.schema import schema
 
 pytestmark = pytest.mark.skipif(VENDOR == "sqlite", reason="it has no locks of tables")
-postgresql = pytest.mark.skipif(VENDOR != "postgresql", reason="about PostgreSQL")
 
 ID = ("id", BigAutoField(primary_key=True))
 # Two megabytes: less is migrated as Django does it. On PostgreSQL, most of that is free
@@ -58,14 +59,6 @@ def unique(*fields: str, **options: Any) -> m.AddConstraint:
     return m.AddConstraint(
         "Order", UniqueConstraint(fields=fields, name="only_one", **options)
     )
-
-
-def brand(kind: type[ForeignKey] = ForeignKey, **options: Any) -> ForeignKey:
-    return kind("shop.Brand", CASCADE, **options)
-
-
-def char(**options: Any) -> CharField:
-    return CharField(max_length=100, **options)
 
 
 CHANGES: dict[str, list[Any]] = {
@@ -86,7 +79,7 @@ CHANGES: dict[str, list[Any]] = {
         )
     ],
     "field-indexed": [
-        m.AddField("Order", "code", char(default="a, NOT NULL", db_index=True))
+        m.AddField("Order", "code", char(100, default="a, NOT NULL", db_index=True))
     ],
     "field-positive": [m.AddField("Order", "size", PositiveIntegerField(default=1))],
     "field-spaced-name": [
@@ -96,7 +89,7 @@ CHANGES: dict[str, list[Any]] = {
         m.AddField("Order", "made", DateTimeField(default=timezone.now)),
         m.AddIndex("Order", Index(fields=["made"], name="by_made")),
     ],
-    "field-unique": [m.AddField("Order", "code", char(null=True, unique=True))],
+    "field-unique": [m.AddField("Order", "code", char(100, null=True, unique=True))],
     "field-odd-name": [
         m.AddField(
             "Order", name, IntegerField(null=True, unique=True, db_column=column)
@@ -111,8 +104,8 @@ CHANGES: dict[str, list[Any]] = {
     "relation-required": [m.AddField("Order", "brand", brand(default=1))],
     "relation-to-one": [m.AddField("Order", "brand", brand(OneToOneField, null=True))],
     "not-null": [
-        m.AlterField("Order", "note", char(default="it's 5 %")),
-        m.AlterField("Brand", "note", char(default="of a small table")),
+        m.AlterField("Order", "note", char(100, default="it's 5 %")),
+        m.AlterField("Brand", "note", char(100, default="of a small table")),
     ],
     "not-null-relation": [m.AlterField("Order", "old_brand", brand(default=1))],
     "make-unique": [m.AlterField("Order", "number", IntegerField(unique=True))],
@@ -122,11 +115,11 @@ CHANGES: dict[str, list[Any]] = {
     ],
     "type-of-columns": [
         m.AlterField("Order", "number", BigIntegerField(db_default=3)),
-        m.AlterField("Order", "note", char(db_default="x", db_index=True)),
+        m.AlterField("Order", "note", char(100, db_default="x", db_index=True)),
         m.AlterField("Order", "price", DecimalField(max_digits=9, decimal_places=4)),
     ],
     "type-and-not-null": [m.AlterField("Order", "weight", BigIntegerField(default=1))],
-    "type-of-text": [m.AlterField("Order", "price", char(db_index=True))],
+    "type-of-text": [m.AlterField("Order", "price", char(100, db_index=True))],
     "type-before-constraint-goes": [
         m.AlterField("Order", "number", BigIntegerField()),
         m.RemoveConstraint("Order", "two"),
@@ -149,7 +142,7 @@ CHANGES: dict[str, list[Any]] = {
     ],
     "field-anew": [
         m.RemoveField("Order", "number"),
-        m.AddField("Order", "number", char(default="x", db_index=True)),
+        m.AddField("Order", "number", char(100, default="x", db_index=True)),
     ],
     "field-made-strict": [
         m.AddField("Order", "size", IntegerField(null=True)),
@@ -171,7 +164,7 @@ def shop(project: Project, database: None, settings: Any) -> Project:
     fields: list[Any] = [
         ID,
         ("number", IntegerField()),
-        ("note", char(null=True)),
+        ("note", char(100, null=True)),
         ("old_brand", brand(null=True)),
         ("weight", IntegerField(null=True)),
         (
@@ -193,7 +186,7 @@ def shop(project: Project, database: None, settings: Any) -> Project:
     if VENDOR == "mysql":
         index["constraints"].pop()
         index["indexes"].pop()
-    brands = m.CreateModel("Brand", [ID, ("note", char(null=True))])
+    brands = m.CreateModel("Brand", [ID, ("note", char(100, null=True))])
     project.add("shop", "0001_initial", [brands, m.CreateModel("Order", fields, index)])
     migrate()
     numbers = f"generate_series(1, {ROWS}) AS n"
@@ -213,10 +206,6 @@ def shop(project: Project, database: None, settings: Any) -> Project:
     if VENDOR == "postgresql":
         run("ALTER TABLE shop_order RESET (fillfactor)")
     return project
-
-
-def migrate(*arguments: str) -> None:
-    call_command("migrate", *arguments, verbosity=0)
 
 
 def run(sql: str) -> Any:
@@ -299,14 +288,14 @@ def test_schema_is_that_of_django(name: str, shop: Project) -> None:
         assert schema() == schema_of_django(("shop", "0001_initial"))
 
 
-@postgresql
+@only_postgresql
 def test_type_and_not_null_change_together_as_with_django(shop: Project) -> None:
     shop.add("shop", "0002_change", CHANGES["type-and-not-null"])
     migrate()
     assert schema() == schema_of_django()
 
 
-@postgresql
+@only_postgresql
 def test_each_release_has_its_own_name(
     shop: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -333,7 +322,7 @@ def test_each_release_has_its_own_name(
         assert schema() == schema_of_django(("shop", target))
 
 
-@postgresql
+@only_postgresql
 def test_online_ddl_works_with_prepared_statements(
     shop: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -345,7 +334,7 @@ def test_online_ddl_works_with_prepared_statements(
     connection.close()
 
 
-@postgresql
+@only_postgresql
 def test_keys_are_exchanged_in_the_order_of_writers(shop: Project) -> None:
     """Otherwise each attempt might meet a client that locks a brand, then an order."""
     shop.add("shop", "0002_change", CHANGES["type-of-key"][::-1])
@@ -369,7 +358,7 @@ class Output(StringIO):
 
 
 @pytest.mark.parametrize(
-    "role", ["", pytest.param("pg_signal_backend", marks=postgresql)]
+    "role", ["", pytest.param("pg_signal_backend", marks=only_postgresql)]
 )
 def test_migration_retries_after_a_lock_timeout_and_names_the_blocker(
     role: str, shop: Project, monkeypatch: pytest.MonkeyPatch
@@ -447,7 +436,7 @@ def test_does_not_wait_for_a_connection_that_is_gone(shop: Project) -> None:
         migrate()
 
 
-@postgresql
+@only_postgresql
 @pytest.mark.parametrize("table", ["shop_order", '"other"."orders"'])
 def test_long_locks_are_avoided(table: str, shop: Project) -> None:
     """All rows are read before the transaction, and late NULLs are backfilled too."""
@@ -474,7 +463,7 @@ def test_long_locks_are_avoided(table: str, shop: Project) -> None:
     run("DROP SCHEMA IF EXISTS other CASCADE")
 
 
-@postgresql
+@only_postgresql
 def test_long_locks_are_named(
     shop: Project, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -487,7 +476,7 @@ def test_long_locks_are_named(
     )
 
 
-@postgresql
+@only_postgresql
 def test_violated_constraint_is_named_and_leaves_nothing_behind(shop: Project) -> None:
     """The message tells the name of the constraint, and nothing is left over."""
     run("UPDATE shop_order SET number = 1 WHERE number = 2")
@@ -510,7 +499,7 @@ def full_disk() -> Iterator[None]:
         yield
 
 
-@postgresql
+@only_postgresql
 def test_shadow_column_of_a_deleted_migration_stays_until_a_target_is_named(
     shop: Project, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -529,7 +518,7 @@ def test_shadow_column_of_a_deleted_migration_stays_until_a_target_is_named(
     assert schema() == before
 
 
-@postgresql
+@only_postgresql
 def test_abandoned_shadow_column_does_not_break_a_later_rename(shop: Project) -> None:
     """A trigger that knows the old name of a column would make each INSERT fail."""
     shop.add("shop", "0002_change", CHANGES["type-of-columns"])
@@ -546,7 +535,7 @@ def test_abandoned_shadow_column_does_not_break_a_later_rename(shop: Project) ->
     assert schema() == schema_of_django()
 
 
-@postgresql
+@only_postgresql
 def test_open_connection_can_insert_after_a_renamed_column_changes_its_type(
     shop: Project,
 ) -> None:
@@ -569,7 +558,7 @@ def test_open_connection_can_insert_after_a_renamed_column_changes_its_type(
         cursor.execute(insert)
 
 
-@postgresql
+@only_postgresql
 def test_type_of_a_column_in_another_schema_is_changed(shop: Project) -> None:
     """The table isn't found by its name, so its columns are altered uninspected."""
     run("CREATE SCHEMA far")
@@ -588,7 +577,7 @@ def test_type_of_a_column_in_another_schema_is_changed(shop: Project) -> None:
         run("DROP SCHEMA far CASCADE")
 
 
-@postgresql
+@only_postgresql
 def test_column_of_an_abandoned_migration_does_not_block_a_field_of_its_name(
     shop: Project,
 ) -> None:
@@ -598,13 +587,15 @@ def test_column_of_an_abandoned_migration_does_not_block_a_field_of_its_name(
         migrate()
     shop.path("shop", "0002_change").unlink()
     shop.add(
-        "shop", "0002_code", [m.AddField("Order", "code", char(default="it's 5 %"))]
+        "shop",
+        "0002_code",
+        [m.AddField("Order", "code", char(100, default="it's 5 %"))],
     )
     migrate()
     assert schema() == schema_of_django()
 
 
-@postgresql
+@only_postgresql
 @pytest.mark.parametrize(
     ("change", "names", "refusal"),
     [
@@ -638,7 +629,7 @@ def test_nothing_is_renamed_if_one_column_cannot_have_two_names(
     assert schema() == before
 
 
-@postgresql
+@only_postgresql
 def test_new_field_can_take_the_old_name_of_a_renamed_one(
     shop: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -650,7 +641,7 @@ def test_new_field_can_take_the_old_name_of_a_renamed_one(
     assert schema() == schema_of_django()
 
 
-@postgresql
+@only_postgresql
 def test_obstacles_are_named(shop: Project, capsys: pytest.CaptureFixture[str]) -> None:
     run("GRANT SELECT (price) ON shop_order TO PUBLIC")
     shop.add("shop", "0002_change", CHANGES["type-of-columns"])
@@ -662,7 +653,7 @@ def test_obstacles_are_named(shop: Project, capsys: pytest.CaptureFixture[str]) 
     assert schema() == schema_of_django()
 
 
-@postgresql
+@only_postgresql
 def test_killed_restoration_of_a_foreign_key_is_resumed(shop: Project) -> None:
     """What the first run has built isn't mistaken for the final constraint."""
 
@@ -680,7 +671,7 @@ def test_killed_restoration_of_a_foreign_key_is_resumed(shop: Project) -> None:
     assert schema() == before
 
 
-@postgresql
+@only_postgresql
 @pytest.mark.parametrize("change", ["same", "another"])
 def test_killed_index_build_leaves_no_invalid_index_after_the_next_run(
     shop: Project, change: str
@@ -709,7 +700,7 @@ def test_killed_index_build_leaves_no_invalid_index_after_the_next_run(
     assert schema() == schema_of_django()
 
 
-@postgresql
+@only_postgresql
 @pytest.mark.parametrize(
     "sql",
     [

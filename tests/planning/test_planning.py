@@ -20,13 +20,13 @@ from syzygy.operations import RenameField
 from tests.support.books import (
     Books,
     applied,
-    char,
     column,
     execute,
     migrate,
     only_postgresql,
     only_servers,
 )
+from tests.support.fields import char
 from tests.support.planned import migrate_as_planned, read_plan
 from tests.support.schema import schema
 

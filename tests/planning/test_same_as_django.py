@@ -26,14 +26,20 @@ from django.db.models import (
 from django.utils import timezone
 
 from syzygy.operations import Backfill
-from tests.support.books import Books, applied, char, column, execute, migrate, query
+from tests.support.books import (
+    Books,
+    applied,
+    both_pipelines,
+    column,
+    execute,
+    migrate,
+    query,
+)
+from tests.support.fields import char
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
 NOOP = m.RunPython.noop
-both_pipelines = pytest.mark.parametrize(
-    "first_step", [[], [PRE]], ids=["plain", "two-stages"]
-)
 
 POSITIVE = CheckConstraint(condition=Q(n__gt=0), name="positive")
 # Each kind of constraint: the operation that adds it, and the one that removes it.

@@ -19,7 +19,8 @@ from django.utils import timezone
 
 from syzygy.operations import ConvertFields
 from syzygy.planning.usage import find_used_defaults, find_used_names
-from tests.support.changes import brand, char, develop, money
+from tests.support.changes import develop
+from tests.support.fields import brand, char, money
 from tests.support.processes import wait_until
 from tests.support.project import Project
 from tests.support.query_statistics import is_counted, need_counts

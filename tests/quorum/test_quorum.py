@@ -48,13 +48,6 @@ THREE = "--quorum=3"
 EVENTS = "beat", "beat", "beat", "beat", "come", "die", "flush"
 
 
-@pytest.fixture
-def clusters(project: Project, database: None) -> Iterator[Clusters]:
-    clusters = Clusters(project)
-    yield clusters
-    clusters.close()
-
-
 @pytest.fixture(scope="module")
 def redis_port() -> Iterator[int]:
     port = free_port()

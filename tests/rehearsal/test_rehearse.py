@@ -46,7 +46,8 @@ from syzygy.operations import ConvertFields
 from syzygy.rehearsal import run
 from syzygy.rehearsal.releases import find_deployed
 from syzygy.rehearsal.reports import as_text
-from tests.support.changes import BASE, CHANGES, Change, char, develop, money
+from tests.support.changes import BASE, CHANGES, Change, develop
+from tests.support.fields import char, money
 from tests.support.plugin import require_program
 from tests.support.project import Project
 

@@ -27,12 +27,12 @@ from django.db.models.functions import Abs
 from tests.support.books import (
     Books,
     applied,
-    char,
     column,
     migrate,
     only_postgresql,
     only_servers,
 )
+from tests.support.fields import char
 
 pytestmark = only_servers
 

@@ -35,7 +35,7 @@ from tests.support.books import (
     HIDING_POLICY,
     Books,
     applied,
-    char,
+    both_pipelines,
     column,
     execute,
     migrate,
@@ -43,12 +43,10 @@ from tests.support.books import (
     only_postgresql,
     query,
 )
+from tests.support.fields import char
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
-both_pipelines = pytest.mark.parametrize(
-    "first_step", [[], [PRE]], ids=["plain", "two-stages"]
-)
 each_freeze = pytest.mark.parametrize(
     "freeze",
     [

@@ -31,15 +31,12 @@ from django.db.models import (
 
 from syzygy import Stage
 from syzygy.stages.rules import ReleaseChanges, judge, post, rule
+from tests.support.fields import char
 
 # What a verdict comes to: before, after, either one of them, never; "-" for no effect.
 WORDS: dict[Any, str]
 WORDS = {(Stage.PRE_DEPLOY, True): "pre", (Stage.POST_DEPLOY, True): "post"}
 WORDS |= {(Stage.PRE_DEPLOY, False): "either", (Stage.POST_DEPLOY, False): "either"}
-
-
-def char(**options: Any) -> CharField[Any, Any]:
-    return CharField(**{"max_length": 20, **options})
 
 
 def total(**options: Any) -> GeneratedField:
@@ -165,10 +162,10 @@ CASES: list[tuple[str, Operation]] = [
     ("pre", alter("name", char(null=True))),
     ("post", alter("note", char())),
     ("post", alter("note", char(db_default="x"))),
-    ("post", alter("note", char(max_length=30))),  # First longer, then NOT NULL.
-    ("pre", alter("name", char(max_length=30))),
+    ("post", alter("note", char(30))),  # First longer, then NOT NULL.
+    ("pre", alter("name", char(30))),
     ("pre", alter("name", TextField())),
-    ("post", alter("name", char(max_length=10))),
+    ("post", alter("name", char(10))),
     ("pre", alter("size", BigIntegerField())),
     ("post", alter("size", PositiveIntegerField())),
     ("never", alter("size", char())),

@@ -5,6 +5,7 @@ The database "default" is migrated by Syzygy, and "other" by Django's own execut
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from io import StringIO
@@ -16,10 +17,11 @@ from django.db import connection, connections
 from django.db import migrations as m
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.recorder import MigrationRecorder
-from django.db.models import BigAutoField, CharField, Field
+from django.db.models import BigAutoField, Field
 
 from syzygy.backends import base
 from tests.settings import VENDOR
+from tests.support.fields import char
 from tests.support.project import Project
 from tests.support.schema import schema
 
@@ -31,6 +33,9 @@ only_mysql = pytest.mark.skipif(
 )
 only_servers = pytest.mark.skipif(
     VENDOR == "sqlite", reason="SQLite has no online DDL."
+)
+both_pipelines = pytest.mark.parametrize(
+    "first_step", [[], ["--pre-deploy"]], ids=["plain", "two-stages"]
 )
 
 # What keeps each UPDATE of the table from having an effect.
@@ -60,10 +65,6 @@ HIDING_POLICY = """
 ORDINARY_ROLE = "pg_signal_backend"
 
 
-def char(length: int = 20, **options: Any) -> Field:
-    return CharField(max_length=length, **options)
-
-
 def execute(sql: str, alias: str = "default") -> None:
     with connections[alias].cursor() as cursor:
         cursor.execute(sql)
@@ -87,6 +88,11 @@ def migrate(*arguments: str) -> str:
     output = StringIO()
     call_command("migrate", *arguments, stdout=output, no_color=True)
     return output.getvalue()
+
+
+def read_status() -> Any:
+    """Return the JSON output of ``migrate --status``."""
+    return json.loads(migrate("--status", "--format", "json"))
 
 
 def migrate_with_django() -> None:

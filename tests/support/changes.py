@@ -41,7 +41,6 @@ from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ModelState, ProjectState, StateApps
 from django.db.models import (
-    CASCADE,
     AutoField,
     BigAutoField,
     BigIntegerField,
@@ -51,12 +50,10 @@ from django.db.models import (
     CheckConstraint,
     DateField,
     DateTimeField,
-    DecimalField,
     DurationField,
     F,
     Field,
     FloatField,
-    ForeignKey,
     GeneratedField,
     Index,
     IntegerField,
@@ -76,6 +73,7 @@ from django.utils import timezone
 from syzygy import Stage
 from syzygy.operations import AlterField, RenameField
 from syzygy.stages.fields import find_common
+from tests.support.fields import brand, char, money, refer
 
 if TYPE_CHECKING:
     from tests.support.project import Project
@@ -94,22 +92,6 @@ class Change(NamedTuple):
 
 def change(name: str, old: dict[str, Any], *steps: Step, refused: str = "") -> Change:
     return Change(name, old, steps, refused)
-
-
-def char(length: int = 20, **options: Any) -> Field:
-    return CharField(max_length=length, **options)
-
-
-def money(digits: int, places: int, **options: Any) -> Field:
-    return DecimalField(max_digits=digits, decimal_places=places, **options)
-
-
-def refer(to: str, kind: type[ForeignKey] = ForeignKey, **options: Any) -> Field:
-    return kind(to, CASCADE, **options)
-
-
-def brand(kind: type[ForeignKey] = ForeignKey, **options: Any) -> Field:
-    return refer("shop.Brand", kind, **options)
 
 
 def part(factor: int = 2) -> Field:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any, NamedTuple
 
 import pytest
@@ -31,14 +30,15 @@ from syzygy.operations import ConvertFields, RenameField
 from tests.support.books import (
     Books,
     applied,
-    char,
     column,
     execute,
     migrate,
     only_mysql,
     only_servers,
     query,
+    read_status,
 )
+from tests.support.fields import char
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
@@ -100,10 +100,6 @@ CHANGES = {
     ),
 }
 each_change = pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
-
-
-def read_status() -> Any:
-    return json.loads(migrate("--status", "--format", "json"))
 
 
 def withdraw(books: Books, *numbers: int) -> None:

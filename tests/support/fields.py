@@ -1,0 +1,23 @@
+"""Short ways to write the fields that many tests use."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.db.models import CASCADE, CharField, DecimalField, Field, ForeignKey
+
+
+def char(length: int = 20, **options: Any) -> Field:
+    return CharField(max_length=length, **options)
+
+
+def money(digits: int, places: int, **options: Any) -> Field:
+    return DecimalField(max_digits=digits, decimal_places=places, **options)
+
+
+def refer(to: str, kind: type[ForeignKey] = ForeignKey, **options: Any) -> Field:
+    return kind(to, CASCADE, **options)
+
+
+def brand(kind: type[ForeignKey] = ForeignKey, **options: Any) -> Field:
+    return refer("shop.Brand", kind, **options)
