@@ -17,7 +17,8 @@ from django.db.models import BigAutoField, IntegerField
 from syzygy import replicas
 from syzygy.operations import Backfill
 from tests.settings import VENDOR
-from tests.support.books import char, only_mysql, only_postgresql, only_servers
+from tests.support.books import only_mysql, only_postgresql, only_servers
+from tests.support.fields import char
 from tests.support.plugin import leave_out
 from tests.support.processes import Process, wait_until
 from tests.support.project import Project
@@ -60,7 +61,7 @@ def replication(_databases: None) -> Iterator[Replication]:
 
 
 class Site:
-    """A project with a table of books, which has a database of its own on both servers."""
+    """A project with a table of books, and its own database on both servers."""
 
     def __init__(self, project: Project, replication: Replication) -> None:
         self.project = project

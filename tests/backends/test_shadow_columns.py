@@ -32,13 +32,13 @@ from tests.support.books import (
     HIDING_POLICY,
     ORDINARY_ROLE,
     Books,
-    char,
     column,
     execute,
     migrate,
     only_postgresql,
     query,
 )
+from tests.support.fields import char
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
@@ -61,7 +61,8 @@ OBSTACLES = {
         "it has partitions or inherits",
     ),
     "function-of-the-row": (
-        "CREATE FUNCTION label(shop_book) RETURNS text LANGUAGE sql AS 'SELECT $1.title'",
+        "CREATE FUNCTION label(shop_book) RETURNS text "
+        "LANGUAGE sql AS 'SELECT $1.title'",
         "function label(shop_book)",
     ),
     "function-that-inserts": (

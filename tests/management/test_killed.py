@@ -25,7 +25,8 @@ from django.db.models import (
 )
 from django.utils import timezone
 
-from tests.support.changes import BASE, Step, brand, char, develop, part, refer
+from tests.support.changes import BASE, Step, develop, part
+from tests.support.fields import brand, char, refer
 from tests.support.kills import run_killed
 from tests.support.project import Project
 from tests.support.rollout import migrate
@@ -151,7 +152,7 @@ def test_each_kind_of_operation_is_completed(project: Project, database: None) -
 def test_failed_statement_is_retried_although_the_table_has_changed(
     project: Project, database: None, kind: Any
 ) -> None:
-    """What the server has refused isn't taken for done, though the table is another one by then."""
+    """A refused statement doesn't count as done, even if the table changes later."""
     state = develop(
         project, ProjectState(), {"Product.number": IntegerField(), "Product": {}}
     )

@@ -19,13 +19,13 @@ from tests.settings import VENDOR
 from tests.support.books import (
     Books,
     applied,
-    char,
     execute,
     migrate,
     only_postgresql,
     only_servers,
     query,
 )
+from tests.support.fields import char
 from tests.support.planned import migrate_as_planned, read_plan
 from tests.support.processes import wait_until
 
@@ -212,7 +212,8 @@ def test_long_lock_is_found_in_any_spelling(huge: Books) -> None:
         [m.RunSQL("LOCK shop_book; UPDATE shop_book SET n = 1")],
         [
             m.RunSQL(
-                "ALTER TABLE shop_book ALTER n SET NOT NULL, ADD CHECK (n > 0) NOT VALID"
+                "ALTER TABLE shop_book ALTER n SET NOT NULL, "
+                "ADD CHECK (n > 0) NOT VALID"
             )
         ],
         [

@@ -1,4 +1,7 @@
-"""``migrate`` waits for those who use what it removes. SYZYGY_TEST_DB names the database."""
+"""``migrate`` waits until no client uses the columns and tables that it drops.
+
+SYZYGY_TEST_DB names the database.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,8 @@ from django.utils import timezone
 
 from syzygy.operations import ConvertFields
 from syzygy.planning.usage import find_used_defaults, find_used_names
-from tests.support.changes import brand, char, develop, money
+from tests.support.changes import develop
+from tests.support.fields import brand, char, money
 from tests.support.processes import wait_until
 from tests.support.project import Project
 from tests.support.query_statistics import is_counted, need_counts
@@ -152,7 +156,8 @@ def test_migrate_does_not_wait_without_query_statistics(
         ('UPDATE "shop_book" SET "code" = $1', "shop_book.code"),
         ('UPDATE "shop_book" SET "name" = $1', ""),
         (
-            'UPDATE "shop_pen" SET "code" = $1 WHERE "id" IN (SELECT U0."id" FROM "shop_book" U0)',
+            'UPDATE "shop_pen" SET "code" = $1 '
+            'WHERE "id" IN (SELECT U0."id" FROM "shop_book" U0)',
             "",
         ),
         (

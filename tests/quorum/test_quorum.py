@@ -48,13 +48,6 @@ THREE = "--quorum=3"
 EVENTS = "beat", "beat", "beat", "beat", "come", "die", "flush"
 
 
-@pytest.fixture
-def clusters(project: Project, database: None) -> Iterator[Clusters]:
-    clusters = Clusters(project)
-    yield clusters
-    clusters.close()
-
-
 @pytest.fixture(scope="module")
 def redis_port() -> Iterator[int]:
     port = free_port()
@@ -235,7 +228,7 @@ def local(settings: Any) -> Any:
 
 
 def test_quorum_is_noticed_within_seconds(database: None, local: Any) -> None:
-    """The last one migrates soon after it came, and who is too late returns with the others."""
+    """The last cluster migrates promptly, and a latecomer returns with the others."""
     times: list[float] = []
 
     def take_part() -> None:

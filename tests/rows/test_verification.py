@@ -1,4 +1,4 @@
-"""No column is dropped before the server has confirmed that its replacement holds the data."""
+"""A column is dropped only after its replacement is verified to hold the data."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tests.support.books import (
     HIDING_POLICY,
     Books,
     applied,
-    char,
+    both_pipelines,
     column,
     execute,
     migrate,
@@ -43,12 +43,10 @@ from tests.support.books import (
     only_postgresql,
     query,
 )
+from tests.support.fields import char
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
-both_pipelines = pytest.mark.parametrize(
-    "first_step", [[], [PRE]], ids=["plain", "two-stages"]
-)
 each_freeze = pytest.mark.parametrize(
     "freeze",
     [
@@ -341,7 +339,8 @@ def test_backfill_leaves_automatic_timestamps_alone(
         "'a', '12', '2020-01-01'", code=char(), changed=DateTimeField(null=True)
     )
     execute(
-        "ALTER TABLE shop_book MODIFY changed datetime(6) NULL ON UPDATE CURRENT_TIMESTAMP(6)"
+        "ALTER TABLE shop_book MODIFY changed datetime(6) NULL "
+        "ON UPDATE CURRENT_TIMESTAMP(6)"
     )
     books.add(*operations)
     migrate(PRE)
@@ -360,7 +359,7 @@ def test_account_of_the_sync_triggers_is_named(books: Books) -> None:
 
 
 def test_renamed_column_gets_no_default_during_the_rollout(books: Books) -> None:
-    """The old release omits the new name, so the default would replace what it writes."""
+    """The old release omits the new name, so the default would replace its value."""
     books.deploy("'a', '12'", code=char())
     books.add(RenameField("Book", "code", "isbn", Stage.PRE_DEPLOY))
     books.add(m.AlterField("Book", "isbn", char(db_default="none")))

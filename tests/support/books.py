@@ -5,6 +5,7 @@ The database "default" is migrated by Syzygy, and "other" by Django's own execut
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from io import StringIO
@@ -16,10 +17,11 @@ from django.db import connection, connections
 from django.db import migrations as m
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.recorder import MigrationRecorder
-from django.db.models import BigAutoField, CharField, Field
+from django.db.models import BigAutoField, Field
 
 from syzygy.backends import base
 from tests.settings import VENDOR
+from tests.support.fields import char
 from tests.support.project import Project
 from tests.support.schema import schema
 
@@ -32,27 +34,35 @@ only_mysql = pytest.mark.skipif(
 only_servers = pytest.mark.skipif(
     VENDOR == "sqlite", reason="SQLite has no online DDL."
 )
+both_pipelines = pytest.mark.parametrize(
+    "first_step", [[], ["--pre-deploy"]], ids=["plain", "two-stages"]
+)
 
 # What keeps each UPDATE of the table from having an effect.
 FREEZING_RULE = "CREATE RULE frozen AS ON UPDATE TO shop_book DO INSTEAD NOTHING"
 FREEZING_TRIGGER = {
     "postgresql": """
-        CREATE FUNCTION frozen() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN RETURN NULL; END$$;
-        CREATE TRIGGER frozen BEFORE UPDATE ON shop_book FOR EACH ROW EXECUTE FUNCTION frozen()
+        CREATE FUNCTION frozen() RETURNS trigger LANGUAGE plpgsql
+        AS $$BEGIN RETURN NULL; END$$;
+        CREATE TRIGGER frozen BEFORE UPDATE ON shop_book
+        FOR EACH ROW EXECUTE FUNCTION frozen()
     """,
-    "mysql": "CREATE TRIGGER frozen BEFORE UPDATE ON shop_book FOR EACH ROW SET NEW.n = OLD.n",
-    "sqlite": "CREATE TRIGGER frozen BEFORE UPDATE ON shop_book BEGIN SELECT RAISE(IGNORE); END",
+    "mysql": (
+        "CREATE TRIGGER frozen BEFORE UPDATE ON shop_book "
+        "FOR EACH ROW SET NEW.n = OLD.n"
+    ),
+    "sqlite": (
+        "CREATE TRIGGER frozen BEFORE UPDATE ON shop_book "
+        "BEGIN SELECT RAISE(IGNORE); END"
+    ),
 }[VENDOR]
 HIDING_POLICY = """
     ALTER TABLE shop_book ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
-    CREATE POLICY tenant ON shop_book USING (title = current_setting('app.tenant', true))
+    CREATE POLICY tenant ON shop_book
+    USING (title = current_setting('app.tenant', true))
 """
 # A role that every PostgreSQL server has, and that is no superuser.
 ORDINARY_ROLE = "pg_signal_backend"
-
-
-def char(length: int = 20, **options: Any) -> Field:
-    return CharField(max_length=length, **options)
 
 
 def execute(sql: str, alias: str = "default") -> None:
@@ -80,6 +90,11 @@ def migrate(*arguments: str) -> str:
     return output.getvalue()
 
 
+def read_status() -> Any:
+    """Return the JSON output of ``migrate --status``."""
+    return json.loads(migrate("--status", "--format", "json"))
+
+
 def migrate_with_django() -> None:
     executor = MigrationExecutor(connections["other"])
     executor.migrate(executor.loader.graph.leaf_nodes())
@@ -92,7 +107,7 @@ def applied() -> list[str]:
 
 
 class Books:
-    """The model ``Book``, which has a title and more fields, and the pull requests that follow."""
+    """The model ``Book``, with a title and more fields, and later pull requests."""
 
     def __init__(self, project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
         self.project = project
@@ -102,7 +117,10 @@ class Books:
     def deploy(
         self, *rows: str, options: Mapping[str, Any] | None = None, **fields: Field
     ) -> None:
-        """Create the table in both databases. A row is SQL for the title and these fields."""
+        """Create the table in both databases.
+
+        A row is SQL for the title and these fields.
+        """
         columns = {"id": BigAutoField(primary_key=True), "title": char(), **fields}
         self.add(m.CreateModel("Book", list(columns.items()), dict(options or {})))
         migrate()
@@ -118,7 +136,7 @@ class Books:
         self.project.add("shop", f"{self.count:04}_step", operations, **attributes)
 
     def add_pre_deploy(self, *operations: Any) -> None:
-        """Write the next migration, and let it declare that it runs before the rollout."""
+        """Write the next migration, and declare that it runs before the rollout."""
         self.add(*operations)
         self.declare_pre_deploy("shop", f"{self.count:04}_step")
 
@@ -139,7 +157,7 @@ class Books:
 
     @contextmanager
     def as_owner(self) -> Iterator[None]:
-        """Connect as the owner of the tables, who is no superuser, as on a managed server."""
+        """Connect as the tables' owner, who is no superuser, as on a managed server."""
         execute(f"GRANT ALL ON SCHEMA public TO {ORDINARY_ROLE}")
         for table in connection.introspection.table_names():
             execute(f"ALTER TABLE {table} OWNER TO {ORDINARY_ROLE}")
@@ -154,7 +172,7 @@ class Books:
                 connection.close()
 
     def assert_same_as_django(self) -> None:
-        """Apply the pending migrations to the other database, and compare schema and rows."""
+        """Migrate the other database, and compare the schema and the rows."""
         migrate_with_django()
         assert schema() == schema("other")
         with connection.cursor() as cursor:
