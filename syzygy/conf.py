@@ -19,21 +19,37 @@ from django.utils.module_loading import import_string
 
 from syzygy.constants import Stage
 
-_STAGES = {value: stage for stage in Stage for value in (stage, stage.value)}
+# A setting may give a stage as a member of Stage, or as the value of a member.
+_STAGES = {
+    Stage.PRE_DEPLOY: Stage.PRE_DEPLOY,
+    Stage.PRE_DEPLOY.value: Stage.PRE_DEPLOY,
+    Stage.POST_DEPLOY: Stage.POST_DEPLOY,
+    Stage.POST_DEPLOY.value: Stage.POST_DEPLOY,
+}
 # The folder of installed packages, and the top-level package or module in it.
-_INSTALLED = re.compile(r"(.*[/\\](?:site|dist)-packages)[/\\]([^/\\]+).*")
+_INSTALLED = re.compile(
+    r"(?P<folder>.*[/\\](?:site|dist)-packages)[/\\](?P<package>[^/\\]+).*"
+)
 
 
 class _Setting(NamedTuple):
-    """A setting. ``accepts`` validates its value or, for a dictionary, each value in it.
-
-    The documentation shows the ``text`` and the ``example``.
-    """
+    """The definition of a setting."""
 
     default: object
+    # Validates the value or, if the default is a dictionary, each value in it.
     accepts: Callable[[object], bool]
+    # A valid value, as Python code, for the documentation and for error messages.
     example: str
+    # The description in the documentation.
     text: str
+
+
+class NamedMigration(NamedTuple):
+    """An app or a migration that a setting names."""
+
+    setting: str
+    app_label: str
+    name: str  # Empty if the setting names the whole app.
 
 
 def _is_stage(value: object) -> bool:
@@ -49,16 +65,22 @@ def _is_timeout(value: object) -> bool:
 
 
 def _is_delay(value: object) -> bool:
-    return value is None or (isinstance(value, timedelta) and value >= timedelta(0))
+    if value is None:
+        return True
+    return isinstance(value, timedelta) and value >= timedelta(0)
 
 
 def _is_size(value: object) -> bool:
-    return value is None or (type(value) is int and value >= 0)
+    if value is None:
+        return True
+    return type(value) is int and value >= 0
 
 
 def _is_function(path: object) -> bool:
+    if path is None:
+        return True
     if not isinstance(path, str):
-        return path is None
+        return False
     try:
         return callable(import_string(path))
     except ImportError:
@@ -67,106 +89,149 @@ def _is_function(path: object) -> bool:
 
 SETTINGS = {
     "MIGRATION_STAGES_OVERRIDE": _Setting(
-        {},
-        _is_stage,
-        '{"blog": Stage.POST_DEPLOY, "shop.0042_name": Stage.PRE_DEPLOY}',
-        "The stage of all migrations of an app, or of one migration. It overrides the stage that "
-        "the migration declares.",
+        default={},
+        accepts=_is_stage,
+        example='{"blog": Stage.POST_DEPLOY, "shop.0042_name": Stage.PRE_DEPLOY}',
+        text=(
+            "The stage of all migrations of an app, or of one migration. It overrides "
+            "the stage that the migration declares."
+        ),
     ),
     "MIGRATION_STAGES_FALLBACK": _Setting(
-        {},
-        _is_stage,
-        '{"blog": Stage.POST_DEPLOY}',
-        "The stage of migrations for which no stage is safe. The keys are app labels or "
-        "migrations, as in ``MIGRATION_STAGES_OVERRIDE``. Use it only if the old release doesn't "
-        "use the tables and columns that these migrations change.",
+        default={},
+        accepts=_is_stage,
+        example='{"blog": Stage.POST_DEPLOY}',
+        text=(
+            "The stage of migrations for which no stage is safe. The keys are app "
+            "labels or migrations, as in ``MIGRATION_STAGES_OVERRIDE``. Use it only if "
+            "the old release doesn't use the tables and columns that these migrations "
+            "change."
+        ),
     ),
     "MIGRATION_STAGES_BASELINE": _Setting(
-        {},
-        lambda value: isinstance(value, str),
-        '{"blog": "0042_name"}',
-        "The last migration of each app that was deployed before the project used Syzygy. The "
-        "checks skip all migrations up to it. Set it once, and don't change it.",
+        default={},
+        accepts=lambda value: isinstance(value, str),
+        example='{"blog": "0042_name"}',
+        text=(
+            "The last migration of each app that was deployed before the project used "
+            "Syzygy. The checks skip all migrations up to it. Set it once, and don't "
+            "change it."
+        ),
     ),
     "MIGRATION_THIRD_PARTY_STAGES_FALLBACK": _Setting(
-        Stage.PRE_DEPLOY,
-        lambda value: value is None or _is_stage(value),
-        "Stage.POST_DEPLOY",
-        "The same fallback for all third-party apps. The default is ``Stage.PRE_DEPLOY``. With "
-        "``None``, ``migrate --pre-deploy`` refuses such migrations.",
+        default=Stage.PRE_DEPLOY,
+        accepts=lambda value: value is None or _is_stage(value),
+        example="Stage.POST_DEPLOY",
+        text=(
+            "The same fallback for all third-party apps. The default is "
+            "``Stage.PRE_DEPLOY``. With ``None``, ``migrate --pre-deploy`` refuses "
+            "such migrations."
+        ),
     ),
     "MIGRATION_LOCK": _Setting(
-        True,
-        lambda value: isinstance(value, bool),
-        "False",
-        "Whether ``migrate`` takes a lock, so that one process at a time migrates a database. It "
-        "also covers the work locks of ``backfill``. Turn it off only if a proxy in front of the "
-        "database can't hold a lock.",
+        default=True,
+        accepts=lambda value: isinstance(value, bool),
+        example="False",
+        text=(
+            "Whether ``migrate`` takes a lock, so that one process at a time migrates "
+            "a database. It also covers the work locks of ``backfill``. Turn it off "
+            "only if a proxy in front of the database can't hold a lock."
+        ),
     ),
     "MIGRATION_LOCK_TIMEOUT": _Setting(
-        None,
-        _is_timeout,
-        "0.5  # seconds",
-        "How long a statement of a migration waits for a table lock before it times out and is "
-        "retried. The default is 0.2 seconds on PostgreSQL, and 1 second on MySQL and MariaDB. "
-        "With ``None`` the statement waits as long as the database allows, and all later queries "
-        "of the table queue behind it.",
+        default=None,
+        accepts=_is_timeout,
+        example="0.5  # seconds",
+        text=(
+            "How long a statement of a migration waits for a table lock before it "
+            "times out and is retried. The default is 0.2 seconds on PostgreSQL, and 1 "
+            "second on MySQL and MariaDB. With ``None`` the statement waits as long as "
+            "the database allows, and all later queries of the table queue behind it."
+        ),
     ),
     "MIGRATION_ONLINE_DDL": _Setting(
-        True,
-        lambda value: isinstance(value, bool),
-        "False",
-        "Whether ``migrate`` builds indexes, validates constraints and changes types :doc:`online "
-        "<traffic>`. ``False`` leaves Django's statements as they are.",
+        default=True,
+        accepts=lambda value: isinstance(value, bool),
+        example="False",
+        text=(
+            "Whether ``migrate`` builds indexes, validates constraints and changes "
+            "types :doc:`online <traffic>`. ``False`` leaves Django's statements as "
+            "they are."
+        ),
     ),
     "MIGRATION_LONG_LOCK_LIMIT": _Setting(
-        50_000_000,
-        _is_size,
-        "200_000_000  # bytes",
-        "The size of a table's rows above which ``migrate`` refuses a :ref:`long lock "
-        "<long-locks>`. The default is 50 MB, which takes about a second to rewrite. With "
-        "``None``, it only warns.",
+        default=50_000_000,
+        accepts=_is_size,
+        example="200_000_000  # bytes",
+        text=(
+            "The size of a table's rows above which ``migrate`` refuses a :ref:`long "
+            "lock <long-locks>`. The default is 50 MB, which takes about a second to "
+            "rewrite. With ``None``, it only warns."
+        ),
     ),
     "MIGRATION_DROP_DELAY": _Setting(
-        None,
-        _is_delay,
-        "datetime.timedelta(days=7)",
-        "How long after a rollout ``migrate`` :doc:`keeps the columns and tables <drop-delay>` "
-        "that the rollout has removed. By default, they are dropped immediately.",
+        default=None,
+        accepts=_is_delay,
+        example="datetime.timedelta(days=7)",
+        text=(
+            "How long after a rollout ``migrate`` :doc:`keeps the columns and tables "
+            "<drop-delay>` that the rollout has removed. By default, they are dropped "
+            "immediately."
+        ),
     ),
     "MIGRATION_BACKFILL_PAUSE": _Setting(
-        None,
-        _is_function,
-        '"shop.database.get_pause"',
-        "The dotted path of a function that throttles :doc:`backfills <backfill>`. It is called "
-        "with the connection before each batch, and returns how many seconds to wait, or 0 to "
-        "continue. By default, backfills slow down while a :doc:`replica <replicas>` lags. With "
-        "``None`` they never pause.",
+        default=None,
+        accepts=_is_function,
+        example='"shop.database.get_pause"',
+        text=(
+            "The dotted path of a function that throttles :doc:`backfills <backfill>`. "
+            "It is called with the connection before each batch, and returns how many "
+            "seconds to wait, or 0 to continue. By default, backfills slow down while "
+            "a :doc:`replica <replicas>` lags. With ``None`` they never pause."
+        ),
     ),
     # get_quorum_backend() validates these two, by instantiating the backend.
     "MIGRATION_QUORUM_BACKEND": _Setting(
-        None,
-        lambda _: True,
-        '{"backend": "syzygy.quorum.backends.cache.CacheQuorum", "alias": "shared"}',
-        "How the clusters of ``migrate --quorum`` find each other: here in the cache ``shared``. "
-        "Any client that can write to that cache can run code in ``migrate``.",
+        default=None,
+        accepts=lambda _: True,
+        example=(
+            '{"backend": "syzygy.quorum.backends.cache.CacheQuorum", "alias": "shared"}'
+        ),
+        text=(
+            "How the clusters of ``migrate --quorum`` find each other: here in the "
+            "cache ``shared``. Any client that can write to that cache can run code in "
+            "``migrate``."
+        ),
     ),
     "MIGRATE_QUORUM_BACKEND": _Setting(
-        None, lambda _: True, "None", "The older name of ``MIGRATION_QUORUM_BACKEND``."
+        default=None,
+        accepts=lambda _: True,
+        example="None",
+        text="The older name of ``MIGRATION_QUORUM_BACKEND``.",
     ),
 }
 
 
 def get(name: str) -> Any:
-    """Return the value of a setting, or its default."""
+    """Return the value of a setting, or its default.
+
+    ``name`` is a key of ``SETTINGS``. Raises ``ImproperlyConfigured`` if the value is
+    malformed.
+    """
     setting = SETTINGS[name]
     value = getattr(settings, name, setting.default)
-    if not isinstance(setting.default, dict):
-        if not setting.accepts(value):
-            raise _make_error(name, value)
-        return value
+    if isinstance(setting.default, dict):
+        _validate_dictionary(name, value)
+    elif not setting.accepts(value):
+        raise _make_error(name, value)
+    return value
+
+
+def _validate_dictionary(name: str, value: object) -> None:
+    """Raise ``ImproperlyConfigured`` unless a value maps strings to accepted values."""
     if not isinstance(value, Mapping):
         raise _make_error(name, value)
+    setting = SETTINGS[name]
     invalid_items = {
         key: item
         for key, item in value.items()
@@ -174,7 +239,6 @@ def get(name: str) -> Any:
     }
     if invalid_items:
         raise _make_error(name, invalid_items)
-    return value
 
 
 def _make_error(name: str, value: object) -> ImproperlyConfigured:
@@ -185,7 +249,10 @@ def _make_error(name: str, value: object) -> ImproperlyConfigured:
 
 
 def is_set(name: str) -> bool:
-    """Return whether the project has a setting. For some, ``None`` differs from the default."""
+    """Return whether the project defines a setting.
+
+    For some settings, an explicit ``None`` differs from the default.
+    """
     return hasattr(settings, name)
 
 
@@ -211,45 +278,57 @@ def get_override(app_label: str, name: str) -> Stage | None:
 
 
 def get_fallback(app_label: str, name: str) -> Stage | None:
-    """Return the stage that the settings give to a migration if its own is ambiguous."""
+    """Return the stage that the settings give to a migration with no safe stage."""
     stage = _find_stage("MIGRATION_STAGES_FALLBACK", app_label, name)
     if stage is None and is_third_party(app_label):
-        return _STAGES.get(get("MIGRATION_THIRD_PARTY_STAGES_FALLBACK"))
+        fallback = get("MIGRATION_THIRD_PARTY_STAGES_FALLBACK")
+        return _STAGES.get(fallback)
     return stage
 
 
-def get_named_migrations() -> Iterator[tuple[str, str, str]]:
-    """Yield each app or migration in the settings: the setting, the app label, the name or ""."""
+def get_named_migrations() -> Iterator[NamedMigration]:
+    """Yield each app or migration that the settings name."""
     for setting in ("MIGRATION_STAGES_OVERRIDE", "MIGRATION_STAGES_FALLBACK"):
         for key in get(setting):
             app_label, _, name = key.partition(".")
-            yield setting, app_label, name
-    for app_label, name in get("MIGRATION_STAGES_BASELINE").items():
-        yield "MIGRATION_STAGES_BASELINE", app_label, name
+            yield NamedMigration(setting, app_label, name)
+    setting = "MIGRATION_STAGES_BASELINE"
+    for app_label, name in get(setting).items():
+        yield NamedMigration(setting, app_label, name)
 
 
 def is_third_party(app_label: str) -> bool:
-    """Whether the app was installed from another distribution than the settings module."""
+    """Return whether an app is installed from another distribution than the project.
+
+    The distribution of the project is the one that contains the settings module.
+    """
     app_config = apps.app_configs.get(app_label)
-    app_match = _INSTALLED.fullmatch(app_config.path if app_config else "")
-    if app_match is None:
+    if app_config is None:
         return False
-    settings_module = sys.modules.get(os.environ.get(ENVIRONMENT_VARIABLE, ""))
-    settings_path = getattr(settings_module, "__file__", None) or ""
-    project_match = _INSTALLED.fullmatch(settings_path)
-    if project_match is None:
+    app = _INSTALLED.fullmatch(app_config.path)
+    if app is None:
+        return False
+    project = _INSTALLED.fullmatch(_get_settings_path())
+    if project is None:
         return True
-    app_folder, app_package = app_match.groups()
-    project_folder, project_package = project_match.groups()
-    if app_folder != project_folder:
+    if app["folder"] != project["folder"]:
         return True
-    owners = _find_owners(app_folder)
-    return owners.get(app_package) != owners.get(project_package)
+    owners = _find_owners(app["folder"])
+    app_owner = owners.get(app["package"])
+    project_owner = owners.get(project["package"])
+    return app_owner != project_owner
+
+
+def _get_settings_path() -> str:
+    """Return the path of the settings module, or "" if it is unknown."""
+    module_name = os.environ.get(ENVIRONMENT_VARIABLE, "")
+    module = sys.modules.get(module_name)
+    return getattr(module, "__file__", None) or ""
 
 
 @cache
 def _find_owners(folder: str) -> dict[str, int]:
-    """Map each package or module in a folder to a number that identifies its distribution."""
+    """Map each package or module in a folder to a number for its distribution."""
     # importlib.metadata.packages_distributions() takes ten times as long.
     owners = {}
     for number, distribution in enumerate(distributions(path=[folder])):
@@ -260,19 +339,23 @@ def _find_owners(folder: str) -> dict[str, int]:
     return owners
 
 
-def get_quorum_backend() -> Any:
-    """Return a new instance of the backend of ``migrate --quorum``; None if none is set.
+def get_quorum_backend() -> object:
+    """Return a new instance of the quorum backend, or ``None`` if none is set.
 
     The setting is the path of a class, or a dictionary with the path as ``"backend"``
-    and the arguments of that class.
+    and the arguments of that class. Raises ``ImproperlyConfigured`` if the class can't
+    be imported, or rejects the arguments.
     """
     value = get("MIGRATION_QUORUM_BACKEND") or get("MIGRATE_QUORUM_BACKEND")
     if value is None:
         return None
-    options = dict(value) if isinstance(value, Mapping) else {"backend": value}
+    if not isinstance(value, Mapping):
+        value = {"backend": value}
+    options = dict(value)
     path = str(options.pop("backend", None))
     try:
-        return import_string(path)(**options)
+        backend_class = import_string(path)
+        return backend_class(**options)
     except (ImportError, TypeError, ValueError, ImproperlyConfigured) as error:
         message = f"MIGRATION_QUORUM_BACKEND: can't build {path}: {error}"
         raise ImproperlyConfigured(message) from error

@@ -48,7 +48,10 @@ def find(name: str) -> Any:
         if name not in names:
             continue
         if name not in _USED_IN_MIGRATIONS:
-            message = f"Syzygy 3.0 removes {name}. The changelog of 2.0 says what to use instead."
+            message = (
+                f"Syzygy 3.0 removes {name}. "
+                "The changelog of 2.0 says what to use instead."
+            )
             warnings.warn(message, DeprecationWarning, stacklevel=2)
         module = import_module(f"{__name__}.{module_name}")
         return getattr(module, name)

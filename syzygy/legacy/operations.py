@@ -16,7 +16,7 @@ field_db_default_supported = True
 
 
 class AddField(operations.AddField):
-    """Add a field that the old release may omit from its INSERTs, until :class:`PostAddField`."""
+    """Add a field that the old release may omit, until :class:`PostAddField` runs."""
 
     __module__ = "syzygy.operations"
     stage = Stage.PRE_DEPLOY
@@ -24,7 +24,8 @@ class AddField(operations.AddField):
     def __init__(
         self, model_name: str, name: str, field: Field, preserve_default: bool = True
     ) -> None:
-        super().__init__(model_name, name, _relaxed(field), preserve_default)
+        relaxed = _relaxed(field)
+        super().__init__(model_name, name, relaxed, preserve_default)
 
     @cached_property
     def migration_name_fragment(self) -> str:
@@ -32,9 +33,15 @@ class AddField(operations.AddField):
         return super().migration_name_fragment
 
     def reduce(self, operation: Operation, app_label: str) -> bool | list[Operation]:
-        """Optimize the operation as Django's ``AddField``, which replaces it when squashing."""
+        """Optimize the operation as Django's ``AddField``.
+
+        When migrations are squashed, Django's operation replaces this one.
+        """
         plain = operations.AddField(
-            self.model_name, self.name, self.field, self.preserve_default
+            model_name=self.model_name,
+            name=self.name,
+            field=self.field,
+            preserve_default=self.preserve_default,
         )
         return plain.reduce(operation, app_label)
 
@@ -62,14 +69,17 @@ class PreRemoveField(operations.AlterField):
     ) -> None:
         relaxed = _relaxed(field)
         if field.many_to_one or field.one_to_one:
-            relaxed.db_constraint = False  # type: ignore[attr-defined]  # It is a ForeignKey.
+            # Such a field is a ForeignKey.
+            relaxed.db_constraint = False  # type: ignore[attr-defined]
         super().__init__(model_name, name, relaxed, preserve_default)
 
     @cached_property
     def migration_name_fragment(self) -> str:
         """The name of a migration that does nothing else."""
-        change = "set_db_default" if self.field.has_db_default() else "set_nullable"
-        return f"{change}_{self.model_name_lower}_{self.name_lower}"
+        subject = f"{self.model_name_lower}_{self.name_lower}"
+        if self.field.has_db_default():
+            return f"set_db_default_{subject}"
+        return f"set_nullable_{subject}"
 
 
 get_pre_add_field_operation = AddField
@@ -79,14 +89,20 @@ get_post_add_field_operation = PostAddField
 def get_pre_remove_field_operation(
     model_name: str, name: str, field: Field, preserve_default: bool = True
 ) -> PreRemoveField:
-    """Return a :class:`PreRemoveField`. Raises ``ValueError`` for a field with ``db_default``."""
+    """Return a :class:`PreRemoveField`.
+
+    Raises ``ValueError`` for a field with ``db_default``.
+    """
     if field.has_db_default():
         raise ValueError(f'"{name}" has a db_default, so it can be removed as it is.')
     return PreRemoveField(model_name, name, field, preserve_default)
 
 
 def _relaxed(field: Field) -> Field:
-    """Return a copy of a field that an INSERT may omit: with a ``db_default``, or nullable."""
+    """Return a copy of a field that an INSERT may omit.
+
+    The copy has a ``db_default``, or is nullable.
+    """
     relaxed = field.clone()
     has_constant_default = (
         field.has_default()

@@ -22,18 +22,20 @@ STAGE_SPLIT = "__stage__"  # Unused since 2.0.
 
 
 def hash_plan(plan: Plan) -> str:
-    """Return the SHA-1 of the names and directions of the migrations in a plan, in hexadecimal."""
-    names = ";".join(f"{migration}:{backward}" for migration, backward in plan)
-    return sha1(names.encode(), usedforsecurity=False).hexdigest()
+    """Return the hexadecimal SHA-1 of the names and directions in a plan."""
+    entries = [f"{migration}:{backward}" for migration, backward in plan]
+    text = ";".join(entries)
+    return sha1(text.encode(), usedforsecurity=False).hexdigest()
 
 
 def get_operation_stage(operation: Operation) -> Stage | None:
-    """Return the stage of an operation, or ``None`` if it changes nothing in the database."""
-    return get_migration_stage(_make_migration([operation], app_label=""))
+    """Return the stage of an operation, or ``None`` if the database doesn't change."""
+    migration = _make_migration([operation], app_label="")
+    return get_migration_stage(migration)
 
 
 def get_migration_stage(migration: Migration) -> Stage | None:
-    """Return the stage of a migration, or ``None`` if it changes nothing in the database."""
+    """Return the stage of a migration, or ``None`` if the database doesn't change."""
     verdict = _judge_alone(migration).verdict
     if not verdict.safe:
         raise AmbiguousStage(migration, verdict.reason, verdict.fix)
@@ -72,28 +74,40 @@ def get_pre_deploy_plan(plan: Plan) -> Plan:
         verdict = judged.verdict._replace(code="")
         judged_migrations.append(judged._replace(first=[], verdict=verdict))
 
+    graph = _make_graph(migrations)
+    schedule = make_schedule(graph, judged_migrations, is_backward=is_backward)
+    return schedule.plan
+
+
+def _make_graph(migrations: Iterable[Migration]) -> MigrationGraph:
+    """Return a graph of migrations, each with its dependencies on the earlier ones."""
     graph = MigrationGraph()
-    for judged in judged_migrations:
-        graph.add_node(judged.key, judged.migration)
-        for dependency in judged.migration.dependencies:
+    for migration in migrations:
+        key = (migration.app_label, migration.name)
+        graph.add_node(key, migration)
+        for dependency in migration.dependencies:
             if dependency in graph.nodes:
-                graph.add_dependency(judged.migration, judged.key, dependency)
-    return make_schedule(graph, judged_migrations, is_backward=is_backward).plan
+                graph.add_dependency(migration, key, dependency)
+    return graph
 
 
 def partition_operations(
     operations: Iterable[Operation], app_label: str
 ) -> tuple[list[Operation], list[Operation]]:
-    """Return the operations that run before the rollout, and those that run after it."""
+    """Return the pre-deploy operations, and the post-deploy operations."""
     migration = _make_migration(operations, app_label)
     judged_operations = _judge_alone(migration).operations
     pre_deploy_positions = find_first_part(judged_operations, app_label)
-    is_safe = all(verdict.safe for _, verdict in judged_operations)
+    is_safe = all(judged.verdict.safe for judged in judged_operations)
     if pre_deploy_positions is None or not is_safe:
-        reason = (
-            "The operations can't be divided into a pre-deploy and a post-deploy stage."
+        raise AmbiguousStage(
+            migration,
+            reason=(
+                "The operations can't be divided into a pre-deploy and a post-deploy "
+                "stage."
+            ),
+            fix="Deploy them in two rollouts.",
         )
-        raise AmbiguousStage(migration, reason, "Deploy them in two rollouts.")
 
     pre_deploy = []
     post_deploy = []

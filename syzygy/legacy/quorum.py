@@ -1,4 +1,4 @@
-"""The quorum API of Syzygy 1.x, in which a number of callers, the parties, wait for each other.
+"""The quorum API of Syzygy 1.x, whose callers, the parties, wait for each other.
 
 ``migrate --quorum`` doesn't use this API.
 """
@@ -6,6 +6,7 @@
 import math
 from functools import cache
 from threading import get_ident
+from typing import cast
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
@@ -43,14 +44,17 @@ class QuorumBase:
         raise NotImplementedError
 
     def join(self, namespace: str, quorum: int) -> bool:
-        """Join a group of ``quorum`` parties, and return whether this party completes it."""
+        """Join a group of ``quorum`` parties, and return whether it is now complete."""
         if quorum < 1:
             raise ValueError(f"A quorum needs at least 1 party, not {quorum}.")
         ticket = self.increment(namespace, "joined")
-        last_ticket = math.ceil(ticket / quorum) * quorum
+        group_number = math.ceil(ticket / quorum)
+        last_ticket = group_number * quorum
         self._thread_groups[namespace, get_ident()] = last_ticket
         self._latest_groups[namespace] = last_ticket
-        return ticket == last_ticket and not self._is_severed(namespace, last_ticket)
+        if ticket != last_ticket:
+            return False
+        return not self._is_severed(namespace, last_ticket)
 
     def poll(self, namespace: str, quorum: int) -> bool:
         """Return whether the group that this party has joined is complete.
@@ -62,12 +66,16 @@ class QuorumBase:
             self.sever(namespace, quorum)
             raise QuorumDissolved("Another party of the quorum failed or left.")
         issued_tickets = self.read(namespace, "joined")
-        if issued_tickets is None and namespace in self._latest_groups:
+        has_joined = namespace in self._latest_groups
+        if issued_tickets is None and has_joined:
             raise QuorumDissolved("The cache has lost the state of the quorum.")
         return (issued_tickets or 0) >= last_ticket
 
     def sever(self, namespace: str, quorum: int) -> None:
-        """Dissolve the group. Each other party calls this method too, at its next :meth:`poll`."""
+        """Dissolve the group.
+
+        Each other party also calls this method, at its next :meth:`poll`.
+        """
         last_ticket = self._get_last_ticket(namespace, quorum)
         confirmations = self.increment(namespace, f"severed-{last_ticket}")
         if confirmations == quorum:
@@ -77,7 +85,8 @@ class QuorumBase:
             self.increment(namespace, "joined", remaining_tickets)
 
     def _is_severed(self, namespace: str, last_ticket: int) -> bool:
-        return bool(self.read(namespace, f"severed-{last_ticket}"))
+        confirmations = self.read(namespace, f"severed-{last_ticket}")
+        return bool(confirmations)
 
     def _get_last_ticket(self, namespace: str, quorum: int) -> int:
         """Return the last ticket of the group that this thread has joined.
@@ -86,7 +95,8 @@ class QuorumBase:
         first group.
         """
         latest_group = self._latest_groups.get(namespace, quorum)
-        return self._thread_groups.get((namespace, get_ident()), latest_group)
+        thread_key = (namespace, get_ident())
+        return self._thread_groups.get(thread_key, latest_group)
 
 
 QuorumDisolved = QuorumDissolved  # As 1.x spelled it.
@@ -94,12 +104,13 @@ QuorumDisolved = QuorumDissolved  # As 1.x spelled it.
 
 @cache
 def _get_backend() -> QuorumBase:
-    backend: QuorumBase | None = conf.get_quorum_backend()
+    backend = conf.get_quorum_backend()
     if backend is None:
         raise ImproperlyConfigured(
             "Set MIGRATION_QUORUM_BACKEND, for example to a CacheQuorum."
         )
-    return backend
+    # A project's backend needs the methods of QuorumBase, but needn't inherit them.
+    return cast("QuorumBase", backend)
 
 
 @receiver(setting_changed)
@@ -113,7 +124,10 @@ def join_quorum(namespace: str, quorum: int) -> bool:
 
 
 def poll_quorum(namespace: str, quorum: int) -> bool:
-    """Return whether the quorum is complete. Raises ``QuorumDissolved`` if it was severed."""
+    """Return whether the quorum is complete.
+
+    Raises ``QuorumDissolved`` if it was severed.
+    """
     return _get_backend().poll(namespace, quorum)
 
 

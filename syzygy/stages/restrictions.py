@@ -40,7 +40,7 @@ class Restriction(Enum):
 
 
 def find_restrictions(old: Field, new: Field) -> set[Restriction]:
-    """Return the ways in which the column of the field ``new`` is stricter than that of ``old``."""
+    """Return the ways in which the column of ``new`` is stricter than ``old``."""
     restrictions = set()
     if old.null and not new.null:
         restrictions.add(Restriction.NOT_NULL)
@@ -56,8 +56,14 @@ def find_restrictions(old: Field, new: Field) -> set[Restriction]:
 
 
 def get_unique_sets(unique_together: UniqueSets | None) -> UniqueSets:
-    """Return the tuples of field names in a value of ``unique_together``, which may be ``None``."""
+    """Return the entries of a value of ``unique_together``, which may be ``None``."""
     return set(normalize_together(unique_together or ()))
+
+
+# The operations that have altered a field, and the restrictions that each has added.
+_FieldHistory: TypeAlias = dict[ops.AlterField, set[Restriction]]
+# The operations that have altered a unique_together, and the entries that each added.
+_UniqueHistory: TypeAlias = dict[Operation, UniqueSets]
 
 
 @dataclass(frozen=True)
@@ -80,24 +86,20 @@ class RestrictionLog:
 
     def __init__(self) -> None:
         self.reversals: dict[Operation, Reversal] = {}
-        # The operations that have added restrictions so far, and what each has added.
-        self._fields: dict[
-            tuple[ModelKey, str], dict[ops.AlterField, set[Restriction]]
-        ] = defaultdict(dict)
-        self._unique_sets: dict[ModelKey, dict[Operation, UniqueSets]] = defaultdict(
-            dict
-        )
+        # By the model and the name of the field.
+        self._fields: dict[tuple[ModelKey, str], _FieldHistory] = defaultdict(dict)
+        self._unique_sets: dict[ModelKey, _UniqueHistory] = defaultdict(dict)
+        # The operation that has added each constraint, by the model and its name.
         self._constraints: dict[tuple[ModelKey, str], Operation] = {}
 
     def record(
         self, operation: Operation, model: ModelKey, state: ProjectState
     ) -> None:
-        """Record an operation on a model. ``state`` is the state before the operation."""
+        """Record an operation on a model. ``state`` is the state before it."""
         if isinstance(operation, ops.AlterField):
             self._alter_field(operation, model, state)
         elif isinstance(operation, ops.RenameField):
-            earlier = self._fields.pop((model, operation.old_name), {})
-            self._fields[model, operation.new_name] = earlier
+            self._rename_field(operation, model)
         elif isinstance(operation, ops.RemoveField):
             self._remove_field(operation, model)
         elif isinstance(operation, ops.DeleteModel):
@@ -105,61 +107,85 @@ class RestrictionLog:
         elif isinstance(operation, ops.AlterUniqueTogether):
             self._alter_unique_together(operation, model, state)
         elif isinstance(operation, ops.AddConstraint):
-            self._constraints[model, operation.constraint.name] = operation
+            self._add_constraint(operation, model)
         elif isinstance(operation, ops.RemoveConstraint):
-            addition = self._constraints.pop((model, operation.name), None)
-            if addition:
-                self.reversals[addition] = Reversal(operation, is_complete=True)
+            self._remove_constraint(operation, model)
+
+    def _record_reversal(
+        self, earlier: Operation, lifting: Operation, *, is_complete: bool
+    ) -> None:
+        """Record that a restriction of ``earlier`` is lifted, unless one already is."""
+        if earlier not in self.reversals:
+            self.reversals[earlier] = Reversal(lifting, is_complete)
 
     def _alter_field(
         self, operation: ops.AlterField, model: ModelKey, state: ProjectState
     ) -> None:
-        earlier_operations = self._fields[model, operation.name]
-        for earlier, restrictions in earlier_operations.items():
-            lifted = restrictions & find_restrictions(operation.field, earlier.field)
+        new_field = operation.field
+        history = self._fields[model, operation.name]
+        for earlier, added in history.items():
+            absent = find_restrictions(new_field, earlier.field)
+            lifted = added & absent
             if lifted:
-                is_complete = lifted == restrictions
-                self.reversals.setdefault(earlier, Reversal(operation, is_complete))
+                self._record_reversal(earlier, operation, is_complete=lifted == added)
             else:
                 # The new release has the restriction, even if another operation had
                 # lifted it.
                 self.reversals.pop(earlier, None)
+
         old_field = find_field(state, *model, operation.name)
         if old_field is not None:
-            earlier_operations[operation] = find_restrictions(
-                old_field, operation.field
-            )
+            history[operation] = find_restrictions(old_field, new_field)
+
+    def _rename_field(self, operation: ops.RenameField, model: ModelKey) -> None:
+        old_key = (model, operation.old_name)
+        new_key = (model, operation.new_name)
+        self._fields[new_key] = self._fields.pop(old_key, {})
 
     def _remove_field(self, operation: ops.RemoveField, model: ModelKey) -> None:
-        earlier_operations = self._fields.pop((model, operation.name), {})
-        for earlier, restrictions in earlier_operations.items():
+        key = (model, operation.name)
+        history = self._fields.pop(key, {})
+        for earlier, added in history.items():
             # The new release omits the column, and its default fits into any type.
-            if restrictions - {Restriction.SMALLER_TYPE}:
-                self.reversals.setdefault(
-                    earlier, Reversal(operation, is_complete=False)
-                )
+            lifted = added - {Restriction.SMALLER_TYPE}
+            if lifted:
+                self._record_reversal(earlier, operation, is_complete=False)
 
     def _delete_model(self, operation: ops.DeleteModel, model: ModelKey) -> None:
         # The new release doesn't write to the table, but it deletes rows that the table
         # refers to.
-        field_names = [name for owner, name in self._fields if owner == model]
-        for name in field_names:
-            earlier_operations = self._fields.pop((model, name))
-            for earlier, restrictions in earlier_operations.items():
-                if Restriction.FOREIGN_KEY in restrictions:
-                    self.reversals.setdefault(
-                        earlier, Reversal(operation, is_complete=False)
-                    )
+        for key in list(self._fields):
+            owner, _ = key
+            if owner != model:
+                continue
+            history = self._fields.pop(key)
+            for earlier, added in history.items():
+                if Restriction.FOREIGN_KEY in added:
+                    self._record_reversal(earlier, operation, is_complete=False)
 
     def _alter_unique_together(
         self, operation: ops.AlterUniqueTogether, model: ModelKey, state: ProjectState
     ) -> None:
         options = get_options(model, state.models)
-        before = get_unique_sets(options.get("unique_together"))
-        after = get_unique_sets(operation.option_value)
-        removed = before - after
-        for earlier, added in self._unique_sets[model].items():
-            if added & removed:
-                is_complete = added.isdisjoint(after)
-                self.reversals.setdefault(earlier, Reversal(operation, is_complete))
-        self._unique_sets[model][operation] = after - before
+        old_sets = get_unique_sets(options.get("unique_together"))
+        new_sets = get_unique_sets(operation.option_value)
+        removed = old_sets - new_sets
+        history = self._unique_sets[model]
+        for earlier, added in history.items():
+            lifted = added & removed
+            if lifted:
+                is_complete = added.isdisjoint(new_sets)
+                self._record_reversal(earlier, operation, is_complete=is_complete)
+        history[operation] = new_sets - old_sets
+
+    def _add_constraint(self, operation: ops.AddConstraint, model: ModelKey) -> None:
+        key = (model, operation.constraint.name)
+        self._constraints[key] = operation
+
+    def _remove_constraint(
+        self, operation: ops.RemoveConstraint, model: ModelKey
+    ) -> None:
+        key = (model, operation.name)
+        addition = self._constraints.pop(key, None)
+        if addition:
+            self.reversals[addition] = Reversal(operation, is_complete=True)

@@ -1,9 +1,9 @@
-"""The only operations that Syzygy skips: adding a constraint, and removing it in the same rollout.
+"""Skip a constraint that one rollout both adds and removes.
 
-``migrate --pre-deploy`` applies the migration that removes the constraint, and
-postpones the one that adds it. That order is also the record: a later ``migrate`` finds
-the removal applied, and skips the addition. Without ``--pre-deploy`` that order never
-occurs, and nothing is skipped.
+These are the only operations that Syzygy skips. ``migrate --pre-deploy`` applies the
+migration that removes the constraint, and postpones the one that adds it. That order
+is also the record: a later ``migrate`` finds the removal applied, and skips the
+addition. Without ``--pre-deploy`` that order never occurs, and nothing is skipped.
 """
 
 from collections.abc import Container, Iterator
@@ -32,27 +32,49 @@ class Skipped(ops.SeparateDatabaseAndState):
 
 
 def removes_constraint_of(later: Operation, earlier: Operation) -> bool:
-    """Return whether an operation removes a constraint that an earlier one of its app declares."""
-    if isinstance(earlier, ops.AddConstraint) and isinstance(
-        later, ops.RemoveConstraint
-    ):
-        is_same_model = earlier.model_name_lower == later.model_name_lower
-        return is_same_model and earlier.constraint.name == later.name
-    if isinstance(earlier, ops.AlterUniqueTogether) and isinstance(
-        later, ops.AlterUniqueTogether
-    ):
-        is_same_model = earlier.name_lower == later.name_lower
-        remaining = get_unique_sets(later.option_value)
-        return is_same_model and remaining < get_unique_sets(earlier.option_value)
-    if isinstance(earlier, ops.AlterField) and isinstance(later, ops.AlterField):
-        removes_unique = earlier.field.unique and not later.field.unique
-        removes_foreign_key = has_constraint(earlier.field) and not has_constraint(
-            later.field
-        )
-        return earlier.is_same_field_operation(later) and (
-            removes_unique or removes_foreign_key
-        )
+    """Return whether ``later`` removes a constraint that ``earlier`` declares.
+
+    Both operations have to belong to the same app.
+    """
+    if isinstance(earlier, ops.AddConstraint):
+        return _removes_named_constraint(later, earlier)
+    if isinstance(earlier, ops.AlterUniqueTogether):
+        return _removes_unique_together(later, earlier)
+    if isinstance(earlier, ops.AlterField):
+        return _removes_field_constraint(later, earlier)
     return False
+
+
+def _removes_named_constraint(later: Operation, earlier: ops.AddConstraint) -> bool:
+    if not isinstance(later, ops.RemoveConstraint):
+        return False
+    if earlier.model_name_lower != later.model_name_lower:
+        return False
+    return earlier.constraint.name == later.name
+
+
+def _removes_unique_together(
+    later: Operation, earlier: ops.AlterUniqueTogether
+) -> bool:
+    if not isinstance(later, ops.AlterUniqueTogether):
+        return False
+    if earlier.name_lower != later.name_lower:
+        return False
+    declared = get_unique_sets(earlier.option_value)
+    remaining = get_unique_sets(later.option_value)
+    return remaining < declared  # A proper subset.
+
+
+def _removes_field_constraint(later: Operation, earlier: ops.AlterField) -> bool:
+    if not isinstance(later, ops.AlterField):
+        return False
+    if not earlier.is_same_field_operation(later):
+        return False
+    old_field = earlier.field
+    new_field = later.field
+    removes_unique = old_field.unique and not new_field.unique
+    removes_foreign_key = has_constraint(old_field) and not has_constraint(new_field)
+    return removes_unique or removes_foreign_key
 
 
 def skip(
@@ -62,19 +84,19 @@ def skip(
     removing: Key,
     removal: Operation,
 ) -> None:
-    """Replace two migrations in the graph with copies that never create the constraint.
+    """Replace two migrations in the graph with copies that omit the constraint.
 
     ``addition`` is an operation of the migration ``adding``, and ``removal`` one of
     ``removing``.
     """
     removing_migration = get_migration(graph, removing)
-    _replace(
-        graph, adding, Skipped(addition, f"{removing_migration} removes the constraint")
-    )
+    reason = f"{removing_migration} removes the constraint"
+    _replace_with_skipped(graph, adding, addition, reason)
     # The other kinds of removal set a definition, and work whether the constraint
     # exists or not.
     if isinstance(removal, ops.RemoveConstraint):
-        _replace(graph, removing, Skipped(removal, "the constraint is never created"))
+        reason = "the constraint is never created"
+        _replace_with_skipped(graph, removing, removal, reason)
 
 
 def restore_skipped(graph: MigrationGraph, applied: Container[Key]) -> None:
@@ -82,38 +104,56 @@ def restore_skipped(graph: MigrationGraph, applied: Container[Key]) -> None:
     for key in graph.nodes:
         if key in applied:
             continue
-        for operation in get_migration(graph, key).operations:
+        migration = get_migration(graph, key)
+        for operation in migration.operations:
             for later_key, later in _find_applied_successors(graph, key, applied):
                 if removes_constraint_of(later, operation):
-                    skip(graph, key, operation, later_key, later)
+                    skip(
+                        graph,
+                        adding=key,
+                        addition=operation,
+                        removing=later_key,
+                        removal=later,
+                    )
                     break
 
 
 def has_overtaken(graph: MigrationGraph, applied: Container[Key]) -> bool:
     """Return whether an applied migration depends on a pending one."""
-    return any(
-        parent.key not in applied
-        for key, node in graph.node_map.items()
-        if key in applied
-        for parent in node.parents
-    )
+    for key, node in graph.node_map.items():
+        if key not in applied:
+            continue
+        for parent in node.parents:
+            if parent.key not in applied:
+                return True
+    return False
 
 
 def _find_applied_successors(
     graph: MigrationGraph, key: Key, applied: Container[Key]
 ) -> Iterator[tuple[Key, Operation]]:
-    """Yield the operations of the applied migrations that follow one in its app, in order."""
+    """Yield the operations of the applied migrations that follow ``key`` in its app.
+
+    They come in Django's order, each with the key of its migration.
+    """
     app_label, _ = key
-    for later_key in reversed(graph.backwards_plan(key)):
+    dependents = graph.backwards_plan(key)
+    for later_key in reversed(dependents):
         later_label, _ = later_key
-        if later_key in applied and later_label == app_label:
-            for operation in get_migration(graph, later_key).operations:
-                yield later_key, operation
+        if later_key not in applied or later_label != app_label:
+            continue
+        migration = get_migration(graph, later_key)
+        for operation in migration.operations:
+            yield later_key, operation
 
 
-def _replace(graph: MigrationGraph, key: Key, skipped: Skipped) -> None:
+def _replace_with_skipped(
+    graph: MigrationGraph, key: Key, operation: Operation, reason: str
+) -> None:
+    """Replace the migration ``key`` with a copy in which an operation is skipped."""
     migration = copy(get_migration(graph, key))
     operations = list(migration.operations)
-    operations[operations.index(skipped.operation)] = skipped
+    position = operations.index(operation)
+    operations[position] = Skipped(operation, reason)
     migration.operations = operations
     graph.nodes[key] = migration

@@ -1,4 +1,4 @@
-"""Migrations that run in two parts: the first part before the rollout, the rest after it.
+"""Migrations that run in two parts: one before the rollout, and one after it.
 
 Such a migration belongs to a third-party app, or converts fields. In the graph, the
 first part is a migration of its own. It has no row in ``django_migrations``: the
@@ -19,20 +19,23 @@ _PREFIX = "first part of "
 
 
 class FirstPart(Migration):
-    """The pre-deploy part of the migration ``whole``: its operations at ``positions``."""
+    """The pre-deploy part of the migration ``whole``."""
 
     # Declared, so that the part isn't split again when it is reverted.
     stage = "pre_deploy"
 
     def __init__(self, whole: Migration, positions: Collection[int]) -> None:
         super().__init__(f"{_PREFIX}{whole.name}", whole.app_label)
-        self.atomic = whole.atomic  # type: ignore[misc]  # The stubs declare a ClassVar.
+        # The stubs declare "atomic" as a ClassVar.
+        self.atomic = whole.atomic  # type: ignore[misc]
+        # The positions of the part's operations in the whole migration.
         self.positions = sorted(positions)
         self.operations = [whole.operations[position] for position in self.positions]
 
     def __str__(self) -> str:
         """Return the name of the whole migration, followed by "(first part)"."""
-        return f"{self.app_label}.{self.name.removeprefix(_PREFIX)} (first part)"
+        whole_name = self.name.removeprefix(_PREFIX)
+        return f"{self.app_label}.{whole_name} (first part)"
 
 
 def split(graph: MigrationGraph, key: Key, positions: Collection[int]) -> Key:
@@ -53,7 +56,8 @@ def split(graph: MigrationGraph, key: Key, positions: Collection[int]) -> Key:
     ]
     graph.nodes[key] = second_part
     graph.add_node(first_key, first_part)
-    for parent in list(graph.node_map[key].parents):
+    parents = list(graph.node_map[key].parents)
+    for parent in parents:
         graph.add_dependency(first_part, first_key, parent.key)
     graph.add_dependency(second_part, key, first_key)
     return first_key
@@ -66,16 +70,22 @@ def get_first_part_key(key: Key) -> Key:
 
 
 def get_whole_key(key: Key) -> Key:
-    """Return the key of the migration that a first part belongs to, and any other key as it is."""
+    """Return the key of the migration that a first part belongs to.
+
+    Any other key is returned unchanged.
+    """
     app_label, name = key
     return app_label, name.removeprefix(_PREFIX)
 
 
 def get_key(migration: Migration) -> Key:
-    """Return the key of a migration in the journal, which is the same for both of its parts."""
+    """Return the key of a migration in the journal, which both its parts share."""
     return get_whole_key((migration.app_label, migration.name))
 
 
 def is_applied(key: Key, applied: Container[Key]) -> bool:
-    """Return whether a migration is applied. A first part is also applied if the whole is."""
+    """Return whether a migration is applied.
+
+    A first part also counts as applied if the whole migration is.
+    """
     return key in applied or get_whole_key(key) in applied

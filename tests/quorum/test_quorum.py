@@ -288,15 +288,20 @@ def test_no_connection_is_idle_while_it_waits(database: None, local: Any) -> Non
     assert found == [None]
 
 
+def poll(party: Party) -> bool:
+    party.check_in()
+    return party.has_quorum
+
+
 def test_restarted_cluster_counts_another_only_after_its_next_heartbeat(
     local: Any,
 ) -> None:
     other = Party(CacheQuorum(), "database", "plan", 2)
     other.notify()  # The quorum was complete.
     restarted = Party(CacheQuorum(), "database", "plan", 2)
-    assert not restarted.poll()
+    assert not poll(restarted)
     other.notify()  # It has migrated.
-    assert restarted.poll()
+    assert poll(restarted)
 
 
 @given(st.lists(st.tuples(st.sampled_from(EVENTS), st.integers(0, 9)), max_size=40))
@@ -311,17 +316,17 @@ def test_only_clusters_that_are_alive_at_the_same_time_count(
         for event, index in events:
             if event == "come":
                 alive.append(Party(backend, "database", "plan", size))
-                alive[-1].poll()
+                alive[-1].check_in()
                 most = max(most, len(alive))
             elif event == "flush":
                 caches["default"].clear()
             elif alive and event == "die":
                 alive.pop(index % len(alive))
-            elif alive and alive[index % len(alive)].poll():
+            elif alive and poll(alive[index % len(alive)]):
                 assert most >= size
                 return
         for _ in range(8):
-            is_complete = [party.poll() for party in alive]
+            is_complete = [poll(party) for party in alive]
         assert most >= size or not any(is_complete)
         assert len(alive) < size or all(is_complete)
 

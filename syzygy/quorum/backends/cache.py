@@ -38,8 +38,9 @@ class CacheQuorum(QuorumBase):
 
     def read(self, namespace: str, name: str) -> Any:
         """Return the value of an entry, or ``None``."""
+        key = _make_key(namespace, name)
         with self._using_cache() as cache:
-            return cache.get(_make_key(namespace, name), version=self._version)
+            return cache.get(key, version=self._version)
 
     def read_many(self, namespace: str, names: Iterable[int]) -> list[Any]:
         """Return the values of those entries that exist."""
@@ -52,11 +53,12 @@ class CacheQuorum(QuorumBase):
         self, namespace: str, name: str | int, value: object, timeout: int
     ) -> None:
         """Set an entry, which expires after ``timeout`` seconds."""
+        key = _make_key(namespace, name)
         with self._using_cache() as cache:
-            cache.set(_make_key(namespace, name), value, timeout, version=self._version)
+            cache.set(key, value, timeout, version=self._version)
 
     def increment(self, namespace: str, name: str, step: int = 1) -> int:
-        """Add to a counter with the cache's atomic ``incr``, and return the new value."""
+        """Add to a counter with the cache's atomic ``incr``, and return its value."""
         key = _make_key(namespace, name)
         with self._using_cache() as cache:
             cache.add(key, 0, self._timeout, version=self._version)
@@ -72,9 +74,8 @@ class CacheQuorum(QuorumBase):
             # The client libraries have no exception class in common. A client avoids a
             # server that failed for up to a minute; a new client doesn't.
             del caches[self._alias]
-            raise CommandError(
-                f'The cache "{self._alias}" can\'t be used: {error}'
-            ) from error
+            message = f'The cache "{self._alias}" can\'t be used: {error}'
+            raise CommandError(message) from error
 
 
 def _make_key(namespace: str, name: str | int) -> str:
