@@ -42,7 +42,7 @@ class AlterFieldChange(Change):
 
     def destroys_data(self, context: Context, *, is_backward: bool) -> bool:
         """Return whether the server rounds or casts values. It rejects those that are too long."""
-        old = find_field(context.actual, *self.model, self.operation.name)
+        old: Any = find_field(context.actual, *self.model, self.operation.name)
         new: Any = self.operation.field
         if old is None or old.is_relation or old.generated or new.generated:
             return False
@@ -97,7 +97,7 @@ def find_early_defaults(migration: Migration, actual: ProjectState) -> Parts:
     for operation in migration.operations:
         if isinstance(operation, AlterField):
             key = migration.app_label, operation.model_name_lower, operation.name
-            old = find_field(actual, *key)
+            old: Any = find_field(actual, *key)
             new: Any = operation.field
             becomes_required = old is not None and old.null and not new.null
             if becomes_required and new.has_db_default() and not old.has_db_default():

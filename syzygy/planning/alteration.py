@@ -18,7 +18,7 @@ from syzygy.planning.collecting import CollectedSQL, Collector
 from syzygy.planning.online import Preparation, forget_adopted_columns
 from syzygy.planning.resume import resumed, skip_done
 from syzygy.planning.steps import Database, MigrationRun, Source, Step, StepKind, Steps
-from syzygy.stages.fields import find_field, get_table
+from syzygy.stages.fields import get_field, get_table
 from syzygy.stages.ordering import flatten, is_schema_only
 from syzygy.stages.rules import model_key
 from syzygy.transitional.defaults import get_purpose
@@ -251,7 +251,7 @@ class Alteration:
             defaults.pop((key.table, key.column), None)
             state = self.get_resulting_state()
             if key in self.after and (part := locate(state, key)):
-                model_field = find_field(state, *part)
+                model_field = get_field(state, *part)
                 if get_purpose(model_field):
                     defaults[key.table, key.column] = model_field.db_default
 

@@ -24,7 +24,7 @@ from syzygy.planning.steps import (
 )
 from syzygy.rows import batches
 from syzygy.rows.violations import find_rounded
-from syzygy.stages.fields import change, find_field
+from syzygy.stages.fields import change, find_field, get_field
 from syzygy.transitional.defaults import has_own_values
 from syzygy.transitional.differences import Differences, find_differences
 from syzygy.transitional.parts import PartKey, Parts
@@ -110,10 +110,10 @@ def restore(
         if failed and isinstance(key[2], str) and not part.many_to_many:
             # Restore the field except for NOT NULL. If that also fails, restore only
             # its default.
-            current = find_field(schema.state, *key)
+            current = get_field(schema.state, *key)
             failed_with_null = yield from attempt(change(part, null=current.null))
             if failed_with_null:
-                current = find_field(schema.state, *key)
+                current = get_field(schema.state, *key)
                 yield from attempt(change(current, db_default=part.db_default))
     return rejected
 
