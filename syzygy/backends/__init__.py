@@ -1,4 +1,4 @@
-"""All SQL that is specific to a database server: catalog queries, locks, online DDL and triggers.
+"""All server-specific SQL: catalog queries, locks, online DDL and triggers.
 
 The other packages ask :func:`get_backend` for a :class:`~syzygy.backends.base.Backend`,
 whose methods document the questions that each server has to answer.
@@ -19,10 +19,11 @@ _BACKENDS: dict[str, type[Backend]] = {
 
 
 def get_backend(connection: BaseDatabaseWrapper) -> Backend:
-    """Return the backend for a connection. Creating one costs nothing, and sends no query."""
-    return _BACKENDS.get(connection.vendor, Backend)(connection)
+    """Return the backend for a connection. This is cheap, and sends no query."""
+    backend_class = _BACKENDS.get(connection.vendor, Backend)
+    return backend_class(connection)
 
 
 def is_supported(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether Syzygy has a backend for the vendor of a connection. Sends no query."""
+    """Return whether Syzygy supports the vendor of a connection. Sends no query."""
     return connection.vendor in _BACKENDS

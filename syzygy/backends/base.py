@@ -1,12 +1,14 @@
 """The questions that Syzygy asks of a database server."""
 
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias
 
 from django.db import NotSupportedError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.models import Field, Model
 
 from syzygy import conf, internals
 from syzygy.backends.editor import PLAIN_TEMPLATES, Editor, EditorOptions, Template
@@ -14,26 +16,35 @@ from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Access, Blocks, Lock, Statement, TableSize, Work
 from syzygy.internals import Constraints
 
-# A smaller table is altered in milliseconds, which isn't worth the statements of online
-# DDL.
+# A smaller table is altered in milliseconds, so online DDL isn't worth its extra
+# statements.
 LARGE_TABLE_BYTES = 1_000_000
-# How the names of objects begin that are built ahead of their migration.
+# The prefix of the indexes and constraints that are built before their migration runs.
 PREBUILT_PREFIX = "syzygy_ahead_"
-# How the names of the indexes on the shadow column of a renamed column begin.
+# The prefix of the indexes on the shadow column of a renamed column.
 SHADOW_INDEX_PREFIX = "syzygy_copy_"
 # The name of the empty table on which a statement is tried.
 PROBE_TABLE = "syzygy_probe"
 
 ROW_LOCKS = Lock(Blocks.CHANGED_ROWS, "row locks")
 NO_LOCK = Lock(Blocks.NOTHING, "")  # It sorts before every other lock.
-# A query that may read any table. It prolongs the locks that its transaction holds
-# already.
-UNKNOWN_WORK = Access("", NO_LOCK, Work.SCAN, "a query runs while the lock is held")
+# A query that may read any table. It prolongs the locks that its transaction already
+# holds.
+UNKNOWN_WORK = Access(
+    table="",
+    lock=NO_LOCK,
+    work=Work.SCAN,
+    assumption="a query runs while the lock is held",
+)
 
 
 @dataclass(frozen=True)
 class Column:
-    """A column as the catalog has it. ``default`` is SQL if ``is_sql``, and otherwise a value."""
+    """A column as the catalog describes it.
+
+    ``default`` is SQL if ``is_sql`` is true, and otherwise a Python value. It is
+    ``None`` if the column has no default.
+    """
 
     is_nullable: bool
     default: Any
@@ -42,10 +53,11 @@ class Column:
 
 @dataclass(frozen=True)
 class Progress:
-    """How far a statement has come, as far as the server tells. ``fraction`` is of its ``phase``.
+    """The progress of a running statement, as far as the server reports it.
 
-    ``blocker`` describes the session that it waits for, and ``blocker_id`` is the
-    number of that.
+    ``fraction`` is the completed part of the current ``phase``, from 0 to 1.
+    ``blocker`` describes the session that the statement waits for, and ``blocker_id``
+    is the server's ID of that session.
     """
 
     phase: str = ""
@@ -55,19 +67,20 @@ class Progress:
 
 
 class Table(NamedTuple):
-    """The columns and the constraints of a table by their names, as Django's introspection has."""
+    """The columns and constraints of a table by name, from Django's introspection."""
 
+    # Each value is a FieldInfo. Its stub doesn't allow for a default of None.
     columns: dict[str, Any]
     constraints: Constraints
 
 
 @dataclass(frozen=True)
 class SyncedSide:
-    """The columns that one release writes, as the SQL of a sync trigger refers to them.
+    """The columns that one release writes, as fragments of a sync trigger's SQL.
 
-    ``assignments`` computes them from the other side. ``was_written`` is the condition
-    that an UPDATE has written them, and ``is_missing`` that an INSERT has left them
-    out.
+    ``assignments`` computes the columns from those of the other release.
+    ``was_written`` is the condition that an UPDATE has written the columns, and
+    ``is_missing`` is the condition that an INSERT has omitted them.
     """
 
     assignments: str
@@ -82,8 +95,7 @@ class FilePosition(NamedTuple):
     offset: int
 
 
-# How far a primary has written its log. The text is PostgreSQL's LSN, or a set of
-# GTIDs.
+# How far a primary has written its log. A string is PostgreSQL's LSN, or a GTID set.
 LogPosition: TypeAlias = str | FilePosition
 
 
@@ -100,20 +112,19 @@ class Backend:
     has_lock_timeout = False
     # The default of MIGRATION_LOCK_TIMEOUT, in seconds.
     default_lock_timeout: float | None = None
-    # Whether the NULLs of a large table are replaced in batches before it gets NOT
-    # NULL.
+    # Whether the NULLs in a large table are backfilled before NOT NULL is set.
     backfills_online = False
     # Whether indexes, constraints and type changes are built ahead of their migration.
     builds_online = False
     # Whether a statement can demand to run online, so that the server refuses it
     # otherwise.
     enforces_online_ddl = False
-    # Whether an interrupted operation has to be completed, as the server can't roll it
-    # back.
+    # Whether an interrupted operation has to be completed, because the server can't
+    # roll it back.
     resumes_operations = False
     # Whether a trigger can fill a column before NOT NULL is checked.
     has_before_triggers = True
-    # Whether the catalog tells the maximum length and the precision of a column.
+    # Whether the catalog reports the maximum length and the precision of a column.
     has_sized_types = True
     # Whether Django's unique constraints look like unique indexes to its introspection.
     has_unique_constraints_as_indexes = True
@@ -131,18 +142,18 @@ class Backend:
     # has no plan. A kind is the code of a rule, the kind of a change in a RunSQL, or
     # "code" for a RunPython in a transaction.
     blocking_changes: frozenset[str] = frozenset()
-    # Those of the blocking changes for which migrate has online DDL.
+    # The blocking changes for which migrate has online DDL.
     online_changes: frozenset[str] = frozenset()
 
-    # How a trigger compares two values, how it sets a column, and what separates two
-    # assignments.
+    # The condition with which a trigger compares two values.
     sql_is_same = "{} IS NOT DISTINCT FROM {}"
+    # The assignment with which a trigger sets a column to a value.
     sql_assign = "NEW.{} = {}"
     sql_assignment_separator = ", "
     # The default that gives each row a random UUID, by the type of the column.
     sql_random_uuid: Mapping[str, str] = {}
-    # What to tell before the columns and triggers of a conversion change on a large
-    # table.
+    # The warning that is shown before a conversion changes the columns and triggers of
+    # a large table.
     conversion_warning: str | None = None
     # How to change a table without a long lock, where Syzygy can't.
     long_lock_advice = ""
@@ -162,15 +173,16 @@ class Backend:
             return int(cursor.rowcount)
 
     def execute_ddl(self, sql: str) -> None:
-        """Run a statement that changes the schema, and log it as Django's schema editor does."""
+        """Run a DDL statement, and log it as Django's schema editor does."""
         extra = {"params": None, "sql": sql}
         internals.schema_logger.debug("%s; (params %r)", sql, None, extra=extra)
         self.execute(sql)
 
     def execute_all(self, statements: Sequence[str]) -> None:
-        """Run statements that change the schema, in one transaction if the server allows it."""
-        is_atomic = self.connection.features.can_rollback_ddl
-        with transaction.atomic(self.connection.alias) if is_atomic else nullcontext():
+        """Run DDL statements, in one transaction if the server can roll back DDL."""
+        with ExitStack() as stack:
+            if self.connection.features.can_rollback_ddl:
+                stack.enter_context(transaction.atomic(self.connection.alias))
             for statement in statements:
                 self.execute_ddl(statement)
 
@@ -180,18 +192,25 @@ class Backend:
             cursor.execute(sql, params or None)
             return list(cursor.fetchall())
 
-    def query_value(self, sql: str, *params: Any) -> Any:
-        """Return the first value in the first row of a query, or ``None`` if it has no rows."""
+    def query_value(self, sql: str, *params: object) -> Any:
+        """Return the first value of a query's first row, or ``None`` without rows."""
         rows = self.query_rows(sql, *params)
-        return rows[0][0] if rows else None
+        if not rows:
+            return None
+        return rows[0][0]
 
-    def interpolate(self, sql: str, params: Sequence[Any]) -> str:
-        """Return a statement, or a part of one, with its parameters in it."""
+    def interpolate(self, sql: str, params: Sequence[object]) -> str:
+        """Return SQL in which the placeholders are replaced by quoted parameters."""
         editor = self.connection.SchemaEditorClass(self.connection)
-        return sql % tuple(map(editor.quote_value, params))
+        literals = [editor.quote_value(param) for param in params]
+        return sql % tuple(literals)
 
     def count_rows(self, query: str, timeout: float) -> int:
-        """Count the rows of a query. Raises ``DatabaseError`` after ``timeout`` seconds."""
+        """Return the number of rows of a query.
+
+        Raises ``DatabaseError`` after ``timeout`` seconds, if the server can limit the
+        duration of a query.
+        """
         return int(self.query_value(f"SELECT COUNT(*) FROM ({query}) AS found"))
 
     # Running migrations.
@@ -200,31 +219,33 @@ class Backend:
     def editing(self, options: EditorOptions) -> Iterator[None]:
         """Make the connection's schema editors follow these options.
 
-        Meanwhile Django doesn't see prebuilt objects, which it would mistake for its
-        own.
+        Inside the block, introspection hides prebuilt indexes and constraints, because
+        Django would mistake them for its own.
         """
-        original = self.connection.SchemaEditorClass
-        # Some templates depend on the version of the server.
-        editor = original(self.connection)
-        attributes: dict[str, Any] = {"syzygy_options": options}
-        for name in PLAIN_TEMPLATES:
-            attributes[name] = Template(getattr(editor, name))
-        if options.separates_constraints:
-            attributes["sql_create_column_inline_fk"] = None
-        # The mixin is in place already if a data migration calls "migrate".
-        bases = (
-            (original,)
-            if issubclass(original, Editor)
-            else (self.editor_class, original)
-        )
+        editor_class = self._build_editor_class(options)
         with (
-            internals.using_editor(self.connection, type("Editor", bases, attributes)),
+            internals.using_editor(self.connection, editor_class),
             internals.filtering_constraints(self.connection, self.select_constraints),
         ):
             yield
 
+    def _build_editor_class(self, options: EditorOptions) -> type:
+        """Return a subclass of the connection's schema editor, with Syzygy's mixin."""
+        original_class = self.connection.SchemaEditorClass
+        # Some templates are properties, because they depend on the server's version.
+        editor = original_class(self.connection)
+        attributes: dict[str, object] = {"syzygy_options": options}
+        for name in PLAIN_TEMPLATES:
+            attributes[name] = Template(getattr(editor, name))
+        if options.separates_constraints:
+            attributes["sql_create_column_inline_fk"] = None
+        # The mixin is already in place if a data migration calls "migrate".
+        if issubclass(original_class, Editor):
+            return type("Editor", (original_class,), attributes)
+        return type("Editor", (self.editor_class, original_class), attributes)
+
     @contextmanager
-    def collecting(self, options: EditorOptions) -> Iterator[Any]:
+    def collecting(self, options: EditorOptions) -> Iterator[BaseDatabaseSchemaEditor]:
         """Provide a schema editor that adds its statements to ``options.collected``."""
         with (
             self.editing(options),
@@ -233,7 +254,7 @@ class Backend:
         ):
             yield editor
 
-    def get_create_table_sql(self, model: Any) -> list[str]:
+    def get_create_table_sql(self, model: type[Model]) -> list[str]:
         """Return the statements that create the table of a model."""
         options = EditorOptions()
         with self.collecting(options) as editor:
@@ -248,59 +269,81 @@ class Backend:
         return nullcontext()
 
     def can_enclose_migrations(self) -> bool:
-        """Return whether an atomic migration may run inside a transaction that Syzygy begins.
+        """Return whether Syzygy may wrap an atomic migration in its own transaction.
 
-        A schema editor with its own online DDL needs to be outside of any. It either
-        begins none, or commits its own halfway. The latter can't be seen, but such an
-        editor can't have Syzygy's lock timeouts either, which repeat the whole
-        transaction.
+        A third-party schema editor with its own online DDL has to run outside of any
+        transaction. Such an editor either begins no transaction, or commits its
+        transaction halfway. The commit can't be detected. But an editor that commits
+        halfway can't be used with Syzygy's lock timeouts either, because a retry
+        repeats the whole transaction. So a lock timeout rules out such an editor.
         """
         if not self.connection.features.can_rollback_ddl:
             return False
         editor_class = type(self.connection).SchemaEditorClass
-        if conf.get("MIGRATION_ONLINE_DDL") or editor_class.__module__.startswith(
-            "django."
-        ):
+        is_djangos_editor = editor_class.__module__.startswith("django.")
+        if conf.get("MIGRATION_ONLINE_DDL") or is_djangos_editor:
             return True
-        has_transaction = editor_class(self.connection).atomic_migration
-        return has_transaction and self.get_lock_timeout() is not None
+        editor = editor_class(self.connection)
+        if not editor.atomic_migration:
+            return False
+        return self.get_lock_timeout() is not None
 
     def get_exchange_sql(
-        self, editor: Any, table: str, column: str, other: str
+        self, editor: BaseDatabaseSchemaEditor, table: str, column: str, other: str
     ) -> list[str]:
-        """Return the statements that exchange the names of two columns. All names are quoted."""
-        renames = [(other, "syzygy_name"), (column, other), ("syzygy_name", column)]
+        """Return the statements that exchange the names of two columns.
+
+        ``table``, ``column`` and ``other`` are quoted names.
+        """
+
+        def get_rename_sql(old_name: str, new_name: str) -> str:
+            parts = {"table": table, "old_column": old_name, "new_column": new_name}
+            return editor.sql_rename_column % parts
+
+        temporary_name = "syzygy_name"
         return [
-            editor.sql_rename_column
-            % {"table": table, "old_column": old, "new_column": new}
-            for old, new in renames
+            get_rename_sql(other, temporary_name),
+            get_rename_sql(column, other),
+            get_rename_sql(temporary_name, column),
         ]
 
     def get_grant_sql(self, table: str) -> list[str]:
-        """Return the statements that grant on a table what is granted on ``django_migrations``."""
+        """Return the SQL that copies the grants of ``django_migrations`` to a table."""
         return []
 
     def read_definition(self, statement: str) -> str:
-        """Return the definition of the table that a statement changes, to compare it later."""
+        """Return the definition of the table that a statement changes.
+
+        A later comparison shows whether the statement has run. Raises
+        ``NotSupportedError`` unless the backend has ``resumes_operations``.
+        """
         raise self._unsupported("resuming operations")
 
     # The catalog.
 
     def read_table(self, table: str) -> Table:
-        """Return the columns and constraints of a table. One in another schema has none."""
+        """Return the columns and constraints of a table.
+
+        Both are empty if the table doesn't exist, or is in another schema.
+        """
         if not self.has_table(table):
-            return Table({}, {})
+            return Table(columns={}, constraints={})
         introspection = self.connection.introspection
         with self.connection.cursor() as cursor:
             columns = introspection.get_table_description(cursor, table)
             constraints = introspection.get_constraints(cursor, table)
-        by_name = {column.name: column for column in columns}
-        return Table(by_name, self.select_constraints(lambda: constraints, table))
+        return Table(
+            columns={column.name: column for column in columns},
+            constraints=self.select_constraints(lambda: constraints, table),
+        )
 
     def select_constraints(
         self, read: Callable[[], Constraints], table: str
     ) -> Constraints:
-        """Return those of a table's constraints that Django may take for its own."""
+        """Return the constraints of a table that Django may treat as its own.
+
+        ``read`` returns all constraints of the table.
+        """
         return {
             name: constraint
             for name, constraint in read().items()
@@ -310,26 +353,32 @@ class Backend:
     def read_column(self, table: str, name: str) -> Column | None:
         """Return a column of a table, or ``None`` if either doesn't exist."""
         column = self.read_table(table).columns.get(name)
-        return Column(column.null_ok, column.default, is_sql=True) if column else None
+        if column is None:
+            return None
+        return Column(is_nullable=column.null_ok, default=column.default, is_sql=True)
 
-    def read_default(self, table: str, name: str, field: Any) -> Column | None:
-        """Return a column with its default in the form in which it can be set again."""
+    def read_default(self, table: str, name: str, field: Field) -> Column | None:
+        """Return a column, with its default in a form that can be set again.
+
+        ``field`` is the model field of the column. Returns ``None`` if the table or the
+        column doesn't exist.
+        """
         return self.read_column(table, name)
 
     def has_table(self, table: str) -> bool:
-        """Return whether a table exists. A tenant's connection sees only its own schema."""
+        """Return whether a table exists. A tenant sees only its own schema."""
         return table in self.connection.introspection.table_names()
 
     def read_size(self, table: str) -> TableSize | None:
-        """Return the size of a table, or ``None`` if it doesn't exist or the server won't tell."""
+        """Return the size of a table, or ``None`` if it is missing or unmeasurable."""
         return None
 
     def read_largest_size(self) -> int:
-        """Return the number of bytes in the rows of the largest table."""
+        """Return the size of the largest table in bytes, without its indexes."""
         return 0
 
     def is_large(self, table: str) -> bool:
-        """Return whether a table is too large to lock while the server reads all of it."""
+        """Return whether a table is too large to lock while the server scans it."""
         size = self.read_size(table)
         return size is not None and size.data_bytes > LARGE_TABLE_BYTES
 
@@ -339,18 +388,20 @@ class Backend:
 
     def find_key_columns(self, table: str) -> list[str]:
         """Return the columns of a table's primary key."""
+        introspection = self.connection.introspection
         with self.connection.cursor() as cursor:
-            return (
-                self.connection.introspection.get_primary_key_columns(cursor, table)
-                or []
-            )
+            columns = introspection.get_primary_key_columns(cursor, table)
+        return columns or []
 
     def find_views(self, table: str, column: str | None) -> list[str]:
-        """Return the views that use a column, or any part of a table if ``column`` is ``None``."""
+        """Return the names of the views that use a column.
+
+        If ``column`` is ``None``, return the views that use any part of the table.
+        """
         return []
 
     def find_obstacle_to_shadow_column(self, table: str, column: str) -> str | None:
-        """Return why a column can't get a shadow column beside it, or ``None`` if it can.
+        """Return why a column can't get a shadow column, or ``None`` if it can.
 
         The reason is a clause about the table, such as "it has row-level security".
         """
@@ -364,19 +415,30 @@ class Backend:
     # What a statement does.
 
     def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
-        """Return what a statement does to tables. ``forecast`` has the statements before it."""
-        unknown = Lock(Blocks.READS_AND_WRITES, "unknown")
-        assumption = f"Syzygy doesn't know the locks of {self.connection.display_name}"
-        return [Access(statement.table, unknown, Work.REWRITE, assumption)]
+        """Return which locks a statement takes, and how much of each table it reads.
+
+        ``forecast`` has the planned statements that precede this one.
+        """
+        vendor = self.connection.display_name
+        worst_case = Access(
+            table=statement.table,
+            lock=Lock(Blocks.READS_AND_WRITES, "unknown"),
+            work=Work.REWRITE,
+            assumption=f"Syzygy doesn't know the locks of {vendor}",
+        )
+        return [worst_case]
 
     def get_online_sql(self, statement: Statement, forecast: Forecast) -> str:
-        """Return a statement as it is sent for a guarded table, on which a long lock is refused."""
+        """Return the SQL that is sent for a statement if its table is guarded.
+
+        A table is guarded if the server has to refuse a long lock on it.
+        """
         return statement.sql
 
     # Slow statements.
 
     def without_time_limits(self, *, is_atomic: bool) -> AbstractContextManager[object]:
-        """Keep the role's limits on the duration of a statement from cancelling an online build.
+        """Keep the role's statement time limits from cancelling an online build.
 
         With ``is_atomic``, the block may run in a transaction.
         """
@@ -387,11 +449,14 @@ class Backend:
         return self.connection.copy()
 
     def find_work_id(self, table: str) -> int | None:
-        """Return the number by which another session finds this one's work on a table."""
+        """Return the ID by which another session finds this one's work on a table."""
         return None
 
     def read_progress(self, work_id: int | None) -> Progress:
-        """Return the progress of another session's statement. See :meth:`find_work_id`."""
+        """Return the progress of another session's statement.
+
+        ``work_id`` is the result of :meth:`find_work_id` in that session.
+        """
         return Progress()
 
     def get_analyze_sql(self, table: str) -> list[str]:
@@ -404,30 +469,35 @@ class Backend:
         """Make the connection ready for queries over ranges of primary keys."""
 
     def find_restricted_role(self, table: str) -> str | None:
-        """Return the session's role if row-level security may hide rows of a table from it."""
+        """Return the session's role if row-level security may hide rows from it."""
         return None
 
     def find_automatic_timestamps(self, table: str) -> list[str]:
-        """Return the columns that the server sets to the current time whenever a row changes."""
+        """Return the columns that the server sets to the current time on UPDATE."""
         return []
 
     def get_is_stored_sql(
         self, column: str, value: str, cast: str, *, is_text: bool
     ) -> str:
-        """Return the condition that a column holds a value. ``cast`` is the value in its type."""
+        """Return the SQL condition that a column holds a value.
+
+        ``column``, ``value`` and ``cast`` are SQL. ``cast`` is the value, cast to the
+        type of the column. ``is_text`` tells whether the column holds text.
+        """
         return self.sql_is_same.format(column, f"({cast})")
 
     def store_temporarily(self, columns: Mapping[str, str], query: str) -> None:
-        """Insert the rows of a query into a temporary table, to see whether the server takes them.
+        """Insert the rows of a query into a temporary table, and drop the table.
 
-        ``columns`` has the definition of each column, by its quoted name.
+        ``columns`` has the definition of each column, by its quoted name. Raises
+        ``DatabaseError`` if the server rejects a row.
         """
-        definitions = ", ".join(
-            f"{name} {definition}" for name, definition in columns.items()
-        )
+        definitions = [f"{name} {definition}" for name, definition in columns.items()]
+        definition_list = ", ".join(definitions)
+        column_list = ", ".join(columns)
         self.execute(f"DROP TABLE IF EXISTS {PROBE_TABLE}")
-        self.execute(f"CREATE TEMPORARY TABLE {PROBE_TABLE} ({definitions})")
-        self.execute(f"INSERT INTO {PROBE_TABLE} ({', '.join(columns)}) {query}")
+        self.execute(f"CREATE TEMPORARY TABLE {PROBE_TABLE} ({definition_list})")
+        self.execute(f"INSERT INTO {PROBE_TABLE} ({column_list}) {query}")
         self.execute(f"DROP TABLE IF EXISTS {PROBE_TABLE}")
 
     # Sync triggers.
@@ -447,19 +517,20 @@ class Backend:
     def get_create_triggers_sql(
         self, table: str, name: str, old: SyncedSide, new: SyncedSide
     ) -> list[str]:
-        """Return the statements that create the triggers which compute each side from the other.
+        """Return the statements that create the sync triggers of a table.
 
-        The last one creates the trigger that :meth:`find_triggers` lists under
-        ``name``.
+        The triggers compute the columns of each release, ``old`` and ``new``, from
+        those of the other. The last statement creates the trigger that
+        :meth:`find_triggers` lists under ``name``.
         """
         raise self._unsupported("sync triggers")
 
     def get_drop_triggers_sql(self, name: str) -> list[str]:
-        """Return the statements that drop the sync triggers of this name, if they exist."""
+        """Return the SQL that drops the sync triggers of this name, if they exist."""
         return [f"DROP TRIGGER IF EXISTS {name}_0", f"DROP TRIGGER IF EXISTS {name}"]
 
     def get_refresh_triggers_sql(self) -> list[str]:
-        """Return what lets open connections notice that the columns of sync triggers change."""
+        """Return the SQL that makes open sessions notice changed trigger columns."""
         return []
 
     def create_triggers(self, table: str, statements: Sequence[str]) -> None:
@@ -470,49 +541,50 @@ class Backend:
     # Locks and other clients.
 
     def get_lock_timeout(self) -> float | None:
-        """Return for how many seconds a statement waits for a table's lock; ``None``: no limit."""
-        if not (self.has_lock_timeout and conf.is_set("MIGRATION_LOCK_TIMEOUT")):
-            return self.default_lock_timeout
-        timeout: float | None = conf.get("MIGRATION_LOCK_TIMEOUT")
-        return timeout
+        """Return the lock timeout in seconds, or ``None`` if there is no limit."""
+        if self.has_lock_timeout and conf.is_set("MIGRATION_LOCK_TIMEOUT"):
+            timeout: float | None = conf.get("MIGRATION_LOCK_TIMEOUT")
+            return timeout
+        return self.default_lock_timeout
 
     def limiting_lock_waits(
         self, seconds: float, statement: str
     ) -> AbstractContextManager[object]:
-        """Make each statement in the block fail if it waits longer than this for a lock.
+        """Make a statement in the block fail if it waits over ``seconds`` for a lock.
 
-        The caller has begun a transaction. ``statement`` is the one that is about to
+        The caller has begun a transaction. ``statement`` is the SQL that is about to
         run.
         """
         return nullcontext()
 
     def describe_blocker(self, statement: str) -> str | None:
-        """Return which session holds a lock that a statement needs, or ``None`` if none does."""
+        """Describe the session that blocks a statement. ``None``: there is none."""
         return None
 
     def read_query_statistics(
         self, pattern: str, seconds: int
     ) -> dict[str, int] | None:
-        """Return how often each query has run whose text matches a regular expression.
+        """Return the number of executions of each query, by the text of the query.
 
-        With ``has_recent_query_statistics``, only the queries of the last ``seconds``
-        are listed. Returns ``None`` if the server keeps no statistics. Raises
+        Only the queries that match the regular expression ``pattern`` are listed. With
+        ``has_recent_query_statistics``, they also must have run in the last
+        ``seconds``. Returns ``None`` if the server keeps no statistics. Raises
         ``DatabaseError`` if this user may not read them.
         """
         return None
 
     def advise_on_truncated_query(self, query: str) -> str | None:
-        """Return how to see more of a query if the statistics have cut it off, or else ``None``."""
+        """Return advice if the statistics have truncated a query, or else ``None``."""
         return None
 
     def attempt_migration_lock(
         self, check: Callable[[], None]
     ) -> Generator[bool, None, None]:
-        """Try to take the migration lock, and yield whether each attempt has succeeded.
+        """Try to take the migration lock, and yield whether each attempt succeeded.
 
         After a success, each further value tells whether the lock is still held.
-        Closing the generator releases it. ``check`` raises an error if the lock is
-        lost.
+        Closing the generator releases the lock. ``check`` raises an error if the lock
+        is lost.
         """
         while True:
             yield True
@@ -520,43 +592,44 @@ class Backend:
     def attempt_work_locks(
         self, names: Sequence[str], check: Callable[[], None]
     ) -> Generator[bool, None, None]:
-        """Try to take all of these locks or none, as :meth:`attempt_migration_lock` does one.
+        """Try to take all of the named locks, or none of them.
 
-        The names consist of letters and digits, and have at most 24 characters.
+        The generator behaves like that of :meth:`attempt_migration_lock`. The names
+        consist of letters and digits, and have at most 24 characters.
         """
         while True:
             yield True
 
     def describe_migration_lock_holder(self) -> str | None:
-        """Return who holds the migration lock, or ``None`` if it is free."""
+        """Describe the holder of the migration lock. ``None``: the lock is free."""
         return None
 
     def lock_migration_history(self) -> None:
-        """Keep other processes from recording a migration until the transaction ends."""
+        """Keep other processes from recording a migration during this transaction."""
 
     # The server and its replicas.
 
     def find_imitation(self) -> str | None:
-        """Return the name of the server's product if that only poses as the connection's vendor."""
+        """Return the product's name if the server only poses as the vendor's server."""
         return None
 
     def read_server_id(self) -> str:
-        """Return a text that is the same for two connections only if they lead to one server."""
+        """Return a text that two connections share only if they use the same server."""
         raise self._unsupported("replicas")
 
     def read_log_position(self) -> LogPosition:
-        """Return a position in this primary's log that follows all committed transactions.
+        """Return a position in this primary's log after all committed transactions.
 
         Raises ``DatabaseError`` if the server has no such log, or this user may not see
-        it.
+        the position.
         """
         raise self._unsupported("replicas")
 
     def has_replayed(self, position: LogPosition) -> bool:
-        """Return whether this replica has replayed its primary's log up to a position.
+        """Return whether this replica has replayed its primary's log to a position.
 
         Raises ``DatabaseError`` if the server replays no log, or this user may not see
-        how far.
+        its progress.
         """
         raise self._unsupported("replicas")
 

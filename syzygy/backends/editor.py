@@ -1,17 +1,24 @@
 """What Syzygy adds to Django's schema editor on every server."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeAlias
 
 from django.core.management import CommandError
+from django.db.backends import ddl_references
+from django.db.models import Field, Model
 
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Statement
 from syzygy.internals import EditorHooks
 from syzygy.stages.fields import has_computed_default
 
-# Django formats these templates with "%", so that their statements are plain strings.
+# The arguments of a schema editor's execute().
+EditorSQL: TypeAlias = ddl_references.Statement | str
+Params: TypeAlias = Sequence[object] | None
+
+# Django formats these templates with "%", so the resulting statements are plain strings
+# that have lost their parts.
 PLAIN_TEMPLATES = (
     "sql_alter_column",
     "sql_create_column",
@@ -24,16 +31,16 @@ PLAIN_TEMPLATES = (
 
 
 class _FilledTemplate(str):
-    """The text of a statement, with the attributes that Django's ``Statement`` has."""
+    """The text of a statement, with the attributes of Django's ``Statement``."""
 
     template: str
-    parts: Mapping[str, Any]
+    parts: Mapping[str, object]
 
 
 class Template(str):
     """A template of Django's SQL whose statements remember their parts."""
 
-    def __mod__(self, parts: Any) -> str:
+    def __mod__(self, parts: Mapping[str, object]) -> str:
         """Fill the template."""
         statement = _FilledTemplate(super().__mod__(parts))
         statement.template = str(self)
@@ -43,32 +50,26 @@ class Template(str):
 
 @dataclass(frozen=True)
 class EditorOptions:
-    """How a schema editor treats one migration.
+    """How a schema editor treats one migration."""
 
-    ``find_views`` returns the views that use a column, or a table if the column is
-    ``None``. ``is_temporary`` tells that the editor makes or ends a temporary change,
-    which must keep all that SQL has added to a table. With ``separates_constraints``, a
-    new column gets its constraints by statements of their own, so that they can be
-    built online.
-
-    ``is_guarded`` tells whether the server is to refuse a statement rather than lock a
-    table for long. Only MySQL and MariaDB can do that.
-
-    ``replacements`` has a function for each statement whose work was done ahead, by the
-    statement's key. It returns what runs instead, or ``None`` if the statement has to
-    run after all.
-
-    While SQL is collected, the statements are added to ``collected`` and to
-    ``forecast``.
-    """
-
+    # Returns the views that use a column, or a table if the column is None.
     find_views: Callable[[str, str | None], list[str]] | None = None
+    # Whether the editor makes or ends a temporary change. Such a change must keep
+    # everything that raw SQL has added to a table.
     is_temporary: bool = False
+    # Whether a new column gets its constraints from separate statements, so that they
+    # can be built online.
     separates_constraints: bool = False
+    # Returns whether the server has to refuse a statement rather than take a long lock
+    # on a table. Only MySQL and MariaDB can do that.
     is_guarded: Callable[[str], bool] = lambda table: False
+    # A function for each statement whose work was done by earlier steps, by the key of
+    # the statement. The function returns the SQL that runs instead, or None if the
+    # statement has to run after all.
     replacements: Mapping[str, Callable[[], Iterable[str] | None]] = field(
         default_factory=dict
     )
+    # While SQL is collected, each statement is added to both of these.
     collected: list[Statement] = field(default_factory=list)
     forecast: Forecast = field(default_factory=Forecast)
 
@@ -78,87 +79,103 @@ class Editor(EditorHooks):
 
     syzygy_options: EditorOptions
 
-    def execute(self, sql: Any, params: Any = ()) -> None:
-        """Collect a statement, or run it, or run its remaining part."""
+    def execute(self, sql: EditorSQL, params: Params = ()) -> None:
+        """Collect a statement, or run the statement or its replacement."""
         if self.collect_sql:
             self._collect(sql, params)
             return
-        replace = self.syzygy_options.replacements.get(str(sql))
-        replacement = replace() if replace else None
+        replacement = self._get_replacement(sql)
         if replacement is None:
             super().execute(sql, params)
             return
         for statement in replacement:
             super().execute(statement, None)
 
-    def _collect(self, sql: Any, params: Any) -> None:
-        count = len(self.collected_sql)
+    def _get_replacement(self, sql: EditorSQL) -> Iterable[str] | None:
+        """Return the SQL that runs instead of a statement, if there is any."""
+        replace = self.syzygy_options.replacements.get(str(sql))
+        if replace is None:
+            return None
+        return replace()
+
+    def _collect(self, sql: EditorSQL, params: Params) -> None:
+        start = len(self.collected_sql)
         super().execute(sql, params)
         # The editor of a third-party backend may send several statements for one.
-        for text in self.collected_sql[count:]:
+        for text in self.collected_sql[start:]:
+            parts = getattr(sql, "parts", {})
             statement = Statement(
                 sql=text.strip().removesuffix(";"),
                 key=str(sql),
                 template=getattr(sql, "template", ""),
-                parts={
-                    name: str(part) for name, part in getattr(sql, "parts", {}).items()
-                },
+                parts={name: str(part) for name, part in parts.items()},
             )
             self.syzygy_options.collected.append(statement)
             self.syzygy_options.forecast.add(statement)
 
-    def effective_default(self, field: Any) -> Any:
+    def effective_default(self, field: Field) -> Any:
         """Return the value that existing rows get for a field."""
         if has_computed_default(field):
             self._note_computed_default(field)
         return super().effective_default(field)
 
-    def db_default_sql(self, field: Any) -> Any:
+    def db_default_sql(self, field: Field) -> Any:
         """Return the SQL of a column's default, and its parameters."""
         if getattr(field.db_default, "is_computed", False):
             self._note_computed_default(field)
         return super().db_default_sql(field)
 
-    def _note_computed_default(self, field: Any) -> None:
-        self.syzygy_options.forecast.add_caveat(
-            f"a function computes the default of {field.column}"
-        )
+    def _note_computed_default(self, field: Field) -> None:
+        caveat = f"a function computes the default of {field.column}"
+        self.syzygy_options.forecast.add_caveat(caveat)
 
-    def delete_model(self, model: Any, **options: Any) -> None:
-        """Drop a table. Raises ``CommandError`` if a view uses it."""
-        # SQLite's editor also drops a table that it has just copied, and passes this
-        # option then.
+    def delete_model(self, model: type[Model], **options: Any) -> None:
+        """Drop a table. Raises ``CommandError`` if a view uses the table."""
+        # SQLite's editor also drops a table that it has just copied. In that case, it
+        # passes handle_autom2m=False.
         if options.get("handle_autom2m", True):
-            self._refuse_if_used_by_view(model._meta.db_table, None)
+            self._refuse_if_used_by_view(model._meta.db_table, column=None)
         super().delete_model(model, **options)
 
-    def remove_field(self, model: Any, field: Any) -> None:
-        """Drop a column. Raises ``CommandError`` if a view uses it."""
+    def remove_field(self, model: type[Model], field: Field) -> None:
+        """Drop a column. Raises ``CommandError`` if a view uses the column."""
         if field.column and not field.many_to_many:
             self._refuse_if_used_by_view(model._meta.db_table, field.column)
         super().remove_field(model, field)
-        self.syzygy_options.forecast.dropped_columns.add(
-            (model._meta.db_table, field.column)
-        )
+        self._note_dropped_column(model, field)
 
     def alter_field(
-        self, model: Any, old_field: Any, new_field: Any, strict: bool = False
+        self,
+        model: type[Model],
+        old_field: Field,
+        new_field: Field,
+        strict: bool = False,
     ) -> None:
-        """Alter a column."""
+        """Alter a column. If it is renamed, its old name counts as dropped."""
         super().alter_field(model, old_field, new_field, strict)
         if old_field.column != new_field.column:
-            dropped_columns = self.syzygy_options.forecast.dropped_columns
-            dropped_columns.add((model._meta.db_table, old_field.column))
+            self._note_dropped_column(model, old_field)
+
+    def _note_dropped_column(self, model: type[Model], field: Field) -> None:
+        if field.column is None:
+            return
+        forecast = self.syzygy_options.forecast
+        forecast.dropped_columns.add((model._meta.db_table, field.column))
 
     def _refuse_if_used_by_view(self, table: str, column: str | None) -> None:
         # On PostgreSQL, Django drops tables with CASCADE, and before version 6.0
         # columns as well, so the view would vanish. MySQL and SQLite would keep a view
         # that no longer works.
         find_views = self.syzygy_options.find_views
-        if find_views and (views := find_views(table, column)):
-            what = f"column {table}.{column}" if column else f"table {table}"
-            raise CommandError(
-                f"The {what} wasn't dropped, because a view uses it: {', '.join(views)}.\n"
-                "Change or drop the view, for example with RunSQL in an earlier migration, and run "
-                "the command again."
-            )
+        if find_views is None:
+            return
+        views = find_views(table, column)
+        if not views:
+            return
+        target = f"column {table}.{column}" if column else f"table {table}"
+        view_names = ", ".join(views)
+        raise CommandError(
+            f"The {target} wasn't dropped, because a view uses it: {view_names}.\n"
+            "Change or drop the view, for example with RunSQL in an earlier migration, "
+            "and run the command again."
+        )

@@ -1,4 +1,4 @@
-"""Tells the errors of a database apart, so that each caller handles only the one it expects.
+"""Classifies database errors, so that each caller handles only those that it expects.
 
 The codes are PostgreSQL's SQLSTATEs (appendix A of its manual), and the error numbers
 of MySQL and MariaDB.
@@ -8,23 +8,31 @@ from django.db import DataError, Error, IntegrityError
 
 # A trigger has raised an error: PL/pgSQL's RAISE, and SIGNAL.
 _RAISED_BY_TRIGGER = {"P0001", 1644}
-# Rejected values that the MySQL drivers report as OperationalError: NULL, a truncated
-# or an incorrect value, invalid JSON, a result out of range, and a check on MySQL and
-# on MariaDB.
-_REJECTED_BY_MYSQL = {1138, 1265, 1292, 1366, 1411, 1690, 3140, 3141, 3819, 4025}
+# Rejected values that the MySQL drivers report as OperationalError.
+_REJECTED_BY_MYSQL = {
+    1138,  # NULL.
+    1265,  # A truncated value.
+    1292,  # An incorrect value, such as a date.
+    1366,  # An incorrect value for a column.
+    1411,  # An incorrect value for a function.
+    1690,  # A result out of range.
+    3140,  # Invalid JSON for a column.
+    3141,  # Invalid JSON for a function.
+    3819,  # A violated check constraint on MySQL.
+    4025,  # A violated check constraint on MariaDB.
+}
 
 # A table or a column doesn't exist.
 UNDEFINED_TABLE = {"42P01", 1146}
 UNDEFINED_COLUMN = {"42703", 1054}
-# The limit on the duration of a statement is exceeded: on PostgreSQL, MySQL and
-# MariaDB.
+# The statement timeout has expired: on PostgreSQL, MySQL and MariaDB.
 STATEMENT_TIMEOUT = {"57014", 3024, 1969}
 # A lock timeout or a deadlock.
 LOCK_NOT_GRANTED = {"55P03", "40P01", 1205, 1213}
 # The session or the server is read-only.
 READ_ONLY = {"25006", 1290, 1792, 1836}
-# What MySQL says if a statement runs a second time: its object exists already, or no
-# longer.
+# MySQL's errors for a statement that runs a second time: the object that it creates
+# already exists, or the object that it drops no longer exists.
 ALREADY_DONE = {1050, 1051, 1060, 1061, 1091}
 DUPLICATE_FOREIGN_KEY = 1826
 # The user is missing a privilege on a table, a column, a database or the server.
@@ -33,23 +41,25 @@ ACCESS_DENIED = {"42501", 1142, 1143, 1044, 1227}
 
 def get_code(error: Error) -> str | int | None:
     """Return the server's code for an error, or ``None`` if it has none."""
-    cause = error.__cause__
-    sqlstate: str | None = getattr(cause, "sqlstate", None) or getattr(
-        cause, "pgcode", None
-    )
+    # MySQL's drivers pass the error number as the first argument.
     if error.args and isinstance(error.args[0], int):
         return error.args[0]
-    return sqlstate
+    driver_error = error.__cause__
+    sqlstate: str | None = getattr(driver_error, "sqlstate", None)  # psycopg 3.
+    return sqlstate or getattr(driver_error, "pgcode", None)  # psycopg2.
 
 
 def get_reason(error: BaseException) -> str:
     """Return the first line of an error's message, without MySQL's error number."""
-    message = str(error.args[-1] if error.args else error)
-    return message.strip().partition("\n")[0]
+    message = error.args[-1] if error.args else error
+    text = str(message).strip()
+    first_line, _, _ = text.partition("\n")
+    return first_line
 
 
 def is_caused_by_rows(error: Error) -> bool:
-    """Return whether the server has rejected the values of a row, rather than the statement."""
+    """Return whether the server has rejected a row's values, and not the statement."""
     if isinstance(error, (DataError, IntegrityError)):
         return True
-    return get_code(error) in _RAISED_BY_TRIGGER | _REJECTED_BY_MYSQL
+    code = get_code(error)
+    return code in _RAISED_BY_TRIGGER or code in _REJECTED_BY_MYSQL

@@ -7,7 +7,8 @@ them up here.
 import re
 from collections import defaultdict
 from dataclasses import dataclass, field
-from typing import Any
+
+from django.db.models import Expression
 
 from syzygy.backends.statements import Statement, unquote
 
@@ -18,80 +19,96 @@ _CHANGES_CONSTRAINTS = (
     r"|^(?:CREATE|DROP) TABLE\b"
 )
 _SYNC_TRIGGER = re.compile(
-    r"(CREATE|DROP) (?:TRIGGER|FUNCTION) (?:IF EXISTS )?(syzygy_\w+)"
+    r"(?P<action>CREATE|DROP) (?:TRIGGER|FUNCTION) (?:IF EXISTS )?(?P<name>syzygy_\w+)"
 )
 
 
 @dataclass
 class Forecast:
-    """The statements that have been planned so far, by table, and their effects.
+    """The statements that have been planned so far, and their effects."""
 
-    ``caveats`` lists the reasons why the SQL of the current step may differ when it
-    runs. ``defaults`` holds the temporary defaults that earlier steps set, and
-    ``dropped_columns`` holds the columns that earlier steps drop. Both are keyed by
-    ``(table, column)``. ``triggers`` maps the name of a sync trigger to ``True`` if the
-    plan creates the trigger, or to ``False`` if the plan drops it.
-    """
-
+    # The planned statements, by table.
     statements: dict[str, list[Statement]] = field(
         default_factory=lambda: defaultdict(list)
     )
+    # The reasons why the SQL of the current step may differ when it runs.
     caveats: list[str] = field(default_factory=list)
-    defaults: dict[tuple[str, str], Any] = field(default_factory=dict)
+    # The temporary defaults that earlier steps set, by (table, column).
+    defaults: dict[tuple[str, str], Expression] = field(default_factory=dict)
+    # The columns that the plan drops or renames, as (table, column).
     dropped_columns: set[tuple[str, str]] = field(default_factory=set)
+    # Maps the name of a sync trigger to True if the plan creates the trigger, or to
+    # False if the plan drops it.
     triggers: dict[str, bool] = field(default_factory=dict)
-    # Maps new names to old names.
+    # Maps the new name of a table to the name that the catalog still has.
     renamed_tables: dict[str, str] = field(default_factory=dict)
-    is_resumed: bool = False  # Whether the plan resumes an interrupted migration.
+    # Whether the plan resumes an interrupted migration.
+    is_resumed: bool = False
 
     def add(self, statement: Statement) -> None:
-        """Record a planned statement."""
+        """Record a planned statement, and its effect on table names and triggers."""
         table = statement.table
         self.statements[table].append(statement)
+
         new_table = unquote(statement.get("new_table"))
         # SQLite rewrites a table by copying it to "new__<table>" and renaming the copy.
         # That doesn't count as renaming the table.
         if new_table and table != f"new__{new_table}":
             self.statements[new_table].append(statement)
             self.renamed_tables[new_table] = self.get_current_name(table)
-        if match := _SYNC_TRIGGER.match(statement.sql):
-            self.triggers[match[2]] = match[1] == "CREATE"
+
+        trigger = _SYNC_TRIGGER.match(statement.sql)
+        if trigger:
+            is_created = trigger["action"] == "CREATE"
+            self.triggers[trigger["name"]] = is_created
 
     def copy(self) -> "Forecast":
-        """Return a forecast to which statements can be added without changing this one."""
-        statements = {
-            table: list(planned) for table, planned in self.statements.items()
-        }
+        """Return a forecast on which :meth:`add` doesn't affect this one.
+
+        The result is not fully independent: it shares ``defaults`` and
+        ``dropped_columns`` with this forecast. It starts without ``caveats``, and with
+        ``is_resumed`` unset.
+        """
+        statements = defaultdict(list)
+        for table, planned in self.statements.items():
+            statements[table] = list(planned)
         return Forecast(
-            statements=defaultdict(list, statements),
-            defaults=self.defaults,
-            dropped_columns=self.dropped_columns,
+            statements=statements,
             triggers=dict(self.triggers),
             renamed_tables=dict(self.renamed_tables),
+            # Shared. The planner changes the defaults only in the original.
+            defaults=self.defaults,
+            # Shared. The schema editor records dropped columns in a copy while it
+            # collects SQL. Later steps need them, and add() doesn't derive them from
+            # the statements.
+            dropped_columns=self.dropped_columns,
         )
 
     def get_current_name(self, table: str) -> str:
-        """Return the name that the catalog has for a table which the plan may have renamed."""
+        """Return the catalog's name for a table that the plan may have renamed."""
         return self.renamed_tables.get(table, table)
+
+    def get_statements(self, table: str) -> list[Statement]:
+        """Return the planned statements that affect a table, in their order."""
+        return self.statements.get(table, [])
 
     def changes(self, table: str) -> bool:
         """Return whether any planned statement affects a table."""
-        return bool(self.statements.get(table))
+        return bool(self.get_statements(table))
 
     def changes_constraints(self, table: str) -> bool:
-        """Return whether a planned statement may change the constraints or indexes of a table."""
-        planned = self.statements.get(table, ())
+        """Return whether the plan may change the constraints or indexes of a table."""
+        planned = self.get_statements(table)
         return any(statement.matches(_CHANGES_CONSTRAINTS) for statement in planned)
 
     def mentions(self, table: str, name: str) -> bool:
         """Return whether a planned statement about a table contains a name."""
-        return any(
-            name in statement.sql for statement in self.statements.get(table, ())
-        )
+        planned = self.get_statements(table)
+        return any(name in statement.sql for statement in planned)
 
     def creates(self, table: str) -> bool:
         """Return whether a planned statement creates a table."""
-        planned = self.statements.get(table, ())
+        planned = self.get_statements(table)
         return any(statement.sql.startswith("CREATE TABLE") for statement in planned)
 
     def add_caveat(self, caveat: str) -> None:

@@ -16,7 +16,8 @@ _USES_ROWS = re.compile(
 # Comments, quotes, and the words of a type that would look like columns.
 _NOISE = re.compile(r"/\*.*?\*/ ?|[`\"]| with time zone")
 _TABLE = re.compile(
-    r"\b(?:FROM|JOIN|INTO|UPDATE) (?:\w+\.)?(?P<table>\w+)(?=(?: AS)?(?: (?P<alias>\w+))?)",
+    r"\b(?:FROM|JOIN|INTO|UPDATE) (?:\w+\.)?(?P<table>\w+)"
+    r"(?=(?: AS)?(?: (?P<alias>\w+))?)",
     re.IGNORECASE,
 )
 # A name after "::" is a type, and a name before "(" is a function.
@@ -54,37 +55,63 @@ class Query:
 
     def omits(self, table: str, column: str) -> bool:
         """Return whether the query inserts rows in which a column gets its default."""
-        is_inserted = self.is_insert_with_columns and table == self.main_table
-        return is_inserted and (table, column.lower()) not in self.columns
+        if not self.is_insert_with_columns or table != self.main_table:
+            return False
+        return (table, column.lower()) not in self.columns
 
 
 def parse_query(text: str) -> Query:
-    """Return what a query refers to. One that neither reads nor writes rows refers to nothing."""
+    """Return the tables and columns that a query refers to.
+
+    The result is empty for a statement that neither reads nor writes rows.
+    """
+    text = _normalize(text)
+    if not _USES_ROWS.match(text):
+        return Query()
+
+    tables = []
+    tables_by_alias = {}
+    for table, alias in _TABLE.findall(text):
+        tables.append(table)
+        if alias:
+            tables_by_alias[alias] = table
+    main_table = tables[0] if tables else ""
+
+    columns = _find_columns(text, main_table, tables_by_alias)
+    # The server may have truncated the text before FROM, so also take tables from
+    # column prefixes.
+    tables.extend(table for table, _ in columns)
+    return Query(
+        main_table=main_table,
+        tables=frozenset(tables),
+        columns=frozenset(columns),
+        reads_all_columns=bool(_INTROSPECTION.fullmatch(text)),
+        is_insert_with_columns=bool(_INSERT_WITH_COLUMNS.match(text)),
+    )
+
+
+def _normalize(text: str) -> str:
+    """Return a query on one line, without comments and quotes."""
     text = " ".join(text.split())
     # The Performance Schema puts spaces around each token.
     text = text.replace(" . ", ".")
-    text = _NOISE.sub("", text)
-    if not _USES_ROWS.match(text):
-        return Query()
-    sources = _TABLE.findall(text)
-    main_table = sources[0][0] if sources else ""
-    tables_by_alias = {alias: table for table, alias in sources if alias}
+    return _NOISE.sub("", text)
+
+
+def _find_columns(
+    text: str, main_table: str, tables_by_alias: dict[str, str]
+) -> set[tuple[str, str]]:
+    """Return the table and the lowercase name of each column in a query."""
     labels = set(_LABEL.findall(text))
     columns = set()
     for qualifier, column in _COLUMN.findall(text):
         if qualifier:
-            columns.add((tables_by_alias.get(qualifier, qualifier), column))
-        elif column not in labels:
-            columns.add((main_table, column))
-    # The server may have truncated the text before FROM, so also take tables from
-    # column prefixes.
-    tables = {table for table, _ in [*sources, *columns]}
-    return Query(
-        main_table,
-        frozenset(tables),
+            table = tables_by_alias.get(qualifier, qualifier)
+        elif column in labels:
+            continue
+        else:
+            table = main_table
         # Ignore case: the Performance Schema uppercases an unquoted name if it is a
         # keyword.
-        frozenset((table, column.lower()) for table, column in columns),
-        reads_all_columns=bool(_INTROSPECTION.fullmatch(text)),
-        is_insert_with_columns=bool(_INSERT_WITH_COLUMNS.match(text)),
-    )
+        columns.add((table, column.lower()))
+    return columns

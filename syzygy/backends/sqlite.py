@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, NamedTuple, Self, TextIO
 
 from django.core.files import locks
 from django.db import OperationalError, transaction
@@ -21,8 +21,12 @@ from syzygy.backends.base import SHADOW_INDEX_PREFIX, Backend, Column, SyncedSid
 from syzygy.backends.editor import Editor
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Access, Blocks, Lock, Statement, TableSize, Work
+from syzygy.internals import Fragment
 
 DATABASE_LOCK = Lock(Blocks.WRITES, "database lock")
+
+# The migration lock is a work lock with this name.
+_MIGRATION_LOCK = "migrate"
 
 _FIND_OBJECTS = (
     "SELECT type, name, sql FROM sqlite_master WHERE tbl_name = %s AND sql IS NOT NULL"
@@ -30,12 +34,16 @@ _FIND_OBJECTS = (
 _FIND_COLUMN = (
     'SELECT NOT "notnull", dflt_value FROM pragma_table_xinfo(%s) WHERE name = %s'
 )
+_FIND_COLUMNS = "SELECT name, hidden FROM pragma_table_xinfo(%s)"
+_FIND_INDEXED_COLUMNS = "SELECT name FROM pragma_index_info(%s)"
+_FIND_VIEWS = "SELECT name FROM sqlite_master WHERE type = 'view'"
 _FIND_SYNC_TRIGGERS = (
     "SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND name LIKE %s || '%%'"
 )
 _FIND_BYTES = """
     SELECT sum(pgsize) FROM dbstat JOIN sqlite_master USING (name) WHERE tbl_name = %s
 """
+# An integer or a string.
 _LITERAL = re.compile(r"-?\d+|'(?:[^']|'')*'")
 # How Django ends the name of an index for db_index, unique_together or index_together.
 _GENERATED_NAME = re.compile(r"[0-9a-f]{8}(_uniq|_idx)?$")
@@ -45,9 +53,18 @@ _TOKEN = re.compile(
 )
 
 
-class _UnknownColumn(Field):
-    """A column without a field in the model. ``definition`` is its SQL, without the name."""
+class _SchemaObject(NamedTuple):
+    """A row of ``sqlite_master``. ``sql`` is the statement that creates the object."""
 
+    kind: str  # "table", "index", "trigger" or "view".
+    name: str
+    sql: str
+
+
+class _UnknownColumn(Field):
+    """A column that has no field in the model."""
+
+    # The SQL that defines the column, without its name.
     definition = ""
 
     def db_type(self, connection: BaseDatabaseWrapper) -> str:
@@ -55,17 +72,17 @@ class _UnknownColumn(Field):
 
 
 class SQLiteEditor(Editor):
-    """Keeps what a table has beyond its model when Django copies the table.
+    """Keeps the objects that a model doesn't declare when Django copies its table.
 
-    SQLite alters most columns by creating the table again from the model, and Django
-    loses everything else in the process. A rollout must not lose its sync triggers that
-    way. A temporary change, for which Django wouldn't have copied the table at all,
-    also keeps the columns and indexes that the model doesn't declare: SQL or a newer
-    release has added them.
+    On SQLite, Django alters most columns by creating the table again from the model,
+    and loses everything else in the process. A rollout must not lose its sync triggers
+    that way. A temporary change, for which Django wouldn't have copied the table at
+    all, also keeps the columns and indexes that the model doesn't declare: raw SQL or a
+    newer release has added them.
     """
 
     def __enter__(self) -> Self:
-        """Begin to edit. Merely collecting SQL leaves the foreign key checks alone."""
+        """Begin to edit. Foreign key checks stay enabled if SQL is only collected."""
         if self.collect_sql:
             return BaseDatabaseSchemaEditor.__enter__(self)
         return super().__enter__()
@@ -77,70 +94,90 @@ class SQLiteEditor(Editor):
         else:
             super().__exit__(*exception)
 
-    def column_sql(self, model: Any, field: Any, include_default: bool = False) -> Any:
+    def column_sql(
+        self, model: type[Model], field: Field, include_default: bool = False
+    ) -> Fragment | tuple[None, None]:
         """Return the definition of a column, and its parameters."""
         if isinstance(field, _UnknownColumn):
             return field.definition, []
         return super().column_sql(model, field, include_default)
 
+    @property
+    def _backend(self) -> Backend:
+        return SQLiteBackend(self.connection)
+
     def copy_table(
         self, run: Callable[[], None], model: type[Model], new_field: Field | None
     ) -> None:
-        """Copy a table, and restore its triggers and the indexes that Django doesn't know."""
+        """Copy a table, and restore its triggers and the indexes unknown to Django."""
         table = model._meta.db_table
-        unknown = (
-            self._find_unknown_columns(model)
-            if self.syzygy_options.is_temporary
-            else []
-        )
-        kept = {
-            name: sql
-            for kind, name, sql in self._query_rows(_FIND_OBJECTS, table)
-            if kind == "trigger"
-            or (kind == "index" and self._keeps_index(model, name, unknown))
-        }
+        unknown_columns = []
+        if self.syzygy_options.is_temporary:
+            unknown_columns = self._find_unknown_columns(model)
+        kept_objects = self._find_objects_to_keep(model, unknown_columns)
         if self.collect_sql:
-            kept = self._foresee_kept_objects(
-                table, kept, has_unknown_columns=bool(unknown)
-            )
-        # Another field may have added it. SQLite would copy a missing column.
+            kept_objects = self._without_dropped_triggers(kept_objects)
+            has_extras = bool(kept_objects or unknown_columns)
+            self._note_uncertain_objects(table, has_extras=has_extras)
+
+        # Another field may have added the new field to the model already. Django would
+        # then try to copy a column that doesn't exist yet.
         if new_field:
             internals.remove_model_field(model, new_field.name)
-        with _with_fields(model, unknown), self._ignoring_views():
+        with _with_fields(model, unknown_columns), self._ignoring_views():
             run()
-        objects = [] if self.collect_sql else self._query_rows(_FIND_OBJECTS, table)
-        existing = {name for _, name, _ in objects}
-        for name, sql in kept.items():
-            if name not in existing:
-                self.execute(sql, None)
+        self._restore_objects(table, kept_objects)
 
-    def _foresee_kept_objects(
-        self, table: str, kept: dict[str, str], *, has_unknown_columns: bool
+    def _find_objects_to_keep(
+        self, model: type[Model], unknown_columns: list[_UnknownColumn]
     ) -> dict[str, str]:
-        """Return the objects that outlast the planned statements, and note what is uncertain."""
-        forecast = self.syzygy_options.forecast
-        dropped_triggers = {
-            name for name, exists in forecast.triggers.items() if not exists
-        }
-        kept = {name: sql for name, sql in kept.items() if name not in dropped_triggers}
-        planned = forecast.statements.get(table, ())
-        adds_objects = any(
-            statement.matches("^CREATE TRIGGER") or SHADOW_INDEX_PREFIX in statement.sql
-            for statement in planned
-        )
-        has_extras = kept or has_unknown_columns
-        if adds_objects or (planned and has_extras):
-            forecast.add_caveat(
-                f"the triggers and indexes of {table} are looked up later"
-            )
-        return kept
+        """Return the SQL of the triggers and indexes to restore, by their names."""
+        kept_objects = {}
+        for kind, name, sql in _read_objects(self._backend, model._meta.db_table):
+            if kind == "index":
+                is_kept = self._keeps_index(model, name, unknown_columns)
+            else:
+                is_kept = kind == "trigger"
+            if is_kept:
+                kept_objects[name] = sql
+        return kept_objects
 
-    def _query_rows(self, sql: str, *params: object) -> list[Any]:
-        return SQLiteBackend(self.connection).query_rows(sql, *params)
+    def _without_dropped_triggers(self, objects: dict[str, str]) -> dict[str, str]:
+        """Return the objects without the triggers that the plan drops earlier."""
+        planned_triggers = self.syzygy_options.forecast.triggers
+        remaining = {}
+        for name, sql in objects.items():
+            still_exists = planned_triggers.get(name, True)
+            if still_exists:
+                remaining[name] = sql
+        return remaining
+
+    def _note_uncertain_objects(self, table: str, *, has_extras: bool) -> None:
+        """Add a caveat if planned statements may change which objects are restored.
+
+        ``has_extras`` tells whether the table now has objects or columns to keep.
+        """
+        forecast = self.syzygy_options.forecast
+        planned = forecast.get_statements(table)
+        adds_objects = any(_adds_object_to_keep(statement) for statement in planned)
+        if adds_objects or (planned and has_extras):
+            caveat = f"the triggers and indexes of {table} are looked up later"
+            forecast.add_caveat(caveat)
+
+    def _restore_objects(self, table: str, objects: dict[str, str]) -> None:
+        """Create those of the objects that the copy of a table doesn't have."""
+        existing_names = set()
+        # If SQL is only collected, the catalog still shows the original table.
+        if not self.collect_sql:
+            existing_objects = _read_objects(self._backend, table)
+            existing_names = {existing.name for existing in existing_objects}
+        for name, sql in objects.items():
+            if name not in existing_names:
+                self.execute(sql, None)
 
     @contextmanager
     def _ignoring_views(self) -> Iterator[None]:
-        """Let SQLite rename the copy, although a view refers to the dropped original."""
+        """Let SQLite rename the copy, although a view uses the dropped original."""
         self.connection.connection.execute("PRAGMA legacy_alter_table = ON")
         try:
             yield
@@ -148,40 +185,48 @@ class SQLiteEditor(Editor):
             self.connection.connection.execute("PRAGMA legacy_alter_table = OFF")
 
     def _keeps_index(
-        self, model: type[Model], name: str, unknown: list[_UnknownColumn]
+        self, model: type[Model], name: str, unknown_columns: list[_UnknownColumn]
     ) -> bool:
+        """Return whether an index has to be restored after its table is copied."""
         if name.startswith(SHADOW_INDEX_PREFIX):
             return True
-        declared = {
-            index.name for index in (*model._meta.indexes, *model._meta.constraints)
-        }
-        if not self.syzygy_options.is_temporary or name in declared:
+        if not self.syzygy_options.is_temporary:
             return False
-        columns = self._query_rows("SELECT name FROM pragma_index_info(%s)", name)
-        has_unknown_column = any((field.db_column,) in columns for field in unknown)
-        return has_unknown_column or not _GENERATED_NAME.search(name)
+        for declared in (*model._meta.indexes, *model._meta.constraints):
+            if declared.name == name:
+                return False
+        rows = self._backend.query_rows(_FIND_INDEXED_COLUMNS, name)
+        indexed_columns = {column for (column,) in rows}
+        if any(field.db_column in indexed_columns for field in unknown_columns):
+            return True
+        return not _GENERATED_NAME.search(name)
 
-    def _find_unknown_columns(self, model: Any) -> list[_UnknownColumn]:
+    def _find_unknown_columns(self, model: type[Model]) -> list[_UnknownColumn]:
+        """Return a field for each column of a table that its model doesn't declare."""
         table = model._meta.db_table
-        known = {field.column.lower() for field in model._meta.local_concrete_fields}
-        dropped = self.syzygy_options.forecast.dropped_columns
-        columns = self._query_rows(
-            "SELECT name, hidden FROM pragma_table_xinfo(%s)", table
-        )
-        objects = self._query_rows(_FIND_OBJECTS, table)
-        create = next((sql for kind, _, sql in objects if kind == "table"), "")
+        declared_fields = model._meta.local_concrete_fields
+        known_columns = {str(field.column).lower() for field in declared_fields}
+        dropped_columns = self.syzygy_options.forecast.dropped_columns
+        columns = self._backend.query_rows(_FIND_COLUMNS, table)
+        definitions = _split_columns(self._read_create_table_sql(table))
         fields = []
-        # The columns come first in CREATE TABLE, and the table's constraints after
-        # them.
-        for (name, is_generated), definition in zip(
-            columns, _split_columns(create), strict=False
-        ):
-            if name.lower() not in known and (table, name) not in dropped:
-                field: Any = _UnknownColumn(db_column=name)
-                field.definition = definition
-                field.generated = bool(is_generated)
-                fields.append(field)
+        # There may be more definitions than columns: in CREATE TABLE, the table's
+        # constraints follow the columns.
+        for (name, is_generated), definition in zip(columns, definitions, strict=False):
+            if name.lower() in known_columns or (table, name) in dropped_columns:
+                continue
+            field = _UnknownColumn(db_column=name)
+            field.definition = definition
+            internals.set_field_options(field, {"generated": bool(is_generated)})
+            fields.append(field)
         return fields
+
+    def _read_create_table_sql(self, table: str) -> str:
+        """Return the statement that creates a table, or "" if there is no table."""
+        for schema_object in _read_objects(self._backend, table):
+            if schema_object.kind == "table":
+                return schema_object.sql
+        return ""
 
 
 class SQLiteBackend(Backend):
@@ -212,19 +257,23 @@ class SQLiteBackend(Backend):
             yield
 
     def read_column(self, table: str, name: str) -> Column | None:
-        for is_nullable, default in self.query_rows(_FIND_COLUMN, table, name):
-            return Column(
-                bool(is_nullable), None if default == "NULL" else default, is_sql=True
-            )
-        return None
+        rows = self.query_rows(_FIND_COLUMN, table, name)
+        if not rows:
+            return None
+        is_nullable, default = rows[0]
+        if default == "NULL":
+            default = None
+        return Column(is_nullable=bool(is_nullable), default=default, is_sql=True)
 
     def read_default(self, table: str, name: str, field: Field) -> Column | None:
         column = self.read_column(table, name)
-        if column and column.default is not None and _LITERAL.fullmatch(column.default):
-            # As an expression, it would come back in parentheses.
-            value = self.query_value(f"SELECT {column.default}")
-            return replace(column, default=value, is_sql=False)
-        return column
+        if column is None or column.default is None:
+            return column
+        if not _LITERAL.fullmatch(column.default):
+            return column
+        # If a literal were set again as an expression, it would get parentheses.
+        value = self.query_value(f"SELECT {column.default}")
+        return replace(column, default=value, is_sql=False)
 
     def read_size(self, table: str) -> TableSize | None:
         if table not in self.connection.introspection.table_names():
@@ -236,30 +285,31 @@ class SQLiteBackend(Backend):
             if "dbstat" not in str(error):
                 raise
             total_bytes = None
-        return TableSize(rows, total_bytes or 0, total_bytes)
+        return TableSize(rows, data_bytes=total_bytes or 0, total_bytes=total_bytes)
 
     def is_large(self, table: str) -> bool:
         return False  # SQLite has no online DDL, so the size decides nothing.
 
     def find_views(self, table: str, column: str | None) -> list[str]:
         views = []
-        for (view,) in self.query_rows(
-            "SELECT name FROM sqlite_master WHERE type = 'view'"
-        ):
-            columns = {
-                name for owner, name in self._find_read_columns(view) if owner == table
-            }
-            if column in columns or (columns and column is None):
+        for (view,) in self.query_rows(_FIND_VIEWS):
+            read_columns = self._find_read_columns(view, table)
+            if not read_columns:
+                continue
+            if column is None or column in read_columns:
                 views.append(view)
         return sorted(views)
 
-    def _find_read_columns(self, view: str) -> set[tuple[str, str]]:
-        """Return the tables and columns that SQLite asks permission to read for a view."""
+    def _find_read_columns(self, view: str, table: str) -> set[str]:
+        """Return the columns of a table that a view reads.
+
+        SQLite asks the authorizer about each column while it prepares a query.
+        """
         columns = set()
 
-        def authorize(action: int, table: str, column: str, *context: object) -> int:
-            if action == sqlite3.SQLITE_READ:
-                columns.add((table, column))
+        def authorize(action: int, owner: str, column: str, *context: object) -> int:
+            if action == sqlite3.SQLITE_READ and owner == table:
+                columns.add(column)
             return sqlite3.SQLITE_OK
 
         session = self.connection.connection
@@ -276,13 +326,15 @@ class SQLiteBackend(Backend):
 
     def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
         table = statement.table
-        work = Work.NONE
         if table.startswith("new__"):  # Django's name for the copy of a table.
-            table, work = table.removeprefix("new__"), Work.REWRITE
+            table = table.removeprefix("new__")
+            work = Work.REWRITE
         elif statement.matches(r"^ALTER TABLE .* DROP COLUMN\b"):
             work = Work.REWRITE
         elif statement.matches(r"^(UPDATE|DELETE|CREATE (UNIQUE )?INDEX)\b"):
             work = Work.SCAN
+        else:
+            work = Work.NONE
         return [Access(table, DATABASE_LOCK, work)]
 
     def get_is_stored_sql(
@@ -292,7 +344,7 @@ class SQLiteBackend(Backend):
         return f"({column} IS ({value}) OR {column} IS ({cast}))"
 
     def find_triggers(self, table: str) -> list[str]:
-        objects = self.query_rows(_FIND_OBJECTS, table)
+        objects = _read_objects(self, table)
         return [name for kind, name, _ in objects if kind == "trigger"]
 
     def has_sync_triggers(self, name: str) -> bool:
@@ -321,44 +373,66 @@ class SQLiteBackend(Backend):
     def attempt_migration_lock(
         self, check: Callable[[], None]
     ) -> Generator[bool, None, None]:
-        return self.attempt_work_locks(["migrate"], check)
+        return self.attempt_work_locks([_MIGRATION_LOCK], check)
 
     def attempt_work_locks(
         self, names: Sequence[str], check: Callable[[], None]
     ) -> Generator[bool, None, None]:
         # Each lock is a lock on a file beside the database.
-        paths = list(map(self._get_lock_path, names))
+        paths = [self._get_lock_path(name) for name in names]
         while True:
-            with ExitStack() as stack:
-                if all(stack.enter_context(_try_to_lock(path)) for path in paths):
+            with ExitStack() as held_locks:
+                for path in paths:
+                    is_locked = held_locks.enter_context(_try_to_lock(path))
+                    if not is_locked:
+                        break
+                else:
+                    # The locks are held until the generator is closed.
                     while True:
                         yield True
             yield False
 
     def describe_migration_lock_holder(self) -> str | None:
-        path = self._get_lock_path("migrate")
+        path = self._get_lock_path(_MIGRATION_LOCK)
         if not path.exists():
             return None
         with path.open() as file:
             is_free = locks.lock(file, locks.LOCK_SH | locks.LOCK_NB)
-        return None if is_free else f"held by the process that has {path} open"
+        if is_free:
+            return None
+        return f"held by the process that has {path} open"
 
     def _get_lock_path(self, name: str) -> Path:
-        _, _, database = self.query_rows("PRAGMA database_list")[0]
-        # It is in memory, so only the threads of this process can use it.
-        if not database:
-            name_in_process = f"{os.getpid()}-{self.connection.alias}"
-            database = f"{tempfile.gettempdir()}/{name_in_process}"
-        return Path(f"{database}-{name}-lock")
+        databases = self.query_rows("PRAGMA database_list")
+        _, _, database_path = databases[0]
+        if not database_path:
+            # The database is in memory, so only this process's threads can use it.
+            file_name = f"{os.getpid()}-{self.connection.alias}"
+            database_path = f"{tempfile.gettempdir()}/{file_name}"
+        return Path(f"{database_path}-{name}-lock")
+
+
+def _read_objects(backend: Backend, table: str) -> list[_SchemaObject]:
+    """Return a table itself, its triggers, and its explicitly created indexes."""
+    rows = backend.query_rows(_FIND_OBJECTS, table)
+    return [_SchemaObject(*row) for row in rows]
+
+
+def _adds_object_to_keep(statement: Statement) -> bool:
+    """Return whether a statement may create a trigger or a shadow column's index."""
+    return statement.matches("^CREATE TRIGGER") or SHADOW_INDEX_PREFIX in statement.sql
 
 
 @contextmanager
 def _try_to_lock(path: Path) -> Iterator[bool]:
-    """Provide whether a file could be locked. If so, it is removed at the end of the block."""
+    """Try to lock a file, and provide whether that succeeded.
+
+    After a success, the file is removed at the end of the block.
+    """
     with path.open("w") as file:
-        is_taken = locks.lock(file, locks.LOCK_EX | locks.LOCK_NB)
+        is_locked = locks.lock(file, locks.LOCK_EX | locks.LOCK_NB)
         # The previous holder may have removed the file since it was opened.
-        if not (is_taken and os.fstat(file.fileno()).st_nlink):
+        if not is_locked or _is_removed(file):
             yield False
             return
         try:
@@ -366,6 +440,11 @@ def _try_to_lock(path: Path) -> Iterator[bool]:
         finally:
             with suppress(PermissionError):  # Windows keeps a file that is open.
                 path.unlink()
+
+
+def _is_removed(file: TextIO) -> bool:
+    status = os.fstat(file.fileno())
+    return status.st_nlink == 0
 
 
 @contextmanager
@@ -382,14 +461,18 @@ def _with_fields(model: type[Model], fields: list[_UnknownColumn]) -> Iterator[N
 
 
 def _split_columns(create_table: str) -> Iterator[str]:
-    """Yield each comma-separated definition in a CREATE TABLE statement, without its first word."""
-    depth = 0
+    """Yield each definition in a CREATE TABLE statement, without its first word.
+
+    For a column, the first word is its name.
+    """
+    depth = 0  # The number of open parentheses.
     words: list[str] = []
     for word in _TOKEN.findall(create_table):
         is_comment = word.startswith(("--", "/*"))
-        is_leading_space = not words and not word.strip()
+        is_leading_space = not words and word.isspace()
         if depth == 1 and word in {",", ")"}:
-            yield "".join(words[1:]).strip()
+            definition = "".join(words[1:])
+            yield definition.strip()
             words = []
         elif depth >= 1 and not is_comment and not is_leading_space:
             words.append(word)

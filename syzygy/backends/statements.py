@@ -4,62 +4,93 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+_IDENTIFIER = r"""(?:"[^"]+"|`[^`]+`|[\w$]+)"""
 # The name of a table, with its schema and quotes if it has any.
-TABLE_NAME = r"""(?:(?:"[^"]+"|`[^`]+`|[\w$]+)\.)?(?:"[^"]+"|`[^`]+`|[\w$]+)"""
+TABLE_NAME = rf"(?:{_IDENTIFIER}\.)?{_IDENTIFIER}"
+# The first name that follows a keyword which introduces a table.
 _TARGET = re.compile(
-    r"(?:^\s*(?:VACUUM\s+FULL|CLUSTER|LOCK(?!\s+TABLE)|REINDEX\s+INDEX(?:\s+CONCURRENTLY)?)|"
-    r"\b(?:TABLE|INTO|UPDATE(?!\s+ON\b)|DELETE\s+FROM|TRUNCATE(?:\s+TABLE)?|ON(?:\s+TABLE)?))\s+"
-    rf"(?!COLUMN\b)(?:IF\s+(?:NOT\s+)?EXISTS\s+)?(?:ONLY\s+)?({TABLE_NAME})",
-    re.IGNORECASE,
+    rf"""
+    (?:
+        # These keywords count only at the start of the statement.
+        ^\s*(?:
+            VACUUM\s+FULL
+            | CLUSTER
+            | LOCK(?!\s+TABLE)
+            | REINDEX\s+INDEX(?:\s+CONCURRENTLY)?
+        )
+        | \b(?:
+            TABLE
+            | INTO
+            | UPDATE(?!\s+ON\b)
+            | DELETE\s+FROM
+            | TRUNCATE(?:\s+TABLE)?
+            | ON(?:\s+TABLE)?
+        )
+    )
+    \s+(?!COLUMN\b)
+    (?:IF\s+(?:NOT\s+)?EXISTS\s+)?
+    (?:ONLY\s+)?
+    (?P<table>{TABLE_NAME})
+    """,
+    re.IGNORECASE | re.VERBOSE,
 )
+# A string or a quoted name.
 _QUOTED = re.compile(r"""'(?:[^']|'')*'|"[^"]*"|`[^`]*`""")
 
 
 @dataclass(frozen=True)
 class Statement:
-    """A statement of a step. ``sql`` is its text, with the parameters in it.
+    """A statement of a step."""
 
-    If Django has built it from a ``template``, ``parts`` has the SQL that fills the
-    template. ``key`` is then the text without parameters, which is the same each time
-    that Django builds it. ``is_prepared`` tells that earlier steps have read the rows
-    for it, so that it takes no time.
-    """
-
+    # The text of the statement, with the parameters in it.
     sql: str
+    # The text without parameters, which is the same each time that Django builds it.
     key: str = ""
+    # Django's template for the statement, if it has one, and the SQL that fills each
+    # placeholder of the template.
     template: str = ""
-    parts: Mapping[str, Any] = field(default_factory=dict)
+    parts: Mapping[str, str] = field(default_factory=dict)
+    # Whether earlier steps have read the rows, so that the statement takes no time.
     is_prepared: bool = False
 
     def get(self, name: str) -> str:
-        """Return the SQL of a part, such as "table", or "" if the statement has no such part."""
+        """Return the SQL of a part, such as "table", or "" if there is no such part."""
         return str(self.parts.get(name, ""))
 
     @property
     def table(self) -> str:
-        """The table that the statement is about, as ``db_table`` has it. It may be ""."""
-        if self.get("table") or self.get("old_table"):
-            return unquote(self.get("table") or self.get("old_table"))
-        return unquote(self.target)
+        """The statement's table in the form of ``db_table``, or "" if it is unknown."""
+        quoted_name = self.get("table") or self.get("old_table") or self.target
+        return unquote(quoted_name)
 
     @property
     def target(self) -> str:
-        """The name of the table as the text has it, with any quotes and schema. It may be ""."""
+        """The table as written in the SQL, with any quotes and schema, or ""."""
         match = _TARGET.search(self.sql)
-        return match[1] if match else ""
+        if match is None:
+            return ""
+        return match["table"]
 
     def matches(self, pattern: str) -> bool:
-        """Return whether a regular expression is found outside of strings and quoted names."""
-        keywords = " ".join(_QUOTED.sub("?", self.sql).split())
-        return re.search(pattern, keywords, re.IGNORECASE | re.DOTALL) is not None
+        """Return whether a regular expression is found in the statement.
+
+        Each string and each quoted name is first replaced by "?", and each run of
+        whitespace by one space. Case is ignored.
+        """
+        masked = _QUOTED.sub("?", self.sql)
+        normalized = " ".join(masked.split())
+        match = re.search(pattern, normalized, re.IGNORECASE | re.DOTALL)
+        return match is not None
 
 
 def unquote(name: str) -> str:
-    """Return the name of a table or a column such that ``quote_name`` gives its SQL again."""
-    for quote in '"`':
-        if len(name) > 1 and name.startswith(quote) and name.endswith(quote):
+    """Remove the outer quotes of a name. This is the inverse of ``quote_name()``."""
+    if len(name) < 2:
+        return name
+    for quote in ('"', "`"):
+        if name.startswith(quote) and name.endswith(quote):
             return name[1:-1]
     return name
 
@@ -74,14 +105,14 @@ class Blocks(IntEnum):
 
 
 class Lock(NamedTuple):
-    """What a lock blocks, and the server's name for it. The stronger lock is the greater one."""
+    """What a lock blocks, and the server's name for it. Stronger locks sort last."""
 
     blocks: Blocks
     name: str
 
 
 class Work(IntEnum):
-    """How much of a table a statement goes through."""
+    """How much of a table a statement reads or writes."""
 
     NONE = 0  # It changes only the catalog, whatever the size of the table.
     SCAN = 1
@@ -92,8 +123,8 @@ class Work(IntEnum):
 class Access:
     """What a statement does to a table.
 
-    ``assumption`` says why ``work`` is only the worst case, and ``reason`` why the
-    server has no way to do the work without blocking.
+    ``assumption`` says why ``work`` is only the worst case. ``reason`` says why the
+    server can't do the work without blocking.
     """
 
     table: str
@@ -106,7 +137,7 @@ class Access:
 class TableSize(NamedTuple):
     """The size of a table with its partitions. ``rows`` is the server's estimate.
 
-    ``total_bytes`` includes indexes, and is ``None`` if the server doesn't tell.
+    ``total_bytes`` includes indexes, and is ``None`` if the server doesn't report it.
     """
 
     rows: int

@@ -1,7 +1,7 @@
 """Lock timeouts and retries.
 
 A statement that waits for the lock of a table blocks every query that comes after it.
-So it waits only briefly, and is tried again.
+So the statement waits only briefly, and is then retried.
 """
 
 import random
@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import copy_context
 from functools import lru_cache, partial
 from threading import Timer
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from django.core.management import CommandError
 from django.db import DatabaseError, OperationalError, transaction
@@ -26,19 +26,23 @@ T = TypeVar("T")
 
 # Seconds until a migration stops retrying.
 GIVE_UP_AFTER = 600
-# Most statements recur, above all with many tenants.
+# The longest pause between two attempts, in seconds, before jitter is applied.
+_MAX_PAUSE = 2
+# A statement is reported as slow this many seconds after its lock timeout has passed.
+_SLOW_AFTER = 0.3
+# The result is cached because most statements recur, especially with many tenants.
 _locks_table = lru_cache(maxsize=256)(locks_table)
 
 
 class LockNotGranted(CommandError):
-    """A migration has retried for ``GIVE_UP_AFTER`` seconds, and hasn't got a table's lock."""
+    """A table's lock wasn't granted in ``GIVE_UP_AFTER`` seconds of retrying."""
 
 
 class LockTimeouts:
-    """An execute wrapper that gives a lock timeout to each statement that locks a table.
+    """An execute wrapper that sets a lock timeout for statements that lock a table.
 
-    ``statement`` is the last such statement, by which the session that blocks it is
-    found.
+    ``timeout`` is in seconds, and 0 means no limit. ``statement`` is the last statement
+    that got the timeout. It is used to find the blocking session.
     """
 
     def __init__(self, backend: Backend) -> None:
@@ -49,7 +53,7 @@ class LockTimeouts:
         self.statement = ""
         self._is_retrying = False
 
-    def __call__(self, execute: Callable[..., T], sql: str, *args: Any) -> T:
+    def __call__(self, execute: Callable[..., T], sql: str, *args: object) -> T:
         """Run a statement of the connection."""
         if not _locks_table(str(sql)):
             return execute(sql, *args)
@@ -59,19 +63,24 @@ class LockTimeouts:
                 return execute(sql, *args)
 
         in_transaction = self.connection.in_atomic_block
-        # Nothing would try the transaction again.
+        # A timeout would abort the transaction, and no caller would retry it.
         if in_transaction and not self._is_retrying:
             return run()
         self.statement = sql
         if in_transaction and self.connection.features.can_rollback_ddl:
+            # The caller retries the whole transaction.
             return self.limit(run)
         return self.retry(partial(self.limit, run))
 
     @contextmanager
     def _reporting_delay(self, sql: str) -> Iterator[None]:
-        beginning = " ".join(sql.split())[:150]
-        message = f"This statement is slow, and may block other queries: {beginning}"
-        timer = Timer(self.timeout + 0.3, copy_context().run, [say, message])
+        """Print a message if the block takes longer than the lock timeout."""
+        one_line = " ".join(sql.split())
+        excerpt = one_line[:150]
+        message = f"This statement is slow, and may block other queries: {excerpt}"
+        # The timer's thread needs this thread's context variables for its output.
+        context = copy_context()
+        timer = Timer(self.timeout + _SLOW_AFTER, context.run, args=[say, message])
         timer.start()
         try:
             yield
@@ -79,7 +88,10 @@ class LockTimeouts:
             timer.cancel()
 
     def limit(self, run: Callable[[], T]) -> T:
-        """Call ``run`` with the lock timeout. Raises ``OperationalError`` if that expires."""
+        """Call ``run`` with the lock timeout, and return its result.
+
+        Raises ``OperationalError`` if the timeout expires.
+        """
         if not self.timeout:
             return run()
         with (
@@ -89,7 +101,10 @@ class LockTimeouts:
             return run()
 
     def retry(self, run: Callable[[], T]) -> T:
-        """Call ``run`` until it gets its locks. Raises :class:`LockNotGranted` in the end."""
+        """Call ``run`` until it gets its locks, and return its result.
+
+        Raises :class:`LockNotGranted` after ``give_up_after`` seconds.
+        """
         was_retrying = self._is_retrying
         self._is_retrying = True
         try:
@@ -108,25 +123,24 @@ class LockTimeouts:
                     raise
                 blocker = self._describe_blocker()
                 if time.monotonic() > deadline:
-                    raise LockNotGranted(
-                        f"Gave up waiting for a lock. {blocker}"
-                    ) from error
+                    message = f"Gave up waiting for a lock. {blocker}"
+                    raise LockNotGranted(message) from error
             attempts += 1
             if attempts == 1:
                 say(f"Waiting for a lock. {blocker}")
-            pause = min(2, attempts**2 / 10)
-            time.sleep(pause * random.uniform(0.5, 1.5))  # noqa: S311 - it's no secret
+            pause = min(_MAX_PAUSE, attempts**2 / 10)
+            jitter = random.uniform(0.5, 1.5)  # noqa: S311 - it's no secret
+            time.sleep(pause * jitter)
 
     def _describe_blocker(self) -> str:
         try:
             description = self.backend.describe_blocker(self.statement)
         except DatabaseError as error:
-            return f"The session that holds the lock is unknown: {errors.get_reason(error)}"
-        return (
-            " ".join(description.split())
-            if description
-            else "The table is constantly in use."
-        )
+            reason = errors.get_reason(error)
+            return f"The session that holds the lock is unknown: {reason}"
+        if not description:
+            return "The table is constantly in use."
+        return " ".join(description.split())
 
 
 def lock_timeouts(backend: Backend) -> AbstractContextManager[object]:
@@ -137,7 +151,7 @@ def lock_timeouts(backend: Backend) -> AbstractContextManager[object]:
 
 
 def get_lock_timeouts(connection: BaseDatabaseWrapper) -> LockTimeouts | None:
-    """Return the wrapper that :func:`lock_timeouts` has installed, if it has."""
+    """Return the wrapper that :func:`lock_timeouts` has installed, or ``None``."""
     for wrapper in connection.execute_wrappers:
         if isinstance(wrapper, LockTimeouts):
             return wrapper
@@ -145,21 +159,27 @@ def get_lock_timeouts(connection: BaseDatabaseWrapper) -> LockTimeouts | None:
 
 
 def retry(connection: BaseDatabaseWrapper, run: Callable[[], T]) -> T:
-    """Call ``run``, and again each time that a lock timeout expires in it."""
+    """Call ``run``, and call it again each time that a lock timeout expires.
+
+    Returns the result of ``run``. Raises :class:`LockNotGranted` if retrying doesn't
+    help.
+    """
     timeouts = get_lock_timeouts(connection)
-    return timeouts.retry(run) if timeouts else run()
+    if timeouts is None:
+        return run()
+    return timeouts.retry(run)
 
 
 @contextmanager
 def giving_up_after(connection: BaseDatabaseWrapper, seconds: float) -> Iterator[None]:
-    """Stop retrying sooner than usual."""
+    """Inside the block, stop retrying after at most ``seconds``."""
     timeouts = get_lock_timeouts(connection)
     if timeouts is None:
         yield
         return
-    usual = timeouts.give_up_after
-    timeouts.give_up_after = min(seconds, usual)
+    previous_limit = timeouts.give_up_after
+    timeouts.give_up_after = min(seconds, previous_limit)
     try:
         yield
     finally:
-        timeouts.give_up_after = usual
+        timeouts.give_up_after = previous_limit

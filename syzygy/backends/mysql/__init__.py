@@ -9,7 +9,8 @@ from typing import Any
 
 from django.core.management import CommandError
 from django.db import DatabaseError, ProgrammingError
-from django.db.models import CharField, TextField
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.models import CharField, Field, TextField
 
 from syzygy.backends import errors
 from syzygy.backends.base import (
@@ -21,7 +22,7 @@ from syzygy.backends.base import (
     SyncedSide,
 )
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.mysql import binlog, locks, online, probe
+from syzygy.backends.mysql import binlog, locks, online, probe, server
 from syzygy.backends.mysql.editor import MySQLEditor
 from syzygy.backends.mysql.online import Algorithm
 from syzygy.backends.statements import Access, Statement, TableSize
@@ -34,11 +35,13 @@ _FIND_COLUMN = """
     WHERE table_schema = database() AND table_name = %s AND column_name = %s
 """
 _FIND_SIZE = """
-    SELECT table_rows, data_length, data_length + index_length FROM information_schema.tables
+    SELECT table_rows, data_length, data_length + index_length
+    FROM information_schema.tables
     WHERE table_schema = database() AND table_name = %s AND table_type <> 'VIEW'
 """
 _FIND_LARGEST_SIZE = """
-    SELECT max(data_length) FROM information_schema.tables WHERE table_schema = database()
+    SELECT max(data_length) FROM information_schema.tables
+    WHERE table_schema = database()
 """
 _FIND_VIEWS = """
     SELECT table_name, view_definition, database() FROM information_schema.views
@@ -46,7 +49,8 @@ _FIND_VIEWS = """
 """
 _FIND_TIMESTAMPS = """
     SELECT column_name FROM information_schema.columns
-    WHERE table_schema = database() AND table_name = %s AND lower(extra) LIKE '%%on update%%'
+    WHERE table_schema = database() AND table_name = %s
+    AND lower(extra) LIKE '%%on update%%'
 """
 _FIND_TRIGGERS = """
     SELECT trigger_name FROM information_schema.triggers
@@ -60,7 +64,8 @@ _FIND_SYNC_TRIGGERS = """
 _FIND_BLOCKER = """
     SELECT concat(
         'Process ', trx_mysql_thread_id, ' has been using a table for ',
-        timestampdiff(SECOND, trx_started, now()), ' seconds: ', left(coalesce(trx_query, ''), 60)
+        timestampdiff(SECOND, trx_started, now()), ' seconds: ',
+        left(coalesce(trx_query, ''), 60)
     )
     FROM information_schema.innodb_trx
     WHERE trx_mysql_thread_id <> connection_id() ORDER BY trx_started LIMIT 1
@@ -73,11 +78,16 @@ _FIND_QUERIES = """
     WHERE last_seen > now() - INTERVAL %s SECOND
     AND (digest IS NULL OR (schema_name = database() AND digest_text REGEXP %s))
 """
+_SET_LOCK_TIMEOUTS = (
+    "SET SESSION lock_wait_timeout = {timeout}, innodb_lock_wait_timeout = {timeout}"
+)
+_AS_UTF8_BYTES = "CAST(CONVERT({} USING utf8mb4) AS BINARY)"
+# The names of locks are shared by all databases of a server.
 _MIGRATION_LOCK = "CONCAT('syzygy:', SHA2(DATABASE(), 224))"
 _WORK_LOCK = "CONCAT('syzygy:', SHA2(CONCAT(DATABASE(), ' ', %s), 224))"
 
 _CHANGED_TABLE = re.compile(
-    r"\b(?:TABLE|VIEW|ON)\s+(?:IF\s+(?:NOT\s+)?EXISTS\s+)?(`[^`]+`|[^\s(]+)",
+    r"\b(?:TABLE|VIEW|ON)\s+(?:IF\s+(?:NOT\s+)?EXISTS\s+)?(?P<table>`[^`]+`|[^\s(]+)",
     re.IGNORECASE,
 )
 # The errors of SHOW CREATE TABLE if the table doesn't exist yet, or if _CHANGED_TABLE
@@ -114,8 +124,9 @@ class MySQLBackend(Backend):
     sql_is_same = "CAST({} AS BINARY) <=> CAST({} AS BINARY)"
     sql_random_uuid = {"uuid": "uuid()", "char(32)": "replace(uuid(), '-', '')"}
     long_lock_advice = (
-        "To copy a table without blocking writes, make the change with pt-online-schema-change "
-        '(gh-ost can\'t handle foreign keys), and record the migration with "migrate --fake".'
+        "To copy a table without blocking writes, make the change with "
+        "pt-online-schema-change (gh-ost can't handle foreign keys), and record the "
+        'migration with "migrate --fake".'
     )
     conversion_warning = (
         "Writes to {table} may wait for a second while its columns and triggers change."
@@ -124,13 +135,14 @@ class MySQLBackend(Backend):
     @property
     def is_mariadb(self) -> bool:
         """Whether the server is MariaDB."""
-        return bool(getattr(self.connection, "mysql_is_mariadb", False))
+        return server.is_mariadb(self.connection)
 
+    # The base class has a writable attribute, but nothing assigns to it.
     @property
-    def can_rename_checked_column(self) -> bool:  # type: ignore[override]  # It is never assigned.
+    def can_rename_checked_column(self) -> bool:  # type: ignore[override]
         return self.is_mariadb
 
-    def interpolate(self, sql: str, params: Sequence[Any]) -> str:
+    def interpolate(self, sql: str, params: Sequence[object]) -> str:
         with self.connection.cursor() as cursor:
             return str(cursor.mogrify(sql, params))
 
@@ -139,110 +151,123 @@ class MySQLBackend(Backend):
         if self.is_mariadb:
             sql = f"SET STATEMENT max_statement_time = {timeout} FOR SELECT {count}"
         else:
-            sql = f"SELECT /*+ MAX_EXECUTION_TIME({round(timeout * 1000)}) */ {count}"
+            milliseconds = round(timeout * 1000)
+            sql = f"SELECT /*+ MAX_EXECUTION_TIME({milliseconds}) */ {count}"
         return int(self.query_value(sql))
 
     def get_exchange_sql(
-        self, editor: Any, table: str, column: str, other: str
+        self, editor: BaseDatabaseSchemaEditor, table: str, column: str, other: str
     ) -> list[str]:
-        # One statement is atomic.
-        renames = (
-            f"RENAME COLUMN {column} TO {other}, RENAME COLUMN {other} TO {column}"
+        # A single statement is atomic, although DDL has no transactions.
+        statement = (
+            f"ALTER TABLE {table} "
+            f"RENAME COLUMN {column} TO {other}, "
+            f"RENAME COLUMN {other} TO {column}"
         )
-        return [f"ALTER TABLE {table} {renames}"]
+        return [statement]
 
     def read_definition(self, statement: str) -> str:
         match = _CHANGED_TABLE.search(statement)
         if not match:
             return ""
+        table = match["table"]
         try:
-            [(_, definition, *_)] = self.query_rows(f"SHOW CREATE TABLE {match[1]}")
+            [row] = self.query_rows(f"SHOW CREATE TABLE {table}")
         except ProgrammingError as error:
             if errors.get_code(error) not in _NO_TABLE:
                 raise
             return ""
+        definition = row[1]
+        # The counter changes whenever a client inserts a row.
         return re.sub(r" AUTO_INCREMENT=\d+", "", definition)
 
     def read_column(self, table: str, name: str) -> Column | None:
-        for is_nullable, text, is_sql in self.query_rows(_FIND_COLUMN, table, name):
-            default = None if is_sql and text == "NULL" else text
-            if default and is_sql and not self.is_mariadb:
-                # MySQL escapes the quotes once more.
-                default = re.sub(r"\\(.)", r"\1", default)
-            return Column(bool(is_nullable), default, bool(is_sql))
-        return None
-
-    def read_default(self, table: str, name: str, field: Any) -> Column | None:
-        column = self.read_column(table, name)
-        has_text_default = (
-            isinstance(field, (CharField, TextField)) and field.has_default()
+        rows = self.query_rows(_FIND_COLUMN, table, name)
+        if not rows:
+            return None
+        is_nullable, default, is_sql = rows[0]
+        if is_sql and default == "NULL":
+            default = None
+        if is_sql and default and not self.is_mariadb:
+            # MySQL's catalog escapes the quotes in an expression once more.
+            default = re.sub(r"\\(.)", r"\1", default)
+        return Column(
+            is_nullable=bool(is_nullable), default=default, is_sql=bool(is_sql)
         )
-        if column and column.default is not None and has_text_default:
-            default = field.get_default()
-            if not str(default).isascii():  # information_schema garbles it.
-                return replace(column, default=default, is_sql=False)
-        return column
+
+    def read_default(self, table: str, name: str, field: Field) -> Column | None:
+        column = self.read_column(table, name)
+        if column is None or column.default is None:
+            return column
+        is_text = isinstance(field, (CharField, TextField))
+        if not is_text or not field.has_default():
+            return column
+        declared_default = field.get_default()
+        if str(declared_default).isascii():
+            return column
+        # information_schema garbles other characters, so use the field's default.
+        return replace(column, default=declared_default, is_sql=False)
 
     def read_size(self, table: str) -> TableSize | None:
-        for row in self._query_statistics(_FIND_SIZE, table):
-            return TableSize(*(int(number or 0) for number in row))
-        return None
+        rows = self._query_statistics(_FIND_SIZE, table)
+        if not rows:
+            return None
+        row_count, data_bytes, total_bytes = rows[0]
+        return TableSize(
+            rows=int(row_count or 0),
+            data_bytes=int(data_bytes or 0),
+            total_bytes=int(total_bytes or 0),
+        )
 
     def read_largest_size(self) -> int:
         [(size,)] = self._query_statistics(_FIND_LARGEST_SIZE)
         return int(size or 0)
 
-    def _query_statistics(self, sql: str, *params: Any) -> list[Any]:
+    def _query_statistics(self, sql: str, *params: object) -> list[Any]:
+        """Return the rows of a query for the current sizes of tables."""
         if self.is_mariadb:
             return self.query_rows(sql, *params)
-        # By default, MySQL answers with what it has cached up to a day ago.
+        # By default, MySQL answers from a cache that is up to a day old.
         self.execute("SET SESSION information_schema_stats_expiry = 0")
         rows = self.query_rows(sql, *params)
         self.execute("SET SESSION information_schema_stats_expiry = DEFAULT")
         return rows
 
     def find_views(self, table: str, column: str | None) -> list[str]:
-        # The server stores a definition with each table as `database`.`table`, followed
-        # by its alias, and with each column qualified by the table's name or alias.
         views = []
         for name, definition, database in self.query_rows(_FIND_VIEWS, f"`{table}`"):
-            qualified = f"`{database}`.`{table}`"
-            if qualified not in definition:
-                continue
-            aliases = re.findall(rf"{re.escape(qualified)} (`[^`]+`)", definition)
-            prefixes = [f"`{table}`", *aliases]
-            references = [f"{prefix}.`{column}`" for prefix in prefixes]
-            if column is None or any(
-                reference in definition for reference in references
-            ):
+            if _view_uses(definition, database, table, column):
                 views.append(name)
         return sorted(views)
 
     def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
-        prober = (
-            self._prober if self._is_worth_probing(statement.table, forecast) else None
-        )
+        prober = None
+        if self._is_worth_probing(statement.table, forecast):
+            prober = self._prober
         access = locks.analyze(statement, forecast, prober)
-        return [access] if access else []
+        if access is None:
+            return []
+        return [access]
 
     def get_online_sql(self, statement: Statement, forecast: Forecast) -> str:
         sql = statement.sql
         if not online.takes_algorithm(sql) or online.checks_foreign_key(sql):
             return sql
         try:
-            answer = self._prober.probe(statement, forecast).answer
+            result = self._prober.probe(statement, forecast)
         except probe.CannotProbe:
             return sql  # The plan has the reason, from analyze().
-        return answer.add_to(sql) if isinstance(answer, Algorithm) else sql
+        if isinstance(result.answer, Algorithm):
+            return result.answer.add_to(sql)
+        return sql
 
     @cached_property
     def _prober(self) -> probe.Prober:
         return probe.Prober(self)
 
     def _is_worth_probing(self, table: str, forecast: Forecast) -> bool:
-        return self.is_large(forecast.get_current_name(table)) and not forecast.creates(
-            table
-        )
+        current_name = forecast.get_current_name(table)
+        return self.is_large(current_name) and not forecast.creates(table)
 
     def prepare_backfill(self) -> None:
         # The server scans the whole table for (a, b) > (1, 2). Make Django write the
@@ -255,9 +280,11 @@ class MySQLBackend(Backend):
     def get_is_stored_sql(
         self, column: str, value: str, cast: str, *, is_text: bool
     ) -> str:
-        if is_text:  # Regardless of the column's collation and character set.
-            as_bytes = "CAST(CONVERT({} USING utf8mb4) AS BINARY)".format
-            return f"{as_bytes(column)} <=> {as_bytes(value)}"
+        if is_text:
+            # Compare regardless of the column's collation and character set.
+            stored_bytes = _AS_UTF8_BYTES.format(column)
+            expected_bytes = _AS_UTF8_BYTES.format(value)
+            return f"{stored_bytes} <=> {expected_bytes}"
         # A cast doesn't always give what an assignment stores.
         return f"({column} <=> ({value}) OR {column} <=> ({cast}))"
 
@@ -265,18 +292,22 @@ class MySQLBackend(Backend):
         definitions = [f"{name} {definition}" for name, definition in columns.items()]
         # Managed servers often set sql_require_primary_key.
         definitions.append("syzygy_row bigint AUTO_INCREMENT PRIMARY KEY")
+        definition_list = ", ".join(definitions)
+        column_list = ", ".join(columns)
         # Without the word TEMPORARY, DROP TABLE would end the transaction.
         self.execute(f"DROP TEMPORARY TABLE IF EXISTS {PROBE_TABLE}")
-        self.execute(f"CREATE TEMPORARY TABLE {PROBE_TABLE} ({', '.join(definitions)})")
-        self.execute(f"INSERT INTO {PROBE_TABLE} ({', '.join(columns)}) {query}")
+        self.execute(f"CREATE TEMPORARY TABLE {PROBE_TABLE} ({definition_list})")
+        self.execute(f"INSERT INTO {PROBE_TABLE} ({column_list}) {query}")
         self.execute(f"DROP TEMPORARY TABLE IF EXISTS {PROBE_TABLE}")
 
     def find_triggers(self, table: str) -> list[str]:
         return [name for (name,) in self.query_rows(_FIND_TRIGGERS, table)]
 
     def can_see_triggers(self) -> bool:
-        grants = [grant for (grant,) in self.query_rows("SHOW GRANTS")]
-        return any("TRIGGER" in grant or "ALL PRIVILEGES" in grant for grant in grants)
+        for (grant,) in self.query_rows("SHOW GRANTS"):
+            if "TRIGGER" in grant or "ALL PRIVILEGES" in grant:
+                return True
+        return False
 
     def has_sync_triggers(self, name: str) -> bool:
         return bool(self.query_rows(_FIND_SYNC_TRIGGERS, name))
@@ -285,14 +316,17 @@ class MySQLBackend(Backend):
         self, table: str, name: str, old: SyncedSide, new: SyncedSide
     ) -> list[str]:
         table = self.quote(table)
-        return [
+        on_insert = (
             f"CREATE TRIGGER {name}_0 BEFORE INSERT ON {table} FOR EACH ROW "
             f"IF {new.is_missing} THEN SET {new.assignments}; "
-            f"ELSEIF {old.is_missing} THEN SET {old.assignments}; END IF",
+            f"ELSEIF {old.is_missing} THEN SET {old.assignments}; END IF"
+        )
+        on_update = (
             f"CREATE TRIGGER {name} BEFORE UPDATE ON {table} FOR EACH ROW "
             f"IF {old.was_written} THEN SET {new.assignments}; "
-            f"ELSEIF {new.was_written} THEN SET {old.assignments}; END IF",
-        ]
+            f"ELSEIF {new.was_written} THEN SET {old.assignments}; END IF"
+        )
+        return [on_insert, on_update]
 
     def create_triggers(self, table: str, statements: Sequence[str]) -> None:
         try:
@@ -301,45 +335,47 @@ class MySQLBackend(Backend):
             if errors.get_code(error) != _NEEDS_SUPER_PRIVILEGE:
                 raise
             raise CommandError(
-                "This user may not create triggers while the server writes a binary log. Let an "
-                "administrator run this, and run the command again:\n"
+                "This user may not create triggers while the server writes a binary "
+                "log. Let an administrator run this, and run the command again:\n"
                 "SET GLOBAL log_bin_trust_function_creators = 1;"
             ) from error
+        account = self.query_value("SELECT current_user()")
         say(
-            f"The sync triggers of {table} run as the account "
-            f"{self.query_value('SELECT current_user()')}. Don't drop that account before the "
-            "rollout is complete, or each write to the table fails."
+            f"The sync triggers of {table} run as the account {account}. Don't drop "
+            "that account before the rollout is complete, or each write to the table "
+            "fails."
         )
 
     @contextmanager
     def limiting_lock_waits(self, seconds: float, statement: str) -> Iterator[None]:
-        timeout = max(1, round(seconds))
-        variables = {"lock_wait_timeout": timeout, "innodb_lock_wait_timeout": timeout}
-        limits = ", ".join(f"{name} = {value}" for name, value in variables.items())
-        defaults = ", ".join(f"{name} = DEFAULT" for name in variables)
-        self.execute(f"SET SESSION {limits}")
+        whole_seconds = max(1, round(seconds))
+        reset_sql = _SET_LOCK_TIMEOUTS.format(timeout="DEFAULT")
+        self.execute(_SET_LOCK_TIMEOUTS.format(timeout=whole_seconds))
         try:
             yield
         except BaseException:
-            # Django's cursors refuse to work until the failed transaction is rolled
-            # back.
-            if self.connection.connection and self.connection.is_usable():
-                self.connection.connection.cursor().execute(f"SET SESSION {defaults}")
+            server.clean_up_session(self.connection, reset_sql)
             raise
-        self.execute(f"SET SESSION {defaults}")
+        self.execute(reset_sql)
 
     def find_work_id(self, table: str) -> int | None:
         return int(self.query_value("SELECT connection_id()"))
 
     def read_progress(self, work_id: int | None) -> Progress:
-        # Only MariaDB has a percentage there, and only for some of the phases.
-        percentage = "nullif(progress, 0)" if self.is_mariadb else "NULL"
-        sql = f"SELECT state, {percentage} FROM information_schema.processlist WHERE id = %s"
-        for phase, percent in self.query_rows(sql, work_id):
-            return Progress(
-                phase or "", None if percent is None else float(percent) / 100
-            )
-        return Progress()
+        # Only MariaDB reports a percentage, and only for some of the phases.
+        percentage_sql = "nullif(progress, 0)" if self.is_mariadb else "NULL"
+        sql = (
+            f"SELECT state, {percentage_sql} "
+            "FROM information_schema.processlist WHERE id = %s"
+        )
+        rows = self.query_rows(sql, work_id)
+        if not rows:
+            return Progress()
+        phase, percentage = rows[0]
+        fraction = None
+        if percentage is not None:
+            fraction = float(percentage) / 100
+        return Progress(phase=phase or "", fraction=fraction)
 
     def describe_blocker(self, statement: str) -> str | None:
         description: str | None = self.query_value(_FIND_BLOCKER)
@@ -356,11 +392,12 @@ class MySQLBackend(Backend):
             return None
 
     def advise_on_truncated_query(self, query: str) -> str | None:
-        if not query.startswith("SELECT ") or " FROM " in query:
+        is_truncated = query.startswith("SELECT ") and " FROM " not in query
+        if not is_truncated:
             return None
         return (
-            "To see more next time, start the server with a larger max_digest_length and "
-            "performance_schema_digests_size."
+            "To see more next time, start the server with a larger max_digest_length "
+            "and performance_schema_digests_size."
         )
 
     def attempt_migration_lock(
@@ -374,48 +411,70 @@ class MySQLBackend(Backend):
             # A closed session has already lost its locks. An open session holds the
             # lock once for each successful GET_LOCK(), so a single RELEASE_LOCK()
             # wouldn't be enough.
-            if self.connection.connection is not None and self.connection.is_usable():
-                self.connection.connection.cursor().execute("DO RELEASE_ALL_LOCKS()")
+            server.clean_up_session(self.connection, "DO RELEASE_ALL_LOCKS()")
 
     def attempt_work_locks(
         self, names: Sequence[str], check: Callable[[], None]
     ) -> Generator[bool, None, None]:
-        # The session may have the migration lock too, so each lock is released by its
-        # name.
-        def release() -> None:
-            if self.connection.connection is not None and self.connection.is_usable():
-                calls = ", ".join(f"RELEASE_LOCK({_WORK_LOCK})" for _ in names)
-                self.connection.connection.cursor().execute(f"DO {calls}", names)
-
         try:
-            while not all(
-                self.query_value(f"SELECT GET_LOCK({_WORK_LOCK}, 0)", name)
-                for name in names
-            ):
-                release()
+            while not self._take_work_locks(names):
+                self._release_work_locks(names)
                 yield False
-            is_own = f"SELECT IS_USED_LOCK({_WORK_LOCK}) = CONNECTION_ID()"
             while True:
-                yield bool(self.query_value(is_own, names[0]))
+                yield self._holds_work_lock(names[0])
         finally:
-            release()
+            self._release_work_locks(names)
+
+    def _take_work_locks(self, names: Sequence[str]) -> bool:
+        """Take the locks in order. Stop and return ``False`` if one isn't free."""
+        sql = f"SELECT GET_LOCK({_WORK_LOCK}, 0)"
+        return all(self.query_value(sql, name) for name in names)
+
+    def _holds_work_lock(self, name: str) -> bool:
+        sql = f"SELECT IS_USED_LOCK({_WORK_LOCK}) = CONNECTION_ID()"
+        return bool(self.query_value(sql, name))
+
+    def _release_work_locks(self, names: Sequence[str]) -> None:
+        # The session may also hold the migration lock, so each lock is released by its
+        # name.
+        calls = ", ".join(f"RELEASE_LOCK({_WORK_LOCK})" for _ in names)
+        server.clean_up_session(self.connection, f"DO {calls}", names)
 
     def describe_migration_lock_holder(self) -> str | None:
-        holder = self.query_value(f"SELECT IS_USED_LOCK({_MIGRATION_LOCK})")
-        return f"held by connection {holder}" if holder else None
+        connection_id = self.query_value(f"SELECT IS_USED_LOCK({_MIGRATION_LOCK})")
+        if not connection_id:
+            return None
+        return f"held by connection {connection_id}"
 
     def find_imitation(self) -> str | None:
+        version = self.query_value("SELECT version()")
         # Their versions are like "8.0.11-TiDB-v8.5.0" and "8.0.40-Vitess".
-        match = re.search("TiDB|Vitess", self.query_value("SELECT version()"))
-        return match[0] if match else None
+        product = re.search("TiDB|Vitess", version)
+        if product is None:
+            return None
+        return product[0]
 
     def read_server_id(self) -> str:
-        return str(
-            self.query_value("SELECT concat_ws(' ', @@server_id, @@hostname, @@port)")
-        )
+        sql = "SELECT concat_ws(' ', @@server_id, @@hostname, @@port)"
+        return str(self.query_value(sql))
 
     def read_log_position(self) -> LogPosition:
-        return binlog.read_position(self, is_mariadb=self.is_mariadb)
+        return binlog.read_position(self)
 
     def has_replayed(self, position: LogPosition) -> bool:
-        return binlog.has_replayed(self, position, is_mariadb=self.is_mariadb)
+        return binlog.has_replayed(self, position)
+
+
+def _view_uses(definition: str, database: str, table: str, column: str | None) -> bool:
+    """Return whether a view uses a column, or the table if ``column`` is ``None``."""
+    # In the definition that the server stores, each table is `database`.`table`,
+    # followed by its alias. Each column is qualified by the table's name or alias.
+    qualified_table = f"`{database}`.`{table}`"
+    if qualified_table not in definition:
+        return False
+    if column is None:
+        return True
+    alias_pattern = re.escape(qualified_table) + r" (`[^`]+`)"
+    aliases = re.findall(alias_pattern, definition)
+    qualifiers = [f"`{table}`", *aliases]
+    return any(f"{qualifier}.`{column}`" in definition for qualifier in qualifiers)

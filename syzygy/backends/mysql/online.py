@@ -1,4 +1,4 @@
-"""Online DDL: with the clauses ALGORITHM and LOCK, the server refuses a statement that would block.
+"""Online DDL: the clauses ALGORITHM and LOCK make the server refuse a long lock.
 
 A plan tries the algorithms on an empty copy of a table. ``migrate`` tries them in the
 same order on the table itself, where a refusal costs nothing either.
@@ -9,11 +9,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any
 
 from django.db import DatabaseError
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from syzygy.backends import errors
+from syzygy.backends.mysql import server
 
 # Marks the statement that adds a text column with an implicit default. See
 # MySQLEditor.add_field().
@@ -23,14 +24,21 @@ _STRICT_MODES = {"STRICT_ALL_TABLES", "STRICT_TRANS_TABLES", "TRADITIONAL"}
 # A new nullable foreign key. The column is empty, but to check that, the server would
 # copy the table and block writes meanwhile. With foreign_key_checks = 0 it doesn't.
 _NEW_RELATION = re.compile(
-    r"ALTER TABLE \S+ ADD COLUMN \S+ [\w()]+( UNSIGNED)? NULL( UNIQUE)? ?, ADD CONSTRAINT .+"
+    r"ALTER TABLE \S+ ADD COLUMN \S+ [\w()]+( UNSIGNED)? NULL( UNIQUE)? ?"
+    r", ADD CONSTRAINT .+"
 )
 
-# The server doesn't know the algorithm, or can't use it or the lock. The last three say
-# that the table has reached a limit of ALGORITHM=INSTANT: row versions, the size of a
-# row, and columns.
-_REFUSALS = {1800, 1845, 1846, 4092, 4157, 4158}
+# The errors with which the server refuses an algorithm.
+_REFUSALS = {
+    1800,  # The algorithm is unknown.
+    1845,  # The algorithm or the lock isn't supported for this change.
+    1846,  # The same, with a reason.
+    4092,  # The limit of ALGORITHM=INSTANT on row versions is reached.
+    4157,  # The limit of ALGORITHM=INSTANT on the size of a row is reached.
+    4158,  # The limit of ALGORITHM=INSTANT on the number of columns is reached.
+}
 
+# A string or a quoted name.
 _QUOTED = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|`[^`]*`""", re.DOTALL)
 _ALTERS_TABLE = (
     r"^(ALTER TABLE|CREATE (UNIQUE |FULLTEXT |SPATIAL )?INDEX \S+ ON) [\w?$]+[ (]"
@@ -41,14 +49,17 @@ _UNUSUAL = (
     r";|--|#|/\*|\bRENAME (?!COLUMN|INDEX|KEY)|\bENGINE\b(?! ?= ?InnoDB)"
     r"|\b(ALGORITHM|LOCK|PARTITION|PARTITIONING|TABLESPACE|DIRECTORY|ORDER BY)\b"
 )
-# It changes only the catalog.
+# Dropping a constraint changes only the catalog.
 DROPS_CONSTRAINT = (
     r"^ALTER TABLE \S+ DROP (FOREIGN KEY|CHECK|CONSTRAINT( IF EXISTS)?) [\w?$]+$"
 )
 
 
 class Algorithm(Enum):
-    """The ways to alter a table that let other clients write meanwhile, the cheapest first."""
+    """The ways to alter a table without blocking writes, the cheapest first.
+
+    Each value has the clauses that demand the algorithm.
+    """
 
     INSTANT = ("ALGORITHM=INSTANT",)
     INPLACE = ("ALGORITHM=INPLACE", "LOCK=NONE")
@@ -56,21 +67,28 @@ class Algorithm(Enum):
 
     def add_to(self, sql: str) -> str:
         """Return a statement with the clauses that demand this algorithm."""
+        # CREATE INDEX takes its clauses without commas.
         separator = ", " if matches(sql, r"^ALTER\b") else " "
         return separator.join([_strip(sql), *self.value])
 
 
 @dataclass(frozen=True)
 class Refusal:
-    """The server has no online algorithm for a statement. ``error`` is its answer to INPLACE."""
+    """The server has no online algorithm for a statement.
+
+    ``error`` is the server's answer to ALGORITHM=INPLACE.
+    """
 
     error: DatabaseError
 
     @property
     def reason(self) -> str:
-        """The server's reason, such as "Cannot change column type INPLACE". It may be ""."""
-        match = re.search(r"Reason: (.+?)\.* Try ", errors.get_reason(self.error))
-        return match[1] if match else ""
+        """The server's reason, such as "Cannot change column type INPLACE", or ""."""
+        message = errors.get_reason(self.error)
+        match = re.search(r"Reason: (?P<reason>.+?)\.* Try ", message)
+        if match is None:
+            return ""
+        return match["reason"]
 
 
 def _strip(sql: str) -> str:
@@ -78,31 +96,38 @@ def _strip(sql: str) -> str:
 
 
 def matches(sql: str, pattern: str) -> bool:
-    """Return whether a pattern is found in a statement whose strings and quoted names are "?".
+    """Return whether a regular expression is found in a statement.
 
-    Unlike ``Statement.matches``, it knows that a backslash escapes a quote.
+    Each string and each quoted name is first replaced by "?". Unlike
+    ``Statement.matches``, this function knows that a backslash escapes a quote.
     """
-    keywords = _QUOTED.sub("?", _strip(sql).replace(NOT_STRICT, ""))
-    return re.search(pattern, " ".join(keywords.split()), re.IGNORECASE) is not None
+    statement = _strip(sql).replace(NOT_STRICT, "")
+    masked = _QUOTED.sub("?", statement)
+    normalized = " ".join(masked.split())
+    return re.search(pattern, normalized, re.IGNORECASE) is not None
 
 
 def takes_algorithm(sql: str) -> bool:
-    """Return whether SQL is one statement that alters a table, and may be given an algorithm."""
-    is_excluded = matches(sql, _UNUSUAL) or matches(sql, DROPS_CONSTRAINT)
-    return matches(sql, _ALTERS_TABLE) and not is_excluded
+    """Return whether SQL is a single alteration to which an algorithm may be added."""
+    if matches(sql, _UNUSUAL) or matches(sql, DROPS_CONSTRAINT):
+        return False
+    return matches(sql, _ALTERS_TABLE)
 
 
 def checks_foreign_key(sql: str) -> bool:
-    """Return whether a statement adds a foreign key for which the server copies the table."""
-    return matches(sql, r"\bFOREIGN KEY\b.*\bREFERENCES\b") and not _NEW_RELATION.match(
-        sql
-    )
+    """Return whether the server copies a table to check a statement's foreign key."""
+    adds_foreign_key = matches(sql, r"\bFOREIGN KEY\b.*\bREFERENCES\b")
+    return adds_foreign_key and not _NEW_RELATION.match(sql)
 
 
 def execute_online(
-    connection: Any, sql: str, execute: Callable[[str], object]
+    connection: BaseDatabaseWrapper, sql: str, execute: Callable[[str], object]
 ) -> Algorithm | Refusal:
-    """Run a statement with the cheapest online algorithm that the server accepts, or not at all."""
+    """Run a statement with the cheapest online algorithm that the server accepts.
+
+    ``execute`` sends each attempt. Returns the algorithm that was used, or a
+    :class:`Refusal` if the statement hasn't run. Any other ``DatabaseError`` is raised.
+    """
     refusals = {}
     for algorithm in _list_algorithms(connection, sql):
         try:
@@ -116,20 +141,23 @@ def execute_online(
     return refusals[Algorithm.INPLACE]
 
 
-def _list_algorithms(connection: Any, sql: str) -> Iterator[Algorithm]:
+def _list_algorithms(connection: BaseDatabaseWrapper, sql: str) -> Iterator[Algorithm]:
     # MySQL refuses INSTANT for renaming a column that a foreign key refers to, which a
     # copy of the table doesn't show. With INPLACE, a rename changes only the catalog as
     # well.
     if not matches(sql, r"^CREATE\b|\bRENAME COLUMN\b"):
         yield Algorithm.INSTANT
     yield Algorithm.INPLACE
-    if connection.mysql_is_mariadb and connection.mysql_version >= (11, 2):
+    if server.is_mariadb(connection) and server.get_version(connection) >= (11, 2):
         yield Algorithm.ONLINE_COPY
 
 
 @contextmanager
-def session_for(connection: Any, sql: str) -> Iterator[None]:
-    """Set the session variable without which a statement would copy its table, if there is one."""
+def session_for(connection: BaseDatabaseWrapper, sql: str) -> Iterator[None]:
+    """Set the session variable, if any, that keeps a statement from copying its table.
+
+    The variable is restored at the end of the block.
+    """
     if _NEW_RELATION.match(sql):
         with _changing_variable(connection, "foreign_key_checks", lambda _: 0):
             yield
@@ -141,22 +169,22 @@ def session_for(connection: Any, sql: str) -> Iterator[None]:
 
 
 def _remove_strict_modes(sql_mode: str) -> str:
-    return ",".join(mode for mode in sql_mode.split(",") if mode not in _STRICT_MODES)
+    modes = sql_mode.split(",")
+    lenient_modes = [mode for mode in modes if mode not in _STRICT_MODES]
+    return ",".join(lenient_modes)
 
 
 @contextmanager
 def _changing_variable(
-    connection: Any, name: str, change: Callable[[Any], object]
+    connection: BaseDatabaseWrapper, name: str, change: Callable[[str], str | int]
 ) -> Iterator[None]:
+    """Set a session variable to ``change(its value)`` until the end of the block."""
+    set_sql = f"SET SESSION {name} = %s"
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT @@SESSION.{name}")
-        (original,) = cursor.fetchone()
-        cursor.execute(f"SET SESSION {name} = %s", [change(original)])
+        (original_value,) = cursor.fetchone()
+        cursor.execute(set_sql, [change(original_value)])
     try:
         yield
     finally:
-        # Django's cursors refuse to work until a failed transaction is rolled back.
-        if connection.connection and connection.is_usable():
-            connection.connection.cursor().execute(
-                f"SET SESSION {name} = %s", [original]
-            )
+        server.clean_up_session(connection, set_sql, [original_value])

@@ -1,46 +1,48 @@
-"""Tries statements on an empty copy of a table, to see which algorithm the server has for them.
+"""Tries statements on an empty copy of a table, to learn the server's algorithm.
 
-A temporary table won't do, because the server always alters those by copying them. So
-the copy is a real table. It has no foreign keys, which would lock their parents. A
-connection of its own creates it, so that no transaction is committed and no session
-variable has to be restored.
+The copy is a real table, because the server always alters a temporary table by copying
+it. The copy has no foreign keys, which would lock the referenced tables. A separate
+connection creates the copy, so that no transaction is committed and no session variable
+has to be restored.
 """
 
 import re
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
-from typing import Any
 
 from django.db import DatabaseError
 
 from syzygy.backends import errors
 from syzygy.backends.base import PROBE_TABLE, Backend
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.mysql import online
+from syzygy.backends.mysql import online, server
 from syzygy.backends.mysql.online import Algorithm, Refusal
 from syzygy.backends.statements import TABLE_NAME, Statement
 
-# Not the temporary table's name, because a temporary table hides a table of the same
-# name.
+# The name differs from PROBE_TABLE, because a temporary table hides a real table of the
+# same name.
 COPY = f"{PROBE_TABLE}_copy"
-# One process at a time has the copy. So a copy that the lock's new holder finds is a
-# leftover.
+# This lock lets one process at a time use the copy. So if the new holder of the lock
+# finds a copy, that copy is a leftover.
 _LOCK = "CONCAT('syzygy?', SHA2(DATABASE(), 224))"
 _LOCK_TIMEOUT_SECONDS = 10
 
 _FIND_READ_ONLY = """
     SHOW SESSION VARIABLES
-    WHERE variable_name IN ('read_only', 'transaction_read_only', 'tx_read_only') AND value <> 'OFF'
+    WHERE variable_name IN ('read_only', 'transaction_read_only', 'tx_read_only')
+    AND value <> 'OFF'
 """
 _CREATED_TABLE = re.compile(rf"^CREATE TABLE {TABLE_NAME} \(")
+# The name of the altered table. The only group is the text before the name.
 _CHANGED_TABLE = re.compile(
-    rf"^(\s*(?:ALTER\s+TABLE|(?:CREATE(?:\s+\w+)?|DROP)\s+INDEX\s+{TABLE_NAME}\s+ON)\s+)"
+    r"^(\s*(?:ALTER\s+TABLE"
+    rf"|(?:CREATE(?:\s+\w+)?|DROP)\s+INDEX\s+{TABLE_NAME}\s+ON)\s+)"
     rf"{TABLE_NAME}(?=[\s(;]|$)",
     re.IGNORECASE,
 )
-# A line of SHOW CREATE TABLE. The names of these constraints are unique in the whole
-# database.
+# A line of SHOW CREATE TABLE. The copy omits these constraints, because their names
+# have to be unique in the whole database.
 _FOREIGN_KEY_OR_CHECK = re.compile(r",\n  CONSTRAINT .*?(?=,?\n)")
 _NEW_COLUMN_WITH_FOREIGN_KEY = re.compile(
     r"(?P<column>ALTER TABLE \S+ ADD COLUMN .+), "
@@ -52,15 +54,16 @@ _NAME_OF_CHECK = re.compile(
 
 
 class CannotProbe(Exception):
-    """The user may not create the copy, or the server has rejected a statement on it."""
+    """The copy can't be created, or the server has rejected a statement on it."""
 
 
 @dataclass(frozen=True)
 class Result:
-    """How the server runs a statement, and the ``definition`` that the table has afterwards.
+    """How the server runs a statement.
 
-    ``is_rebuilt`` is ``None`` if the user doesn't have the PROCESS privilege to find
-    out.
+    ``is_rebuilt`` tells whether the server has rewritten the table. It is ``None`` if
+    the user doesn't have the PROCESS privilege to find out. ``definition`` is the
+    CREATE TABLE statement of the copy after the statement has run.
     """
 
     answer: Algorithm | Refusal
@@ -69,52 +72,51 @@ class Result:
 
 
 def _can_try(sql: str) -> bool:
-    """Return whether a statement can run on the copy without touching any other table."""
+    """Return whether a statement can run on the copy without touching other tables."""
     if online.matches(sql, r"^DROP INDEX [\w?$]+ ON [\w?$]+$"):
         return True
-    has_parent = online.matches(_replace_foreign_key(sql), r"\bREFERENCES\b")
-    return online.takes_algorithm(sql) and not has_parent
+    if online.matches(_replace_foreign_key(sql), r"\bREFERENCES\b"):
+        return False
+    return online.takes_algorithm(sql)
 
 
 class Prober:
-    """Probes for one connection. It tries no statement twice on the same definition of a table."""
+    """Tries statements for one connection, and caches the results."""
 
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
+        # The key is the definition of the copy, and the statement that was tried on it.
         self._results: dict[tuple[str, str], Result] = {}
 
     def probe(self, statement: Statement, forecast: Forecast) -> Result:
-        """Try a statement that alters a table. Raises :class:`CannotProbe`.
+        """Try a statement that alters a table, and return how the server runs it.
 
         The copy is the table as the statements in ``forecast`` are going to leave it.
+        Raises :class:`CannotProbe` if the statement can't be tried.
         """
         if not _can_try(statement.sql):
             raise CannotProbe("it may affect more than the copy")
-        table = statement.table
-        current_name = forecast.get_current_name(table)
-        earlier = [
-            planned.sql
-            for name in dict.fromkeys([current_name, table])
-            for planned in forecast.statements.get(name, ())
-            if _can_try(planned.sql)
-        ]
+        earlier_statements = _get_earlier_statements(statement.table, forecast)
+        current_name = forecast.get_current_name(statement.table)
+        quoted_name = self.backend.quote(current_name)
         try:
-            definition = _read_definition(
-                self.backend, self.backend.quote(current_name)
-            )
-            for sql in earlier:
-                definition = self._get_result(definition, sql).definition
-            return self._get_result(definition, statement.sql)
+            definition = _read_definition(self.backend, quoted_name)
+            for sql in earlier_statements:
+                definition = self._try_once(definition, sql).definition
+            return self._try_once(definition, statement.sql)
         except DatabaseError as error:
             if not self.backend.connection.is_usable():
                 raise
-            raise CannotProbe(errors.get_reason(error).rstrip(".")) from error
+            reason = errors.get_reason(error).rstrip(".")
+            raise CannotProbe(reason) from error
 
-    def _get_result(self, definition: str, sql: str) -> Result:
-        if (definition, sql) not in self._results:
+    def _try_once(self, definition: str, sql: str) -> Result:
+        """Try a statement on a copy with this definition, or reuse the result."""
+        key = (definition, sql)
+        if key not in self._results:
             with self._empty_copy(definition) as session:
-                self._results[definition, sql] = _run(session, _redirect(sql))
-        return self._results[definition, sql]
+                self._results[key] = _run(session, _redirect(sql))
+        return self._results[key]
 
     @contextmanager
     def _empty_copy(self, definition: str) -> Iterator[Backend]:
@@ -129,12 +131,9 @@ class Prober:
             session = Backend(connection)
             session.execute(f"SET SESSION lock_wait_timeout = {_LOCK_TIMEOUT_SECONDS}")
             _leave_binary_log(session)
-            if not session.query_value(
-                f"SELECT GET_LOCK({_LOCK}, {_LOCK_TIMEOUT_SECONDS})"
-            ):
-                raise CannotProbe(f"another process has been using {COPY} for too long")
-            # It comes first also because a user who may not drop the copy must not
-            # create it.
+            _lock_copy(session)
+            # This drops any leftover. It also keeps a user who may not drop the copy
+            # from creating it.
             session.execute(f"DROP TABLE IF EXISTS {COPY}")
             session.execute(definition)
             try:
@@ -143,8 +142,24 @@ class Prober:
                 session.execute(f"DROP TABLE {COPY}")
 
 
+def _get_earlier_statements(table: str, forecast: Forecast) -> list[str]:
+    """Return the SQL of a table's planned statements that can run on the copy."""
+    current_name = forecast.get_current_name(table)
+    planned = forecast.get_statements(current_name)
+    if table != current_name:
+        planned = planned + forecast.get_statements(table)
+    return [statement.sql for statement in planned if _can_try(statement.sql)]
+
+
+def _lock_copy(session: Backend) -> None:
+    """Keep other processes from using the copy until the session ends."""
+    sql = f"SELECT GET_LOCK({_LOCK}, {_LOCK_TIMEOUT_SECONDS})"
+    if not session.query_value(sql):
+        raise CannotProbe(f"another process has been using {COPY} for too long")
+
+
 def _leave_binary_log(session: Backend) -> None:
-    """Keep the copy from the replicas, if the user is allowed to."""
+    """Keep the copy from being replicated, if the user has the privilege to do so."""
     try:
         session.execute("SET SESSION sql_log_bin = 0")
     except DatabaseError as error:
@@ -154,7 +169,8 @@ def _leave_binary_log(session: Backend) -> None:
 
 def _read_definition(backend: Backend, quoted_table: str) -> str:
     """Return the statement that creates the copy of a table."""
-    [(_, definition, *_)] = backend.query_rows(f"SHOW CREATE TABLE {quoted_table}")
+    [row] = backend.query_rows(f"SHOW CREATE TABLE {quoted_table}")
+    definition = row[1]
     # The default of a binary column may be any bytes.
     if isinstance(definition, bytes):
         definition = definition.decode(errors="replace")
@@ -166,16 +182,20 @@ def _read_definition(backend: Backend, quoted_table: str) -> str:
 
 
 def _replace_foreign_key(sql: str) -> str:
-    """Give a new column only the index of its foreign key. Unchecked, the key costs no more."""
+    """Return a statement in which a new column's foreign key is only an index.
+
+    The server doesn't check this foreign key, so it costs no more than its index.
+    """
     relation = _NEW_COLUMN_WITH_FOREIGN_KEY.fullmatch(sql)
     if relation is None:
         return sql
-    return f"{relation['column']}, ADD INDEX {relation['name']} {relation['key']}"
+    return relation.expand(r"\g<column>, ADD INDEX \g<name> \g<key>")
 
 
 def _redirect(sql: str) -> str:
     """Return the statement that does to the copy what ``sql`` does to its table."""
-    sql = _NAME_OF_CHECK.sub("", _replace_foreign_key(sql))
+    sql = _replace_foreign_key(sql)
+    sql = _NAME_OF_CHECK.sub("", sql)
     sql, count = _CHANGED_TABLE.subn(rf"\g<1>{COPY}", sql)
     if not count:
         raise CannotProbe("the table of the statement isn't recognized")
@@ -183,7 +203,8 @@ def _redirect(sql: str) -> str:
 
 
 def _run(session: Backend, sql: str) -> Result:
-    table_id = _read_table_id(session)
+    """Run a statement on the copy, and return how the server has run it."""
+    old_table_id = _read_table_id(session)
     try:
         answer = _alter(session, sql)
     except DatabaseError as error:
@@ -192,12 +213,17 @@ def _run(session: Backend, sql: str) -> Result:
         if errors.get_code(error) not in errors.ALREADY_DONE:
             raise
         answer = Algorithm.INSTANT
-    is_rebuilt = None if table_id is None else _read_table_id(session) != table_id
-    return Result(answer, is_rebuilt, _read_definition(session, COPY))
+    is_rebuilt = None
+    if old_table_id is not None:
+        is_rebuilt = _read_table_id(session) != old_table_id
+    definition = _read_definition(session, COPY)
+    return Result(answer, is_rebuilt, definition)
 
 
 def _alter(session: Backend, sql: str) -> Algorithm | Refusal:
-    if not online.takes_algorithm(sql):  # MariaDB's DROP INDEX has no such clause.
+    """Alter the copy, online if possible, and return the server's answer."""
+    # MariaDB's DROP INDEX has no ALGORITHM clause.
+    if not online.takes_algorithm(sql):
         session.execute(sql)
         return Algorithm.INPLACE
     with online.session_for(session.connection, sql):
@@ -208,9 +234,14 @@ def _alter(session: Backend, sql: str) -> Algorithm | Refusal:
 
 
 def _read_table_id(session: Backend) -> int | None:
-    """Return the number that InnoDB has for the copy, and which a rebuild changes."""
-    connection: Any = session.connection
-    view = "innodb_sys_tables" if connection.mysql_is_mariadb else "innodb_tables"
+    """Return InnoDB's ID of the copy, or ``None`` if the user may not read it.
+
+    The ID changes when the server rebuilds the table.
+    """
+    if server.is_mariadb(session.connection):
+        view = "innodb_sys_tables"
+    else:
+        view = "innodb_tables"
     try:
         table_id: int | None = session.query_value(
             f"SELECT table_id FROM information_schema.{view} "
