@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import uuid
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from typing import Any
@@ -21,6 +22,7 @@ from django.db.models import (
     Index,
     IntegerField,
     TextField,
+    UUIDField,
 )
 
 from tests.support.books import (
@@ -345,3 +347,20 @@ def test_temporary_default_is_dropped_from_a_column_with_a_percent_sign(
     migrate("--pre-deploy")
     migrate()
     books.assert_same_as_django()
+
+
+def test_old_release_gets_random_uuids_in_a_new_unique_field(guarded: Books) -> None:
+    field = UUIDField(unique=True, default=uuid.uuid4)
+    guarded.add(m.AddField("Book", "token", field))
+    migrate_as_planned(PRE, verbosity=0)
+    rows = ", ".join(["('old')"] * 50)
+    execute(f"INSERT INTO shop_book (title) VALUES {rows}")
+    select_tokens = "SELECT token FROM shop_book WHERE title = 'old' ORDER BY id"
+    stored = query(select_tokens)
+    assert len(stored) == 50
+    for (text,) in stored:
+        token = uuid.UUID(text)
+        assert (token.version, token.variant) == (4, uuid.RFC_4122)
+        assert text in {token.hex, str(token)}  # Django writes lowercase digits.
+    migrate_as_planned(verbosity=0)
+    assert query(select_tokens) == stored

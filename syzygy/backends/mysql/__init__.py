@@ -78,6 +78,17 @@ _FIND_QUERIES = """
     WHERE last_seen > now() - INTERVAL %s SECOND
     AND (digest IS NULL OR (schema_name = database() AND digest_text REGEXP %s))
 """
+# A version 4 UUID as 32 hexadecimal digits, which MariaDB's uuid type also accepts. The
+# server's own uuid() is based on the time, so its values can be guessed.
+_RANDOM_UUID = (
+    "lower(concat("
+    "hex(random_bytes(6)), "
+    "'4', "  # The version.
+    "substr(hex(random_bytes(2)), 2), "
+    "hex((ascii(random_bytes(1)) >> 6) | 8), "  # The variant: 8, 9, a or b.
+    "substr(hex(random_bytes(8)), 2)"
+    "))"
+)
 _SET_LOCK_TIMEOUTS = (
     "SET SESSION lock_wait_timeout = {timeout}, innodb_lock_wait_timeout = {timeout}"
 )
@@ -122,7 +133,6 @@ class MySQLBackend(Backend):
     )
     # A collation may ignore case.
     sql_is_same = "CAST({} AS BINARY) <=> CAST({} AS BINARY)"
-    sql_random_uuid = {"uuid": "uuid()", "char(32)": "replace(uuid(), '-', '')"}
     long_lock_advice = (
         "To copy a table without blocking writes, make the change with "
         "pt-online-schema-change (gh-ost can't handle foreign keys), and record the "
@@ -137,10 +147,17 @@ class MySQLBackend(Backend):
         """Whether the server is MariaDB."""
         return server.is_mariadb(self.connection)
 
-    # The base class has a writable attribute, but nothing assigns to it.
+    # In the base class, the next two are writable attributes. Nothing assigns to them.
     @property
     def can_rename_checked_column(self) -> bool:  # type: ignore[override]
         return self.is_mariadb
+
+    @property
+    def sql_random_uuid(self) -> Mapping[str, str]:  # type: ignore[override]
+        if self.is_mariadb and server.get_version(self.connection) < (10, 10):
+            # These versions have no random_bytes().
+            return {"uuid": "uuid()", "char(32)": "replace(uuid(), '-', '')"}
+        return {"uuid": _RANDOM_UUID, "char(32)": _RANDOM_UUID}
 
     def interpolate(self, sql: str, params: Sequence[object]) -> str:
         with self.connection.cursor() as cursor:
