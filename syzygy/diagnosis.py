@@ -40,7 +40,7 @@ class Origin:
 
     @property
     def step(self) -> str:
-        """The migration and the description of the operation, as far as they are known."""
+        """The migration and the description of the operation, if they are known."""
         step = str(self.migration or "")
         if self.operation is not None:
             step += f": {self.operation.describe()}"
@@ -49,7 +49,7 @@ class Origin:
 
 @contextmanager
 def explained() -> Iterator[None]:
-    """Convert an error in a migration file, or an error of the database, to ``CommandError``.
+    """Convert an error in a migration file, or a database error, to ``CommandError``.
 
     Other exceptions, such as a bug in a ``RunPython`` function, propagate with their
     traceback.
@@ -61,7 +61,8 @@ def explained() -> Iterator[None]:
         notes = _get_notes(error)
         if notes:
             del error.__notes__
-            error.args = ("\n".join([str(error), *notes]),)
+            message = "\n".join([str(error), *notes])
+            error.args = (message,)
         raise
     except Exception as error:
         lines = _explain(error)
@@ -71,7 +72,7 @@ def explained() -> Iterator[None]:
 
 
 def find_origin(error: Exception) -> Origin:
-    """Return the migration, the operation and the line of the project that raised an exception."""
+    """Return the migration, the operation and the project's line that raised."""
     origin = Origin()
     for frame, line in walk_tb(error.__traceback__):
         # Django's executor, loader and migrations have these objects in local
@@ -102,7 +103,7 @@ def _get_notes(error: Exception) -> list[str]:
 
 
 def _explain(error: Exception) -> list[str] | None:
-    """Return the lines of the message for an error, or ``None`` if it needs its traceback."""
+    """Return the lines of a message, or ``None`` if the error needs its traceback."""
     if isinstance(error, DatabaseError):
         return _explain_database_error(error)
     message = _explain_known_error(error) or _explain_by_origin(error)
@@ -112,8 +113,7 @@ def _explain(error: Exception) -> list[str] | None:
 
 
 def _explain_database_error(error: DatabaseError) -> list[str]:
-    # MySQL's driver passes the error's number as the first argument.
-    reason = str(error.args[-1] if error.args else error).strip()
+    reason = _get_server_message(error)
     origin = find_origin(error)
     if not origin.step:
         return [f"The database refused: {reason}", *_get_notes(error)]
@@ -126,6 +126,13 @@ def _explain_database_error(error: DatabaseError) -> list[str]:
         *_get_notes(error),
         "Correct the cause, and run the command again.",
     ]
+
+
+def _get_server_message(error: DatabaseError) -> str:
+    if not error.args:
+        return str(error).strip()
+    # MySQL's driver passes the error's number as the first argument.
+    return str(error.args[-1]).strip()
 
 
 def _explain_known_error(error: Exception) -> str | None:
@@ -142,11 +149,13 @@ def _explain_known_error(error: Exception) -> str | None:
 
 
 def _explain_by_origin(error: Exception) -> str | None:
-    """Return the message for a file that can't be imported, or for an invalid operation."""
+    """Return the message for a failed import of a file, or for an invalid operation."""
     origin = find_origin(error)
     description = f"{type(error).__name__}: {error}"
     if origin.location:
-        return f"{origin.location}: {description}" if origin.is_loading else None
+        if origin.is_loading:
+            return f"{origin.location}: {description}"
+        return None  # A bug in the project's code needs its traceback.
     if not origin.step:
         return None
     if isinstance(error, ValueError):

@@ -18,7 +18,7 @@ logger = logging.getLogger("syzygy")
 
 @dataclass(frozen=True)
 class ChangedFile:
-    """A migration file that was modified or deleted, with its content before the change."""
+    """A migration file that was modified or deleted, with its previous content."""
 
     key: Key
     path: Path
@@ -26,7 +26,7 @@ class ChangedFile:
 
 
 def find_new(migrations: Collection[Key], ref: str) -> set[Key]:
-    """Return the migrations, out of the given ones, whose files aren't in the commit ``ref``.
+    """Return those of ``migrations`` whose files aren't in the commit ``ref``.
 
     Uncommitted files count as new. Ignored files don't, because a virtual environment
     inside the checkout also contains migrations.
@@ -38,7 +38,8 @@ def find_new(migrations: Collection[Key], ref: str) -> set[Key]:
     current_names = _list_files(
         "ls-files", "--cached", "--others", "--exclude-standard", "--full-name", ":/"
     )
-    added_files = _select_migration_files(migrations, current_names - old_names)
+    added_names = current_names - old_names
+    added_files = _select_migration_files(migrations, added_names)
     return added_files.keys() & migrations
 
 
@@ -63,7 +64,8 @@ def find_changed(migrations: Collection[Key], ref: str) -> list[ChangedFile]:
     changed_files = []
     for key, name in _select_migration_files(migrations, names).items():
         old_source = run_git("show", f"{merge_base}:{name}")
-        changed_files.append(ChangedFile(key, root / name, old_source))
+        file = ChangedFile(key, path=root / name, old_source=old_source)
+        changed_files.append(file)
     return changed_files
 
 
@@ -78,15 +80,10 @@ def run_git(*arguments: str) -> str:
 
     Raises ``CommandError`` with exit status 2 if git fails or isn't installed.
     """
-    # In a hook, git sets variables such as GIT_DIR to paths relative to the
-    # repository's root, which are wrong in any other directory.
-    environment = {
-        name: value for name, value in os.environ.items() if not name.startswith("GIT_")
-    }
     command = ["git", *arguments]
     try:
         process = subprocess.run(  # noqa: S603
-            command, capture_output=True, check=False, env=environment
+            command, capture_output=True, check=False, env=_get_environment()
         )
     except FileNotFoundError as error:
         raise CommandError("git isn't installed.", returncode=2) from error
@@ -97,16 +94,22 @@ def run_git(*arguments: str) -> str:
     return process.stdout.decode(errors="surrogateescape")
 
 
+def _get_environment() -> dict[str, str]:
+    """Return the environment variables of this process, without those of git."""
+    # In a hook, git sets variables such as GIT_DIR to paths relative to the
+    # repository's root, which are wrong in any other directory.
+    variables = os.environ.items()
+    return {name: value for name, value in variables if not name.startswith("GIT_")}
+
+
 def _resolve_commit(ref: str) -> str:
     """Return the hash of the commit that ``ref`` names."""
+    revision = ref + "^{commit}"
     try:
-        output = run_git(
-            "rev-parse", "--verify", "--end-of-options", f"{ref}^{{commit}}"
-        )
+        output = run_git("rev-parse", "--verify", "--end-of-options", revision)
     except CommandError as error:
-        message = (
-            f'--since: there is no commit "{ref}". {_advise_on_missing_commit(ref)}'
-        )
+        advice = _advise_on_missing_commit(ref)
+        message = f'--since: there is no commit "{ref}". {advice}'
         raise CommandError(message, returncode=2) from error
     return output.strip()
 
@@ -114,8 +117,10 @@ def _resolve_commit(ref: str) -> str:
 def _advise_on_missing_commit(ref: str) -> str:
     remote, _, branch = ref.partition("/")
     if branch and remote in run_git("remote").split():
-        return f'Run "git fetch {remote} {branch}:refs/remotes/{ref}", or specify another commit.'
-    if run_git("rev-parse", "--is-shallow-repository").strip() == "true":
+        command = f"git fetch {remote} {branch}:refs/remotes/{ref}"
+        return f'Run "{command}", or specify another commit.'
+    output = run_git("rev-parse", "--is-shallow-repository")
+    if output.strip() == "true":
         return 'This clone is shallow. Run "git fetch --unshallow".'
     return "Specify an existing branch, tag or commit."
 
@@ -129,7 +134,7 @@ def _list_files(subcommand: str, *arguments: str) -> set[str]:
 def _select_migration_files(
     migrations: Iterable[Key], names: Iterable[str]
 ) -> dict[Key, str]:
-    """Return the files, out of ``names``, that are migrations of the same apps as ``migrations``.
+    """Return those of ``names`` that are migration files in the apps of ``migrations``.
 
     The names are relative to the root of the repository. The files don't have to exist.
     """
@@ -142,10 +147,12 @@ def _select_migration_files(
     for name in sorted(names):
         path = (root / name).resolve()
         app_label = label_by_directory.get(path.parent)
+        if not app_label or path.suffix != ".py":
+            continue
         # MigrationLoader.load_disk() skips the same modules.
-        is_skipped = path.stem.startswith(("_", "~"))
-        if app_label and path.suffix == ".py" and not is_skipped:
-            files[app_label, path.stem] = name
+        if path.stem.startswith(("_", "~")):
+            continue
+        files[app_label, path.stem] = name
     return files
 
 

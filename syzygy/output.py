@@ -21,17 +21,16 @@ _ERASE_LINE = "\r\x1b[K"
 
 @dataclass
 class _Output:
-    """``is_in_step`` is true while a step runs, and ``is_line_open`` while its line has no end.
-
-    ``has_progress_line`` tells that the last line of a terminal is one to be
-    overwritten.
-    """
+    """The output stream of a command, and the state of its last line."""
 
     stream: OutputWrapper
+    # Whether a step is running. Messages are then indented.
     is_in_step: bool = False
+    # Whether the step's line, such as "Applying shop.0002...", has no newline yet.
     is_line_open: bool = False
+    # Whether the last line of the terminal shows progress, and has to be overwritten.
     has_progress_line: bool = False
-    last_progress: float = field(default_factory=time.monotonic)
+    last_progress_at: float = field(default_factory=time.monotonic)
 
     def begin_line(self) -> None:
         """Move to the beginning of an empty line."""
@@ -45,13 +44,23 @@ class _Output:
             self.stream.write(_ERASE_LINE, ending="")
             self.has_progress_line = False
 
+    def write_progress(self, message: str) -> None:
+        """Write a line to the terminal that the next output overwrites."""
+        self.begin_line()
+        line = f"    {message}"
+        # A line that wraps couldn't be erased.
+        width = shutil.get_terminal_size().columns - 1
+        self.stream.write(line[:width], ending="")
+        self.stream.flush()
+        self.has_progress_line = True
+
 
 _current: ContextVar[_Output | None] = ContextVar("output", default=None)
 
 
 @contextmanager
 def printing_to(stream: OutputWrapper) -> Iterator[None]:
-    """Make :func:`say` print to a command's ``stdout``. Outside of the block it prints nothing."""
+    """Make :func:`say` print to ``stream``. Outside of the block, it prints nothing."""
     token = _current.set(_Output(stream))
     try:
         yield
@@ -61,17 +70,17 @@ def printing_to(stream: OutputWrapper) -> Iterator[None]:
 
 @contextmanager
 def below_open_line() -> Iterator[None]:
-    """Indent messages below a line such as "Applying shop.0002...", which has no end yet.
+    """Indent messages below an unfinished line such as "Applying shop.0002...".
 
-    If the block fails, that line is ended, so that the error begins on a line of its
-    own.
+    If the block fails, end that line, so that the error begins on a line of its own.
     """
     output = _current.get()
     if output is None:
         yield
         return
-    output.is_in_step = output.is_line_open = True
-    output.last_progress = time.monotonic()
+    output.is_in_step = True
+    output.is_line_open = True
+    output.last_progress_at = time.monotonic()
     try:
         yield
     except BaseException:
@@ -79,7 +88,8 @@ def below_open_line() -> Iterator[None]:
         raise
     finally:
         output.erase_progress()
-        output.is_in_step = output.is_line_open = False
+        output.is_in_step = False
+        output.is_line_open = False
 
 
 def say(message: str) -> None:
@@ -88,42 +98,51 @@ def say(message: str) -> None:
     if output is None:
         return
     output.begin_line()
-    output.stream.write(f"    {message}" if output.is_in_step else message)
+    if output.is_in_step:
+        message = f"    {message}"
+    output.stream.write(message)
     output.stream.flush()
 
 
 def show_progress(message: str) -> None:
-    """Show how far a step has come: on one line of a terminal, and now and then in a log."""
+    """Show the progress of a step, unless the last report is too recent.
+
+    On a terminal, each report overwrites the previous one. In a log, each report is a
+    new line.
+    """
     output = _current.get()
     if output is None:
         return
     is_terminal = output.stream.isatty()
     interval = SHOW_PROGRESS_EVERY if is_terminal else LOG_PROGRESS_EVERY
-    if time.monotonic() - output.last_progress < interval:
+    elapsed = time.monotonic() - output.last_progress_at
+    if elapsed < interval:
         return
-    output.last_progress = time.monotonic()
-    if not is_terminal:
+    output.last_progress_at = time.monotonic()
+    if is_terminal:
+        output.write_progress(message)
+    else:
         say(message)
-        return
-    output.begin_line()
-    # A line that wraps couldn't be erased.
-    width = shutil.get_terminal_size().columns - 1
-    output.stream.write(f"    {message}"[:width], ending="")
-    output.stream.flush()
-    output.has_progress_line = True
 
 
 def name_database(alias: str) -> str:
-    """Return the options with which a command uses this database, if it needs any."""
-    options = "" if alias == DEFAULT_DB_ALIAS else f" --database {alias}"
-    # With django-tenants, advice for one schema must not be applied to all.
+    """Return the options to append to a suggested command, so that it uses ``alias``.
+
+    The result begins with a space, or is empty if the command needs no options.
+    """
+    options = ""
+    if alias != DEFAULT_DB_ALIAS:
+        options += f" --database {alias}"
+    # With django-tenants, advice for one schema must not be applied to all schemas.
     schema = getattr(connections[alias], "schema_name", None)
-    return f"{options} --schema {shlex.quote(schema)}" if schema else options
+    if schema:
+        options += f" --schema {shlex.quote(schema)}"
+    return options
 
 
 def format_time(moment: datetime) -> str:
-    """Return a time as ``--undo`` takes it."""
-    return moment.astimezone().isoformat(" ", "seconds")
+    """Return a time in the local time zone, in a format that ``--undo`` accepts."""
+    return moment.astimezone().isoformat(sep=" ", timespec="seconds")
 
 
 def format_duration(seconds: float) -> str:
@@ -132,7 +151,7 @@ def format_duration(seconds: float) -> str:
 
 
 def format_bytes(size: int) -> str:
-    """Return a size in its largest unit, such as "1.5 GB"."""
+    """Return a number of bytes in its largest unit, such as "1.5 GB"."""
     for unit, factor in _BYTES_PER_UNIT.items():
         if size >= factor:
             return f"{size / factor:.1f} {unit}"

@@ -13,7 +13,7 @@ from threading import Event, Thread
 from django.db import Error
 
 from syzygy.backends import get_backend
-from syzygy.backends.base import Backend
+from syzygy.backends.base import Backend, Progress
 from syzygy.backends.errors import get_reason
 from syzygy.output import format_duration, say, show_progress
 
@@ -26,9 +26,15 @@ POLL_SECONDS = 1.0
 def watching(
     backend: Backend, table: str, expected_seconds: float | None
 ) -> Iterator[None]:
-    """Report the progress of the statements in the block, from a thread with its own connection."""
+    """Report the progress of the statements that the block runs on ``table``.
+
+    A thread polls the server through its own connection. ``expected_seconds`` is the
+    estimated duration of the block, if there is an estimate.
+    """
     watcher = _Watcher(backend, table, expected_seconds)
-    thread = Thread(target=copy_context().run, args=[watcher.run], daemon=True)
+    # The thread needs the context variable that says where say() prints.
+    context = copy_context()
+    thread = Thread(target=context.run, args=[watcher.run], daemon=True)
     thread.start()
     try:
         yield
@@ -46,9 +52,9 @@ class _Watcher:
         self.table = table
         self.expected_seconds = expected_seconds
         self.work_id = backend.find_work_id(table)
-        self.start = time.monotonic()
+        self.started_at = time.monotonic()
         self.has_ended = Event()
-        self.named_blockers: set[int] = set()
+        self.reported_blocker_ids: set[int] = set()
 
     def run(self) -> None:
         if self.has_ended.wait(POLL_SECONDS):
@@ -56,24 +62,33 @@ class _Watcher:
         try:
             with closing(self.backend.copy_connection()) as connection:
                 while not self.has_ended.is_set():
-                    self._report(get_backend(connection))
+                    self._poll(get_backend(connection))
                     self.has_ended.wait(POLL_SECONDS)
         except Error as error:
-            say(
-                f"The step continues, but its progress can't be read: {get_reason(error)}"
-            )
+            reason = get_reason(error)
+            say(f"The step continues, but its progress can't be read: {reason}")
 
-    def _report(self, observer: Backend) -> None:
+    def _poll(self, observer: Backend) -> None:
         progress = observer.read_progress(self.work_id)
         if self.has_ended.is_set():
             return
-        if progress.blocker_id and progress.blocker_id not in self.named_blockers:
-            self.named_blockers.add(progress.blocker_id)
+        blocker_id = progress.blocker_id
+        if blocker_id and blocker_id not in self.reported_blocker_ids:
+            self.reported_blocker_ids.add(blocker_id)
             say(f"Waiting for an older transaction to end. {progress.blocker}")
-        clauses = [progress.phase] if progress.phase else []
+        show_progress(self._describe(progress))
+
+    def _describe(self, progress: Progress) -> str:
+        """Return a line such as "shop_book: building index, 40%, 0:00:12 so far"."""
+        clauses = []
+        if progress.phase:
+            clauses.append(progress.phase)
         if progress.fraction is not None:
             clauses.append(f"{progress.fraction:.0%}")
-        elapsed = f"{format_duration(time.monotonic() - self.start)} so far"
+        elapsed_seconds = time.monotonic() - self.started_at
+        timing = f"{format_duration(elapsed_seconds)} so far"
         if self.expected_seconds:
-            elapsed += f" of about {format_duration(self.expected_seconds)}"
-        show_progress(f"{self.table}: {', '.join([*clauses, elapsed])}")
+            timing += f" of about {format_duration(self.expected_seconds)}"
+        clauses.append(timing)
+        details = ", ".join(clauses)
+        return f"{self.table}: {details}"

@@ -1,9 +1,9 @@
-"""Read replicas: which aliases they are, waiting for them, and slowing down while they lag.
+"""Find the read replicas, wait for them, and slow down backfills while they lag.
 
-A replica is an alias whose ``TEST["MIRROR"]`` names the database. Its lag is measured
-in the same way on every server: note the position of the primary's log, and ask whether
-the replica has replayed it. A replica that doesn't answer gets one warning, and is left
-out.
+A replica is an alias whose ``TEST["MIRROR"]`` names the database. Lag is measured in
+the same way on every server: note the position of the primary's log, and ask whether
+the replica has replayed the log up to there. A replica that doesn't answer causes one
+warning, and is skipped.
 """
 
 import time
@@ -31,22 +31,23 @@ T = TypeVar("T")
 
 # Seconds in which a replica has to accept a connection and answer.
 ANSWER_SECONDS = 10
-# Seconds for which a replica is left out after it has failed to.
+# Seconds for which a replica is skipped after it has failed to answer.
 RETRY_SECONDS = 60
-# Seconds between two questions to a replica that is behind.
+# Seconds between two polls of a replica that is behind.
 POLL_SECONDS = 0.25
 # A backfill slows down while a replica is further behind than this many seconds.
 MAX_LAG_SECONDS = 5
-# Then it pauses for so many seconds before each batch. A batch takes about 0.1 seconds.
+# Seconds for which the backfill then pauses before each batch. A batch takes about 0.1
+# seconds.
 PAUSE_SECONDS = 2
 
 # The settings that select a server and a database. OPTIONS may have a service or a
 # socket.
-_ADDRESS = ("HOST", "PORT", "NAME", "OPTIONS")
+_ADDRESS_SETTINGS = ("HOST", "PORT", "NAME", "OPTIONS")
 
 
 class Unavailable(Exception):
-    """A replica is down, or can't answer a question. The warning has been printed."""
+    """A replica is down, or can't answer a query. The warning has been printed."""
 
 
 def find_replicas(connection: BaseDatabaseWrapper) -> list[str]:
@@ -54,49 +55,64 @@ def find_replicas(connection: BaseDatabaseWrapper) -> list[str]:
 
     A test run has no replicas.
     """
-    # Django's setup_test_environment() creates it.
+    # Django's setup_test_environment() creates mail.outbox.
     is_test_run = hasattr(mail, "outbox")
     if is_test_run or not get_backend(connection).has_replication:
         return []
-    return [
-        alias
-        for alias, database in connections.settings.items()
-        if database.get("TEST", {}).get("MIRROR") == connection.alias
-        and any(database[key] != connection.settings_dict[key] for key in _ADDRESS)
-    ]
+    aliases = []
+    for alias, settings_dict in connections.settings.items():
+        test_settings = settings_dict.get("TEST", {})
+        if test_settings.get("MIRROR") != connection.alias:
+            continue
+        has_other_address = any(
+            settings_dict[name] != connection.settings_dict[name]
+            for name in _ADDRESS_SETTINGS
+        )
+        if has_other_address:
+            aliases.append(alias)
+    return aliases
 
 
-# Asking a replica.
+def format_aliases(aliases: list[str]) -> str:
+    """Return a phrase such as 'the replicas "east", "west"'."""
+    names = ", ".join(f'"{alias}"' for alias in aliases)
+    if len(aliases) == 1:
+        return f"the replica {names}"
+    return f"the replicas {names}"
 
-# When each alias has last failed, by time.monotonic(). It has had its warning.
+
+# Querying a replica.
+
+# The time.monotonic() of each alias's last failure.
 _failed_at: dict[str, float] = {}
 
 
 def query(alias: str, read: Callable[[Backend], T]) -> T:
-    """Return what ``read`` returns for a new connection to a replica.
+    """Call ``read`` with a new connection to a replica, and return the result.
 
-    Raises :class:`Unavailable` after an error of the database, or after
-    ``ANSWER_SECONDS``.
+    Raises :class:`Unavailable` after a database error, after ``ANSWER_SECONDS`` without
+    an answer, or if the replica has failed within the last ``RETRY_SECONDS``.
     """
-    if alias in _failed_at and time.monotonic() < _failed_at[alias] + RETRY_SECONDS:
+    if _has_failed_recently(alias):
         raise Unavailable(alias)
     # The timeouts of the drivers don't cover every way to hang, such as a name server
-    # that doesn't answer, or a pooler that accepts connections for a dead server. A
-    # thread can be left behind.
+    # that doesn't answer, or a pooler that accepts connections for a dead server. So
+    # use a thread, which can be abandoned.
     answer: Future[T] = Future()
-    Thread(target=_read_into, args=(answer, alias, read), daemon=True).start()
+    thread = Thread(target=_read_into, args=(answer, alias, read), daemon=True)
+    thread.start()
     try:
-        return answer.result(ANSWER_SECONDS)
+        return answer.result(timeout=ANSWER_SECONDS)
     except (Error, TimeoutError) as error:
         reason = get_reason(error) or f"no answer within {ANSWER_SECONDS} seconds"
-        _warn_once(alias, f'Continuing without the replica "{alias}": {reason}')
+        _record_failure(alias, f'Continuing without the replica "{alias}": {reason}')
         raise Unavailable(alias) from error
 
 
 def _read_into(answer: Future[T], alias: str, read: Callable[[Backend], T]) -> None:
     try:
         connection = connections[alias].copy()
-        # A pool keeps reconnecting.
+        # A pool would keep reconnecting.
         connection.settings_dict["OPTIONS"].pop("pool", None)
         with closing(connection):
             result = read(get_backend(connection))
@@ -104,13 +120,21 @@ def _read_into(answer: Future[T], alias: str, read: Callable[[Backend], T]) -> N
     except Exception as error:  # noqa: BLE001 - the waiting thread raises it
         answer.set_exception(error)
     finally:
-        # Receivers of connection_created may have opened this thread's.
+        # Receivers of connection_created may have opened this thread's connections.
         connections.close_all()
 
 
-def _warn_once(alias: str, message: str) -> None:
+def _has_failed_recently(alias: str) -> bool:
     if alias not in _failed_at:
-        say(f"WARNING: {message}")
+        return False
+    retry_at = _failed_at[alias] + RETRY_SECONDS
+    return time.monotonic() < retry_at
+
+
+def _record_failure(alias: str, warning: str) -> None:
+    """Note the time of a failure, and print the warning if it is the alias's first."""
+    if alias not in _failed_at:
+        say(f"WARNING: {warning}")
     _failed_at[alias] = time.monotonic()
 
 
@@ -126,7 +150,7 @@ def _select(aliases: list[str], condition: Callable[[Backend], bool]) -> list[st
 
 @dataclass(frozen=True)
 class _Checkpoint:
-    """A ``position`` in the primary's log, and the ``replicas`` that have to replay it."""
+    """A position in the primary's log, and the replicas that have to replay it."""
 
     replicas: list[str]
     position: LogPosition = ""
@@ -139,29 +163,26 @@ class _Checkpoint:
 def _take_checkpoint(connection: BaseDatabaseWrapper) -> _Checkpoint:
     primary = get_backend(connection)
     primary_id = primary.read_server_id()
+
+    def is_other_server(replica: Backend) -> bool:
+        return replica.read_server_id() != primary_id
+
     # Another address may still lead to the primary.
-    aliases = _select(
-        find_replicas(connection), lambda other: other.read_server_id() != primary_id
-    )
+    aliases = _select(find_replicas(connection), is_other_server)
     if not aliases:
-        return _Checkpoint([])
+        return _Checkpoint(replicas=[])
     try:
-        return _Checkpoint(aliases, primary.read_log_position())
+        position = primary.read_log_position()
     except DatabaseError as error:
         if not connection.is_usable():
             raise
-        reason = f"the position of the primary's log is unknown: {get_reason(error)}"
-        _warn_once(
-            connection.alias, f"Continuing without the replicas, because {reason}"
+        warning = (
+            "Continuing without the replicas, because the position of the primary's "
+            f"log is unknown: {get_reason(error)}"
         )
-        return _Checkpoint([])
-
-
-def format_aliases(aliases: list[str]) -> str:
-    """Return a phrase such as 'the replicas "east", "west"'."""
-    noun = "replica" if len(aliases) == 1 else "replicas"
-    names = ", ".join(f'"{alias}"' for alias in aliases)
-    return f"the {noun} {names}"
+        _record_failure(connection.alias, warning)
+        return _Checkpoint(replicas=[])
+    return _Checkpoint(replicas=aliases, position=position)
 
 
 # Waiting after "migrate --pre-deploy".
@@ -178,7 +199,11 @@ def wait_until_replayed(connection: BaseDatabaseWrapper, limit: float) -> None:
 
 
 def wait_until_migrated(connection: BaseDatabaseWrapper, limit: float) -> None:
-    """Like :func:`wait_until_replayed`, but a replica may lag if it has the same migrations."""
+    """Wait until the replicas have the same applied migrations as the primary.
+
+    A replica that has replayed all that the primary has committed so far also counts.
+    Raises ``CommandError`` like :func:`wait_until_replayed`.
+    """
     checkpoint = _take_checkpoint(connection)
     applied = _read_applied_migrations(connection)
 
@@ -194,76 +219,87 @@ def _read_applied_migrations(connection: BaseDatabaseWrapper) -> set[tuple[str, 
     table = MigrationRecorder.Migration._meta.db_table
     if table not in connection.introspection.table_names():
         return set()
-    # Not with the ORM, which would use the alias instead of this connection.
-    return set(get_backend(connection).query_rows(f"SELECT app, name FROM {table}"))
+    # The ORM would use the alias's own connection instead of this one.
+    backend = get_backend(connection)
+    rows = backend.query_rows(f"SELECT app, name FROM {table}")
+    return set(rows)
 
 
 def _wait_while(
     is_behind: Callable[[Backend], bool], aliases: list[str], limit: float
 ) -> None:
     deadline = time.monotonic() + limit
-    while aliases := _select(aliases, is_behind):
+    lagging = _select(aliases, is_behind)
+    while lagging:
         if time.monotonic() > deadline:
             raise CommandError(
-                f"Gave up waiting for {format_aliases(aliases)} after {limit:g} seconds. The "
-                "changes are complete on the primary, but queries of the next release may fail on "
-                "a replica until it has replayed them.\n"
-                "Let replication catch up, and run the command again before the rollout. To "
-                'continue anyway, add "--wait 0".'
+                f"Gave up waiting for {format_aliases(lagging)} after {limit:g} "
+                "seconds. The changes are complete on the primary, but queries of the "
+                "next release may fail on a replica until it has replayed them.\n"
+                "Let replication catch up, and run the command again before the "
+                'rollout. To continue anyway, add "--wait 0".'
             )
         time.sleep(POLL_SECONDS)
+        lagging = _select(lagging, is_behind)
 
 
 # Slowing down backfills.
 
 
 class _Throttle:
-    """Tells a backfill to pause while a replica hasn't reached a checkpoint that is too old."""
+    """Pauses a backfill while a replica is more than ``MAX_LAG_SECONDS`` behind."""
 
     def __init__(self, checkpoint: _Checkpoint) -> None:
         self.checkpoint = checkpoint
         self.has_paused = False
         self.is_announced = False
 
-    def get_pause(self, connection: BaseDatabaseWrapper) -> float:
+    def poll(self, connection: BaseDatabaseWrapper) -> float:
+        """Check the replicas if a check is due, and return the seconds to pause."""
         # One batch follows each pause, so that a replica that is stuck can't stop the
         # backfill.
         if self.has_paused:
             self.has_paused = False
             return 0
-        if time.monotonic() < self.checkpoint.taken_at + MAX_LAG_SECONDS:
+        checkpoint = self.checkpoint
+        due_at = checkpoint.taken_at + MAX_LAG_SECONDS
+        if time.monotonic() < due_at:
             return 0
-        lagging = _select(self.checkpoint.replicas, self.checkpoint.is_missing_on)
+        lagging = _select(checkpoint.replicas, checkpoint.is_missing_on)
         if not lagging:
             self.checkpoint = _take_checkpoint(connection)
             return 0
         if not self.is_announced:
-            say(
-                f"Slowing down for {format_aliases(lagging)}: the lag is over {MAX_LAG_SECONDS} s."
-            )
+            names = format_aliases(lagging)
+            say(f"Slowing down for {names}: the lag is over {MAX_LAG_SECONDS} s.")
             self.is_announced = True
         self.has_paused = True
         return PAUSE_SECONDS
 
 
-# By the alias of the primary. They hold no connection, so a forked process can also use
-# them.
+# The throttle of each primary's alias. A throttle holds no connection, so a forked
+# process can also use it.
 _throttles: dict[str, _Throttle] = {}
 
 
 def get_pause(connection: BaseDatabaseWrapper) -> float:
-    """Return for how many seconds a backfill has to sleep before it asks again; 0 to run a batch.
+    """Return the seconds that a backfill has to sleep before it asks again.
 
-    ``MIGRATION_BACKFILL_PAUSE`` decides if it is set, and otherwise the lag of the
-    replicas. Call this before each batch, outside of the batch's transaction. Most
-    calls send no query.
+    0 means that the backfill may run a batch. ``MIGRATION_BACKFILL_PAUSE`` decides if
+    it is set, and otherwise the lag of the replicas. Call this function before each
+    batch, outside of the batch's transaction. Most calls send no query.
     """
     if conf.is_set("MIGRATION_BACKFILL_PAUSE"):
         path = conf.get("MIGRATION_BACKFILL_PAUSE")
-        return import_string(path)(connection) if path else 0
+        if not path:
+            return 0
+        get_custom_pause: Callable[[BaseDatabaseWrapper], float] = import_string(path)
+        return get_custom_pause(connection)
     # In a transaction, a pause would only prolong the locks.
     if connection.in_atomic_block or not find_replicas(connection):
         return 0
-    if connection.alias not in _throttles:
-        _throttles[connection.alias] = _Throttle(_take_checkpoint(connection))
-    return _throttles[connection.alias].get_pause(connection)
+    alias = connection.alias
+    if alias not in _throttles:
+        checkpoint = _take_checkpoint(connection)
+        _throttles[alias] = _Throttle(checkpoint)
+    return _throttles[alias].poll(connection)

@@ -1,12 +1,11 @@
-"""The report of ``migrate --status``: where a rollout stands, and which command comes next.
+"""The report of ``migrate --status``: the state of a rollout, and the next command.
 
-It reads the journal and ``django_migrations``, but no migration files. So the code of
-either release gives the same answer, and it takes no lock.
+The report is based on the journal and ``django_migrations``, not on migration files, so
+either release gives the same answer. Reading the status takes no lock.
 """
 
 from dataclasses import dataclass
 from datetime import datetime
-from itertools import takewhile
 from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -30,25 +29,30 @@ _DESCRIPTIONS = {
     Status.UNDOING: "being undone",
     Status.UNDONE: "undone",
 }
+# These kinds of temporary changes have their own sections in the report.
+_LISTED_SEPARATELY = {Kind.HELD_DROP, Kind.ENQUEUED_BACKFILL}
+_SECONDS_PER_UNIT = {
+    "day": 86_400,
+    "hour": 3_600,
+    "minute": 60,
+}
 
 
 @dataclass(frozen=True)
 class Report:
-    """The state of a database.
-
-    ``rollouts`` has the open ones and the last one, the oldest first. ``lock_holder``
-    describes the process that is migrating, and is ``None`` if there is none. ``held``
-    has the columns and tables that wait for their drop, and ``warnings`` the queries
-    that have used them meanwhile.
-    """
+    """The state of a database."""
 
     alias: str
+    # The open rollouts and the last rollout, the oldest first.
     rollouts: list[Rollout]
     postponed: list[MigrationKey]
     temporary: list[TemporaryChange]
     enqueued: list[EnqueuedBackfill]
+    # A description of the process that is migrating, if there is one.
     lock_holder: str | None
+    # The columns and tables whose drop MIGRATION_DROP_DELAY holds back.
     held: list[TemporaryChange]
+    # The queries that have used those columns and tables meanwhile.
     warnings: list[str]
 
     @property
@@ -57,34 +61,48 @@ class Report:
         option = name_database(self.alias)
         if self.lock_holder:
             return "Wait for the process that is migrating."
-        unfinished = [
-            rollout
-            for rollout in self.rollouts
-            if not rollout.status.is_closed and rollout.status is not Status.HOLDING
-        ]
-        # "--undo ID" also reverts all later rollouts, so suggest it only if none has
-        # begun since.
-        newest_first = reversed(self.rollouts)
-        undoing = list(
-            takewhile(lambda rollout: rollout.status is Status.UNDOING, newest_first)
-        )
-        if undoing:
-            return f"When only the old release is running: migrate --undo {undoing[-1].id}{option}"
-        if unfinished and unfinished[-1].status is Status.EXPANDING:
-            return f"Before the rollout, with the new release: migrate --pre-deploy{option}"
-        if unfinished:
-            return f"When only the new release is running: migrate{option}"
-        return self._get_cleanup_step(option)
+        undoing = self._find_rollout_to_undo()
+        if undoing is not None:
+            command = f"migrate --undo {undoing.id}{option}"
+            return f"When only the old release is running: {command}"
+        unfinished = self._find_last_unfinished_rollout()
+        if unfinished is None:
+            return self._get_cleanup_step(option)
+        if unfinished.status is Status.EXPANDING:
+            command = f"migrate --pre-deploy{option}"
+            return f"Before the rollout, with the new release: {command}"
+        return f"When only the new release is running: migrate{option}"
+
+    def _find_rollout_to_undo(self) -> Rollout | None:
+        """Return the oldest rollout that is being undone along with all later ones."""
+        oldest = None
+        for rollout in reversed(self.rollouts):
+            # "--undo ID" also reverts all later rollouts, so don't suggest the command
+            # if another rollout has begun since.
+            if rollout.status is not Status.UNDOING:
+                break
+            oldest = rollout
+        return oldest
+
+    def _find_last_unfinished_rollout(self) -> Rollout | None:
+        for rollout in reversed(self.rollouts):
+            status = rollout.status
+            if not status.is_closed and status is not Status.HOLDING:
+                return rollout
+        return None
 
     def _get_cleanup_step(self, option: str) -> str:
         if self.held:
-            due = min(holds.get_due_time(row.since) for row in self.held)
-            return f"After {format_time(due)}, to drop what is held: migrate{option}"
-        ahead = {row.owner for row in self.temporary if row.ahead}
-        if any(row.owner not in ahead for row in self.temporary):
+            due_times = [holds.get_due_time(drop.since) for drop in self.held]
+            first_due = format_time(min(due_times))
+            return f"After {first_due}, to drop what is held: migrate{option}"
+        # The changes of a migration that "backfill" has prepared aren't left over.
+        prepared = {change.owner for change in self.temporary if change.ahead}
+        if any(change.owner not in prepared for change in self.temporary):
             return (
-                "Temporary changes are left over. If rows violate the models, correct them. Then "
-                f"name the last migration of the app: migrate APP NAME{option}"
+                "Temporary changes are left over. If rows violate the models, correct "
+                "them. Then name the last migration of the app: "
+                f"migrate APP NAME{option}"
             )
         return "Nothing."
 
@@ -93,144 +111,168 @@ def read_status(connection: BaseDatabaseWrapper) -> Report:
     """Return the state of a database. Changes nothing."""
     journal = Journal(connection)
     rollouts = journal.get_open()
-    applied = MigrationRecorder(connection).applied_migrations()
-    postponed = [
-        key
-        for rollout in rollouts
-        for key, entry in rollout.migrations.items()
-        if entry.stage is Stage.POST_DEPLOY
-        and key not in applied
-        and rollout.status is not Status.UNDOING
-    ]
-    last = journal.get_last()
-    if last and last not in rollouts:
-        rollouts.append(last)
-    holder = get_backend(connection).describe_migration_lock_holder()
-    listed_apart = {Kind.HELD_DROP, Kind.ENQUEUED_BACKFILL}
+    postponed = _find_postponed(connection, rollouts)
+    last_rollout = journal.get_last()
+    if last_rollout and last_rollout not in rollouts:
+        rollouts.append(last_rollout)
+    lock_holder = get_backend(connection).describe_migration_lock_holder()
     temporary = [
-        row for row in journal.get_changes() if row.key.kind not in listed_apart
+        change
+        for change in journal.get_changes()
+        if change.key.kind not in _LISTED_SEPARATELY
     ]
-    held = journal.get_held_drops()
-    warnings = list(holds.find_recent_uses(journal))
-    enqueued = find_enqueued(journal)
     return Report(
-        connection.alias,
-        rollouts,
-        postponed,
-        temporary,
-        enqueued,
-        holder,
-        held,
-        warnings,
+        alias=connection.alias,
+        rollouts=rollouts,
+        postponed=postponed,
+        temporary=temporary,
+        lock_holder=lock_holder,
+        held=journal.get_held_drops(),
+        warnings=list(holds.find_recent_uses(journal)),
+        enqueued=find_enqueued(journal),
     )
 
 
+def _find_postponed(
+    connection: BaseDatabaseWrapper, rollouts: list[Rollout]
+) -> list[MigrationKey]:
+    """Return the post-deploy migrations that the rollouts still have to apply."""
+    applied = MigrationRecorder(connection).applied_migrations()
+    postponed = []
+    for rollout in rollouts:
+        if rollout.status is Status.UNDOING:
+            continue
+        for key, entry in rollout.migrations.items():
+            if entry.stage is Stage.POST_DEPLOY and key not in applied:
+                postponed.append(key)
+    return postponed
+
+
 def as_text(report: Report) -> str:
-    """Return a report for people."""
-    lines = [
-        f"Rollout {rollout.id} began {_format_age(rollout.began)} ago: "
-        f"{_DESCRIPTIONS[rollout.status]}."
-        for rollout in report.rollouts
-    ]
+    """Return a report as text for a terminal."""
+    lines = [_describe_rollout(rollout) for rollout in report.rollouts]
     if not lines:
         lines.append("No rollout is on record.")
-    if report.postponed:
-        lines.append("Postponed migrations:")
-        lines += [f"  {'.'.join(key)}" for key in report.postponed]
-    if report.temporary:
-        lines.append("Temporary changes:")
-        lines += [
-            f"  {_describe_temporary_change(change)}" for change in report.temporary
-        ]
-    if report.enqueued:
-        lines.append("Enqueued backfills:")
-        lines += [
-            f"  {_describe_enqueued_backfill(backfill)}" for backfill in report.enqueued
-        ]
-    if report.held:
-        lines.append("Held back by MIGRATION_DROP_DELAY:")
-        lines += [f"  {_describe_held_drop(change)}" for change in report.held]
+    lines += _format_section(
+        "Postponed migrations:",
+        [".".join(key) for key in report.postponed],
+    )
+    lines += _format_section(
+        "Temporary changes:",
+        [_describe_temporary_change(change) for change in report.temporary],
+    )
+    lines += _format_section(
+        "Enqueued backfills:",
+        [_describe_enqueued_backfill(backfill) for backfill in report.enqueued],
+    )
+    lines += _format_section(
+        "Held back by MIGRATION_DROP_DELAY:",
+        [_describe_held_drop(drop) for drop in report.held],
+    )
     lines += [f"WARNING: {warning}" for warning in report.warnings]
-    lines.append(f"Migration lock: {report.lock_holder or 'free'}")
+    lock_holder = report.lock_holder or "free"
+    lines.append(f"Migration lock: {lock_holder}")
     lines.append(f"Next: {report.next_step}")
     return "\n".join(lines)
 
 
+def _format_section(heading: str, items: list[str]) -> list[str]:
+    """Return the heading and the indented items, or no lines if there are no items."""
+    if not items:
+        return []
+    indented_items = [f"  {item}" for item in items]
+    return [heading, *indented_items]
+
+
+def _describe_rollout(rollout: Rollout) -> str:
+    age = _format_age(rollout.began)
+    description = _DESCRIPTIONS[rollout.status]
+    return f"Rollout {rollout.id} began {age} ago: {description}."
+
+
 def _describe_temporary_change(change: TemporaryChange) -> str:
     migration = ".".join(change.owner)
-    return f"{change.describe()}, for {migration}, {_format_age(change.since)} old"
+    age = _format_age(change.since)
+    return f"{change.describe()}, for {migration}, {age} old"
 
 
 def _describe_enqueued_backfill(backfill: EnqueuedBackfill) -> str:
-    _, table, column = backfill.row.key
+    key = backfill.row.key
     migration = ".".join(backfill.row.owner)
-    return f"{table}.{column}, for {migration}: {backfill.describe()}"
+    return f"{key.table}.{key.column}, for {migration}: {backfill.describe()}"
 
 
-def _describe_held_drop(change: TemporaryChange) -> str:
-    name = format_name((change.key.table, change.key.column))
-    migration = ".".join(change.owner)
-    until = format_time(holds.get_due_time(change.since))
-    return f"{name}, for {migration}, until {until}"
+def _describe_held_drop(drop: TemporaryChange) -> str:
+    name = format_name((drop.key.table, drop.key.column))
+    migration = ".".join(drop.owner)
+    due_time = holds.get_due_time(drop.since)
+    return f"{name}, for {migration}, until {format_time(due_time)}"
+
+
+def _format_age(moment: datetime) -> str:
+    """Return the time since ``moment`` in its largest unit, such as "3 hours"."""
+    age = timezone.now() - moment
+    seconds = max(0, int(age.total_seconds()))
+    for unit, unit_seconds in _SECONDS_PER_UNIT.items():
+        count = seconds // unit_seconds
+        if count >= 2:
+            return f"{count} {unit}s"
+    if seconds == 1:
+        return "1 second"
+    return f"{seconds} seconds"
 
 
 def as_json(report: Report) -> dict[str, Any]:
-    """Return a report for programs. Times are in ISO 8601."""
-    rollouts = [
-        {
-            "id": rollout.id,
-            "status": rollout.status.value,
-            "began": rollout.began.isoformat(),
-            "ended": rollout.ended.isoformat() if rollout.ended else None,
-            "migrations": [".".join(key) for key in rollout.migrations],
-        }
-        for rollout in report.rollouts
-    ]
-    temporary = [
-        {
-            "kind": change.key.kind.value,
-            "table": change.key.table,
-            "column": change.key.column,
-            "migration": ".".join(change.owner),
-            "since": change.since.isoformat(),
-        }
-        for change in report.temporary
-    ]
-    held = [
-        {
-            "table": row.key.table,
-            "column": row.key.column or None,
-            "migration": ".".join(row.owner),
-            "since": row.since.isoformat(),
-            "until": holds.get_due_time(row.since).isoformat(),
-        }
-        for row in report.held
-    ]
-    enqueued = [
-        {
-            "table": entry.row.key.table,
-            "column": entry.row.key.column,
-            "migration": ".".join(entry.row.owner),
-            "ranges": entry.count(),
-        }
-        for entry in report.enqueued
-    ]
+    """Return a report as data for ``json.dumps()``. Times are in ISO 8601."""
     return {
-        "rollouts": rollouts,
+        "rollouts": [_serialize_rollout(rollout) for rollout in report.rollouts],
         "postponed": [".".join(key) for key in report.postponed],
-        "temporary": temporary,
-        "held": held,
+        "temporary": [_serialize_change(change) for change in report.temporary],
+        "held": [_serialize_held_drop(drop) for drop in report.held],
         "warnings": report.warnings,
-        "enqueued": enqueued,
+        "enqueued": [_serialize_backfill(backfill) for backfill in report.enqueued],
         "lock": report.lock_holder,
         "next": report.next_step,
     }
 
 
-def _format_age(time: datetime) -> str:
-    """Return the time that has passed in its largest unit, such as "3 hours"."""
-    seconds = max(0, int((timezone.now() - time).total_seconds()))
-    for unit, length in (("day", 86_400), ("hour", 3_600), ("minute", 60)):
-        if seconds >= 2 * length:
-            return f"{seconds // length} {unit}s"
-    return "1 second" if seconds == 1 else f"{seconds} seconds"
+def _serialize_rollout(rollout: Rollout) -> dict[str, object]:
+    ended = None
+    if rollout.ended:
+        ended = rollout.ended.isoformat()
+    return {
+        "id": rollout.id,
+        "status": rollout.status.value,
+        "began": rollout.began.isoformat(),
+        "ended": ended,
+        "migrations": [".".join(key) for key in rollout.migrations],
+    }
+
+
+def _serialize_change(change: TemporaryChange) -> dict[str, object]:
+    return {
+        "kind": change.key.kind.value,
+        "table": change.key.table,
+        "column": change.key.column,
+        "migration": ".".join(change.owner),
+        "since": change.since.isoformat(),
+    }
+
+
+def _serialize_held_drop(drop: TemporaryChange) -> dict[str, object]:
+    return {
+        "table": drop.key.table,
+        "column": drop.key.column or None,
+        "migration": ".".join(drop.owner),
+        "since": drop.since.isoformat(),
+        "until": holds.get_due_time(drop.since).isoformat(),
+    }
+
+
+def _serialize_backfill(backfill: EnqueuedBackfill) -> dict[str, object]:
+    return {
+        "table": backfill.row.key.table,
+        "column": backfill.row.key.column,
+        "migration": ".".join(backfill.row.owner),
+        "ranges": backfill.count(),
+    }

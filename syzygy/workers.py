@@ -1,4 +1,4 @@
-"""``backfill --enqueue``: backfills a field in the project's workers, one task per key range.
+"""``backfill --enqueue``: backfill a field in workers, with one task per key range.
 
 The module isn't called ``tasks``, because Celery and Huey import the ``tasks`` module
 of every installed app, and Django 5.2 has no ``django.tasks``.
@@ -9,7 +9,7 @@ import sys
 import time
 from contextlib import suppress
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, cast
 
 import django
 from django.core.management import CommandError
@@ -41,26 +41,28 @@ else:
 # waiting for the locks of all ranges may hold this lock briefly on each of its
 # attempts.
 LOCK_SECONDS = 2
+# Seconds between two attempts to get that lock.
+POLL_SECONDS = 0.1
 
 
 class CodeMismatch(Exception):
-    """A worker doesn't have the code with which a backfill was enqueued."""
+    """A worker's source of a migration differs from the source that was enqueued."""
 
 
 def check_backend(queue: str) -> None:
     """Raise ``CommandError`` unless workers are going to run the tasks of a queue."""
     backend = task_backends["default"]
     if isinstance(backend, (DummyBackend, ImmediateBackend)):
+        backend_name = type(backend).__name__
         raise CommandError(
-            f"--enqueue needs workers, and the {type(backend).__name__} has none. Set another "
+            f"--enqueue needs workers, and the {backend_name} has none. Set another "
             'default backend in TASKS, or run "backfill" without --enqueue.',
             returncode=2,
         )
     if backend.queues and queue not in backend.queues:
         queues = ", ".join(sorted(backend.queues))
-        raise CommandError(
-            f'TASKS has no queue "{queue}", only: {queues}.', returncode=2
-        )
+        message = f'TASKS has no queue "{queue}", only: {queues}.'
+        raise CommandError(message, returncode=2)
 
 
 def enqueue(
@@ -70,17 +72,19 @@ def enqueue(
     state: ProjectState,
     queue: str,
 ) -> int:
-    """Enqueue a task for each range of a ``Backfill`` that isn't done. Return their number.
+    """Enqueue a task for each unfinished range of a ``Backfill``. Return their number.
 
     ``position`` is the index of the operation, and ``state`` is the state before the
-    migration.
+    migration. The first call divides the rows into ranges, and records the ranges in
+    the journal.
     """
-    operation: Any = migration.operations[position]
-    owner, code = get_key(migration), get_code_digest(migration, operation)
+    operation = cast("Backfill", migration.operations[position])
+    owner = get_key(migration)
+    digest = get_source_digest(migration, operation)
     entry = find_entry(journal, owner, position)
-    # If the code has changed, start again: it may backfill rows that the earlier code
-    # skipped.
-    if entry and entry.code != code:
+    # If the source has changed, start again: the new version may backfill rows that the
+    # earlier version skipped.
+    if entry and entry.code != digest:
         journal.delete_change(entry.row)
         entry = None
     if entry is None:
@@ -88,7 +92,7 @@ def enqueue(
         if rows is None or not rows.exists():
             return 0
         entry = EnqueuedBackfill.create(
-            journal, owner, position, code, rows, operation.name
+            journal, owner, position, digest, rows, operation.name
         )
     for index in entry.unfinished:
         if entry.statuses[index] is RangeStatus.FAILED:
@@ -97,128 +101,139 @@ def enqueue(
             database=journal.connection.alias,
             migration=".".join(owner),
             position=position,
-            code=code,
+            digest=digest,
             keys=list(entry.ranges[index]),
         )
     return len(entry.unfinished)
 
 
-def get_code_digest(migration: Migration, operation: Backfill) -> str:
-    """Return a digest of the file of a migration, and of the function that a ``Backfill`` calls."""
+def get_source_digest(migration: Migration, operation: Backfill) -> str:
+    """Return a digest of a migration's file, and of the function of a ``Backfill``."""
+    module = sys.modules[migration.__module__]
+    function = operation.get_function()
     digest = sha256()
-    for code in (sys.modules[migration.__module__], operation.get_function()):
+    for definition in (module, function):
         # getsource() fails for None and builtins, and if only compiled files are
         # deployed.
         with suppress(OSError, TypeError):
-            digest.update(inspect.getsource(code).encode())
+            source = inspect.getsource(definition)
+            digest.update(source.encode())
     return digest.hexdigest()[:16]
 
 
 # @task requires an existing queue. Any will do, because enqueue() overrides the queue.
 @task(queue_name=min(default_task_backend.queues, default="default"))
 def backfill_range(
-    database: str, migration: str, position: int, code: str, keys: list[Any]
+    database: str, migration: str, position: int, digest: str, keys: list[object]
 ) -> str:
-    """Backfill the rows with ``keys[0] < pk <= keys[1]``, and return a message with the outcome.
+    """Backfill the rows with ``keys[0] < pk <= keys[1]``, and describe the outcome.
 
-    ``position`` is the index of the ``Backfill`` in the ``migration``. Raises
-    :class:`CodeMismatch` if this worker's digest of the migration's code differs from
-    ``code``.
+    ``migration`` is "app_label.name", and ``position`` is the index of its
+    ``Backfill``. Raises :class:`CodeMismatch` if ``digest`` differs from this worker's
+    :func:`get_source_digest`.
     """
-    worker = _Worker(database, migration, position, code)
+    worker = _Worker(database, migration, position, digest)
     entry = worker.read_entry()
-    if entry is None or KeyRange(*keys) not in entry.ranges:
+    key_range = KeyRange(*keys)
+    if entry is None or key_range not in entry.ranges:
         return "Nothing to do: the migration was applied, withdrawn or enqueued again."
-    is_filled = worker.fill(entry, entry.ranges.index(KeyRange(*keys)), LOCK_SECONDS)
-    worker.take_over()
-    return (
-        "Filled."
-        if is_filled
-        else "Nothing to do: this range is taken, or no longer needed."
-    )
+    index = entry.ranges.index(key_range)
+    is_backfilled = worker.try_backfill(entry, index, timeout=LOCK_SECONDS)
+    worker.backfill_abandoned_ranges()
+    if not is_backfilled:
+        return "Nothing to do: this range is taken, or no longer needed."
+    return "Filled."
 
 
 class _Worker:
     """Backfills ranges of one ``Backfill``."""
 
-    def __init__(self, database: str, migration: str, position: int, code: str) -> None:
+    def __init__(
+        self, database: str, migration: str, position: int, digest: str
+    ) -> None:
         self.connection = connections[database]
         self.journal = Journal(self.connection)
         self.app_label, _, self.name = migration.partition(".")
+        self.key = (self.app_label, self.name)
         self.position = position
-        self.code = code
+        self.digest = digest
 
     def read_entry(self) -> EnqueuedBackfill | None:
         """Return the entry in the journal, or ``None`` if this task is out of date."""
-        key = self.app_label, self.name
         records = MigrationRecorder(self.connection).migration_qs
-        is_applied = records.filter(app=self.app_label, name=self.name).exists()
-        if is_applied or key not in self.journal.get_postponed_by_deployed():
+        if records.filter(app=self.app_label, name=self.name).exists():
             return None
-        entry = find_entry(self.journal, key, self.position)
-        return entry if entry and entry.code == self.code else None
+        if self.key not in self.journal.get_postponed_by_deployed():
+            return None
+        entry = find_entry(self.journal, self.key, self.position)
+        if entry is None or entry.code != self.digest:
+            return None
+        return entry
 
-    def fill(self, entry: EnqueuedBackfill, index: int, seconds: float) -> bool:
-        """Backfill a range, and return ``True``.
+    def try_backfill(self, entry: EnqueuedBackfill, index: int, timeout: float) -> bool:
+        """Backfill a range while holding its lock, and return ``True``.
 
-        Return ``False`` if the range's lock isn't free within ``seconds``, if the range
+        Return ``False`` if the lock isn't free within ``timeout`` seconds, if the range
         is already done, or if this task is out of date.
         """
-        deadline = time.monotonic() + seconds
-        with try_work_locks(self.connection, [entry.get_lock_name(index)]) as attempt:
-            while not attempt():
+        deadline = time.monotonic() + timeout
+        lock_name = entry.get_lock_name(index)
+        with try_work_locks(self.connection, [lock_name]) as try_lock:
+            while not try_lock():
                 if time.monotonic() >= deadline:
                     return False
-                time.sleep(0.1)
-            current = self.read_entry()
-            if (
-                current is None
-                or current.row.id != entry.row.id
-                or index not in current.unfinished
-            ):
+                time.sleep(POLL_SECONDS)
+            if not self._is_still_needed(entry, index):
                 return False
             entry.set_status(self.journal, index, RangeStatus.STARTED)
             try:
-                self._run(entry.ranges[index])
+                self._run_operation(entry.ranges[index])
             except Exception:
                 entry.set_status(self.journal, index, RangeStatus.FAILED)
                 raise
             entry.set_status(self.journal, index, RangeStatus.DONE)
         return True
 
-    def take_over(self) -> None:
-        """Backfill the ranges of killed workers, whose tasks most backends never run again."""
+    def backfill_abandoned_ranges(self) -> None:
+        """Backfill the ranges of killed workers, whose tasks few backends retry."""
         entry = self.read_entry()
         if entry is None:
             return
         for index, status in enumerate(entry.statuses):
-            # If the range's worker is still alive, it holds the lock, and fill() skips
-            # the range.
+            # If the range's worker is still alive, it holds the lock, and
+            # try_backfill() skips the range.
             if status is RangeStatus.STARTED:
-                self.fill(entry, index, seconds=0)
+                self.try_backfill(entry, index, timeout=0)
 
-    def _run(self, keys: KeyRange) -> None:
-        loader, key = Loader(self.connection), (self.app_label, self.name)
+    def _is_still_needed(self, entry: EnqueuedBackfill, index: int) -> bool:
+        """Return whether the journal still has the entry, with the range unfinished."""
+        current = self.read_entry()
+        if current is None or current.row.id != entry.row.id:
+            return False
+        return index in current.unfinished
+
+    def _run_operation(self, key_range: KeyRange) -> None:
+        loader = Loader(self.connection)
         operation = self._find_operation(loader)
         if operation is None:
             raise CodeMismatch(
-                f"This worker doesn't have {'.'.join(key)}, or its code differs from that of the "
-                "release that enqueued the task. No row was changed. When all workers run that "
-                'release, run "backfill --enqueue" again.'
+                f"This worker doesn't have {self.app_label}.{self.name}, or its code "
+                "differs from that of the release that enqueued the task. No row was "
+                'changed. When all workers run that release, run "backfill --enqueue" '
+                "again."
             )
-        state = loader.project_state(key, at_end=False)
+        state = loader.project_state(self.key, at_end=False)
         with lock_timeouts(get_backend(self.connection)):
-            operation.fill(self.connection, self.app_label, state, keys)
+            operation.fill(self.connection, self.app_label, state, key_range)
 
     def _find_operation(self, loader: Loader) -> Backfill | None:
-        """Return the operation, if this process has the same code for it."""
-        migration = loader.graph.nodes.get((self.app_label, self.name))
+        """Return the operation, if this worker has the source that was enqueued."""
+        migration = loader.graph.nodes.get(self.key)
         if migration is None or self.position >= len(migration.operations):
             return None
         operation = migration.operations[self.position]
-        if (
-            isinstance(operation, Backfill)
-            and get_code_digest(migration, operation) == self.code
-        ):
-            return operation
-        return None
+        if not isinstance(operation, Backfill):
+            return None
+        if get_source_digest(migration, operation) != self.digest:
+            return None
+        return operation

@@ -1,1 +1,1 @@
-"""The checks of ``check_migrations``: find what breaks a release or locks a large table."""
+"""The checks of ``check_migrations``: find what breaks a release or locks a table."""

@@ -8,6 +8,7 @@ reports the bad example and accepts the good one.
 import inspect
 import re
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import TypeAlias
 
 from django.apps import apps
@@ -27,23 +28,26 @@ Check: TypeAlias = Callable[[Subject], Iterator[Finding]]
 CHECKS: dict[str, Check] = {}
 
 
-def check(code: str) -> Callable[[Check], Check]:
-    """Register a function that yields the findings for an operation."""
+def check(finding_code: str) -> Callable[[Check], Check]:
+    """Register a function that yields the findings for an operation.
+
+    ``finding_code`` identifies the check in reports and in ignore comments.
+    """
 
     def register(function: Check) -> Check:
-        CHECKS[code] = function
+        CHECKS[finding_code] = function
         return function
 
     return register
 
 
 def get_explanations() -> dict[str, str]:
-    """Return the documentation of every check, in reStructuredText, by its code."""
+    """Return the documentation of every check, in reStructuredText, by finding code."""
     explanations = {}
-    for code, function in CHECKS.items():
-        explanations[code] = inspect.getdoc(function) or ""
-    explanations[missing.CODE] = missing.EXPLANATION
-    explanations[edited.CODE] = edited.EXPLANATION
+    for finding_code, function in CHECKS.items():
+        explanations[finding_code] = inspect.getdoc(function) or ""
+    explanations[missing.FINDING_CODE] = missing.EXPLANATION
+    explanations[edited.FINDING_CODE] = edited.EXPLANATION
     return explanations
 
 
@@ -74,7 +78,7 @@ RESTRICTING_SQL = {
 
 @check("unsafe")
 def check_unsafe(subject: Subject) -> Iterator[Finding]:
-    """The operation breaks the old release or the new release, whichever stage it runs in.
+    """The operation breaks the old or the new release, whichever stage it runs in.
 
     The finding says what to write instead, and has the code of the rule:
     ``add-unique-field``, ``alter-generated``, ``alter-join-table``, ``alter-order``,
@@ -95,7 +99,9 @@ def check_unsafe(subject: Subject) -> Iterator[Finding]:
     column::
 
         operations = [
-            migrations.AlterField("product", "stock", models.IntegerField(db_column="stock")),
+            migrations.AlterField(
+                "product", "stock", models.IntegerField(db_column="stock")
+            ),
             migrations.RenameField("product", "stock", "rest"),
         ]
     """
@@ -107,7 +113,10 @@ def check_unsafe(subject: Subject) -> Iterator[Finding]:
     migration_verdict = subject.judged.verdict
     has_fallback = migration_verdict.safe and not migration_verdict.is_declared
     yield Finding(
-        verdict.reason, verdict.fix, is_error=not has_fallback, code=verdict.code
+        reason=verdict.reason,
+        fix=verdict.fix,
+        is_error=not has_fallback,
+        code=verdict.code,
     )
 
 
@@ -135,29 +144,36 @@ def check_wrong_stage(subject: Subject) -> Iterator[Finding]:
 
 def _check_declared_stage(subject: Subject) -> Iterator[Finding]:
     verdict = subject.verdict
-    if not subject.judged.verdict.is_declared or verdict.code in {
-        OPAQUE.code,
-        DECLARED,
-    }:
+    migration_verdict = subject.judged.verdict
+    if not migration_verdict.is_declared:
         return
-    declared_stage = subject.judged.verdict.stage
+    if verdict.code in {OPAQUE.code, DECLARED}:
+        return
+    declared_stage = migration_verdict.stage
     required_stage = verdict.needs
-    if required_stage is not None and required_stage is not declared_stage:
-        yield Finding(
-            reason=f"The migration is declared {declared_stage}. {verdict.reason}",
-            fix=f"Move the operation to a migration with stage = Stage.{required_stage.name}.",
-            is_error=verdict.code in ALWAYS_BREAKING_RULES,
-        )
+    if required_stage is None or required_stage is declared_stage:
+        return
+    yield Finding(
+        reason=f"The migration is declared {declared_stage}. {verdict.reason}",
+        fix=_suggest_stage(required_stage),
+        is_error=verdict.code in ALWAYS_BREAKING_RULES,
+    )
 
 
 def _check_pre_deploy_sql(subject: Subject) -> Iterator[Finding]:
     for change in subject.sql_changes:
-        if change.kind in RESTRICTING_SQL:
-            yield Finding(
-                reason=f"After this SQL, {change.table} may reject writes of the old release.",
-                fix="Move the operation to a migration with stage = Stage.POST_DEPLOY.",
-                is_error=change.kind == "add_not_null_column",
-            )
+        if change.kind not in RESTRICTING_SQL:
+            continue
+        reason = f"After this SQL, {change.table} may reject writes of the old release."
+        yield Finding(
+            reason=reason,
+            fix=_suggest_stage(Stage.POST_DEPLOY),
+            is_error=change.kind == "add_not_null_column",
+        )
+
+
+def _suggest_stage(stage: Stage) -> str:
+    return f"Move the operation to a migration with stage = Stage.{stage.name}."
 
 
 @check("undeclared-stage")
@@ -187,11 +203,11 @@ def check_undeclared_stage(subject: Subject) -> Iterator[Finding]:
 
 def _check_own_stage(subject: Subject) -> Iterator[Finding]:
     judged = subject.judged
-    if judged.verdict.is_declared or not subject.runs_custom_code:
+    if judged.verdict.is_declared or not subject.runs_python_or_sql:
         return
     if subject.verdict.code not in {OPAQUE.code, UNKNOWN.code}:
         return
-    if any(other.runs_custom_code for other in subject.earlier_in_migration):
+    if any(other.runs_python_or_sql for other in subject.earlier_in_migration):
         return  # One finding is enough for a migration.
     old_models = judged.models.keys() - judged.new.models
     old_app_labels = {app_label for app_label, _ in old_models}
@@ -203,59 +219,68 @@ def _check_own_stage(subject: Subject) -> Iterator[Finding]:
         fix=(
             "Does the new release need the result? Then set stage = Stage.PRE_DEPLOY, "
             "otherwise Stage.POST_DEPLOY.\n"
-            "To compute new fields from old fields of the same row, use ConvertFields instead."
+            "To compute new fields from old fields of the same row, use ConvertFields "
+            "instead."
         ),
     )
 
 
 def _check_stage_of_previous_migration(subject: Subject) -> Iterator[Finding]:
-    """Report a data migration without a stage that may prepare for this post-deploy operation."""
-    migration = subject.migration
-    model = model_key(subject.operation, migration.app_label)
-    if (
-        model is None
-        or not subject.table
-        or subject.verdict.needs is not Stage.POST_DEPLOY
-    ):
+    """Report a data migration without a stage that may prepare for this operation."""
+    model = model_key(subject.operation, subject.migration.app_label)
+    if model is None or not subject.table:
         return
-    candidates = [
-        other for other in subject.earlier if other.migration is not migration
-    ]
-    if not candidates:
+    if subject.verdict.needs is not Stage.POST_DEPLOY:
         return
-    previous = candidates[-1]
+    previous = _find_last_operation_of_previous_migration(subject)
+    if previous is None:
+        return
     if previous.verdict.code != OPAQUE.code or previous.judged.verdict.is_declared:
         return
     _, model_name = model
     # SQL that mentions a view may depend on any table.
     pattern = rf"\b({model_name}|{subject.table}|VIEW)\b"
-    if re.search(pattern, _read_source(previous), re.IGNORECASE):
-        yield Finding(
-            reason=f"{previous.migration} declares no stage, so it runs before the rollout.",
-            fix=(
-                f"Does the new release need the result of {previous.migration.name}? "
-                "Then set stage = Stage.PRE_DEPLOY in it.\n"
-                f"If it only prepares rows for {migration.name}, set Stage.POST_DEPLOY."
-            ),
-            is_error=True,
-        )
+    if not re.search(pattern, _read_source(previous), re.IGNORECASE):
+        return
+    data_migration = previous.migration
+    yield Finding(
+        reason=f"{data_migration} declares no stage, so it runs before the rollout.",
+        fix=(
+            f"Does the new release need the result of {data_migration.name}? "
+            "Then set stage = Stage.PRE_DEPLOY in it.\n"
+            f"If it only prepares rows for {subject.migration.name}, "
+            "set Stage.POST_DEPLOY."
+        ),
+        is_error=True,
+    )
+
+
+def _find_last_operation_of_previous_migration(subject: Subject) -> Subject | None:
+    for other in reversed(subject.earlier):
+        if other.migration is not subject.migration:
+            return other
+    return None
 
 
 def _read_source(subject: Subject) -> str:
-    """Return the source of the module that contains an operation's Python function or SQL."""
-    owner = getattr(subject.operation, "code", subject.migration)
-    return "".join(read_lines(owner.__module__))
+    """Return the source of the module with an operation's Python function or SQL."""
+    # RunPython.code is the function, which may be defined in another module.
+    definition = getattr(subject.operation, "code", subject.migration)
+    lines = read_lines(definition.__module__)
+    return "".join(lines)
 
 
 @check("nulls-not-filled")
 def check_nulls_not_filled(subject: Subject) -> Iterator[Finding]:
-    """A new field becomes NOT NULL, but the old release leaves it NULL in the rows that it inserts.
+    """A new field becomes NOT NULL, but the old release inserts rows with NULL in it.
 
     Give the field a default, or add a migration with a ``Backfill`` between the two.
 
     Bad::
 
-        operations = [migrations.AddField("product", "size", models.IntegerField(null=True))]
+        operations = [
+            migrations.AddField("product", "size", models.IntegerField(null=True)),
+        ]
 
     and in the next migration::
 
@@ -263,20 +288,21 @@ def check_nulls_not_filled(subject: Subject) -> Iterator[Finding]:
 
     Good::
 
-        operations = [migrations.AddField("product", "size", models.IntegerField(default=0))]
+        operations = [
+            migrations.AddField("product", "size", models.IntegerField(default=0)),
+        ]
     """
     operation = _get_alteration_without_backfill(subject)
-    if operation is not None and "leaves-null" in subject.verdict.codes:
-        yield Finding(
-            reason="The migration fails on rows that the old release has inserted with NULL.",
-            fix=_suggest_backfill(operation, "Backfill the field"),
-            is_error=True,
-        )
+    if operation is None or "leaves-null" not in subject.verdict.codes:
+        return
+    reason = "The migration fails on rows that the old release has inserted with NULL."
+    fix = _suggest_backfill(operation, goal="Backfill the field")
+    yield Finding(reason, fix, is_error=True)
 
 
 @check("duplicate-default")
 def check_duplicate_default(subject: Subject) -> Iterator[Finding]:
-    """A nullable field becomes required and unique, and all its NULLs get the same default.
+    """A nullable field becomes required and unique, and its NULLs get the same default.
 
     Django evaluates the default once, even if it is a callable such as ``uuid4``. The
     migration then fails as soon as two rows are NULL. Give each row its own value
@@ -285,7 +311,9 @@ def check_duplicate_default(subject: Subject) -> Iterator[Finding]:
     Bad::
 
         operations = [
-            migrations.AlterField("product", "sku", models.IntegerField(unique=True, default=0)),
+            migrations.AlterField(
+                "product", "sku", models.IntegerField(unique=True, default=0)
+            ),
         ]
 
     Good::
@@ -296,21 +324,27 @@ def check_duplicate_default(subject: Subject) -> Iterator[Finding]:
     and in the next migration::
 
         operations = [
-            migrations.AlterField("product", "sku", models.IntegerField(unique=True, default=0)),
+            migrations.AlterField(
+                "product", "sku", models.IntegerField(unique=True, default=0)
+            ),
         ]
     """
     operation = _get_alteration_without_backfill(subject)
     if operation is None or "not-null" not in subject.verdict.codes:
         return
-    if operation.field.unique and _has_one_default_for_all_rows(operation.field):
+    field = operation.field
+    if field.unique and _has_one_default_for_all_rows(field):
         yield Finding(
-            reason="All NULLs get the same default, so two of them violate the unique constraint.",
-            fix=_suggest_backfill(operation, "Give each row its own value"),
+            reason=(
+                "All NULLs get the same default, so two of them violate the unique "
+                "constraint."
+            ),
+            fix=_suggest_backfill(operation, goal="Give each row its own value"),
         )
 
 
 def _get_alteration_without_backfill(subject: Subject) -> AlterField | None:
-    """Return the operation if it alters a field of a table in use, and no backfill precedes it."""
+    """Return an ``AlterField`` on a table in use, unless a backfill precedes it."""
     if not isinstance(subject.operation, AlterField) or not subject.table:
         return None
     if subject.follows_post_deploy_data_migration:
@@ -335,7 +369,7 @@ def _suggest_backfill(operation: AlterField, goal: str) -> str:
 
 @check("rename-content-type")
 def check_rename_content_type(subject: Subject) -> Iterator[Finding]:
-    """Django renames the model's content type, which the old release still looks up by name.
+    """Django renames the model's content type, which the old release looks up by name.
 
     For the rest of the rollout, users of the old release lose their permissions on the
     model, and the old release can't follow generic relations to it.
@@ -352,21 +386,30 @@ def check_rename_content_type(subject: Subject) -> Iterator[Finding]:
         return
     if subject.operation not in subject.migration.operations:
         return  # Django doesn't rename content types inside SeparateDatabaseAndState.
-    if (
-        subject.verdict.safe
-        and subject.table
-        and apps.is_installed("django.contrib.contenttypes")
-    ):
-        yield Finding(
-            reason="The old release loses the model's permissions and generic relations.",
-            fix="If the old release needs them, keep the class name, and set verbose_name.",
-        )
+    if not subject.verdict.safe or not subject.table:
+        return
+    if not apps.is_installed("django.contrib.contenttypes"):
+        return
+    yield Finding(
+        reason="The old release loses the model's permissions and generic relations.",
+        fix="If the old release needs them, keep the class name, and set verbose_name.",
+    )
 
 
 # Locks
 
 # The kind of change for a RunPython that extends the locks of earlier operations.
 PYTHON_IN_TRANSACTION = "code"
+
+
+@dataclass(frozen=True)
+class _TableChange:
+    """A change for which an operation locks a table."""
+
+    # The name is "" if the table isn't in use yet.
+    table: str
+    # See Backend.blocking_changes for the kinds.
+    kind: str
 
 
 @check("long-lock")
@@ -389,26 +432,30 @@ def check_long_lock(subject: Subject) -> Iterator[Finding]:
     Bad::
 
         atomic = False
-        operations = [migrations.AlterField("product", "stock", models.BigIntegerField())]
+        operations = [
+            migrations.AlterField("product", "stock", models.BigIntegerField()),
+        ]
 
     Good::
 
-        operations = [migrations.AlterField("product", "name", models.CharField(max_length=200))]
+        operations = [
+            migrations.AlterField("product", "name", models.CharField(max_length=200)),
+        ]
     """
     backend = subject.backend
     blocking_kinds = backend.blocking_changes
     if _can_run_online(subject):
         blocking_kinds -= backend.online_changes
-    changes = _find_table_changes(subject)
-    kind_by_table = {
-        table: kind for table, kind in changes if table and kind in blocking_kinds
-    }
+    kind_by_table = {}
+    for change in _find_table_changes(subject):
+        if change.table and change.kind in blocking_kinds:
+            kind_by_table[change.table] = change.kind
 
     for table, kind in kind_by_table.items():
         if kind in backend.online_changes:
             fix = (
-                "Move RunPython and RunSQL to a separate migration, and leave atomic and "
-                "MIGRATION_ONLINE_DDL on.\n"
+                "Move RunPython and RunSQL to a separate migration, and leave atomic "
+                "and MIGRATION_ONLINE_DDL on.\n"
                 "Then migrate runs Django's operations online."
             )
         else:
@@ -418,30 +465,35 @@ def check_long_lock(subject: Subject) -> Iterator[Finding]:
 
 
 def _can_run_online(subject: Subject) -> bool:
-    """Return whether the operation uses online DDL, if the database has any for its change."""
+    """Return whether the operation uses online DDL where the database supports it."""
+    module_name = type(subject.operation).__module__
     # Such as AddIndexConcurrently and AddConstraintNotValid.
-    if type(subject.operation).__module__.startswith("django.contrib.postgres."):
+    if module_name.startswith("django.contrib.postgres."):
         return True
-    return bool(conf.get("MIGRATION_ONLINE_DDL")) and is_schema_only(subject.migration)
+    if not conf.get("MIGRATION_ONLINE_DDL"):
+        return False
+    return is_schema_only(subject.migration)
 
 
-def _find_table_changes(subject: Subject) -> Iterator[tuple[str, str]]:
-    """Yield each table that an operation locks, with the kind of change.
-
-    See ``Backend.blocking_changes`` for the kinds. The table is "" if it isn't in use
-    yet.
-    """
+def _find_table_changes(subject: Subject) -> Iterator[_TableChange]:
+    """Yield each table that an operation locks, with the kind of change."""
     for change in subject.sql_changes:
         if not change.online:
-            yield change.table, change.kind.replace("_", "-")
-    runs_python = isinstance(subject.operation, RunPython) and subject.runs_custom_code
-    if runs_python and subject.migration.atomic:
+            kind = change.kind.replace("_", "-")
+            yield _TableChange(change.table, kind)
+    if _runs_python_in_transaction(subject):
         # Locks are held until the end of the transaction.
         for other in subject.earlier_in_migration:
             if other.has_effect:
-                yield other.table, PYTHON_IN_TRANSACTION
-    for code in sorted(subject.verdict.codes):
-        yield subject.table, code
+                yield _TableChange(other.table, PYTHON_IN_TRANSACTION)
+    for rule_code in sorted(subject.verdict.codes):
+        yield _TableChange(subject.table, kind=rule_code)
+
+
+def _runs_python_in_transaction(subject: Subject) -> bool:
+    if not isinstance(subject.operation, RunPython):
+        return False
+    return subject.runs_python_or_sql and subject.migration.atomic
 
 
 # Data migrations
@@ -458,7 +510,9 @@ def check_irreversible(subject: Subject) -> Iterator[Finding]:
     Good::
 
         stage = Stage.POST_DEPLOY
-        operations = [migrations.RunSQL("UPDATE shop_product SET stock = 0", reverse_sql="")]
+        operations = [
+            migrations.RunSQL("UPDATE shop_product SET stock = 0", reverse_sql=""),
+        ]
     """
     if isinstance(subject.operation, RunSQL):
         argument = "reverse_sql=RunSQL.noop"
@@ -466,8 +520,9 @@ def check_irreversible(subject: Subject) -> Iterator[Finding]:
         argument = "reverse_code=RunPython.noop"
     else:
         return
-    if not subject.operation.reversible:
-        yield Finding(
-            reason="The operation is irreversible, so the release can't be rolled back.",
-            fix=f"Add {argument} if there is nothing to revert.",
-        )
+    if subject.operation.reversible:
+        return
+    yield Finding(
+        reason="The operation is irreversible, so the release can't be rolled back.",
+        fix=f"Add {argument} if there is nothing to revert.",
+    )

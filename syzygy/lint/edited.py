@@ -17,16 +17,17 @@ from syzygy.lint.reporters import Finding
 from syzygy.lint.source import locate
 from syzygy.stages.ordering import Key
 
-CODE = "edited-migration"
+FINDING_CODE = "edited-migration"
 EXPLANATION = """\
 The operations of an existing migration were edited, or its file was renamed or deleted.
 
-A database that has already applied the migration never gets the edit, so it differs from a new
-database. Restore the migration, and make the change in a new one.
+A database that has already applied the migration never gets the edit, so it differs
+from a new database. Restore the migration, and make the change in a new one.
 
-The check runs with ``--since``. It compares the operations, and the functions and constants in the
-same file that they use. Imports, comments, formatting, ``dependencies`` and ``stage`` may change.
-You can delete the migrations that a squashed migration replaces."""
+The check runs with ``--since``. It compares the operations, and the functions and
+constants in the same file that they use. Imports, comments, formatting,
+``dependencies`` and ``stage`` may change. You can delete the migrations that a squashed
+migration replaces."""
 
 # How many characters of an operation a finding quotes, in total and before the first
 # difference.
@@ -37,14 +38,17 @@ EXCERPT_CONTEXT = 40
 def find_edited_migrations(
     migrations: Mapping[Key, Migration], ref: str
 ) -> Iterator[Finding]:
-    """Yield a warning for each migration that was edited or deleted since the commit ``ref``.
+    """Yield a warning for each migration edited or deleted since the commit ``ref``.
 
-    ``migrations`` are those on disk. Only their apps are examined.
+    ``migrations`` are the migrations on disk. Only their apps are examined.
     """
-    old_versions = _parse_old_versions(find_changed(migrations, ref))
+    changed_files = find_changed(migrations, ref)
+    old_versions = _parse_old_versions(changed_files)
     replaced: set[Key] = set()
     for migration in migrations.values():
-        replaced.update(map(_as_key, migration.replaces))
+        # Old migrations may have lists instead of tuples.
+        for app_label, name in migration.replaces:
+            replaced.add((app_label, name))
     for old_tree in old_versions.values():
         # The same branch may remove "replaces" and delete the files that it named.
         replaced.update(_read_replaces(old_tree))
@@ -59,8 +63,9 @@ def find_edited_migrations(
 def _parse_old_versions(files: list[ChangedFile]) -> dict[ChangedFile, ast.Module]:
     trees = {}
     for file in files:
+        source = file.old_source.removeprefix("\N{BYTE ORDER MARK}")
         try:
-            trees[file] = ast.parse(file.old_source.removeprefix("\N{BYTE ORDER MARK}"))
+            trees[file] = ast.parse(source)
         except SyntaxError:
             continue  # No database can have applied that version.
     return trees
@@ -70,16 +75,20 @@ def _report_edits(
     file: ChangedFile, old_tree: ast.Module, migration: Migration
 ) -> list[Finding]:
     new_tree = ast.parse(file.path.read_bytes())
-    differences = list(_describe_differences(_outline(old_tree), _outline(new_tree)))
+    old_outline = _outline(old_tree)
+    new_outline = _outline(new_tree)
+    differences = list(_describe_differences(old_outline, new_outline))
     if not differences:
         return []
-    summary = (
-        "Its operations were edited. Databases that have applied it don't get the edit."
-    )
+    lines = [
+        "Its operations were edited. Databases that have applied it don't get the "
+        "edit.",
+        *differences,
+    ]
     finding = Finding(
-        reason="\n".join([summary, *differences]),
+        reason="\n".join(lines),
         fix="Restore the migration, and make the change in a new one.",
-        code=CODE,
+        code=FINDING_CODE,
     )
     return list(locate([finding], migration))
 
@@ -87,9 +96,11 @@ def _report_edits(
 def _report_deletion(file: ChangedFile) -> Finding:
     name = ".".join(file.key)
     return Finding(
-        reason="The file was renamed or deleted. Databases may already have applied it.",
+        reason=(
+            "The file was renamed or deleted. Databases may already have applied it."
+        ),
         fix="Restore the file. To revert its operations, write a new migration.",
-        code=CODE,
+        code=FINDING_CODE,
         operation=f"Migration {name}",
         migration=name,
         path=str(file.path),
@@ -97,52 +108,51 @@ def _report_deletion(file: ChangedFile) -> Finding:
     )
 
 
-def _as_key(pair: Key) -> Key:
-    """Return an item of ``replaces`` as a tuple. Old migrations may have lists."""
-    app_label, name = pair
-    return app_label, name
-
-
 def _read_replaces(tree: ast.Module) -> set[Key]:
     """Return the migrations that a file lists literally in ``replaces``."""
-    keys = set()
+    keys: set[Key] = set()
     for statement in _get_statements(tree):
-        if (
-            isinstance(statement, ast.Assign)
-            and _get_defined_name(statement) == "replaces"
-        ):
-            for node in ast.walk(statement.value):
-                match node:
-                    case ast.Tuple(
-                        [ast.Constant(str(app_label)), ast.Constant(str(name))]
-                    ):
-                        keys.add((app_label, name))
+        if not isinstance(statement, ast.Assign):
+            continue
+        if _get_defined_name(statement) == "replaces":
+            keys.update(_find_string_pairs(statement.value))
     return keys
 
 
+def _find_string_pairs(expression: ast.expr) -> Iterator[Key]:
+    """Yield each tuple of two string literals in an expression."""
+    for node in ast.walk(expression):
+        match node:
+            case ast.Tuple([ast.Constant(str(app_label)), ast.Constant(str(name))]):
+                yield app_label, name
+
+
 def _outline(tree: ast.Module) -> list[str]:
-    """Return normalized source code for each operation, and for each definition that is used."""
-    used_names = set()
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load):
-            used_names.add(node.id)
+    """Return the normalized source of each operation, and of each definition in use."""
+    used_names = _find_used_names(tree)
     normalized = _Normalizer(tree).visit(deepcopy(tree))
-    operations: list[ast.AST] = []
-    definitions: list[ast.AST] = []
+    operations = []
+    definitions = []
     for statement in _get_statements(normalized):
         name = _get_defined_name(statement)
         value = getattr(statement, "value", None)
         if name == "operations" and isinstance(value, ast.List | ast.Tuple):
-            operations += value.elts
+            operations += [ast.unparse(element) for element in value.elts]
         elif name in {None, "operations"} or name in used_names:
-            definitions.append(statement)
-    operation_sources = [ast.unparse(node) for node in operations]
-    definition_sources = [ast.unparse(node) for node in definitions]
-    return operation_sources + sorted(definition_sources)
+            definitions.append(ast.unparse(statement))
+    return operations + sorted(definitions)
+
+
+def _find_used_names(tree: ast.Module) -> set[str]:
+    names = set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load):
+            names.add(node.id)
+    return names
 
 
 def _get_statements(tree: ast.Module) -> Iterator[ast.stmt]:
-    """Yield the statements of a module, with the class ``Migration`` replaced by its body."""
+    """Yield a module's statements, with the body of ``Migration`` for that class."""
     for statement in tree.body:
         if isinstance(statement, ast.ClassDef) and statement.name == "Migration":
             yield from statement.body
@@ -154,9 +164,9 @@ def _get_defined_name(statement: ast.stmt) -> str | None:
     match statement:
         case ast.FunctionDef(name=name) | ast.ClassDef(name=name):
             return name
-        case (
-            ast.Assign(targets=[ast.Name(name)]) | ast.AnnAssign(target=ast.Name(name))
-        ):
+        case ast.Assign(targets=[ast.Name(name)]):
+            return name
+        case ast.AnnAssign(target=ast.Name(name)):
             return name
     return None
 
@@ -190,7 +200,7 @@ class _Normalizer(ast.NodeTransformer):
         return self.generic_visit(node)
 
     def visit_Attribute(self, node: ast.Attribute) -> ast.AST:
-        """Shorten both ``models.CASCADE`` and ``django.db.models.CASCADE`` to ``CASCADE``."""
+        """Shorten ``models.PROTECT`` or ``django.db.models.PROTECT`` to its name."""
         root = node.value
         while isinstance(root, ast.Attribute):
             root = root.value
@@ -209,12 +219,10 @@ def _describe_differences(
             continue
         old_sources = old_outline[old_start:old_end]
         new_sources = new_outline[new_start:new_end]
-        for old_source, new_source in zip_longest(
-            old_sources, new_sources, fillvalue=""
-        ):
-            start = max(
-                _find_first_difference(old_source, new_source) - EXCERPT_CONTEXT, 0
-            )
+        pairs = zip_longest(old_sources, new_sources, fillvalue="")
+        for old_source, new_source in pairs:
+            first_difference = _find_first_difference(old_source, new_source)
+            start = max(first_difference - EXCERPT_CONTEXT, 0)
             if old_source:
                 yield f"- {_excerpt(old_source, start)}"
             if new_source:
@@ -222,18 +230,18 @@ def _describe_differences(
 
 
 def _find_first_difference(old_source: str, new_source: str) -> int:
-    for index, (old_character, new_character) in enumerate(
-        zip_longest(old_source, new_source)
-    ):
+    pairs = zip_longest(old_source, new_source)
+    for index, (old_character, new_character) in enumerate(pairs):
         if old_character != new_character:
             return index
     return 0
 
 
 def _excerpt(source: str, start: int) -> str:
-    """Return a part of the source code as a single line."""
+    """Return a part of the source as a single line."""
     end = start + EXCERPT_LENGTH
-    excerpt = " ".join(source[start:end].split())
+    words = source[start:end].split()
+    excerpt = " ".join(words)
     if start > 0:
         excerpt = f"...{excerpt}"
     if end < len(source):

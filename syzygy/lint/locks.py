@@ -1,15 +1,16 @@
-"""What migrations lock: according to the plan of ``migrate``, or estimated without a database."""
+"""The locks of migrations: from the plan of ``migrate``, or else estimated."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 
 from django.core.management import CommandError
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import Migration
 
 from syzygy.exceptions import StageError
 from syzygy.lint.reporters import Finding
 from syzygy.lint.source import locate
-from syzygy.lint.subject import find_table, is_custom_code
+from syzygy.lint.subject import find_table, is_python_or_sql
 from syzygy.operations import ConvertFields
 from syzygy.planning.plan import LongLock, PlannedStep, make_plan
 from syzygy.planning.planner import Planner, Request
@@ -26,13 +27,14 @@ UNKNOWN_LOCKS = "depends on its Python code or SQL"
 def read_steps(connection: BaseDatabaseWrapper) -> dict[Key, list[PlannedStep]]:
     """Return the steps that the two stages would run for each pending migration."""
     steps: dict[Key, list[PlannedStep]] = defaultdict(list)
-    # Both plans start from the current database, so the second one repeats these
-    # migrations.
+    # Both plans start from the current database, so the second plan repeats the
+    # migrations that the first plan completes.
     completed: set[Key | None] = set()
     for planner_class in (PreDeployPlanner, Planner):
         planner = planner_class(connection, Request())
         try:
-            planner.select(planner.loader.graph.leaf_nodes())
+            targets = planner.loader.graph.leaf_nodes()
+            planner.select(targets)
             plan = make_plan(planner, validates=False)
         except (CommandError, StageError):
             continue  # The other checks report why migrate refuses these migrations.
@@ -40,51 +42,85 @@ def read_steps(connection: BaseDatabaseWrapper) -> dict[Key, list[PlannedStep]]:
             owner = planned.step.owner
             if owner and owner not in completed:
                 steps[owner].append(planned)
-        completed = {
-            planned.step.owner for planned in plan if planned.step.migration_run
-        }
-        for migration in planner.schedule.postponed:
-            completed.discard((migration.app_label, migration.name))
+        completed = _find_completed(plan, planner.schedule.postponed)
     return steps
+
+
+def _find_completed(
+    plan: Iterable[PlannedStep], postponed: Iterable[Migration]
+) -> set[Key | None]:
+    """Return the migrations that a plan runs without postponing any part of them."""
+    completed = set()
+    for planned in plan:
+        if planned.step.migration_run:
+            completed.add(planned.step.owner)
+    for migration in postponed:
+        completed.discard((migration.app_label, migration.name))
+    return completed
 
 
 def revise_findings(
     judged: JudgedMigration, findings: Sequence[Finding], steps: Sequence[PlannedStep]
 ) -> Iterator[Finding]:
-    """Yield the findings of a migration, with the plan's long locks instead of estimated ones."""
+    """Yield a migration's findings, with planned instead of estimated long locks."""
     long_locks: dict[str, LongLock] = {}
     for planned in steps:
-        long_locks.update((lock.table, lock) for lock in planned.long_locks)
+        for lock in planned.long_locks:
+            long_locks[lock.table] = lock
     # The tables about which the plan knows better than the estimate.
     planned_tables = set(long_locks)
-    if not any(planned.caveats for planned in steps):
-        for planned in steps:
-            planned_tables.update(
-                effect.table for effect in planned.effects if effect.size
-            )
+    has_caveats = any(planned.caveats for planned in steps)
+    if not has_caveats:
+        planned_tables.update(_find_affected_tables(steps))
 
     for finding in findings:
         if finding.locked_table not in planned_tables:
             yield finding
-    for table, lock in long_locks.items():
-        fix = 'Remove the cause, or migrate when traffic is low. See "migrate --plan".'
-        if lock.is_refused:
-            fix += '\nAt the current size of the table, migrate requires "--allow-long-locks".'
-        finding = Finding(lock.sentence, fix, locked_table=table, code="long-lock")
-        yield from locate([finding], judged.migration, _find_position(judged, table))
+    for lock in long_locks.values():
+        finding = _make_finding(lock)
+        position = _find_position(judged, lock.table)
+        yield from locate([finding], judged.migration, position)
+
+
+def _find_affected_tables(steps: Sequence[PlannedStep]) -> Iterator[str]:
+    """Yield the existing tables that the steps affect."""
+    for planned in steps:
+        for effect in planned.effects:
+            if effect.size:
+                yield effect.table
+
+
+def _make_finding(lock: LongLock) -> Finding:
+    fix = 'Remove the cause, or migrate when traffic is low. See "migrate --plan".'
+    if lock.is_refused:
+        fix += (
+            '\nAt the current size of the table, migrate requires "--allow-long-locks".'
+        )
+    return Finding(
+        reason=lock.sentence,
+        fix=fix,
+        locked_table=lock.table,
+        code="long-lock",
+    )
 
 
 def _find_position(judged: JudgedMigration, table: str) -> int | None:
-    """Return the index of the first operation on a table, falling back to the first operation."""
+    """Return the index of the first operation on a table.
+
+    Fall back to the first operation, or to ``None`` if the migration is empty.
+    """
+    if not judged.operations:
+        return None
+    app_label = judged.migration.app_label
     for position, (operation, _) in enumerate(judged.operations):
-        model = model_key(operation, judged.migration.app_label)
+        model = model_key(operation, app_label)
         if model and get_table(model, judged.models) == table:
             return position
-    return 0 if judged.operations else None
+    return 0
 
 
 def describe_planned_locks(steps: Sequence[PlannedStep]) -> list[str]:
-    """Return a line for each way in which the steps of a migration affect an existing table."""
+    """Return a line for each effect of a migration's steps on an existing table."""
     lines = []
     caveats: list[str] = []
     for planned in steps:
@@ -98,7 +134,7 @@ def describe_planned_locks(steps: Sequence[PlannedStep]) -> list[str]:
 def describe_estimated_locks(
     judged: JudgedMigration, findings: Sequence[Finding]
 ) -> list[str]:
-    """Return a line for each lock of a migration, judging by its operations and its findings."""
+    """Return a line for each lock that the operations and the findings suggest."""
     long_locks = {}
     for finding in findings:
         if finding.locked_table:
@@ -109,10 +145,11 @@ def describe_estimated_locks(
         for operation, verdict in judged.operations
         if verdict.code != NO_EFFECT.code
     ]
+    app_label = judged.migration.app_label
     for operation in flatten(effective_operations):
         table = find_table(operation, judged)
         is_conversion = isinstance(operation, ConvertFields)
-        if is_custom_code(operation, judged.migration.app_label) and not is_conversion:
+        if is_python_or_sql(operation, app_label) and not is_conversion:
             lines.append(UNKNOWN_LOCKS)
         elif table and table not in long_locks:
             lines.append(f"{table}, briefly")

@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Iterator
+from dataclasses import dataclass
 
 from django.apps import AppConfig, apps
 from django.core.management import get_commands, load_command_class
@@ -17,20 +18,32 @@ from syzygy.lint.reporters import Finding
 from syzygy.lint.source import find_ignored_codes
 from syzygy.stages.rules import model_key
 
-CODE = "missing-migration"
+FINDING_CODE = "missing-migration"
 EXPLANATION = """\
 A model has changes that aren't in any migration.
 
-The new release would use tables or columns that don't match the database. Run ``makemigrations``,
-and commit the result. ``rehearse`` reports this error as well.
+The new release would use tables or columns that don't match the database. Run
+``makemigrations``, and commit the result. ``rehearse`` reports this error as well.
 
-The check finds the same changes as ``makemigrations --check``, but skips third-party apps and apps
-without a ``models`` module. To ignore it for one model, put the ignore comment in the model's
-class."""
+The check finds the same changes as ``makemigrations --check``, but skips third-party
+apps and apps without a ``models`` module. To ignore it for one model, put the ignore
+comment in the model's class."""
+
+
+@dataclass(frozen=True)
+class _ModelSource:
+    """The definition of a model class. ``lines`` is empty if it can't be found."""
+
+    path: str
+    first_line: int
+    lines: list[str]
 
 
 def find_missing_migrations() -> Iterator[Finding]:
-    """Yield an error for each operation that ``makemigrations`` would write. Needs no database."""
+    """Yield an error for each operation that ``makemigrations`` would write.
+
+    Needs no database.
+    """
     for app_label, migrations in _detect_changes().items():
         app_config = apps.app_configs.get(app_label)
         if app_config is None or app_config.models_module is None:
@@ -45,46 +58,55 @@ def find_missing_migrations() -> Iterator[Finding]:
 def _detect_changes() -> dict[str, list[Migration]]:
     # Projects and third-party apps can give makemigrations an autodetector of their
     # own.
-    command = load_command_class(get_commands()["makemigrations"], "makemigrations")
+    app_name = get_commands()["makemigrations"]
+    command = load_command_class(app_name, "makemigrations")
     autodetector_class = getattr(command, "autodetector", MigrationAutodetector)
     # Like makemigrations, turn translation off, so that a translated verbose_name isn't
     # a change.
     with translation.override(None):
         loader = MigrationLoader(None)
-        autodetector = autodetector_class(
-            loader.project_state(), ProjectState.from_apps(apps)
-        )
+        from_state = loader.project_state()
+        to_state = ProjectState.from_apps(apps)
+        autodetector = autodetector_class(from_state, to_state)
         return autodetector.changes(graph=loader.graph)
 
 
 def _report(operation: Operation, app_config: AppConfig) -> Iterator[Finding]:
-    path, line, source_lines = _find_source(operation, app_config)
-    if CODE not in find_ignored_codes(source_lines):
-        yield Finding(
-            reason="This change to the models isn't in any migration.",
-            fix=f'Run "manage.py makemigrations {app_config.label}", and commit the result.',
-            is_error=True,
-            code=CODE,
-            operation=operation.describe(),
-            migration=app_config.label,
-            path=path,
-            line=line,
-        )
+    source = _find_source(operation, app_config)
+    if FINDING_CODE in find_ignored_codes(source.lines):
+        return
+    command = f"manage.py makemigrations {app_config.label}"
+    yield Finding(
+        reason="This change to the models isn't in any migration.",
+        fix=f'Run "{command}", and commit the result.',
+        is_error=True,
+        code=FINDING_CODE,
+        operation=operation.describe(),
+        migration=app_config.label,
+        path=source.path,
+        line=source.first_line,
+    )
 
 
-def _find_source(
-    operation: Operation, app_config: AppConfig
-) -> tuple[str, int, list[str]]:
-    """Return the file, the first line number and the source lines of the operation's model."""
-    if isinstance(operation, CreateModel):
-        model_name = operation.name_lower
-    else:
-        _, model_name = model_key(operation, app_config.label) or ("", "")
+def _find_source(operation: Operation, app_config: AppConfig) -> _ModelSource:
+    """Return the source of the operation's model."""
+    model_name = _get_model_name(operation, app_config.label)
     try:
         model = app_config.get_model(model_name)
-        source_lines, line = inspect.getsourcelines(model)
+        lines, first_line = inspect.getsourcelines(model)
     except (LookupError, OSError):
         # The model was deleted, or it is created at run time.
         path = getattr(app_config.models_module, "__file__", None)
-        return path or app_config.path, 1, []
-    return inspect.getfile(model), line, source_lines
+        return _ModelSource(path or app_config.path, first_line=1, lines=[])
+    return _ModelSource(inspect.getfile(model), first_line, lines)
+
+
+def _get_model_name(operation: Operation, app_label: str) -> str:
+    """Return the name of the operation's model, or "" if it has no model."""
+    if isinstance(operation, CreateModel):
+        return operation.name_lower
+    model = model_key(operation, app_label)
+    if model is None:
+        return ""
+    _, model_name = model
+    return model_name

@@ -10,7 +10,7 @@ from textwrap import indent
 
 @dataclass(frozen=True)
 class Finding:
-    """A problem with an operation or a migration, its fix, and its place in the source."""
+    """A problem with an operation or a migration, with its fix and its location."""
 
     reason: str
     fix: str
@@ -18,7 +18,8 @@ class Finding:
     # The table, if the problem is a lock. Such a finding is dropped if the table is
     # small.
     locked_table: str = ""
-    # The linter fills in the code of the check, unless the check has set another one.
+    # The identifier for "--explain" and for ignore comments, such as "long-lock". The
+    # linter fills in the check's identifier, unless the check has set another one.
     code: str = ""
 
     # source.locate() fills in the remaining fields.
@@ -57,10 +58,20 @@ class Summary:
 
 @dataclass(frozen=True)
 class Report:
-    """The result of ``check_migrations``. There is a summary for each checked migration."""
+    """The result of ``check_migrations``, with a summary of each checked migration."""
 
     findings: list[Finding]
     summaries: list[Summary]
+
+    @property
+    def errors(self) -> list[Finding]:
+        """The findings that make the command fail."""
+        return [finding for finding in self.findings if finding.is_error]
+
+    @property
+    def warnings(self) -> list[Finding]:
+        """The findings that don't make the command fail."""
+        return [finding for finding in self.findings if not finding.is_error]
 
 
 def describe(finding: Finding) -> str:
@@ -83,30 +94,43 @@ def pluralize(count: int, noun: str) -> str:
 
 def as_text(report: Report) -> str:
     """Return the warnings, then the errors, then the totals."""
-    warnings = [finding for finding in report.findings if not finding.is_error]
-    errors = [finding for finding in report.findings if finding.is_error]
-    paragraphs = [describe(finding) for finding in warnings + errors]
-    migration_count = pluralize(len(report.summaries), "migration")
-    error_count = pluralize(len(errors), "error")
-    warning_count = pluralize(len(warnings), "warning")
-    paragraphs.append(f"{migration_count} checked.\n{error_count}, {warning_count}.")
+    findings = report.warnings + report.errors
+    paragraphs = [describe(finding) for finding in findings]
+    paragraphs.append(_describe_totals(report))
     return "\n\n".join(paragraphs)
+
+
+def _describe_totals(report: Report) -> str:
+    migrations = pluralize(len(report.summaries), "migration")
+    errors = pluralize(len(report.errors), "error")
+    warnings = pluralize(len(report.warnings), "warning")
+    return f"{migrations} checked.\n{errors}, {warnings}."
 
 
 def as_markdown(report: Report) -> str:
     """Return a table of the migrations, followed by the text report."""
-    lines = ["| Migration | Stage | Operations | Locks |", "|-|-|-|-|"]
-    for summary in report.summaries:
-        cells = [
-            summary.migration,
-            summary.stage,
-            "\n".join(summary.operations),
-            "\n".join(summary.locks) or "none",
-        ]
-        row = " | ".join(_escape_cell(cell) for cell in cells)
-        lines.append(f"| {row} |")
-    lines += ["", "```text", as_text(report), "```"]
+    rows = [_format_table_row(summary) for summary in report.summaries]
+    lines = [
+        "| Migration | Stage | Operations | Locks |",
+        "|-|-|-|-|",
+        *rows,
+        "",
+        "```text",
+        as_text(report),
+        "```",
+    ]
     return "\n".join(lines)
+
+
+def _format_table_row(summary: Summary) -> str:
+    cells = [
+        summary.migration,
+        summary.stage,
+        "\n".join(summary.operations),
+        "\n".join(summary.locks) or "none",
+    ]
+    row = " | ".join(_escape_cell(cell) for cell in cells)
+    return f"| {row} |"
 
 
 def as_github(report: Report) -> str:
@@ -124,28 +148,31 @@ def annotate_for_github(
         properties = f"file={path},line={finding.line},title={finding.code}"
         message = _escape_message(finding.message)
         commands.append(f"::{finding.level} {properties}::{message}")
-    commands += [f"::notice::{_escape_message(notice)}" for notice in notices]
+    for notice in notices:
+        message = _escape_message(notice)
+        commands.append(f"::notice::{message}")
     return commands
 
 
 def as_gitlab(report: Report) -> str:
     """Return a GitLab Code Quality report."""
-    issues = [
-        {
-            "description": finding.message,
-            "check_name": finding.code,
-            # Without the line, so that GitLab recognizes the finding after the file is
-            # edited.
-            "fingerprint": f"{finding.migration} {finding.code} {finding.operation}",
-            "severity": "critical" if finding.is_error else "minor",
-            "location": {
-                "path": _get_repository_path(finding),
-                "lines": {"begin": finding.line},
-            },
-        }
-        for finding in report.findings
-    ]
+    issues = [_make_gitlab_issue(finding) for finding in report.findings]
     return json.dumps(issues, indent=2)
+
+
+def _make_gitlab_issue(finding: Finding) -> dict[str, object]:
+    # Leave out the line, so that GitLab recognizes the finding in an edited file.
+    fingerprint = f"{finding.migration} {finding.code} {finding.operation}"
+    return {
+        "description": finding.message,
+        "check_name": finding.code,
+        "fingerprint": fingerprint,
+        "severity": "critical" if finding.is_error else "minor",
+        "location": {
+            "path": _get_repository_path(finding),
+            "lines": {"begin": finding.line},
+        },
+    }
 
 
 FORMATS: dict[str, Callable[[Report], str]] = {
@@ -157,7 +184,7 @@ FORMATS: dict[str, Callable[[Report], str]] = {
 
 
 def _get_repository_path(finding: Finding) -> str:
-    """Return the path of a finding relative to the repository that the CI job has checked out."""
+    """Return the path of a finding, relative to the checkout of the CI job."""
     root = os.environ.get("GITHUB_WORKSPACE") or os.environ.get("CI_PROJECT_DIR")
     path = os.path.relpath(finding.path, root or os.curdir)
     return path.replace(os.sep, "/")
@@ -165,15 +192,20 @@ def _get_repository_path(finding: Finding) -> str:
 
 def _escape_cell(text: str) -> str:
     text = html.escape(text, quote=False)
-    return text.replace("|", "\\|").replace("\n", "<br>")
+    text = text.replace("|", "\\|")
+    return text.replace("\n", "<br>")
 
 
-# These two escape the same characters as GitHub's own toolkit, @actions/core.
+# These two functions escape the same characters as GitHub's toolkit, @actions/core.
 
 
 def _escape_message(text: str) -> str:
-    return text.replace("%", "%25").replace("\r", "%0D").replace("\n", "%0A")
+    text = text.replace("%", "%25")
+    text = text.replace("\r", "%0D")
+    return text.replace("\n", "%0A")
 
 
 def _escape_property(text: str) -> str:
-    return _escape_message(text).replace(":", "%3A").replace(",", "%2C")
+    text = _escape_message(text)
+    text = text.replace(":", "%3A")
+    return text.replace(",", "%2C")

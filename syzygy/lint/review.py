@@ -35,9 +35,10 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
     Raises ``DatabaseError`` if the database can't be reached.
     """
     loader = MigrationLoader(connection)
-    selected = _select_migrations(loader) - loader.applied_migrations.keys()
+    applied = set(loader.applied_migrations)
+    selected = _select_migrations(loader) - applied
     # No release is using a database without any applied migration.
-    has_old_release = bool(loader.applied_migrations)
+    has_old_release = bool(applied)
     review = _Review(connection, loader.graph, has_old_release=has_old_release)
     review.existing_tables = connection.introspection.table_names()
     if has_old_release and selected:
@@ -61,10 +62,14 @@ def review_since(connection: BaseDatabaseWrapper, ref: str) -> Report:
 
 
 def review_all(connection: BaseDatabaseWrapper) -> Report:
-    """Check every migration after the baseline, as if each had its own rollout. Sends no query."""
+    """Check every migration after the baseline, as if each had its own rollout.
+
+    Sends no query.
+    """
     loader = MigrationLoader(None)
     review = _Review(connection, loader.graph, has_old_release=False)
-    return review.run(_select_migrations(loader), each_alone=True)
+    selected = _select_migrations(loader)
+    return review.run(selected, each_alone=True)
 
 
 def _get_own_migrations(loader: MigrationLoader) -> dict[Key, Migration]:
@@ -77,8 +82,9 @@ def _get_own_migrations(loader: MigrationLoader) -> dict[Key, Migration]:
 
 def _select_migrations(loader: MigrationLoader) -> set[Key]:
     """Return the project's own migrations that come after the baseline."""
-    own_keys = {key for key in _get_own_migrations(loader) if key in loader.graph.nodes}
-    return own_keys - find_history(loader.graph)
+    graph = loader.graph
+    own_keys = {key for key in _get_own_migrations(loader) if key in graph.nodes}
+    return own_keys - find_history(graph)
 
 
 class _Review:
@@ -103,7 +109,8 @@ class _Review:
         self.report = Report(findings=[], summaries=[])
 
     def run(self, selected: Collection[Key], *, each_alone: bool) -> Report:
-        for rollout in judge_selected(self.graph, selected, each_alone=each_alone):
+        rollouts = judge_selected(self.graph, selected, each_alone=each_alone)
+        for rollout in rollouts:
             self._add_rollout(rollout)
         return self.report
 
@@ -124,13 +131,22 @@ class _Review:
             has_errors = any(finding.is_error for finding in findings)
             if self.has_old_release and not has_errors:
                 findings += as_findings(error)
+        self._add_migrations(rollout, scheduled_verdicts, findings)
 
+    def _add_migrations(
+        self,
+        rollout: Sequence[JudgedMigration],
+        scheduled_verdicts: Mapping[Key, Verdict],
+        findings: Sequence[Finding],
+    ) -> None:
+        """Add the migrations of a rollout to the report, each with its findings."""
         findings_by_migration: dict[str, list[Finding]] = defaultdict(list)
         for finding in findings:
             findings_by_migration[finding.migration].append(finding)
         for judged in rollout:
             verdict = scheduled_verdicts.get(judged.key, judged.verdict)
-            own_findings = findings_by_migration.pop(str(judged.migration), [])
+            name = str(judged.migration)
+            own_findings = findings_by_migration.pop(name, [])
             self._add_migration(judged, verdict, own_findings)
         # The schedule's error may name a migration that isn't among the selected ones.
         for other_findings in findings_by_migration.values():
@@ -139,13 +155,13 @@ class _Review:
     def _add_migration(
         self, judged: JudgedMigration, verdict: Verdict, findings: Sequence[Finding]
     ) -> None:
-        if judged.key in self.planned_steps:
-            steps = self.planned_steps[judged.key]
-            self.report.findings.extend(locks.revise_findings(judged, findings, steps))
-            lock_lines = locks.describe_planned_locks(steps)
-        else:
-            self.report.findings.extend(findings)
+        steps = self.planned_steps.get(judged.key)
+        if steps is None:
             lock_lines = locks.describe_estimated_locks(judged, findings)
+        else:
+            findings = list(locks.revise_findings(judged, findings, steps))
+            lock_lines = locks.describe_planned_locks(steps)
+        self.report.findings.extend(findings)
         summary = Summary(
             migration=str(judged.migration),
             stage=_describe_stage(verdict),
@@ -155,7 +171,7 @@ class _Review:
         self.report.summaries.append(summary)
 
     def _is_small(self, table: str) -> bool:
-        """Return whether the table is known to be so small that locking it doesn't matter."""
+        """Return whether the table is known to be too small for a lock to matter."""
         if table not in self.existing_tables:
             return False
         return not get_backend(self.connection).is_large(table)

@@ -1,4 +1,4 @@
-"""Find operations in the source file of a migration, and read its ``syzygy: ignore`` comments."""
+"""Find operations and ``syzygy: ignore`` comments in the file of a migration."""
 
 import ast
 import linecache
@@ -16,16 +16,18 @@ _IGNORE_COMMENT = re.compile(r"#\s*syzygy:\s*ignore\[([^\]]*)\]")
 
 @dataclass(frozen=True)
 class _Span:
-    """The line on which an operation starts, and all its lines including the comments above it."""
+    """The line numbers of an operation."""
 
+    # The line on which the operation starts.
     line: int
+    # All its lines, including the comments above it.
     all_lines: range
 
 
 def locate(
     findings: Collection[Finding], migration: Migration, position: int | None = None
 ) -> Iterator[Finding]:
-    """Yield the findings with their file and line, except for those that a comment ignores.
+    """Yield the findings with their file and line, unless a comment ignores them.
 
     ``position`` is the index of the operation that the findings are about, or ``None``
     if they are about the whole migration.
@@ -47,7 +49,8 @@ def locate(
     # A comment applies unless it belongs to another operation.
     applicable_lines = []
     for number, text in enumerate(lines, start=1):
-        if not any(number in span.all_lines for span in other_spans) or number == line:
+        is_in_other_operation = any(number in span.all_lines for span in other_spans)
+        if number == line or not is_in_other_operation:
             applicable_lines.append(text)
     ignored_codes = find_ignored_codes(applicable_lines)
 
@@ -63,16 +66,17 @@ def locate(
 
 
 def find_ignored_codes(lines: Iterable[str]) -> set[str]:
-    """Return the codes in the ``# syzygy: ignore[CODE, ...]`` comments of some source lines."""
+    """Return the finding codes in ``# syzygy: ignore[CODE, ...]`` comments."""
     codes: set[str] = set()
     for line in lines:
         for code_list in _IGNORE_COMMENT.findall(line):
-            codes.update(code.strip() for code in code_list.split(","))
+            for code in code_list.split(","):
+                codes.add(code.strip())
     return codes
 
 
 def read_lines(module_name: str) -> list[str]:
-    """Return the source lines of an imported module, or no lines if only its bytecode exists."""
+    """Return the source lines of an imported module, or none if it is only bytecode."""
     path = _get_path(module_name)
     linecache.checkcache(path)
     return linecache.getlines(path)
@@ -91,10 +95,10 @@ def _find_class_line(tree: ast.Module) -> int:
 
 
 def _find_operation_spans(tree: ast.Module, operation_count: int) -> list[_Span]:
-    """Return the span of each operation, or no spans if the source can't be matched with them.
+    """Return the span of each operation.
 
-    That is the case if the list is computed, or has an element such as
-    ``*more_operations``.
+    Return no spans if the source can't be matched with the operations, because the list
+    is computed or has an element such as ``*more_operations``.
     """
     for node in ast.walk(tree):
         match node:
@@ -110,6 +114,7 @@ def _get_spans(elements: list[ast.expr], list_line: int) -> list[_Span]:
     for element in elements:
         start = min(previous_end + 1, element.lineno)
         end = element.end_lineno or element.lineno
-        spans.append(_Span(element.lineno, range(start, end + 1)))
+        all_lines = range(start, end + 1)
+        spans.append(_Span(element.lineno, all_lines))
         previous_end = end
     return spans

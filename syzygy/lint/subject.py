@@ -39,12 +39,12 @@ class Subject:
 
     @property
     def table(self) -> str:
-        """The table that the operation alters, or "" if the old release doesn't use it."""
+        """The altered table, or "" if the old release doesn't use that table."""
         return find_table(self.operation, self.judged)
 
     @property
     def sql_changes(self) -> list[SchemaChange]:
-        """The schema changes of a ``RunSQL``, except those to tables that this rollout creates."""
+        """The schema changes of a ``RunSQL``, except to this rollout's new tables."""
         if not isinstance(self.operation, RunSQL):
             return []
         judged = self.judged
@@ -58,30 +58,32 @@ class Subject:
         return self.verdict.code != NO_EFFECT.code
 
     @property
-    def runs_custom_code(self) -> bool:
-        """Whether the operation runs Python code or SQL whose effects Syzygy can't know."""
-        return self.has_effect and is_custom_code(
-            self.operation, self.migration.app_label
-        )
+    def runs_python_or_sql(self) -> bool:
+        """Whether the operation runs Python or SQL whose effects Syzygy can't know."""
+        if not self.has_effect:
+            return False
+        return is_python_or_sql(self.operation, self.migration.app_label)
 
     @property
     def follows_post_deploy_data_migration(self) -> bool:
-        """Whether an earlier operation may update all rows after the old release has stopped."""
+        """Whether an earlier operation may update all rows after the rollout."""
         for other in self.earlier:
             stages = {other.verdict.stage, other.judged.verdict.stage}
-            if other.runs_custom_code and Stage.POST_DEPLOY in stages:
+            if other.runs_python_or_sql and Stage.POST_DEPLOY in stages:
                 return True
         return False
 
 
-def is_custom_code(operation: Operation, app_label: str) -> bool:
-    """Return whether an operation is a ``RunPython``, a ``RunSQL`` or a third-party operation."""
+def is_python_or_sql(operation: Operation, app_label: str) -> bool:
+    """Return whether an operation is ``RunPython``, ``RunSQL`` or third-party."""
     return get_effect(operation, app_label) is not Effect.KNOWN
 
 
 def find_table(operation: Operation, judged: JudgedMigration) -> str:
-    """Return the table that an operation alters, or "" if the old release doesn't use it."""
+    """Return the altered table, or "" if the old release doesn't use that table."""
     model = model_key(operation, judged.migration.app_label)
-    if model is None or model not in judged.models or model in judged.new.models:
+    if model is None or model not in judged.models:
+        return ""
+    if model in judged.new.models:
         return ""
     return get_table(model, judged.models)

@@ -1,5 +1,6 @@
-"""What ``migrate`` prints after Django's own output: the remaining work, and the next command."""
+"""The end of the output of ``migrate``: the remaining work, and the next command."""
 
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -25,8 +26,8 @@ from syzygy.stages.split import get_key
 class Summary:
     """Prints the summary of one run of ``migrate``, or of ``migrate --plan``.
 
-    ``options`` are those of the command. ``database_option`` is appended to each
-    suggested command, so that it selects the same database. It is empty for the default
+    ``options`` are the options of the command. ``database_option`` is appended to each
+    suggested command to select the same database, and is empty for the default
     database.
     """
 
@@ -40,11 +41,12 @@ class Summary:
     def print_outcome(self) -> None:
         """Print the work that remains, and the command that undoes this run."""
         is_preview = self.options["plan"]
-        if self.planner.undo:
+        undo = self.planner.undo
+        if undo:
             if is_preview:
-                self._print_selected_rollouts(self.planner.undo)
+                self._print_selected_rollouts(undo)
             if not self.planner.schedule.planned:
-                self._explain_empty_undo(self.planner.undo)
+                self._explain_empty_undo(undo)
         # The plan includes the skipped operations and the fallbacks.
         if not is_preview:
             self._print_skipped_operations()
@@ -60,18 +62,30 @@ class Summary:
             self._print_opposite_command()
 
     def print_unrestored(self) -> None:
-        """Print the columns and constraints that couldn't be restored, and the rows at fault."""
-        if self.planner.violated:
-            self.stdout.write("Not restored, because existing rows violate the models:")
+        """Print the unrestored columns and constraints, and the rows at fault."""
+        if not self.planner.violated:
+            return
+        self.stdout.write("Not restored, because existing rows violate the models:")
         for app_label, operation in self.planner.violated:
             self.stdout.write(f"  {app_label}: {operation.describe()}")
             self._print_violations(app_label, [operation])
 
     def warn_of_postponed_locks(self) -> None:
-        """Before the rollout, print the long locks that the post-deploy stage is going to take."""
-        if self.planner.stage is Stage.PRE_DEPLOY:
-            for warning in describe_postponed_locks(self.planner):
-                self.stdout.write(f"WARNING: {warning}", self.style.WARNING)
+        """Before the rollout, print the long locks of the post-deploy stage."""
+        if self.planner.stage is not Stage.PRE_DEPLOY:
+            return
+        for warning in describe_postponed_locks(self.planner):
+            self._print_warning(f"WARNING: {warning}")
+
+    def _print_heading(self, text: str) -> None:
+        self.stdout.write(text, self.style.MIGRATE_HEADING)
+
+    def _print_warning(self, text: str) -> None:
+        self.stdout.write(text, self.style.WARNING)
+
+    def _format_command(self, arguments: str) -> str:
+        """Return a ``migrate`` command for the same database as this run."""
+        return f"migrate {arguments}{self.database_option}"
 
     def _print_selected_rollouts(self, undo: Undo) -> None:
         for rollout in undo.rollouts:
@@ -83,7 +97,9 @@ class Summary:
     def _explain_empty_undo(self, undo: Undo) -> None:
         """Print why ``--undo`` reverts no migration."""
         if not undo.rollouts:
-            since = "" if undo.argument == LAST else f" since {undo.argument}"
+            since = ""
+            if undo.argument != LAST:
+                since = f" since {undo.argument}"
             self.stdout.write(
                 f"No rollout is on record{since}, so there is nothing to revert."
             )
@@ -91,7 +107,7 @@ class Summary:
         first_id = undo.rollouts[0].id
         self.stdout.write(f"No migration of {undo.describe()} is applied.")
         if self.planner.stage is Stage.PRE_DEPLOY and undo.entries:
-            command = f"migrate --undo {first_id}{self.database_option}"
+            command = self._format_command(f"--undo {first_id}")
             self.stdout.write(
                 f"When only the old release is running, finish the undo: {command}"
             )
@@ -105,17 +121,23 @@ class Summary:
             )
 
     def _print_skipped_operations(self) -> None:
-        """Print the operations that were skipped, because a later one removes their constraint."""
+        """Print the operations skipped because a later one removes their constraint."""
         for migration in self.planner.schedule.running:
             for operation in migration.operations:
                 if isinstance(operation, Skipped):
                     self.stdout.write(f"{migration}: {operation.describe()}")
 
     def _print_fallbacks(self) -> None:
-        for (app_label, name), verdict in self.planner.schedule.verdicts.items():
-            if verdict.code == FALLBACK:
-                heading = f"{app_label}.{name} runs {verdict.stage} by a fallback in the settings:"
-                self.stdout.write(f"{heading}\n  {verdict.reason}", self.style.WARNING)
+        """Print the migrations whose stage comes from a fallback setting."""
+        verdicts = self.planner.schedule.verdicts
+        for key, verdict in verdicts.items():
+            if verdict.code != FALLBACK:
+                continue
+            migration = ".".join(key)
+            self._print_warning(
+                f"{migration} runs {verdict.stage} by a fallback in the settings:\n"
+                f"  {verdict.reason}"
+            )
 
     def _print_postponed_migrations(self) -> None:
         """Print the migrations that the next ``migrate`` applies or reverts."""
@@ -125,23 +147,21 @@ class Summary:
         is_backward = self.planner.schedule.is_backward
         if is_backward:
             command = self._get_final_undo_command()
-            heading = (
+            self._print_heading(
                 f"When only the old release is running, finish the undo: {command}"
             )
         else:
-            heading = 'After the rollout, "migrate" will apply:'
-        self.stdout.write(heading, self.style.MIGRATE_HEADING)
+            self._print_heading('After the rollout, "migrate" will apply:')
         width = max(len(str(migration)) for migration in postponed)
         for migration in postponed:
-            description = ", ".join(
-                operation.describe() for operation in migration.operations
-            )
-            self.stdout.write(f"  {migration!s:{width}}    {description}")
+            name = str(migration).ljust(width)
+            description = _describe_operations(migration)
+            self.stdout.write(f"  {name}    {description}")
             if not is_backward:
                 self._print_violations(migration.app_label, migration.operations)
 
     def _find_postponed_migrations(self) -> list[Migration]:
-        """Return the postponed migrations that ``MIGRATION_DROP_DELAY`` doesn't hold back."""
+        """Return the postponed migrations, except those whose drops are held back."""
         postponed = self.planner.schedule.postponed
         if not postponed:
             return []
@@ -149,33 +169,40 @@ class Summary:
         return [migration for migration in postponed if get_key(migration) not in held]
 
     def _get_final_undo_command(self) -> str:
-        if self.planner.undo:
-            arguments = f"--undo {self.planner.undo.rollouts[0].id}"
+        undo = self.planner.undo
+        if undo:
+            first_id = undo.rollouts[0].id
+            arguments = f"--undo {first_id}"
         else:
-            arguments = f"{self.options['app_label']} {self.options['migration_name']}"
+            app_label = self.options["app_label"]
+            migration_name = self.options["migration_name"]
+            arguments = f"{app_label} {migration_name}"
         if self.options["fake"]:
             arguments += " --fake"
-        return f"migrate {arguments}{self.database_option}"
+        return self._format_command(arguments)
 
     def _print_violations(
         self, app_label: str, operations: Sequence[Operation]
     ) -> None:
-        planner = self.planner
-        for line in describe_violations(
-            app_label, operations, planner.state, planner.connection
-        ):
-            self.stdout.write(f"      {line}", self.style.WARNING)
+        """Print the existing rows that violate the constraints of the operations."""
+        lines = describe_violations(
+            app_label, operations, self.planner.state, self.planner.connection
+        )
+        for line in lines:
+            self._print_warning(f"      {line}")
 
     def _print_changes_of_newer_release(self) -> None:
-        changes = self.executor.find_foreign_changes()
-        app_labels = dict.fromkeys(change.owner[0] for change in changes)
-        for app_label in app_labels:
+        changes_by_app = defaultdict(list)
+        for change in self.executor.find_foreign_changes():
+            app_label, _ = change.owner
+            changes_by_app[app_label].append(change)
+        graph = self.executor.loader.graph
+        for app_label, changes in changes_by_app.items():
             self.stdout.write("Still relaxed for a newer release:")
             for change in changes:
-                if change.owner[0] == app_label:
-                    self.stdout.write(f"  {change.describe()}")
-            for _, last_name in self.executor.loader.graph.leaf_nodes(app_label):
-                command = f"migrate {app_label} {last_name}{self.database_option}"
+                self.stdout.write(f"  {change.describe()}")
+            for _, last_name in graph.leaf_nodes(app_label):
+                command = self._format_command(f"{app_label} {last_name}")
                 self.stdout.write(
                     f'If you have abandoned that release, run "{command}".'
                 )
@@ -184,36 +211,40 @@ class Summary:
         if not self.planner.is_last_release:
             return
         orphans = self.executor.find_orphans()
-        if orphans:
-            self.stdout.write(
-                "These migrations stay applied, because this release doesn't have their files. "
-                "Their columns keep their temporary defaults:"
-            )
+        if not orphans:
+            return
+        self.stdout.write(
+            "These migrations stay applied, because this release doesn't have their "
+            "files. Their columns keep their temporary defaults:"
+        )
         for app_label, name in orphans:
             self.stdout.write(f"  {app_label}.{name}")
 
     def _print_holds(self) -> None:
-        if self.planner.holds:
-            self.stdout.write(
-                "Held back by MIGRATION_DROP_DELAY:", self.style.MIGRATE_HEADING
-            )
+        if not self.planner.holds:
+            return
+        self._print_heading("Held back by MIGRATION_DROP_DELAY:")
         for hold in self.planner.holds:
             self.stdout.write(f"  {hold.describe()}")
 
     def _print_opposite_command(self) -> None:
-        """Print how to undo this run or, if it has reverted migrations, how to apply them again."""
+        """Print how to undo this run, or how to reapply the migrations it reverted."""
         schedule = self.planner.schedule
         if schedule.is_backward and schedule.running:
-            self.stdout.write(
-                f"To go forward again: migrate --pre-deploy{self.database_option}"
-            )
+            command = self._format_command("--pre-deploy")
+            self.stdout.write(f"To go forward again: {command}")
             return
         rollout = self.executor.rollouts.current
         if rollout is None:
             return
-        command = f"migrate --pre-deploy --undo {rollout.id}{self.database_option}"
-        is_last = len(self.executor.journal.get_since(rollout.id)) == 1
-        scope = (
-            "it" if is_last else f"rollout {rollout.id}, and with it ALL LATER ROLLOUTS"
-        )
+        undone_rollouts = self.executor.journal.get_since(rollout.id)
+        if len(undone_rollouts) == 1:
+            scope = "it"
+        else:
+            scope = f"rollout {rollout.id}, and with it ALL LATER ROLLOUTS"
+        command = self._format_command(f"--pre-deploy --undo {rollout.id}")
         self.stdout.write(f"To undo {scope}: {command}")
+
+
+def _describe_operations(migration: Migration) -> str:
+    return ", ".join(operation.describe() for operation in migration.operations)

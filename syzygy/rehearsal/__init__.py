@@ -1,1 +1,1 @@
-"""``rehearse``: a deployment in a scratch database. Begin to read at ``run.rehearse()``."""
+"""``rehearse``: a deployment in a scratch database. Start at ``run.rehearse()``."""

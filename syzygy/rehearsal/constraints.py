@@ -6,16 +6,17 @@ from django.db.models import AutoField, BaseConstraint, F, Model, Q, UniqueConst
 
 
 def get_constraints(model: type[Model]) -> list[BaseConstraint]:
-    """Return the constraints of a model, including ``unique=True`` and ``unique_together``."""
+    """Return a model's constraints, including ``unique`` and ``unique_together``."""
+    options = model._meta
     unique_sets = [
         [field.name]
-        for field in model._meta.local_concrete_fields
+        for field in options.local_concrete_fields
         if field.unique and not isinstance(field, AutoField)
     ]
-    unique_sets += [list(names) for names in model._meta.unique_together]
-    constraints = list(model._meta.constraints)
+    unique_sets += [list(names) for names in options.unique_together]
+    constraints = list(options.constraints)
     for names in unique_sets:
-        name = f"unique {', '.join(names)}"
+        name = "unique " + ", ".join(names)
         constraints.append(UniqueConstraint(fields=names, name=name))
     return constraints
 
@@ -27,8 +28,10 @@ def get_field_names(constraint: BaseConstraint) -> set[str]:
     if condition:
         expressions.append(condition)
     for item in getattr(constraint, "expressions", ()):
-        # ExclusionConstraint has pairs of an expression and an operator.
-        expression = item[0] if isinstance(item, tuple | list) else item
+        expression = item
+        if isinstance(item, tuple | list):
+            # ExclusionConstraint has pairs of an expression and an operator.
+            expression = item[0]
         if isinstance(expression, str):
             expression = F(expression)
         expressions.append(expression)
@@ -50,7 +53,7 @@ def get_literals(constraint: BaseConstraint) -> Iterator[object]:
 
 def is_constrained(model: type[Model], field_name: str) -> bool:
     """Return whether any constraint of a model refers to a field."""
-    return any(
-        field_name in get_field_names(constraint)
-        for constraint in get_constraints(model)
-    )
+    for constraint in get_constraints(model):
+        if field_name in get_field_names(constraint):
+            return True
+    return False

@@ -17,12 +17,16 @@ def as_text(rehearsal: Rehearsal) -> str:
     for finding in rehearsal.findings:
         lines += [reporters.describe(finding), ""]
     lines += rehearsal.notes
-    problems = count_problems(len(rehearsal.findings)).capitalize()
-    if any(note.startswith(NOT_TESTED) for note in rehearsal.notes):
-        lines.append(f"{problems} found in the models that were tested.")
-    else:
-        lines.append(f"{problems} found.")
+    lines.append(_describe_total(rehearsal))
     return "\n".join(lines)
+
+
+def _describe_total(rehearsal: Rehearsal) -> str:
+    count = len(rehearsal.findings)
+    problems = count_problems(count).capitalize()
+    if any(note.startswith(NOT_TESTED) for note in rehearsal.notes):
+        return f"{problems} found in the models that were tested."
+    return f"{problems} found."
 
 
 def as_github(rehearsal: Rehearsal) -> str:

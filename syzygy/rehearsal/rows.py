@@ -29,7 +29,7 @@ MAX_PADDED_LENGTH = 30
 
 
 class _RowKind(NamedTuple):
-    """The arguments of ``RowFactory.create()`` that decide whether a row can be generated."""
+    """The arguments of ``RowFactory.create()`` that decide whether it can succeed."""
 
     model: type[Model]
     other_model: type[Model] | None
@@ -54,7 +54,8 @@ class RowFactory:
     def __init__(self, alias: str) -> None:
         self.alias = alias
         self.numbers = itertools.count(FIRST_NUMBER)
-        self._random = Random(0)  # noqa: S311 - seeded, so that a rehearsal is reproducible
+        # Seeded, so that a rehearsal is reproducible.
+        self._random = Random(0)  # noqa: S311
         # Why a kind of row can't be generated.
         self._obstacles: dict[_RowKind, str] = {}
 
@@ -90,10 +91,9 @@ class RowFactory:
 
     def _build(self, kind: _RowKind, number: int) -> Model:
         """Return an unsaved row with a first value for each field."""
+        label = kind.model._meta.label
         # This ends the recursion if required foreign keys form a cycle.
-        self._obstacles[kind] = (
-            f"the first row of {kind.model._meta.label} would need another one"
-        )
+        self._obstacles[kind] = f"the first row of {label} would need another one"
         values = {}
         try:
             for field in get_written_fields(kind.model):
@@ -111,40 +111,41 @@ class RowFactory:
         return value_for(field, number)
 
     def _make_reference(self, field: ForeignKey, number: int) -> object:
-        """Return a value for a foreign key, and insert the row that it refers to if necessary."""
+        """Return a value for a foreign key, and insert the related row if necessary."""
         related_model = field.remote_field.model
         if not router.allow_migrate_model(self.alias, related_model):
             # The row is in another database.
             return value_for(field.target_field, number)
         related_row = None
         if not is_constrained(field.model, field.name):
-            related_row = related_model._base_manager.using(self.alias).first()
+            related_rows = related_model._base_manager.using(self.alias)
+            related_row = related_rows.first()
         if related_row is None:
-            related_row = self.create(related_model, next(self.numbers), full=False)
+            related_number = next(self.numbers)
+            related_row = self.create(related_model, related_number, full=False)
         return getattr(related_row, field.target_field.attname)
 
     def _satisfy_constraints(self, row: Model, other_model: type[Model] | None) -> None:
-        """Change the row until it satisfies all constraints, or raise ``CannotMakeRow``."""
+        """Change the row until it is valid, or raise ``CannotMakeRow``."""
         model = type(row)
+        label = model._meta.label
         constraints = _collect_constraints(model, other_model)
         candidates: dict[str, list[object]] = {}
         for attempt in itertools.count():
             violated = self._find_violated(row, constraints)
             if violated is None:
                 return
-            names = get_field_names(violated)
-            fields = [
-                field for field in get_written_fields(model) if field.name in names
-            ]
+            fields = _get_constrained_fields(model, violated)
             if not fields:
-                raise _unsatisfiable(violated, f"{model._meta.label}.<field>")
+                raise _unsatisfiable(violated, f"{label}.<field>")
             if attempt == MAX_ATTEMPTS:
-                raise _unsatisfiable(violated, f"{model._meta.label}.{fields[0].name}")
+                raise _unsatisfiable(violated, f"{label}.{fields[0].name}")
             field = self._random.choice(fields)
             if field.name not in candidates:
                 seeds = _collect_seeds(row, fields, constraints)
                 candidates[field.name] = self._make_candidates(field, seeds)
-            setattr(row, field.attname, self._random.choice(candidates[field.name]))
+            value = self._random.choice(candidates[field.name])
+            setattr(row, field.attname, value)
 
     def _make_candidates(self, field: Field, seeds: Sequence[object]) -> list[object]:
         """Return the values to try for a field."""
@@ -191,7 +192,7 @@ class RowFactory:
 
 
 def get_written_fields(model: type[Model]) -> list[Field]:
-    """Return the fields whose values come from the application, not Django or the database."""
+    """Return the fields that the application writes, not Django or the database."""
     parent_links = set(model._meta.parents.values())
     fields = []
     for field in model._meta.concrete_fields:
@@ -199,6 +200,14 @@ def get_written_fields(model: type[Model]) -> list[Field]:
         if not is_automatic and field not in parent_links:
             fields.append(field)
     return fields
+
+
+def _get_constrained_fields(
+    model: type[Model], constraint: BaseConstraint
+) -> list[Field]:
+    """Return the fields that the application writes and a constraint refers to."""
+    names = get_field_names(constraint)
+    return [field for field in get_written_fields(model) if field.name in names]
 
 
 def _needs_value(field: Field) -> bool:
@@ -218,9 +227,9 @@ def _collect_constraints(
         owners.append(other_model)
     constraints = []
     for owner in owners:
-        constraints += [
-            _ModelConstraint(owner, constraint) for constraint in get_constraints(owner)
-        ]
+        for constraint in get_constraints(owner):
+            model_constraint = _ModelConstraint(owner, constraint)
+            constraints.append(model_constraint)
     return constraints
 
 
@@ -243,8 +252,9 @@ def _vary(field: Field, seed: object, number: int) -> Iterator[object]:
         yield value
         if isinstance(value, str):
             length = min(field.max_length or MAX_PADDED_LENGTH, MAX_PADDED_LENGTH)
-            if len(value) <= length:
-                yield value + str(number).zfill(length - len(value))
+            padding_length = length - len(value)
+            if padding_length >= 0:
+                yield value + str(number).zfill(padding_length)
             return
         for step in (1, -1, number):
             if isinstance(value, date | timedelta):

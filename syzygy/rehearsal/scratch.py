@@ -14,21 +14,23 @@ from syzygy.backends import get_backend
 
 @contextmanager
 def scratch_database(alias: str) -> Iterator[None]:
-    """Point an alias at a new, empty database on the same server, and drop it at the end.
+    """Point an alias at a new, empty database on the same server, and drop it later.
 
-    Django's code for test databases creates and drops it. Inside the block, any attempt
-    to use a configured database fails. Raises ``CommandError`` if the database can't be
-    created.
+    Django's code for test databases creates and drops the database. Inside the block,
+    any attempt to use a configured database fails. Raises ``CommandError`` if the
+    database can't be created.
     """
-    name_template = get_backend(connections[alias]).scratch_database
-    name = name_template.format(secrets.token_hex(5))
+    backend = get_backend(connections[alias])
+    suffix = secrets.token_hex(5)
+    name = backend.scratch_database.format(suffix)
     settings_dict = connections.settings[alias].copy()
     settings_dict["NAME"] = name
     settings_dict["TEST"] = {**settings_dict["TEST"], "NAME": name}
     # Django shares one pool for each alias, whose connections lead to the configured
     # database.
-    settings_dict["OPTIONS"] = settings_dict["OPTIONS"].copy()
-    settings_dict["OPTIONS"].pop("pool", None)
+    options = settings_dict["OPTIONS"].copy()
+    options.pop("pool", None)
+    settings_dict["OPTIONS"] = options
 
     with internals.only_database(alias, settings_dict, _refuse_connection):
         connection = connections[alias]
@@ -54,7 +56,8 @@ def _create_database(connection: BaseDatabaseWrapper) -> None:
         internals.create_empty_test_database(connection)
     except SystemExit as error:  # Django prints the reason, and exits.
         raise CommandError(
-            "Can't create a scratch database. Check that the database user may create databases."
+            "Can't create a scratch database. Check that the database user may create "
+            "databases."
         ) from error
     if "django_migrations" in connection.introspection.table_names():
         raise CommandError(

@@ -23,7 +23,7 @@ DEFAULT_SIZE = 9
 
 
 class CannotMakeRow(ValueError):
-    """No valid row of a model can be generated. The message gives the reason and the fix."""
+    """No valid row can be generated. The message gives the reason and the fix."""
 
 
 def register_values(key: str | type[Field]) -> Callable[[ValueMaker], ValueMaker]:
@@ -38,30 +38,37 @@ def register_values(key: str | type[Field]) -> Callable[[ValueMaker], ValueMaker
         key = key.lower()
 
     def register(make_value: ValueMaker) -> ValueMaker:
-        _MAKERS[key] = lambda field, number: make_value(field, abs(number))
+        def make_value_from_positive_number(field: Field, number: int) -> object:
+            return make_value(field, abs(number))
+
+        _MAKERS[key] = make_value_from_positive_number
         return make_value
 
     return register
 
 
 def value_for(field: Field, number: int) -> object:
-    """Return a valid value of a field. Different numbers give different values where possible.
+    """Return a valid value of a field.
 
-    A negative number gives a negative value if the field accepts one. Raises
-    ``CannotMakeRow`` if the type of the field is unknown.
+    Different numbers give different values where possible. A negative number gives a
+    negative value if the field accepts one. Raises ``CannotMakeRow`` if the type of the
+    field is unknown.
     """
     label = _get_label(field)
-    if label.lower() in _MAKERS:
-        return _MAKERS[label.lower()](field, number)
+    make_value = _MAKERS.get(label.lower())
+    if make_value is not None:
+        return make_value(field, number)
     choices = [value for value, _ in field.flatchoices if value not in {None, ""}]
     if choices:
         return choices[number % len(choices)]
-    for field_class in type(field).__mro__:
-        make_value = _MAKERS.get(field_class) or _MAKERS.get(field_class.__name__)
+    field_class = type(field)
+    for base in field_class.__mro__:
+        make_value = _MAKERS.get(base) or _MAKERS.get(base.__name__)
         if make_value is not None:
             return make_value(field, number)
     raise CannotMakeRow(
-        f"can't generate values for a {type(field).__name__}; use register_values({label!r})"
+        f"can't generate values for a {field_class.__name__}; "
+        f"use register_values({label!r})"
     )
 
 
@@ -128,8 +135,9 @@ def _make_array(field: "ArrayField", number: int) -> list[object]:
 def _make_range(field: "RangeField[Any]", number: int) -> object:
     # RangeField.__init__() instantiates the class.
     base_field = cast("Field", field.base_field)
-    lower = value_for(base_field, 10 * number)
-    upper = value_for(base_field, 10 * number + 5)
+    start = 10 * number
+    lower = value_for(base_field, start)
+    upper = value_for(base_field, start + 5)
     return field.range_type(lower, upper, "[)")
 
 

@@ -1,6 +1,6 @@
 """``backfill``: does the slow work of pending migrations ahead of ``migrate``."""
 
-from functools import partial
+from enum import Enum, auto
 from importlib.util import find_spec
 from typing import Any
 
@@ -14,19 +14,33 @@ from syzygy.backends.timeouts import lock_timeouts
 from syzygy.diagnosis import explained
 from syzygy.executor import Executor
 from syzygy.journal import Journal
+from syzygy.lint.reporters import pluralize
 from syzygy.management import Interruptible
+from syzygy.operations import Backfill
 from syzygy.output import name_database, printing_to
 from syzygy.planning import exclusion
 from syzygy.planning.ahead import AheadPlanner, Job
 
 
-class Command(Interruptible):
-    """Runs the steps of the plan that are slow and repeatable, without the migration lock.
+class _Next(Enum):
+    """What the command does after a job."""
 
-    It applies no migration. ``migrate`` adopts the result, and does the remaining work.
+    CONTINUE = auto()
+    # The later jobs have to wait for the workers, or for migrate.
+    STOP = auto()
+
+
+class Command(Interruptible):
+    """Runs the slow and repeatable steps of the plan, without the migration lock.
+
+    The command applies no migration. ``migrate`` adopts the result, and does the
+    remaining work.
     """
 
-    help = "Build indexes and backfill rows for pending migrations, without blocking migrate."
+    help = (
+        "Build indexes and backfill rows for pending migrations, without blocking "
+        "migrate."
+    )
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options."""
@@ -39,102 +53,149 @@ class Command(Interruptible):
         parser.add_argument(
             "--post-deploy",
             action="store_true",
-            help="Only the new release is running. Also build and validate the constraints of "
-            "postponed migrations, which may reject writes of the old release.",
+            help=(
+                "Only the new release is running. Also build and validate the "
+                "constraints of postponed migrations, which may reject writes of the "
+                "old release."
+            ),
         )
         parser.add_argument(
             "--enqueue",
             nargs="?",
             const="default",
             metavar="QUEUE",
-            help="Divide a Backfill operation into tasks for the workers of django.tasks, instead "
-            'of running it (default queue: "default").',
+            help=(
+                "Divide a Backfill operation into tasks for the workers of "
+                'django.tasks, instead of running it (default queue: "default").'
+            ),
         )
 
     @explained()
     def handle(self, *args: Any, **options: Any) -> None:
         """Run one job after the other."""
-        connection = connections[options["database"]]
-        self.queue = "default" if options["enqueue"] is True else options["enqueue"]
+        self.connection = connections[options["database"]]
+        self.is_post_deploy = options["post_deploy"]
+        self.queue = options["enqueue"]
+        if self.queue is True:  # From call_command("backfill", enqueue=True).
+            self.queue = "default"
         if self.queue:
-            _check_workers(connection, self.queue)
-        plan = partial(AheadPlanner, connection, is_post_deploy=options["post_deploy"])
-        with printing_to(self.stdout), lock_timeouts(get_backend(connection)):
-            jobs = list(plan().find_jobs())
+            _check_workers(self.connection, self.queue)
+        backend = get_backend(self.connection)
+        with printing_to(self.stdout), lock_timeouts(backend):
+            jobs = list(self._make_planner().find_jobs())
             if not jobs:
                 self.stdout.write(
                     "No pending migration has slow work that can be done ahead."
                 )
             for job in jobs:
                 self.stdout.write(f"{job.migration}:", self.style.MIGRATE_LABEL)
-                if not (job.preparation or job.backfills):
-                    self._report(job)
+                if not job.preparation and not job.backfills:
+                    self._print_remarks(job)
                     continue
-                backfilling = [job.key] if job.backfills and not self.queue else []
-                with exclusion.holding(Journal(connection), job.locks, backfilling):
-                    # Hours may have passed, and other releases may have been deployed.
-                    is_done = self._run(plan(), job)
-                if not is_done:
-                    return
+                next_action = self._run_with_locks(job)
+                if next_action is _Next.STOP:
+                    break
 
-    def _run(self, planner: AheadPlanner, planned: Job) -> bool:
-        """Run a job as it is now. Return false if the later jobs have to wait."""
-        jobs = list(planner.find_jobs())
-        job = next((job for job in jobs if job.key == planned.key), None)
-        if job is None or not job.locks <= planned.locks:
-            self.stdout.write(
-                "  Skipped: another process has done it, or has changed the plan."
-            )
-            return True
+    def _make_planner(self) -> AheadPlanner:
+        """Return a planner for the current state of the database."""
+        return AheadPlanner(self.connection, is_post_deploy=self.is_post_deploy)
+
+    def _run_with_locks(self, planned: Job) -> _Next:
+        """Take the work locks of a job, plan the job again, and run it."""
+        backfilling = []
+        if planned.backfills and not self.queue:
+            backfilling.append(planned.key)
+        journal = Journal(self.connection)
+        with exclusion.holding(journal, planned.locks, backfilling):
+            # Hours may have passed, and other releases may have been deployed.
+            planner = self._make_planner()
+            jobs = list(planner.find_jobs())
+            job = _find_current_job(jobs, planned)
+            if job is None:
+                self.stdout.write(
+                    "  Skipped: another process has done it, or has changed the plan."
+                )
+                return _Next.CONTINUE
+            return self._run(planner, jobs, job)
+
+    def _run(self, planner: AheadPlanner, jobs: list[Job], job: Job) -> _Next:
+        """Run ``job``, which is one of the planner's ``jobs``."""
         executor = Executor(planner.planner, stdout=self.stdout)
         if job.preparation:
             executor.run_ahead(job.preparation())
-        for position in range(len(job.backfills)):
-            if earlier := planner.find_unfinished_backfill(jobs, job, position):
+        for position, operation in enumerate(job.backfills):
+            unfinished = planner.find_unfinished_backfill(jobs, job, position)
+            if unfinished:
                 self.stdout.write(
-                    f'  The rest is left for migrate: NULLs remain after "{earlier.describe()}".'
+                    "  The rest is left for migrate: "
+                    f'NULLs remain after "{unfinished.describe()}".'
                 )
-                return False
-            if not self.queue:
+                return _Next.STOP
+            if self.queue:
+                task_count = self._enqueue(planner, job, position)
+                self._print_task_count(operation, task_count)
+                if task_count:
+                    return _Next.STOP
+            else:
                 executor.run_ahead(planner.fill(job, position))
-            elif self._enqueue(planner, job, position):
-                return False
-        self._report(job)
-        return True
+        self._print_remarks(job)
+        return _Next.CONTINUE
 
     def _enqueue(self, planner: AheadPlanner, job: Job, position: int) -> int:
         """Enqueue the tasks of a ``Backfill``, and return their number."""
         from syzygy import workers
 
-        journal, state = planner.database.journal, planner.get_state(job)
-        count = workers.enqueue(journal, job.migration, position, state, self.queue)
-        title = f"  {job.backfills[position].describe()}"
-        if not count:
-            self.stdout.write(f"{title}: all ranges are already backfilled.")
-            return 0
-        noun = "task" if count == 1 else "tasks"
-        self.stdout.write(f"{title}: enqueued {count} {noun}.")
-        self.stdout.write(
-            f'"migrate --status{name_database(journal.connection.alias)}" shows the progress. Run '
-            "this command again for the ranges that fail, and for what follows."
+        return workers.enqueue(
+            journal=planner.database.journal,
+            migration=job.migration,
+            position=position,
+            state=planner.get_state(job),
+            queue=self.queue,
         )
-        return count
 
-    def _report(self, job: Job) -> None:
+    def _print_task_count(self, operation: Backfill, count: int) -> None:
+        description = operation.describe()
+        if not count:
+            self.stdout.write(f"  {description}: all ranges are already backfilled.")
+            return
+        tasks = pluralize(count, "task")
+        self.stdout.write(f"  {description}: enqueued {tasks}.")
+        option = name_database(self.connection.alias)
+        self.stdout.write(
+            f'"migrate --status{option}" shows the progress. Run this command again '
+            "for the ranges that fail, and for what follows."
+        )
+
+    def _print_remarks(self, job: Job) -> None:
         for remark in job.remarks:
             self.stdout.write(f"  {remark}")
+
+
+def _find_current_job(jobs: list[Job], planned: Job) -> Job | None:
+    """Return the job for the migration of ``planned``, unless it needs other locks."""
+    for job in jobs:
+        if job.key != planned.key:
+            continue
+        if not job.locks.issubset(planned.locks):
+            return None
+        return job
+    return None
 
 
 def _check_workers(connection: BaseDatabaseWrapper, queue: str) -> None:
     """Raise ``CommandError`` unless workers can run tasks for a database."""
     if django.VERSION < (6, 0) and not find_spec("django_tasks"):
         raise CommandError(
-            'On Django 5.2, --enqueue needs django-tasks: pip install "django-syzygy[tasks]"',
+            "On Django 5.2, --enqueue needs django-tasks: "
+            'pip install "django-syzygy[tasks]"',
             returncode=2,
         )
-    if getattr(connection, "schema_name", "public") != "public":
+    # django-tenants sets schema_name.
+    schema = getattr(connection, "schema_name", "public")
+    if schema != "public":
         raise CommandError(
-            "--enqueue doesn't work in the schema of a tenant, which a worker wouldn't select.",
+            "--enqueue doesn't work in the schema of a tenant, which a worker wouldn't "
+            "select.",
             returncode=2,
         )
     from syzygy import workers

@@ -14,16 +14,18 @@ from syzygy.git import run_git, top_level
 
 BEGIN = "# >>> syzygy: written by insert_git_hooks. You can delete these lines.\n"
 END = "# <<< syzygy\n"
+# A commit whose message contains this text isn't checked.
+SKIP_MARKER = "[allow-unsafe-migrations]"
 # Git runs the hook in the root of the work tree, and passes the file with the commit
 # message. The first commit is skipped because nothing is deployed yet, and a merge
 # because its migrations were checked when they were committed.
 SCRIPT = """\
 if git rev-parse --quiet --verify HEAD >/dev/null &&
     ! git rev-parse --quiet --verify MERGE_HEAD >/dev/null &&
-    ! grep --quiet --fixed-strings '[allow-unsafe-migrations]' "$1"
+    ! grep --quiet --fixed-strings '{marker}' "$1"
 then
     {command} || {{
-        echo 'To commit anyway, add "[allow-unsafe-migrations]" to the commit message.' >&2
+        echo 'To commit anyway, add "{marker}" to the commit message.' >&2
         exit 1
     }}
 fi
@@ -39,32 +41,44 @@ class Command(BaseCommand):
 
     def handle(self, **options: Any) -> None:
         """Write the hook, and preserve any other commands in it."""
-        hook = Path(run_git("rev-parse", "--git-path", "hooks/commit-msg").rstrip("\n"))
+        hook = _find_hook()
         command = _get_check_command()
         shebang, _, other_commands = _read_hook(hook).partition("\n")
         if not re.match(r"#!.*sh\b", shebang):
             raise CommandError(
                 f"{hook} isn't a shell script. Add this command to it: {command}"
             )
+        script = SCRIPT.format(command=command, marker=SKIP_MARKER)
+        block = BEGIN + script + END
         # The check comes first, because the other commands may end with "exit" or
         # "exec".
-        script = SCRIPT.format(command=command)
-        hook.parent.mkdir(parents=True, exist_ok=True)
-        text = f"{shebang}\n{BEGIN}{script}{END}{other_commands}"
-        hook.write_text(text, encoding="utf-8")
-        hook.chmod(hook.stat().st_mode | EXECUTABLE)
+        _write_hook(hook, f"{shebang}\n{block}{other_commands}")
         self.stdout.write(f"Added check_migrations to {hook}.")
 
 
+def _find_hook() -> Path:
+    """Return the path of the commit-msg hook, which may not exist yet."""
+    output = run_git("rev-parse", "--git-path", "hooks/commit-msg")
+    return Path(output.rstrip("\n"))
+
+
+def _write_hook(hook: Path, text: str) -> None:
+    hook.parent.mkdir(parents=True, exist_ok=True)
+    hook.write_text(text, encoding="utf-8")
+    mode = hook.stat().st_mode
+    hook.chmod(mode | EXECUTABLE)
+
+
 def _read_hook(hook: Path) -> str:
-    """Return the hook without the lines from an earlier run, or an empty shell script."""
+    """Return the hook without the lines of an earlier run, or an empty shell script."""
     try:
         text = hook.read_text(encoding="utf-8")
     except FileNotFoundError:
         text = ""
     except (OSError, UnicodeDecodeError) as error:
         raise CommandError(f"Can't read {hook}: {error}", returncode=2) from error
-    text = re.sub(f"{BEGIN}.*?{END}", "", text, flags=re.DOTALL)
+    earlier_block = re.compile(f"{BEGIN}.*?{END}", re.DOTALL)
+    text = earlier_block.sub("", text)
     return text or "#!/bin/sh\n"
 
 
@@ -73,7 +87,8 @@ def _get_check_command() -> str:
     arguments = ["check_migrations", "--since", "HEAD"]
     program = Path(sys.argv[0]).resolve()
     if program.name == "manage.py":
-        relative_path = os.path.relpath(program, top_level().resolve())
+        root = top_level().resolve()
+        relative_path = os.path.relpath(program, root)
         return shlex.join([sys.executable, relative_path, *arguments])
     settings_module = os.environ["DJANGO_SETTINGS_MODULE"]
     arguments.append(f"--settings={settings_module}")

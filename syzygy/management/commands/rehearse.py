@@ -23,7 +23,10 @@ class Command(Interruptible):
     exist.
     """
 
-    help = "Run the next deployment in a scratch database, and report what breaks either release."
+    help = (
+        "Run the next deployment in a scratch database, and report what breaks either "
+        "release."
+    )
     requires_system_checks = ()
 
     def add_arguments(self, parser: CommandParser) -> None:
