@@ -72,7 +72,7 @@ def explained() -> Iterator[None]:
 
 
 def find_origin(error: Exception) -> Origin:
-    """Return the migration, the operation and the project's line that raised."""
+    """Return the migration, the operation and the line where an error was raised."""
     origin = Origin()
     for frame, line in walk_tb(error.__traceback__):
         # Django's executor, loader and migrations have these objects in local

@@ -15,7 +15,11 @@ from django.db import DEFAULT_DB_ALIAS, connections
 # Seconds between two reports of a step's progress: at a terminal, and in a log.
 SHOW_PROGRESS_EVERY = 0.5
 LOG_PROGRESS_EVERY = 10
-_BYTES_PER_UNIT = {"TB": 10**12, "GB": 10**9, "MB": 10**6}
+_BYTES_PER_UNIT = {
+    "TB": 10**12,
+    "GB": 10**9,
+    "MB": 10**6,
+}
 _ERASE_LINE = "\r\x1b[K"
 
 

@@ -198,8 +198,10 @@ def _describe_temporary_change(change: TemporaryChange) -> str:
 
 def _describe_enqueued_backfill(backfill: EnqueuedBackfill) -> str:
     key = backfill.row.key
+    name = f"{key.table}.{key.column}"
     migration = ".".join(backfill.row.owner)
-    return f"{key.table}.{key.column}, for {migration}: {backfill.describe()}"
+    progress = backfill.describe()
+    return f"{name}, for {migration}: {progress}"
 
 
 def _describe_held_drop(drop: TemporaryChange) -> str:

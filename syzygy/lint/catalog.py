@@ -226,7 +226,10 @@ def _check_own_stage(subject: Subject) -> Iterator[Finding]:
 
 
 def _check_stage_of_previous_migration(subject: Subject) -> Iterator[Finding]:
-    """Report a data migration without a stage that may prepare for this operation."""
+    """Report a data migration that declares no stage.
+
+    The migration is reported if it may prepare rows for this post-deploy operation.
+    """
     model = model_key(subject.operation, subject.migration.app_label)
     if model is None or not subject.table:
         return
@@ -235,7 +238,8 @@ def _check_stage_of_previous_migration(subject: Subject) -> Iterator[Finding]:
     previous = _find_last_operation_of_previous_migration(subject)
     if previous is None:
         return
-    if previous.verdict.code != OPAQUE.code or previous.judged.verdict.is_declared:
+    is_data_migration = previous.verdict.code == OPAQUE.code
+    if not is_data_migration or previous.judged.verdict.is_declared:
         return
     _, model_name = model
     # SQL that mentions a view may depend on any table.

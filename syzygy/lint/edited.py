@@ -152,7 +152,7 @@ def _find_used_names(tree: ast.Module) -> set[str]:
 
 
 def _get_statements(tree: ast.Module) -> Iterator[ast.stmt]:
-    """Yield a module's statements, with the body of ``Migration`` for that class."""
+    """Yield the statements of a module and of its ``Migration`` class."""
     for statement in tree.body:
         if isinstance(statement, ast.ClassDef) and statement.name == "Migration":
             yield from statement.body
@@ -200,7 +200,7 @@ class _Normalizer(ast.NodeTransformer):
         return self.generic_visit(node)
 
     def visit_Attribute(self, node: ast.Attribute) -> ast.AST:
-        """Shorten ``models.PROTECT`` or ``django.db.models.PROTECT`` to its name."""
+        # Shorten both models.CASCADE and django.db.models.CASCADE to CASCADE.
         root = node.value
         while isinstance(root, ast.Attribute):
             root = root.value

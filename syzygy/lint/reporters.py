@@ -79,8 +79,9 @@ def describe(finding: Finding) -> str:
     path = os.path.relpath(finding.path)
     if path.startswith(os.pardir):
         path = finding.path
+    location = f"{path}:{finding.line}"
     label = f"{finding.level}[{finding.code}]"
-    heading = f"{path}:{finding.line}: {label} {finding.operation}"
+    heading = f"{location}: {label} {finding.operation}"
     details = indent(finding.details, "    ")
     return f"{heading}\n{details}"
 

@@ -14,11 +14,11 @@ from syzygy.backends import get_backend
 
 @contextmanager
 def scratch_database(alias: str) -> Iterator[None]:
-    """Point an alias at a new, empty database on the same server, and drop it later.
+    """Point an alias at a new, empty database on the same server.
 
-    Django's code for test databases creates and drops the database. Inside the block,
-    any attempt to use a configured database fails. Raises ``CommandError`` if the
-    database can't be created.
+    Django's code for test databases creates the database, and drops it at the end of
+    the block. Inside the block, any attempt to use a configured database fails. Raises
+    ``CommandError`` if the database can't be created.
     """
     backend = get_backend(connections[alias])
     suffix = secrets.token_hex(5)
