@@ -43,7 +43,7 @@ def can_share_models(loader: Loader) -> bool:
     """Return whether the pending migrations are few, and don't modify the classes."""
     if not memo.is_remembering() or _has_custom_pre_migrate_receiver():
         return False
-    pending = []
+    pending: list[Operation] = []
     for migration in loader.get_unapplied():
         pending += migration.operations
     if not all(_is_read_only(operation) for operation in pending):

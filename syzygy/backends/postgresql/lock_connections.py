@@ -54,10 +54,13 @@ def lock_cursor(backend: Backend) -> Iterator[CursorWrapper]:
             yield cursor
         return
     owner = _Owner(os.getpid(), backend.connection.alias)
-    connection = idle.pop(owner, None) or backend.copy_connection()
-    if connection.connection is not None and not connection.is_usable():
-        # The server has closed the idle connection. Django opens a new one.
-        connection.close()
+    if owner in idle:
+        connection = idle.pop(owner)
+        if not connection.is_usable():
+            # The server has closed the idle connection. Django opens a new one.
+            connection.close()
+    else:
+        connection = backend.copy_connection()
     try:
         with connection.cursor() as cursor:
             yield cursor
@@ -73,7 +76,9 @@ def _try_rollback(connection: BaseDatabaseWrapper) -> bool:
     if connection.connection is None:
         return False
     try:
-        connection.rollback()
+        # In autocommit mode, the method rollback() of psycopg2 does nothing.
+        with connection.cursor() as cursor:
+            cursor.execute("ROLLBACK")
     except Error:
         return False
     return True

@@ -84,7 +84,7 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
         parser.add_argument("--awaited", type=json.loads, help=SUPPRESS)
         parser.set_defaults(is_command_line=is_command_line)
 
-    def get_check_kwargs(self, options: dict[str, Any]) -> dict[str, object]:
+    def get_check_kwargs(self, options: Any) -> Any:
         """Also check the database, as Django's ``migrate`` does. The schemas don't."""
         arguments = super().get_check_kwargs(options)
         return {**arguments, "databases": [options["database"]]}
