@@ -1,8 +1,8 @@
 """The steps of ``ConvertFields`` that lie outside of its migration.
 
-Before the rollout these are the trial of all rows, the sync triggers and the backfill.
-Before the conversion ends, it is the verification, which must not hold the migration's
-locks.
+Before the rollout, these steps check that all rows can be converted, create the sync
+triggers, and backfill. Before the conversion ends, a step verifies the rows. That step
+is separate so that it doesn't hold the locks of the migration.
 """
 
 from collections.abc import Callable, Collection
@@ -15,7 +15,14 @@ from django.db.migrations.state import ProjectState
 from syzygy.backends.statements import Statement
 from syzygy.changes.base import PlannedRollout
 from syzygy.changes.convert_fields import ConvertFieldsChange
-from syzygy.journal import ChangeKey, ChangeStatus, Kind, MigrationKey, TemporaryChange
+from syzygy.journal import (
+    ChangeKey,
+    ChangeStatus,
+    Journal,
+    Kind,
+    MigrationKey,
+    TemporaryChange,
+)
 from syzygy.loader import Loader
 from syzygy.operations import ConvertFields, RevertConversion, find_conversions
 from syzygy.planning.steps import (
@@ -35,19 +42,20 @@ from syzygy.stages.split import get_key
 
 def has_triggers(database: Database, conversion: Conversion) -> bool:
     """Return whether the sync triggers of a conversion exist after the steps so far."""
-    planned = database.forecast.triggers.get(conversion.find_trigger_name())
-    if planned is not None:
-        return planned
+    trigger_name = conversion.find_trigger_name()
+    is_planned = database.forecast.triggers.get(trigger_name)
+    if is_planned is not None:  # An earlier step creates or drops the triggers.
+        return is_planned
     if database.is_preview and not database.backend.can_see_triggers():
         return conversion.is_backfilled(database.journal)
     return conversion.has_triggers()
 
 
 def is_in_sync(database: Database, conversion: Conversion) -> bool:
-    """Return whether the triggers exist and the backfill is complete after the steps so far."""
-    return conversion.is_backfilled(database.journal) and has_triggers(
-        database, conversion
-    )
+    """Return whether the steps so far leave sync triggers and a complete backfill."""
+    if not conversion.is_backfilled(database.journal):
+        return False
+    return has_triggers(database, conversion)
 
 
 def synchronize(
@@ -58,38 +66,53 @@ def synchronize(
     *,
     only_empty: bool,
 ) -> Steps:
-    """Yield the steps that keep both sides in sync from now on, and backfill one ``side``.
+    """Yield the steps that create the sync triggers, and backfill one ``side``.
 
-    The journal records the end of the backfill: after it, a NULL is a value that a
-    release has written. With ``only_empty``, the rows that have a value already keep
-    it.
+    The journal records the end of the backfill: from then on, a NULL is a value that a
+    release has written. With ``only_empty``, the backfill skips the rows that have a
+    value already.
     """
     if is_in_sync(database, conversion):
         return
-    journal, table = database.journal, conversion.table
+    journal = database.journal
+    table = conversion.table
     key = ChangeKey(Kind.SYNC_TRIGGER, table, conversion.find_trigger_name())
-    row = conversion.find_record(journal) or TemporaryChange(
-        key, owner, {}, ChangeStatus.INTENDED
-    )
-    columns = ", ".join(conversion.get_columns(side))
+    row = conversion.find_record(journal)
+    if row is None:
+        row = TemporaryChange(key, owner, definition={}, status=ChangeStatus.INTENDED)
+    columns = _format_columns(conversion, side)
+
     if not has_triggers(database, conversion):
-        row = replace(row, owner=owner, status=ChangeStatus.INTENDED)
-        yield Record(partial(journal.put_change, row))
-        sql = conversion.get_create_triggers_sql()
-        run = partial(database.backend.create_triggers, table, sql)
-        statements = [Statement(text, parts={"table": table}) for text in sql]
-        description = f"Create the sync triggers for {table}.{columns}"
-        yield Step(StepKind.SCHEMA, description, run, owner, table, statements)
-    yield Record(partial(journal.put_change, replace(row, status=ChangeStatus.DONE)))
-    backfill = partial(conversion.backfill, side, only_empty=only_empty)
-    update = conversion.get_backfill_sql(side)
+        row = replace(row, owner=owner)
+        yield _record_status(journal, row, ChangeStatus.INTENDED)
+        trigger_sql = conversion.get_create_triggers_sql()
+        yield Step(
+            kind=StepKind.SCHEMA,
+            description=f"Create the sync triggers for {table}.{columns}",
+            run=partial(database.backend.create_triggers, table, trigger_sql),
+            owner=owner,
+            table=table,
+            statements=[Statement(sql, parts={"table": table}) for sql in trigger_sql],
+        )
+    yield _record_status(journal, row, ChangeStatus.DONE)
+
     yield make_backfill_step(
-        f"Backfill {table}.{columns}", backfill, owner, table, update
+        description=f"Backfill {table}.{columns}",
+        run=partial(conversion.backfill, side, only_empty=only_empty),
+        owner=owner,
+        table=table,
+        sql=conversion.get_backfill_sql(side),
     )
-    yield make_verification(conversion, conversion.get_other_side(side), owner)
-    yield Record(
-        partial(journal.put_change, replace(row, status=ChangeStatus.BACKFILLED))
-    )
+    source_side = conversion.get_other_side(side)
+    yield make_verification(conversion, source_side, owner)
+    yield _record_status(journal, row, ChangeStatus.BACKFILLED)
+
+
+def _record_status(
+    journal: Journal, row: TemporaryChange, status: ChangeStatus
+) -> Record:
+    updated_row = replace(row, status=status)
+    return Record(partial(journal.put_change, updated_row))
 
 
 def make_verification(
@@ -98,12 +121,24 @@ def make_verification(
     owner: MigrationKey,
     required: Collection[str] = (),
 ) -> Step:
-    """Return the step that confirms that the other side holds the data of the ``dropped`` one."""
-    kept = ", ".join(conversion.get_columns(conversion.get_other_side(dropped)))
-    others = ", ".join(conversion.get_columns(dropped))
-    description = f"Verify that {conversion.table}.{kept} holds the data of {others}"
+    """Return the step that verifies that dropping one side loses no data.
+
+    The other side has to hold the data of the ``dropped`` side. For ``required``, see
+    ``Conversion.verify``.
+    """
+    table = conversion.table
+    kept = conversion.get_other_side(dropped)
+    kept_columns = _format_columns(conversion, kept)
+    dropped_columns = _format_columns(conversion, dropped)
+    description = (
+        f"Verify that {table}.{kept_columns} holds the data of {dropped_columns}"
+    )
     run = partial(conversion.verify, dropped, required)
-    return make_check_step(description, run, owner, conversion.table)
+    return make_check_step(description, run, owner, table)
+
+
+def _format_columns(conversion: Conversion, side: Side) -> str:
+    return ", ".join(conversion.get_columns(side))
 
 
 class Synchronizer:
@@ -123,107 +158,131 @@ class Synchronizer:
         self.loader = loader
         self.schedule = schedule
         self.get_state = get_state
-        self._selected: set[ConvertFields] = set()  # Those that get sync triggers.
-        self._tried: set[ConvertFields] = set()  # Those that can convert every row.
+        # The conversions that get sync triggers.
+        self._selected: set[ConvertFields] = set()
+        # The conversions whose rows this command has checked.
+        self._checked: set[ConvertFields] = set()
 
     def select(self, rollout: PlannedRollout) -> None:
-        """Choose the conversions that get sync triggers: the old release has only one side."""
+        """Choose the conversions that get sync triggers.
+
+        These are the conversions of which the old release has only one side.
+        """
         migrations = [*self.loader.get_unapplied(), *self.schedule.planned]
         for app_label, operation in find_conversions(migrations):
-            if not _get_change(app_label, operation).has_old_release_both_sides(
-                rollout
-            ):
+            change = _get_change(app_label, operation)
+            if not change.has_old_release_both_sides(rollout):
                 self._selected.add(operation)
 
     def try_rows(self) -> Steps:
-        """Yield the steps that fail if a row can't be converted, before anything is changed.
+        """Yield the steps that fail if a row can't be converted. They change nothing.
 
-        If a data migration runs first, it may correct the rows. Then :meth:`begin`
-        tries them.
+        If a data migration runs first, it may correct the rows. In that case there are
+        no steps here, and :meth:`begin` checks the rows.
         """
-        running = flatten(
-            op for migration in self.schedule.running for op in migration.operations
-        )
-        if any(isinstance(operation, (RunPython, RunSQL)) for operation in running):
+        if self._runs_data_migration():
             return
+        connection = self.database.connection
         for migration in self.schedule.planned:
             for app_label, operation in find_conversions([migration]):
                 state = self.get_state(self.schedule.plan)
-                if conversion := operation.bind(
-                    self.database.connection, app_label, state
-                ):
-                    yield from self._try(operation, conversion, get_key(migration))
+                conversion = operation.bind(connection, app_label, state)
+                if conversion is not None:
+                    owner = get_key(migration)
+                    yield from self._check_rows(operation, conversion, owner)
 
-    def _try(
+    def _runs_data_migration(self) -> bool:
+        for migration in self.schedule.running:
+            for operation in flatten(migration.operations):
+                if isinstance(operation, RunPython | RunSQL):
+                    return True
+        return False
+
+    def _check_rows(
         self, operation: ConvertFields, conversion: Conversion, owner: MigrationKey
     ) -> Steps:
-        self._tried.add(operation)
-        # That reads no rows, and may have another role.
-        if not self.database.is_preview:
+        """Yield the step that converts the existing rows without writing the result."""
+        database = self.database
+        self._checked.add(operation)
+        # A preview reads no rows, and may run with another database role.
+        if not database.is_preview:
             conversion.require_visible_rows()
-        side = self._get_added_side(conversion)
-        sources = conversion.get_columns(conversion.get_other_side(side))
-        existing = self.database.backend.read_table(conversion.table).columns
-        if existing.keys() >= set(sources) and not is_in_sync(
-            self.database, conversion
-        ):
-            description = (
-                f"Check that {conversion.table}.{', '.join(sources)} can be converted"
-            )
-            run = partial(conversion.try_rows, side)
-            yield make_check_step(description, run, owner, conversion.table)
+        table = conversion.table
+        added_side = self._get_added_side(conversion)
+        source_side = conversion.get_other_side(added_side)
+        source_columns = conversion.get_columns(source_side)
+        existing_columns = database.backend.read_table(table).columns
+        if any(column not in existing_columns for column in source_columns):
+            return
+        if is_in_sync(database, conversion):
+            return
+        columns = ", ".join(source_columns)
+        description = f"Check that {table}.{columns} can be converted"
+        run = partial(conversion.try_rows, added_side)
+        yield make_check_step(description, run, owner, table)
 
     def begin(self) -> Steps:
         """Yield the steps that synchronize the selected conversions which are due."""
-        for migration in self.loader.get_unapplied() if self._selected else ():
+        if not self._selected:
+            return
+        for migration in self.loader.get_unapplied():
             for app_label, operation in find_conversions([migration]):
-                if operation not in self._selected or self._follows_running(migration):
-                    continue
-                conversion = operation.bind(
-                    self.database.connection, app_label, self.get_state([])
-                )
-                if conversion is None:
-                    continue
-                owner = get_key(migration)
-                if operation not in self._tried:
-                    yield from self._try(operation, conversion, owner)
-                side = self._get_added_side(conversion)
-                only_empty = not self._is_added_now(app_label, operation)
-                yield from synchronize(
-                    self.database, conversion, side, owner, only_empty=only_empty
-                )
+                if operation in self._selected and not self._follows_running(migration):
+                    owner = get_key(migration)
+                    yield from self._synchronize(app_label, operation, owner)
+
+    def _synchronize(
+        self, app_label: str, operation: ConvertFields, owner: MigrationKey
+    ) -> Steps:
+        database = self.database
+        state = self.get_state([])
+        conversion = operation.bind(database.connection, app_label, state)
+        if conversion is None:
+            return
+        if operation not in self._checked:
+            yield from self._check_rows(operation, conversion, owner)
+        side = self._get_added_side(conversion)
+        only_empty = not self._adds_new_fields(app_label, operation)
+        yield from synchronize(database, conversion, side, owner, only_empty=only_empty)
 
     def verify(self, adapted: Migration, state: ProjectState) -> Steps:
         """Yield the steps that verify the conversions which an adapted migration ends.
 
-        ``state`` is the current one. Without sync triggers, the operation verifies its
-        own result.
+        ``state`` is the current state. Each verified operation is marked, so that it
+        doesn't convert the rows again. Without sync triggers there is no step, because
+        the operation verifies its own result.
         """
+        database = self.database
         for app_label, operation in find_conversions([adapted]):
-            if isinstance(operation, RevertConversion) != self.schedule.is_backward:
+            ends_when_reverted = isinstance(operation, RevertConversion)
+            if ends_when_reverted != self.schedule.is_backward:
                 continue
-            operation.is_unused = self._is_added_now(app_label, operation)
-            conversion = operation.bind(self.database.connection, app_label, state)
-            if conversion and is_in_sync(self.database, conversion):
-                dropped = conversion.get_other_side(self._get_added_side(conversion))
-                yield make_verification(
-                    conversion, dropped, get_key(adapted), operation.required
-                )
-                operation.is_verified = operation.is_schema_only = True
+            operation.is_unused = self._adds_new_fields(app_label, operation)
+            conversion = operation.bind(database.connection, app_label, state)
+            if conversion is None or not is_in_sync(database, conversion):
+                continue
+            added_side = self._get_added_side(conversion)
+            yield make_verification(
+                conversion,
+                dropped=conversion.get_other_side(added_side),
+                owner=get_key(adapted),
+                required=operation.required,
+            )
+            operation.is_verified = True
+            operation.is_schema_only = True
 
     def _get_added_side(self, conversion: Conversion) -> Side:
         """Return the side of the release that is starting."""
-        return (
-            conversion.backwards if self.schedule.is_backward else conversion.forwards
-        )
+        if self.schedule.is_backward:
+            return conversion.backwards
+        return conversion.forwards
 
-    def _is_added_now(self, app_label: str, operation: ConvertFields) -> bool:
+    def _adds_new_fields(self, app_label: str, operation: ConvertFields) -> bool:
         """Return whether this command adds the new fields of a conversion."""
         if self.schedule.is_backward:
             return False
-        return _get_change(app_label, operation).are_new_fields_added_by(
-            self.schedule.running
-        )
+        change = _get_change(app_label, operation)
+        return change.are_new_fields_added_by(self.schedule.running)
 
     def _follows_running(self, migration: Migration) -> bool:
         """Return whether a migration follows one that this command has yet to apply."""
@@ -231,10 +290,9 @@ class Synchronizer:
             return False
         running = {(other.app_label, other.name) for other in self.schedule.running}
         pending = running - self.loader.applied_migrations.keys()
-        ancestors = self.loader.graph.forwards_plan(
-            (migration.app_label, migration.name)
-        )
-        return not pending.isdisjoint(ancestors)
+        key = migration.app_label, migration.name
+        ancestors = self.loader.graph.forwards_plan(key)
+        return any(ancestor in pending for ancestor in ancestors)
 
 
 def _get_change(app_label: str, operation: ConvertFields) -> ConvertFieldsChange:

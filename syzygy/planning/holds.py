@@ -1,16 +1,17 @@
-"""Holds back the migrations that drop columns and tables, for ``MIGRATION_DROP_DELAY``.
+"""Holds back the migrations that drop columns and tables (``MIGRATION_DROP_DELAY``).
 
 A held migration is a postponed migration that ``migrate`` also postpones. So its
 columns keep their temporary defaults, and later migrations overtake it. The journal has
-an entry for each column and table that it is going to drop, whose age is the time since
-the rollout ended.
+an entry for each column and table that the migration is going to drop. The age of that
+entry is the time since the rollout ended.
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
+from typing import Any
 
 from django.core.management import CommandError
 from django.db.migrations import (
@@ -25,6 +26,7 @@ from django.db.migrations import (
 )
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
+from django.db.models import Field, Model
 from django.utils import timezone
 
 from syzygy import conf
@@ -35,8 +37,9 @@ from syzygy.operations import find_conversions
 from syzygy.output import format_time, name_database
 from syzygy.planning import usage
 from syzygy.planning.steps import Database, Step, StepKind, Steps
-from syzygy.planning.usage import Name, Names, format_name
+from syzygy.planning.usage import Name, Names, format_name, format_names
 from syzygy.stages.decision import judge_migrations
+from syzygy.stages.fields import ModelKey
 from syzygy.stages.ordering import Key, find_blockers, flatten
 from syzygy.stages.split import get_key
 from syzygy.transitional.parts import copy_models
@@ -47,7 +50,7 @@ class Hold:
     """A migration that ``migrate`` leaves pending.
 
     Either it would drop ``names``, which are kept ``until`` a time, or it ``follows``
-    another held migration. ``is_new`` tells that the delay begins with this command.
+    another held migration. ``is_new`` is true if the delay begins with this command.
     """
 
     migration: Migration
@@ -56,22 +59,37 @@ class Hold:
     follows: Key | None = None
     is_new: bool = False
 
+    @property
+    def cause(self) -> Key:
+        """The migration whose drops cause this hold."""
+        return self.follows or get_key(self.migration)
+
     def describe(self) -> str:
-        """Say what is held, and until when."""
+        """Return a clause that says what is held, and until when."""
         if self.until is None:
-            return f"{self.migration} follows {'.'.join(self.follows or ())}"
-        names = ", ".join(sorted(map(format_name, self.names)))
-        return f"{self.migration} drops {names} after {format_time(self.until)}"
+            predecessor = ".".join(self.cause)
+            return f"{self.migration} follows {predecessor}"
+        names = format_names(self.names)
+        due_time = format_time(self.until)
+        return f"{self.migration} drops {names} after {due_time}"
 
 
 def get_due_time(since: datetime) -> datetime:
-    """Return when a drop is due that has been held since a time, by the current setting."""
-    delay = conf.get("MIGRATION_DROP_DELAY")
-    return since + delay if delay else since
+    """Return when a drop is due that has been held ``since`` a time.
+
+    The result follows the current value of ``MIGRATION_DROP_DELAY``.
+    """
+    delay: timedelta | None = conf.get("MIGRATION_DROP_DELAY")
+    if not delay:
+        return since
+    return since + delay
 
 
 class HoldPolicy:
-    """Decides which pending migrations are held. ``state`` reflects the applied migrations."""
+    """Decides which pending migrations are held.
+
+    ``state`` has the models of the applied migrations.
+    """
 
     def __init__(self, database: Database, loader: Loader, state: ProjectState) -> None:
         self.database = database
@@ -79,226 +97,292 @@ class HoldPolicy:
         self.state = state
 
     def select(self, migrations: Sequence[Migration]) -> list[Hold]:
-        """Return the holds for the migrations of a plan, which are in the order of applying them.
+        """Return the holds for the migrations of a plan, given in the order they apply.
 
         Raises ``CommandError`` if the release needs a migration that would have to be
         held.
         """
-        drops = self._find_drops(migrations)
-        since = {row.owner: row.since for row in self.database.journal.get_held_drops()}
-        holds: dict[Key, Hold] = {}
-        for migration in migrations:
-            key = get_key(migration)
-            current_time = timezone.now()
-            until = get_due_time(since.get(key, current_time))
-            if drops[key] and until > current_time:
-                holds[key] = Hold(migration, drops[key], until, is_new=key not in since)
-            elif blockers := find_blockers(self.loader.graph, key, holds):
-                blocker = blockers[-1]
-                holds[key] = Hold(migration, follows=holds[blocker].follows or blocker)
-        held_names: dict[Key, Collection[Name]] = {
-            key: hold.names for key, hold in holds.items()
-        }
+        holds = self._find_holds(migrations)
+        held_names = {key: hold.names for key, hold in holds.items()}
         self._refuse_reused_names(migrations, held_names)
-        self._refuse_needed(migrations, holds)
+        self._refuse_held_renames(holds.values())
+        self._refuse_needed_migrations(migrations, holds)
         return list(holds.values())
 
     def check_pre_deploy(
         self, migrations: Sequence[Migration], held: Collection[Key]
     ) -> None:
-        """Raise ``CommandError`` if one of these migrations needs the name of a held drop."""
+        """Raise ``CommandError`` if the migrations reuse the name of a held drop.
+
+        ``held`` has the keys of those migrations that are held already.
+        """
         drops = self._find_drops(migrations)
-        self._refuse_reused_names(migrations, {key: drops[key] for key in held})
+        held_names = {key: drops[key] for key in held}
+        self._refuse_reused_names(migrations, held_names)
+
+    def _find_holds(self, migrations: Sequence[Migration]) -> dict[Key, Hold]:
+        drops = self._find_drops(migrations)
+        held_drops = self.database.journal.get_held_drops()
+        held_since = {row.owner: row.since for row in held_drops}
+        holds: dict[Key, Hold] = {}
+        for migration in migrations:
+            key = get_key(migration)
+            current_time = timezone.now()
+            due_time = get_due_time(held_since.get(key, current_time))
+            if drops[key] and due_time > current_time:
+                holds[key] = Hold(
+                    migration,
+                    names=drops[key],
+                    until=due_time,
+                    is_new=key not in held_since,
+                )
+                continue
+            blockers = find_blockers(self.loader.graph, key, holds)
+            if blockers:
+                last_blocker = holds[blockers[-1]]
+                holds[key] = Hold(migration, follows=last_blocker.cause)
+        return holds
 
     def _find_drops(self, migrations: Sequence[Migration]) -> dict[Key, Names]:
-        """Return what each migration drops. What this plan itself creates has no data to keep."""
-        finder = _DropFinder(self.database, migrations)
+        """Return the columns and tables with data that each migration drops."""
+        collector = _DropCollector(self.database, migrations)
         state = copy_models(self.state)
-        drops: dict[Key, Names] = defaultdict(set)
         for migration in migrations:
-            names = finder.find(migration.operations, migration.app_label, state)
-            drops[get_key(migration)].update(names)
-        return drops
+            collector.visit(migration, migration.operations, state)
+        return collector.drops
 
     def _refuse_reused_names(
-        self, migrations: Sequence[Migration], held_names: dict[Key, Collection[Name]]
+        self,
+        migrations: Sequence[Migration],
+        held_names: Mapping[Key, Collection[Name]],
     ) -> None:
+        """Refuse to keep a column or a table whose name the release uses again."""
         are_all_held = all(get_key(migration) in held_names for migration in migrations)
         if are_all_held or not any(held_names.values()):
             return
         state = copy_models(self.state)
         for migration in migrations:
             migration.mutate_state(state, preserve=False)
-        needed = usage.find_names(state)
+        needed_names = usage.find_names(state)
         for key, names in held_names.items():
-            for name in sorted(needed.intersection(names)):
-                reason = f"This release needs the name {format_name(name)}."
+            reused_names = needed_names.intersection(names)
+            if reused_names:
+                name = format_name(min(reused_names))
+                reason = f"This release needs the name {name}."
                 raise make_refusal(self.loader, key, reason)
 
-    def _refuse_needed(
-        self, migrations: Sequence[Migration], holds: dict[Key, Hold]
+    def _refuse_held_renames(self, holds: Iterable[Hold]) -> None:
+        """Refuse to hold a rename, because the release needs the new name."""
+        for hold in holds:
+            # The transitional schema doesn't have the new name.
+            if _has_rename(hold.migration):
+                reason = f"This release needs the rename in {hold.migration} now."
+                raise make_refusal(self.loader, hold.cause, reason)
+
+    def _refuse_needed_migrations(
+        self, migrations: Sequence[Migration], holds: Mapping[Key, Hold]
     ) -> None:
         """Refuse to hold a migration without which the release can't work."""
-        for key, hold in holds.items():
-            # The transitional schema doesn't have the new name.
-            if _renames(hold.migration):
-                reason = f"This release needs the rename in {hold.migration} now."
-                raise make_refusal(self.loader, hold.follows or key, reason)
+        # If "migrate --pre-deploy" has postponed a migration, the release can wait.
         unproven = holds.keys() - self.database.journal.get_postponed()
-        for judged in (
-            judge_migrations(migrations, copy_models(self.state)) if unproven else ()
-        ):
+        if not unproven:
+            return
+        state = copy_models(self.state)
+        for judged in judge_migrations(migrations, state):
+            if judged.key not in unproven:
+                continue
             verdict = judged.verdict
-            can_wait = (
-                verdict.safe
-                and not judged.first
-                and verdict.needs is not Stage.PRE_DEPLOY
-            )
-            if judged.key in unproven and not can_wait:
-                reason = f"This release needs {judged.migration} now."
-                if judged.first:
-                    reason += ' "migrate --pre-deploy" would apply only the part that it needs.'
-                raise make_refusal(
-                    self.loader, holds[judged.key].follows or judged.key, reason
+            is_needed_early = judged.first or verdict.needs is Stage.PRE_DEPLOY
+            if verdict.safe and not is_needed_early:
+                continue
+            reason = f"This release needs {judged.migration} now."
+            if judged.first:
+                reason += (
+                    ' "migrate --pre-deploy" would apply only the part that it needs.'
                 )
+            hold = holds[judged.key]
+            raise make_refusal(self.loader, hold.cause, reason)
 
 
 def make_refusal(loader: Loader, held: Key, reason: str) -> CommandError:
     """Return the error for a command that can't run while a migration is held."""
-    return CommandError(
-        f"{reason} Nothing was applied.\n{advise_drop_now(loader, held)}"
-    )
+    advice = advise_drop_now(loader, held)
+    return CommandError(f"{reason} Nothing was applied.\n{advice}")
 
 
 def advise_drop_now(loader: Loader, held: Key) -> str:
-    """Return how to apply a held migration before it is due."""
+    """Return the instructions for applying a held migration before it is due."""
     name = ".".join(held)
+    # The last migration of the plan is the held one.
     ancestors = loader.graph.forwards_plan(held)[:-1]
-    earlier = [
-        ".".join(key) for key in ancestors if key not in loader.applied_migrations
-    ]
-    others = f", and to apply {', '.join(earlier)} before it" if earlier else ""
-    option = name_database(loader.connection.alias) if loader.connection else ""
+    pending = [key for key in ancestors if key not in loader.applied_migrations]
+    goal = "drop its data for good"
+    if pending:
+        pending_names = ", ".join(".".join(key) for key in pending)
+        goal += f", and to apply {pending_names} before it"
+    command = f"migrate --drop-now {name}"
+    if loader.connection:
+        command += name_database(loader.connection.alias)
     return (
-        f"MIGRATION_DROP_DELAY holds back {name}. To drop its data for good{others}, run this "
-        f"first:\nmigrate --drop-now {name}{option}"
+        f"MIGRATION_DROP_DELAY holds back {name}. To {goal}, run this first:\n{command}"
     )
 
 
-def _renames(migration: Migration) -> bool:
-    operations = flatten(migration.operations)
+def _has_rename(migration: Migration) -> bool:
     return any(
-        isinstance(operation, RenameField | RenameModel) for operation in operations
+        isinstance(operation, RenameField | RenameModel)
+        for operation in flatten(migration.operations)
     )
 
 
-class _DropFinder:
-    """Finds the columns and tables that the operations of a plan drop, one after the other."""
+class _DropCollector:
+    """Collects the columns and tables that the migrations of a plan drop.
+
+    It ignores those that the same plan creates, because they have no data to keep.
+    """
 
     def __init__(self, database: Database, migrations: Sequence[Migration]) -> None:
         self.alias = database.connection.alias
-        self.new_models: set[tuple[str, str]] = set()
+        self.drops: dict[Key, Names] = defaultdict(set)
+        self.new_models: set[ModelKey] = set()
+        self.exempt_fields: set[tuple[ModelKey, str]] = set()
         # Reverting a conversion restores the data of its old fields.
-        self.exempt_fields = {
-            (app_label, conversion.model_name_lower, name.lower())
-            for app_label, conversion in find_conversions(migrations)
-            for name in conversion.backwards
-        }
+        for app_label, conversion in find_conversions(migrations):
+            model_key = app_label, conversion.model_name_lower
+            for name in conversion.backwards:
+                self.exempt_fields.add((model_key, name.lower()))
 
-    def find(
-        self, operations: Iterable[Operation], app_label: str, state: ProjectState
-    ) -> Iterator[Name]:
-        """Yield what these operations drop, and move ``state`` past them."""
+    def visit(
+        self, migration: Migration, operations: Iterable[Operation], state: ProjectState
+    ) -> None:
+        """Add what a migration's operations drop to ``drops``, and update ``state``."""
+        app_label = migration.app_label
+        drops = self.drops[get_key(migration)]
         for operation in operations:
             if isinstance(operation, SeparateDatabaseAndState):
-                yield from self.find(
-                    operation.database_operations, app_label, copy_models(state)
-                )
+                self.visit(migration, operation.database_operations, copy_models(state))
             elif isinstance(operation, CreateModel):
                 self.new_models.add((app_label, operation.name_lower))
             elif isinstance(operation, RenameModel):
                 if (app_label, operation.old_name_lower) in self.new_models:
                     self.new_models.add((app_label, operation.new_name_lower))
             elif isinstance(operation, AddField):
-                key = app_label, operation.model_name_lower, operation.name_lower
-                self.exempt_fields.add(key)
-            elif isinstance(operation, DeleteModel | RemoveField):
-                yield from self._find_in(operation, app_label, state)
+                model_key = app_label, operation.model_name_lower
+                self.exempt_fields.add((model_key, operation.name_lower))
+            elif isinstance(operation, RemoveField):
+                drops.update(self._find_field_drops(operation, app_label, state))
+            elif isinstance(operation, DeleteModel):
+                drops.update(self._find_model_drops(operation, app_label, state))
             operation.state_forwards(app_label, state)
 
-    def _find_in(
-        self, operation: DeleteModel | RemoveField, app_label: str, state: ProjectState
+    def _find_field_drops(
+        self, operation: RemoveField, app_label: str, state: ProjectState
     ) -> Iterator[Name]:
-        is_field = isinstance(operation, RemoveField)
-        model_key = (
-            app_label,
-            getattr(operation, "model_name_lower", operation.name_lower),
-        )
-        is_exempt = (
-            is_field and (*model_key, operation.name_lower) in self.exempt_fields
-        )
-        if is_exempt or model_key in self.new_models:
+        """Yield the column or the join table of a removed field."""
+        model_key = app_label, operation.model_name_lower
+        if (model_key, operation.name_lower) in self.exempt_fields:
             return
-        model = state.apps.get_model(*model_key)
+        model = self._find_existing_model(operation, model_key, state)
+        if model is None:
+            return
+        field = model._meta.get_field(operation.name)
+        if field.many_to_many:
+            yield from _find_join_table(field)
+        elif isinstance(field, Field) and field.column:
+            yield model._meta.db_table, field.column
+
+    def _find_model_drops(
+        self, operation: DeleteModel, app_label: str, state: ProjectState
+    ) -> Iterator[Name]:
+        """Yield the table and the join tables of a deleted model."""
+        model_key = app_label, operation.name_lower
+        model = self._find_existing_model(operation, model_key, state)
+        if model is None:
+            return
+        yield model._meta.db_table, ""
+        for field in model._meta.local_many_to_many:
+            yield from _find_join_table(field)
+
+    def _find_existing_model(
+        self, operation: Operation, model_key: ModelKey, state: ProjectState
+    ) -> type[Model] | None:
+        """Return a model, unless this plan creates it, or its table isn't migrated."""
+        if model_key in self.new_models:
+            return None
+        model: type[Model] = state.apps.get_model(*model_key)
         if not operation.allow_migrate_model(self.alias, model):
-            return
-        options = model._meta
-        fields = (
-            [options.get_field(operation.name)]
-            if is_field
-            else options.local_many_to_many
-        )
-        if not is_field:
-            yield options.db_table, ""
-        for field in fields:
-            if field.many_to_many and field.remote_field.through._meta.auto_created:
-                yield field.m2m_db_table(), ""
-            elif field.column and not field.many_to_many:
-                yield options.db_table, field.column
+            return None
+        return model
+
+
+def _find_join_table(field: Any) -> Iterator[Name]:
+    """Yield the join table of a many-to-many field, if Django has created it."""
+    # Third-party fields, such as taggit's, don't inherit from ManyToManyField.
+    if field.remote_field.through._meta.auto_created:
+        yield field.m2m_db_table(), ""
 
 
 def may_drop(migrations: Iterable[Migration]) -> bool:
-    """Return whether any operation removes a field or a model. That is quick to tell."""
-    operations = flatten(
-        operation for migration in migrations for operation in migration.operations
-    )
-    return any(
-        isinstance(operation, DeleteModel | RemoveField) for operation in operations
-    )
+    """Return whether any operation removes a field or a model. This needs no state."""
+    for migration in migrations:
+        for operation in flatten(migration.operations):
+            if isinstance(operation, DeleteModel | RemoveField):
+                return True
+    return False
 
 
 def begin(database: Database, holds: Iterable[Hold]) -> Steps:
     """Yield the steps that begin the delay of the drops which aren't held yet."""
     for hold in holds:
-        if hold.is_new:
-            names = ", ".join(sorted(map(format_name, hold.names)))
-            description = f"Keep {names} for {conf.get('MIGRATION_DROP_DELAY')}"
-            run = partial(_record, database, hold)
-            yield Step(StepKind.HOLD, description, run, get_key(hold.migration))
-
-
-def _record(database: Database, hold: Hold) -> None:
-    journal, owner = database.journal, get_key(hold.migration)
-    for name in sorted(hold.names):
-        key = ChangeKey(Kind.HELD_DROP, *name)
-        # Of a hold that was interrupted or undone.
-        if stale := journal.find_change(key):
-            journal.delete_change(stale)
-        calls = {use.id: use.calls for use in usage.read_uses(database.backend, name)}
-        journal.add_change(
-            TemporaryChange(key, owner, {"calls": calls}, ChangeStatus.DONE)
+        if not hold.is_new:
+            continue
+        delay = conf.get("MIGRATION_DROP_DELAY")
+        yield Step(
+            kind=StepKind.HOLD,
+            description=f"Keep {format_names(hold.names)} for {delay}",
+            run=partial(_record_hold, database, hold),
+            owner=get_key(hold.migration),
         )
 
 
+def _record_hold(database: Database, hold: Hold) -> None:
+    """Add the held drops to the journal, with the call counts of their queries."""
+    journal = database.journal
+    for table, column in sorted(hold.names):
+        key = ChangeKey(Kind.HELD_DROP, table, column)
+        # A hold that was interrupted or undone may have left its entry.
+        stale_row = journal.find_change(key)
+        if stale_row:
+            journal.delete_change(stale_row)
+        uses = usage.read_uses(database.backend, (table, column))
+        calls = {use.id: use.calls for use in uses}
+        row = TemporaryChange(
+            key=key,
+            owner=get_key(hold.migration),
+            definition={"calls": calls},
+            status=ChangeStatus.DONE,
+        )
+        journal.add_change(row)
+
+
 def find_recent_uses(journal: Journal) -> Iterator[str]:
-    """Yield a warning for each query that has used a held column or table since the rollout."""
+    """Yield a warning for each query that has used a held column or table.
+
+    Only the calls since the end of the rollout count.
+    """
     backend = Database(journal).backend
     for row in journal.get_held_drops():
         name = row.key.table, row.key.column
         for use in usage.read_uses(backend, name):
-            before = row.definition["calls"].get(use.id, 0)
-            # They were reset.
-            calls = use.calls - before if use.calls >= before else use.calls
-            if calls:
-                times = "once" if calls == 1 else f"{calls:,} times"
-                yield f"{format_name(name)} was used {times} since its rollout ended: {use.excerpt}"
+            earlier_calls = row.definition["calls"].get(use.id, 0)
+            if use.calls < earlier_calls:
+                # The statistics were reset.
+                earlier_calls = 0
+            calls = use.calls - earlier_calls
+            if not calls:
+                continue
+            times = "once" if calls == 1 else f"{calls:,} times"
+            yield (
+                f"{format_name(name)} was used {times} since its rollout ended: "
+                f"{use.excerpt}"
+            )

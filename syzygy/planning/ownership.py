@@ -1,9 +1,9 @@
 """Decides which temporary changes a ``migrate`` without ``--pre-deploy`` ends.
 
-Each change in the journal names the migration that it is for. A command owns the
-changes of its targets and their ancestors, and leaves all others alone: they belong to
-another app, to an earlier rollout, or to a newer release. Only ``--undo`` and a named
-target give up later migrations too.
+Each temporary change in the journal names its owner: the migration that it is for. A
+command ends the changes of its targets and their ancestors. It leaves all other changes
+alone, because they belong to another app, to an earlier rollout, or to a newer release.
+Only ``--undo`` and a named target also end the changes of later migrations.
 """
 
 from collections.abc import Collection, Iterable
@@ -38,49 +38,63 @@ class Ownership:
         """Return whether the command ends the temporary changes of a migration."""
         if key in self.kept:
             return False
-        return key in self.migrations or key[0] in self.abandoned_apps
+        app_label, _ = key
+        return key in self.migrations or app_label in self.abandoned_apps
 
 
 def for_all_apps(loader: Loader) -> Ownership:
-    """Return what a plain ``migrate`` owns. An older release doesn't know a newer one's changes."""
+    """Return what a plain ``migrate`` owns: the migrations of this release.
+
+    So an older release doesn't end the changes of a newer one.
+    """
     return Ownership(migrations=loader.get_known())
 
 
 def for_undo(undo: Undo, journal: Journal) -> Ownership:
-    """Return what ``migrate --undo`` owns: all but the changes of earlier, unfinished rollouts."""
-    undone = {rollout.id for rollout in undo.rollouts}
-    earlier = [rollout for rollout in journal.get_open() if rollout.id not in undone]
-    return Ownership(
-        migrations={change.owner for change in journal.get_changes()}.union(
-            undo.entries
-        ),
-        kept={key for rollout in earlier for key in rollout.migrations},
-    )
+    """Return what ``migrate --undo`` owns: all except earlier, unfinished rollouts."""
+    undone_ids = {rollout.id for rollout in undo.rollouts}
+    kept: set[Key] = set()
+    for rollout in journal.get_open():
+        if rollout.id not in undone_ids:
+            kept.update(rollout.migrations)
+    migrations = {change.owner for change in journal.get_changes()}
+    migrations.update(undo.entries)
+    return Ownership(migrations=migrations, kept=kept)
 
 
 def for_app(loader: Loader, schedule: Schedule, targets: Iterable[Key]) -> Ownership:
-    """Return what ``migrate APP`` owns."""
+    """Return what ``migrate APP`` owns: its targets and their ancestors."""
     ancestors: set[Key] = set()
     for target in targets:
-        if target in loader.graph.nodes:  # The target "zero" isn't.
-            for key in loader.graph.forwards_plan(target):
-                ancestors.update([key, *loader.get_node(key).replaces])
-    # The release of the targets still needs what a postponed ancestor has relaxed.
-    pending = set(map(get_key, loader.get_unapplied()))
+        if target not in loader.graph.nodes:  # The target is "zero".
+            continue
+        for key in loader.graph.forwards_plan(target):
+            ancestors.add(key)
+            ancestors.update(loader.get_node(key).replaces)
+    pending = {get_key(migration) for migration in loader.get_unapplied()}
     running = {get_key(migration) for migration, _ in schedule.plan}
-    return Ownership(migrations=ancestors, kept=ancestors & (pending - running))
+    # The release of the targets still needs what a postponed ancestor has relaxed.
+    postponed = pending - running
+    return Ownership(migrations=ancestors, kept=ancestors & postponed)
 
 
 def for_target(
     loader: Loader, schedule: Schedule, targets: Collection[Key], *, moves_forward: bool
 ) -> Ownership:
-    """Return what ``migrate APP NAME`` owns. It also abandons the app's later migrations."""
-    of_app = for_app(loader, schedule, targets)
+    """Return what ``migrate APP NAME`` owns.
+
+    Unlike ``migrate APP``, it abandons the later migrations of the app. With
+    ``moves_forward``, it abandons only those that this release has no files for.
+    """
+    app_ownership = for_app(loader, schedule, targets)
+    ancestors = app_ownership.migrations
     abandoned_apps = {app_label for app_label, _ in targets}
-    kept = set(of_app.kept)
+    kept = set(app_ownership.kept)
     if schedule.is_backward:
-        abandoned_apps.update(migration.app_label for migration, _ in schedule.plan)
+        for migration, _ in schedule.plan:
+            abandoned_apps.add(migration.app_label)
     elif moves_forward:
-        # It goes forward step by step, and the later migrations may follow.
-        kept.update(loader.get_known().difference(of_app.migrations))
-    return Ownership(of_app.migrations, abandoned_apps, kept)
+        # The user applies the migrations step by step, so the later ones may follow.
+        other_migrations = loader.get_known().difference(ancestors)
+        kept.update(other_migrations)
+    return Ownership(migrations=ancestors, abandoned_apps=abandoned_apps, kept=kept)

@@ -1,24 +1,25 @@
-"""The plan of a command: its steps, each with what it does to its tables. Nothing is run."""
+"""The plan of a command: its steps, and their effects on tables. No step is run."""
 
 import math
 import re
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
 from enum import Enum
-from typing import Any
 
 from django.core.management import CommandError
 from django.db import DatabaseError, connections
+from django.db.migrations import Migration
 from django.db.migrations.exceptions import IrreversibleError
 
 from syzygy import sql
-from syzygy.backends.base import NO_LOCK, PROBE_TABLE, ROW_LOCKS, UNKNOWN_WORK
+from syzygy.backends.base import NO_LOCK, PROBE_TABLE, ROW_LOCKS, UNKNOWN_WORK, Backend
 from syzygy.backends.errors import get_reason
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Access, Blocks, Lock, Statement, TableSize, Work
 from syzygy.changes import get_change
 from syzygy.changes.base import Context
+from syzygy.journal import Timing
 from syzygy.planning.planner import Planner
 from syzygy.planning.steps import (
     Database,
@@ -31,8 +32,10 @@ from syzygy.planning.steps import (
 from syzygy.stages.ordering import flatten
 from syzygy.stages.split import get_key
 
+# Matches a statement that changes the schema, rows or a sequence.
 _WRITES = re.compile(
-    r"\s*(/\*.*?\*/\s*)?(ALTER|CALL|CREATE|DELETE|DROP|INSERT|MERGE|REPLACE|TRUNCATE|UPDATE)\b"
+    r"\s*(/\*.*?\*/\s*)?"
+    r"(ALTER|CALL|CREATE|DELETE|DROP|INSERT|MERGE|REPLACE|TRUNCATE|UPDATE)\b"
     r"|\s*WITH\b.*\b(DELETE|INSERT|UPDATE)\b"
     r"|.*\b(nextval|setval)\s*\(",
     re.IGNORECASE | re.DOTALL,
@@ -40,12 +43,12 @@ _WRITES = re.compile(
 
 
 class WriteWhilePlanning(DatabaseError):
-    """Code of the project, such as the default of a field, has tried to write during a preview."""
+    """Project code, such as a field's default, has tried to write during a preview."""
 
 
 @dataclass(frozen=True)
 class TableEffect:
-    """What a step does to one table: its strongest lock, and how much of the table it reads.
+    """What a step does to one table: its strongest lock, and how much it reads.
 
     ``size`` is ``None`` if the table doesn't exist yet. ``long_lock`` is the lock that
     blocks other clients for as long as the step scans or rewrites a table, if there is
@@ -64,10 +67,10 @@ class TableEffect:
 
 @dataclass(frozen=True)
 class LongLock:
-    """A lock that blocks the clients of a table while a step goes through a large table.
+    """A lock that blocks clients while a step scans or rewrites a large table.
 
-    ``sentence`` names the table and the reason. With ``is_refused``, ``migrate``
-    doesn't take it.
+    ``sentence`` names the locked table and the reason. If ``is_refused`` is true,
+    ``migrate`` refuses to take the lock.
     """
 
     table: str
@@ -89,7 +92,11 @@ class Activity(Enum):
 
 @dataclass(frozen=True)
 class SlowWork:
-    """What takes the time of a step. ``seconds`` is estimated from the journal, if that can."""
+    """The work that determines the duration of a step.
+
+    ``seconds`` is estimated from the timings in the journal. It is ``None`` if the
+    table is small, or if the journal has no timing for this activity.
+    """
 
     activity: Activity
     table: str
@@ -100,9 +107,10 @@ class SlowWork:
 
 @dataclass(frozen=True)
 class PlannedStep:
-    """A step with its ``effects``, of which the first is the one that matters most.
+    """A step with its ``effects``, of which the first is the most important.
 
-    ``slow_work`` is set if it goes through all rows of an existing table.
+    ``caveats`` are the reasons why the SQL may differ when the step runs. ``slow_work``
+    is set if the step reads all rows of an existing table.
     """
 
     step: Step
@@ -112,58 +120,75 @@ class PlannedStep:
     slow_work: SlowWork | None = None
 
 
-def make_plan(planner: Planner, *, validates: bool = True) -> list[PlannedStep]:
-    """Return the steps that a command would run. Changes nothing, and needs no write privilege.
+# Listing the steps of a command.
 
-    Raises the errors with which the command would be refused, unless ``validates`` is
-    false.
+
+def make_plan(planner: Planner, *, validates: bool = True) -> list[PlannedStep]:
+    """Return the steps that a command would run.
+
+    This changes nothing, and needs no write privilege. It raises the errors with which
+    the command would be refused, unless ``validates`` is false.
     """
     preview = planner.for_preview()
-    return [
-        assess(preview.database, step)
-        for step in _preview(preview, validates=validates)
-    ]
+    with closing(_preview(preview, validates=validates)) as steps:
+        return [assess(preview.database, step) for step in steps]
 
 
 def has_pending_changes(planner: Planner) -> bool:
     """Return whether a command would apply a migration, or change a table or a row."""
     if planner.schedule.plan:
         return True
-    with closing(_preview(planner.for_preview(), validates=False)) as steps:
+    preview = planner.for_preview()
+    with closing(_preview(preview, validates=False)) as steps:
         return any(step.is_pending_change for step in steps)
 
 
-def _preview(planner: Planner, *, validates: bool) -> Any:
+def _preview(planner: Planner, *, validates: bool) -> Generator[Step, None, None]:
     """Yield the steps of a planner, which continues as if each step had run."""
-    database = planner.database
-    forecast = database.forecast
-    is_behind = False  # Whether an earlier step would have changed the database.
-    with ExitStack() as stack:
-        for connection in connections.all():
-            stack.enter_context(connection.execute_wrapper(_refuse_writes))
+    forecast = planner.database.forecast
+    has_skipped_changes = False
+    with _refusing_writes():
         try:
-            for item in planner.steps(planner.get_state(), validates=validates):
+            state = planner.get_state()
+            for item in planner.steps(state, validates=validates):
                 if isinstance(item, Record):
                     item.write()
                 elif isinstance(item, Step):
                     yield item
-                    is_behind = is_behind or item.is_pending_change
-                    for statement in item.statements:
-                        forecast.add(statement)
-                    if item.kind is not StepKind.CHECK:
-                        forecast.caveats.clear()
+                    if item.is_pending_change:
+                        has_skipped_changes = True
+                    _add_to_forecast(forecast, item)
         except (CommandError, IrreversibleError):
             raise
         except Exception as error:
-            # The default of a field may be any function, and may need what an earlier
-            # step does.
-            if not (is_behind or isinstance(error, WriteWhilePlanning)):
+            # The default of a field may be any function. It may write, or need the
+            # result of an earlier step, which the preview hasn't run.
+            if not has_skipped_changes and not isinstance(error, WriteWhilePlanning):
                 raise
             reason = f"{type(error).__name__}: {get_reason(error)}"
             yield from _list_remaining_migrations(planner, reason)
 
 
-def _refuse_writes(execute: Callable[..., Any], statement: str, *args: Any) -> Any:
+def _add_to_forecast(forecast: Forecast, step: Step) -> None:
+    for statement in step.statements:
+        forecast.add(statement)
+    # A check reports no caveats, so they are kept for the next step.
+    if step.kind is not StepKind.CHECK:
+        forecast.caveats.clear()
+
+
+@contextmanager
+def _refusing_writes() -> Iterator[None]:
+    """Make all connections raise ``WriteWhilePlanning`` instead of writing."""
+    with ExitStack() as stack:
+        for connection in connections.all():
+            stack.enter_context(connection.execute_wrapper(_execute_unless_write))
+        yield
+
+
+def _execute_unless_write(
+    execute: Callable[..., object], statement: str, *args: object
+) -> object:
     is_probe = PROBE_TABLE in statement or "pg_temp." in statement
     if _WRITES.match(statement) and not is_probe:
         raise WriteWhilePlanning(f"planning it would run {statement[:60]}")
@@ -174,116 +199,268 @@ def _list_remaining_migrations(planner: Planner, reason: str) -> Iterator[Step]:
     """Yield a step without SQL for each migration that the preview hasn't reached."""
     caveats = [f"it can't be planned before the earlier steps have run: {reason}"]
     state = planner.get_state()
-    context = Context(planner.connection, planner.stage, state, state, conversions=())
+    context = Context(
+        connection=planner.connection,
+        stage=planner.stage,
+        declared=state,
+        actual=state,
+        conversions=(),
+    )
     for migration, is_backward in planner.schedule.plan:
-        is_applied = (
-            migration.app_label,
-            migration.name,
-        ) in planner.loader.applied_migrations
+        key = migration.app_label, migration.name
+        is_applied = key in planner.loader.applied_migrations
         if is_applied != is_backward:
+            # The preview has already applied or reverted this migration.
             continue
-        operations = flatten(migration.operations)
-        changes = [
-            get_change(operation, migration.app_label) for operation in operations
-        ]
+        descriptions = [operation.describe() for operation in migration.operations]
         yield Step(
-            StepKind.MIGRATION,
-            "; ".join(operation.describe() for operation in migration.operations),
-            _do_nothing,
-            get_key(migration),
-            is_destructive=any(
-                change.destroys_data(context, is_backward=is_backward)
-                for change in changes
-            ),
+            kind=StepKind.MIGRATION,
+            description="; ".join(descriptions),
+            run=_do_nothing,
+            owner=get_key(migration),
+            is_destructive=_destroys_data(migration, context, is_backward=is_backward),
             caveats=caveats,
             migration_run=MigrationRun(migration, is_backward),
         )
-    description = "Create or remove the temporary changes"
-    yield Step(StepKind.SCHEMA, description, _do_nothing, caveats=caveats)
+    yield Step(
+        kind=StepKind.SCHEMA,
+        description="Create or remove the temporary changes",
+        run=_do_nothing,
+        caveats=caveats,
+    )
+
+
+def _destroys_data(
+    migration: Migration, context: Context, *, is_backward: bool
+) -> bool:
+    for operation in flatten(migration.operations):
+        change = get_change(operation, migration.app_label)
+        if change.destroys_data(context, is_backward=is_backward):
+            return True
+    return False
 
 
 def _do_nothing() -> None:
     pass
 
 
+# Assessing one step.
+
+
 def assess(database: Database, step: Step) -> PlannedStep:
-    """Find out what a step does to its tables. The forecast has the steps before it."""
+    """Return a step with its effects on tables.
+
+    In a preview, ``database.forecast`` must contain the steps before this one.
+    """
     effects = _find_effects(database, step)
-    ordered = sorted(
-        effects.values(), key=lambda effect: _rank(effect, step), reverse=True
-    )
-    caveats = _find_caveats(database, step, ordered)
-    long_locks = list(_find_long_locks(database, step, ordered))
-    slow_work = _find_slow_work(database, step, ordered)
+    effects.sort(key=lambda effect: _get_importance(effect, step), reverse=True)
+    caveats = _find_caveats(database, step, effects)
+    long_locks = _find_long_locks(database, step, effects)
+    slow_work = _find_slow_work(database, step, effects)
     if database.is_preview:
-        step = replace(step, statements=list(_add_online_clauses(database, step)))
-    return PlannedStep(step, ordered, caveats, long_locks, slow_work)
+        step = replace(step, statements=_get_statements_as_sent(database, step))
+    return PlannedStep(
+        step=step,
+        effects=effects,
+        caveats=caveats,
+        long_locks=long_locks,
+        slow_work=slow_work,
+    )
 
 
-def _find_effects(database: Database, step: Step) -> dict[str, TableEffect]:
-    effects: dict[str, TableEffect] = {}
-    held: dict[str, Lock] = {}
-    names = database.forecast.copy()  # The step itself may rename a table.
-    for statement in step.statements:
-        names.add(statement)
-    for accesses in [*_analyze(database, step), step.accesses]:
-        if not step.is_atomic:
-            held.clear()
-        for access in accesses:
-            if access == UNKNOWN_WORK:
-                _assume_the_worst(effects, held, access.assumption)
-            elif table := access.table or step.table:
-                effect = effects.get(table) or _measure(database, table, names)
-                effects[table] = _add_access(effect, access)
-                held[table] = max(held.get(table, NO_LOCK), access.lock)
-        if any(
-            access.work and effects[access.table].size
-            for access in accesses
-            if access.table
-        ):
-            for table, lock in _select_blocking(held):
-                effects[table] = replace(effects[table], long_lock=lock)
-    if step.runs_python:
-        _assume_the_worst(effects, held, "Python code runs while the lock is held")
-    return effects
-
-
-def _assume_the_worst(
-    effects: dict[str, TableEffect], held: dict[str, Lock], why: str
-) -> None:
-    """Count work of an unknown duration as a scan of each table that is locked meanwhile."""
-    for table, lock in _select_blocking(held):
-        worst = Access(table, lock, Work.SCAN, why)
-        effects[table] = replace(_add_access(effects[table], worst), long_lock=lock)
-
-
-def _add_online_clauses(database: Database, step: Step) -> Iterator[Statement]:
-    """Yield the statements of a step as they are sent. See ``Database.is_guarded``."""
+def _find_effects(database: Database, step: Step) -> list[TableEffect]:
+    # The step itself may rename a table.
     forecast = database.forecast.copy()
     for statement in step.statements:
-        if database.is_guarded(
-            statement.table, allows_long_locks=step.allows_long_locks
-        ):
-            yield replace(
-                statement, sql=database.backend.get_online_sql(statement, forecast)
-            )
-        else:
-            yield statement
         forecast.add(statement)
+
+    tracker = _EffectTracker(database.backend, forecast)
+    for accesses in [*_analyze_statements(database, step), step.accesses]:
+        if not step.is_atomic:
+            tracker.release_locks()
+        for access in accesses:
+            table = access.table or step.table
+            if access == UNKNOWN_WORK:
+                tracker.assume_the_worst(access.assumption)
+            elif table:
+                tracker.add_access(table, access)
+        if any(tracker.reads_existing_table(access) for access in accesses):
+            tracker.mark_locks_as_long()
+    if step.runs_python:
+        tracker.assume_the_worst("Python code runs while the lock is held")
+    return list(tracker.effects.values())
+
+
+class _EffectTracker:
+    """Adds up the accesses of a step by table, and tracks the locks that it holds."""
+
+    def __init__(self, backend: Backend, forecast: Forecast) -> None:
+        self.backend = backend
+        self.forecast = forecast
+        self.effects: dict[str, TableEffect] = {}
+        self.held_locks: dict[str, Lock] = {}
+
+    def add_access(self, table: str, access: Access) -> None:
+        """Add an access to the effect on a table, and hold its lock."""
+        effect = self.effects.get(table)
+        if effect is None:
+            effect = self._measure(table)
+        self.effects[table] = replace(
+            effect,
+            lock=max(effect.lock, access.lock),
+            work=max(effect.work, access.work),
+            assumption=effect.assumption or access.assumption,
+            reason=effect.reason or access.reason,
+        )
+        held_lock = self.held_locks.get(table, NO_LOCK)
+        self.held_locks[table] = max(held_lock, access.lock)
+
+    def release_locks(self) -> None:
+        """Release all locks, as the end of a transaction does."""
+        self.held_locks.clear()
+
+    def mark_locks_as_long(self) -> None:
+        """Record that the blocking locks are held during a scan or a rewrite."""
+        for table, lock in self._get_blocking_locks().items():
+            self.effects[table] = replace(self.effects[table], long_lock=lock)
+
+    def assume_the_worst(self, assumption: str) -> None:
+        """Count work of unknown duration as a scan of each table that is locked."""
+        for table, lock in self._get_blocking_locks().items():
+            scan = Access(table, lock, Work.SCAN, assumption=assumption)
+            self.add_access(table, scan)
+        self.mark_locks_as_long()
+
+    def reads_existing_table(self, access: Access) -> bool:
+        """Return whether an added access scans or rewrites a table that exists."""
+        if not access.table or not access.work:
+            return False
+        return self.effects[access.table].size is not None
+
+    def _get_blocking_locks(self) -> dict[str, Lock]:
+        return {
+            table: lock
+            for table, lock in self.held_locks.items()
+            if lock.blocks >= Blocks.WRITES
+        }
+
+    def _measure(self, table: str) -> TableEffect:
+        """Return an effect that has only the size of a table."""
+        current_name = self.forecast.get_current_name(table)
+        size = self.backend.read_size(current_name)
+        is_large = size is not None and self.backend.is_large(current_name)
+        return TableEffect(table, size, is_large)
+
+
+def _analyze_statements(database: Database, step: Step) -> Iterator[list[Access]]:
+    """Yield the accesses of each statement of a step."""
+    forecast = database.forecast.copy()
+    for script in step.statements:
+        for statement in _split(script):
+            yield database.backend.analyze(statement, forecast)
+            forecast.add(statement)
+
+
+def _split(script: Statement) -> list[Statement]:
+    """Return the single statements of a script.
+
+    On PostgreSQL, Django sends a whole ``RunSQL`` in one piece.
+    """
+    is_generated = script.template or script.parts or script.is_prepared
+    if is_generated or script.matches(r"^CREATE TRIGGER\b"):
+        return [script]
+    has_separator_or_comment = script.matches(r";|--|/\*")
+    if not has_separator_or_comment:
+        return [script]
+    return [Statement(text) for text in sql.statements(script.sql)]
+
+
+def _get_importance(effect: TableEffect, step: Step) -> tuple[bool, bool, Work]:
+    """Return the sort key of an effect."""
+    blocks_large_table = effect.is_large and effect.long_lock is not None
+    is_main_table = effect.table == step.table
+    return blocks_large_table, is_main_table, effect.work
+
+
+def _find_caveats(
+    database: Database, step: Step, effects: Sequence[TableEffect]
+) -> list[str]:
+    """Return the reasons why the SQL of a step may differ when it runs, each once."""
+    if step.kind is StepKind.CHECK:
+        return []
+    forecast = database.forecast
+    caveats = [*step.caveats, *forecast.caveats]
+    if forecast.is_resumed:
+        caveats.append("it depends on how far the interrupted run has come")
+    caveats += [
+        f"the catalog doesn't have {effect.table} under that name yet"
+        for effect in effects
+        if effect.table in forecast.renamed_tables
+    ]
+    return list(dict.fromkeys(caveats))
+
+
+def _find_long_locks(
+    database: Database, step: Step, effects: Sequence[TableEffect]
+) -> list[LongLock]:
+    scanned = [effect for effect in effects if effect.is_large and effect.work]
+    if not scanned:
+        return []
+    locked = [effect for effect in effects if effect.long_lock and effect.size]
+    scanned_and_locked = [effect for effect in scanned if effect in locked]
+    if scanned_and_locked:
+        return [
+            _make_long_lock(database, step, locked=effect, scanned=effect)
+            for effect in scanned_and_locked
+        ]
+    # A transaction keeps the locks of its earlier statements, so a scan that blocks
+    # nothing by itself still prolongs the locks on other tables.
+    return [
+        _make_long_lock(database, step, locked=effect, scanned=scanned[0])
+        for effect in locked
+    ]
+
+
+def _make_long_lock(
+    database: Database, step: Step, *, locked: TableEffect, scanned: TableEffect
+) -> LongLock:
+    """Return the lock on one table that lasts while it, or another one, is scanned."""
+    subject = "it" if scanned is locked else scanned.table
+    verb = "rewritten" if scanned.work is Work.REWRITE else "scanned"
+    reason = scanned.reason or step.obstacle or scanned.assumption
+    if not reason:
+        reason = "it has no online form"
+    is_accepted = database.accepts_long_locks or step.allows_long_locks
+    return LongLock(
+        table=locked.table,
+        sentence=f"{locked.table} is locked while {subject} is {verb}: {reason}.",
+        is_refused=not is_accepted and is_above_lock_limit(scanned.size),
+    )
 
 
 def _find_slow_work(
     database: Database, step: Step, effects: Sequence[TableEffect]
 ) -> SlowWork | None:
-    sizes = {
-        effect: effect.size.rows for effect in effects if effect.work and effect.size
-    }
-    if not sizes:
+    """Return the work on the table with the most rows that a step scans or rewrites."""
+    rows_by_effect = {}
+    for effect in effects:
+        if effect.work and effect.size:
+            rows_by_effect[effect] = effect.size.rows
+    if not rows_by_effect:
         return None
-    effect = max(sizes, key=sizes.__getitem__)
-    activity, rows = _get_activity(step, effect), sizes[effect]
-    seconds = _estimate(database, activity, rows) if effect.is_large else None
-    return SlowWork(activity, effect.table, rows, effect.is_large, seconds)
+    slowest = max(rows_by_effect, key=lambda effect: rows_by_effect[effect])
+    rows = rows_by_effect[slowest]
+    activity = _get_activity(step, slowest)
+    seconds = None
+    if slowest.is_large:
+        seconds = _estimate_seconds(database, activity, rows)
+    return SlowWork(
+        activity=activity,
+        table=slowest.table,
+        rows=rows,
+        is_large=slowest.is_large,
+        seconds=seconds,
+    )
 
 
 def _get_activity(step: Step, effect: TableEffect) -> Activity:
@@ -300,103 +477,45 @@ def _get_activity(step: Step, effect: TableEffect) -> Activity:
     return Activity.VALIDATION
 
 
-def _estimate(database: Database, activity: Activity, rows: int) -> float | None:
-    """Return the seconds for these rows at the rate of the most similar earlier step."""
-    timings = database.journal.get_timings()
-    timings = [timing for timing in timings if timing.activity == activity.value]
+def _estimate_seconds(
+    database: Database, activity: Activity, rows: int
+) -> float | None:
+    """Return the duration for these rows, at the rate of an earlier step.
+
+    The rate is that of the step with the same activity and the most similar row count.
+    """
+    timings = [
+        timing
+        for timing in database.journal.get_timings()
+        if timing.activity == activity.value
+    ]
     if not timings or not rows:
         return None
-    similar = min(timings, key=lambda timing: abs(math.log(timing.rows / rows)))
+
+    def get_distance(timing: Timing) -> float:
+        # Twice as many rows and half as many rows are equally distant.
+        ratio = timing.rows / rows
+        return abs(math.log(ratio))
+
+    similar = min(timings, key=get_distance)
     return similar.seconds * rows / similar.rows
 
 
-def _find_long_locks(
-    database: Database, step: Step, effects: Sequence[TableEffect]
-) -> Iterator[LongLock]:
-    scanned = [effect for effect in effects if effect.is_large and effect.work]
-    locked = [effect for effect in effects if effect.long_lock and effect.size]
-    pairs = [(effect, effect) for effect in scanned if effect in locked]
-    # A transaction keeps the locks of its earlier statements.
-    if scanned and not pairs:
-        pairs = [(effect, scanned[0]) for effect in locked]
-    is_accepted = database.accepts_long_locks or step.allows_long_locks
-    for effect, slow in pairs:
-        subject = "it" if slow is effect else slow.table
-        verb = "rewritten" if slow.work is Work.REWRITE else "scanned"
-        reason = (
-            slow.reason or step.obstacle or slow.assumption or "it has no online form"
-        )
-        sentence = f"{effect.table} is locked while {subject} is {verb}: {reason}."
-        is_refused = not is_accepted and is_above_lock_limit(slow.size)
-        yield LongLock(effect.table, sentence, is_refused)
+def _get_statements_as_sent(database: Database, step: Step) -> list[Statement]:
+    """Return the statements of a step with the clauses that enforce online DDL.
 
-
-def _analyze(database: Database, step: Step) -> Iterator[list[Access]]:
-    """Yield what each statement of a step does to tables."""
+    See ``Database.is_guarded``.
+    """
     forecast = database.forecast.copy()
-    for statement in _split(step.statements):
-        yield database.backend.analyze(statement, forecast)
-        forecast.add(statement)
-
-
-def _select_blocking(locks: dict[str, Lock]) -> list[tuple[str, Lock]]:
-    return [
-        (table, lock) for table, lock in locks.items() if lock.blocks >= Blocks.WRITES
-    ]
-
-
-def _split(statements: Sequence[Statement]) -> Iterator[Statement]:
-    """Yield single statements. On PostgreSQL, Django sends a whole ``RunSQL`` in one piece."""
-    for statement in statements:
-        is_ours = statement.template or statement.parts or statement.is_prepared
-        if (
-            is_ours
-            or statement.matches(r"^CREATE TRIGGER\b")
-            or not statement.matches(r";|--|/\*")
-        ):
-            yield statement
+    statements = []
+    for statement in step.statements:
+        is_guarded = database.is_guarded(
+            statement.table, allows_long_locks=step.allows_long_locks
+        )
+        if is_guarded:
+            online_sql = database.backend.get_online_sql(statement, forecast)
+            statements.append(replace(statement, sql=online_sql))
         else:
-            yield from map(Statement, sql.statements(statement.sql))
-
-
-def _measure(database: Database, table: str, forecast: Forecast) -> TableEffect:
-    current_name = forecast.get_current_name(table)
-    size = database.backend.read_size(current_name)
-    return TableEffect(
-        table, size, size is not None and database.backend.is_large(current_name)
-    )
-
-
-def _add_access(effect: TableEffect, access: Access) -> TableEffect:
-    return replace(
-        effect,
-        lock=max(effect.lock, access.lock),
-        work=max(effect.work, access.work),
-        assumption=effect.assumption or access.assumption,
-        reason=effect.reason or access.reason,
-    )
-
-
-def _rank(effect: TableEffect, step: Step) -> tuple[object, ...]:
-    return (
-        effect.is_large and bool(effect.long_lock),
-        effect.table == step.table,
-        effect.work,
-    )
-
-
-def _find_caveats(
-    database: Database, step: Step, effects: Sequence[TableEffect]
-) -> list[str]:
-    if step.kind is StepKind.CHECK:
-        return []
-    forecast = database.forecast
-    caveats = [*step.caveats, *forecast.caveats]
-    if forecast.is_resumed:
-        caveats.append("it depends on how far the interrupted run has come")
-    caveats += [
-        f"the catalog doesn't have {effect.table} under that name yet"
-        for effect in effects
-        if effect.table in forecast.renamed_tables
-    ]
-    return list(dict.fromkeys(caveats))
+            statements.append(statement)
+        forecast.add(statement)
+    return statements

@@ -1,10 +1,10 @@
-"""The steps that let a release write to the tables although its migrations are postponed."""
+"""The steps that let a release write to tables while its migrations are postponed."""
 
 from collections.abc import Sequence
-from typing import Any
 
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
+from django.db.models import Field
 
 from syzygy import changes
 from syzygy.planning import temporary
@@ -20,16 +20,15 @@ from syzygy.transitional.schema import TransitionalSchema
 def relax(
     database: Database, schema: TransitionalSchema, postponed: Sequence[Migration]
 ) -> Steps:
-    """Yield the steps that make the temporary changes for these migrations, and update ``schema``.
+    """Yield the steps that make the temporary changes for postponed migrations.
 
-    The temporary changes that exist already stay.
+    Existing temporary changes stay. ``schema`` is updated after each change.
     """
-    relaxed_parts = changes.relax(postponed, schema.models, database.connection)
-    for key, part in _add_current_relaxations(schema, relaxed_parts).items():
+    needed_parts = changes.relax(postponed, schema.models, database.connection)
+    target_parts = _with_current_relaxations(schema, needed_parts)
+    for key, part in target_parts.items():
         for alteration in schema.compare({key: part}):
-            owner = _find_owner(
-                database, postponed, schema.models, key, relaxed_parts[key]
-            )
+            owner = _find_owner(database, postponed, schema.models, key, needed_parts)
             yield from temporary.alter(database, schema, alteration, owner)
 
 
@@ -38,33 +37,46 @@ def _find_owner(
     postponed: Sequence[Migration],
     models: ProjectState,
     key: PartKey,
-    part: Any,
+    needed_parts: Parts,
 ) -> Key:
-    """Return the postponed migration from which on a part has to be this relaxed."""
-    of_app = [migration for migration in postponed if migration.app_label == key[0]]
-    final = TransitionalSchema(database.journal, models, {})
-    final.assume({key: part})
-    for count, migration in enumerate(of_app, start=1):
-        relaxed = changes.relax(of_app[:count], models, database.connection)
-        if key in relaxed and not any(final.compare({key: relaxed[key]})):
+    """Return the first postponed migration that needs a part to be fully relaxed.
+
+    ``needed_parts`` has the part as all postponed migrations together need it.
+    """
+    app_label, _, _ = key
+    app_migrations = [
+        migration for migration in postponed if migration.app_label == app_label
+    ]
+    final_schema = TransitionalSchema(database.journal, models, known_defaults={})
+    final_schema.assume({key: needed_parts[key]})
+    for count, migration in enumerate(app_migrations, start=1):
+        migrations_so_far = app_migrations[:count]
+        parts = changes.relax(migrations_so_far, models, database.connection)
+        if key not in parts:
+            continue
+        alterations = final_schema.compare({key: parts[key]})
+        if not any(alterations):
             return get_key(migration)
-    return get_key(of_app[-1])
+    return get_key(app_migrations[-1])
 
 
-def _add_current_relaxations(schema: TransitionalSchema, relaxed_parts: Parts) -> Parts:
-    """Return parts that are as relaxed as the postponed migrations need, and as they are now."""
+def _with_current_relaxations(schema: TransitionalSchema, needed_parts: Parts) -> Parts:
+    """Return the needed parts, with the temporary changes that they have already."""
     parts: Parts = {}
-    for key, relaxed in relaxed_parts.items():
-        if isinstance(key[2], str):
-            declared, actual = get_part(schema.models, key), get_part(schema.state, key)
-            parts[key] = _keep_current_field(declared, actual, relaxed)
-        elif relaxed is None:
+    for key, needed in needed_parts.items():
+        _, _, name = key
+        if isinstance(name, str):  # The part is a field.
+            declared = get_part(schema.models, key)
+            actual = get_part(schema.state, key)
+            parts[key] = _combine_relaxations(declared, actual, needed)
+        elif needed is None:  # The part is a constraint that has to be dropped.
             parts[key] = None
     return parts
 
 
-def _keep_current_field(declared: Any, actual: Any, relaxed: Any) -> Any:
-    field = keep_relaxations(declared, actual, relaxed)
+def _combine_relaxations(declared: Field, actual: Field, needed: Field) -> Field:
+    """Return the ``needed`` field with the temporary changes of the ``actual`` one."""
+    field = keep_relaxations(declared, actual, needed)
     has_temporary_default = actual.has_db_default() and not declared.has_db_default()
     needs_own_default = field.has_db_default() and get_purpose(field)
     if has_temporary_default and not needs_own_default:

@@ -1,13 +1,12 @@
 """The plan as text for people, and as JSON for programs."""
 
 from collections.abc import Iterator, Sequence
-from typing import Any
 
 from syzygy.backends.base import NO_LOCK
-from syzygy.backends.statements import Blocks, Work
+from syzygy.backends.statements import Blocks, TableSize, Work
 from syzygy.output import format_bytes, format_duration
 from syzygy.planning.plan import PlannedStep, TableEffect
-from syzygy.planning.steps import StepKind
+from syzygy.planning.steps import Step, StepKind
 
 _BLOCKS = {
     Blocks.NOTHING: "nothing",
@@ -19,25 +18,36 @@ _WORK = {Work.SCAN: "scans the table", Work.REWRITE: "rewrites the table"}
 
 
 def as_text(plan: Sequence[PlannedStep], *, shows_sql: bool) -> Iterator[str]:
-    """Yield the lines of a plan."""
-    width = len(str(len(plan)))
+    """Yield the lines of a plan. With ``shows_sql``, they include the statements."""
+    number_width = len(str(len(plan)))
+    indent = " " * (number_width + 6)
     for number, planned in enumerate(plan, start=1):
-        title = ": ".join(
-            filter(None, [planned.step.migration, planned.step.description])
-        )
-        yield f"  {number:{width}}. {title}"
-        for line in _describe_step(planned, shows_sql=shows_sql):
-            yield f"{'':{width + 6}}{line}"
+        step = planned.step
+        title = _get_title(step)
+        yield f"  {number:{number_width}}. {title}"
+        for line in _describe_step(planned):
+            yield indent + line
+        if shows_sql:
+            for line in _format_statements(step):
+                yield indent + line
 
 
-def _describe_step(planned: PlannedStep, *, shows_sql: bool) -> Iterator[str]:
+def _get_title(step: Step) -> str:
+    if step.migration and step.description:
+        return f"{step.migration}: {step.description}"
+    return step.migration or step.description
+
+
+def _describe_step(planned: PlannedStep) -> Iterator[str]:
     step = planned.step
     if step.kind is not StepKind.JOURNAL:
-        yield from map(describe_effect, planned.effects)
+        for effect in planned.effects:
+            yield describe_effect(effect)
     work = planned.slow_work
     if work and work.seconds is not None:
         duration = format_duration(max(work.seconds, 1))
-        yield f"Takes about {duration}, at the rate of an earlier {work.activity.value}."
+        activity = work.activity.value
+        yield f"Takes about {duration}, at the rate of an earlier {activity}."
     for lock in planned.long_locks:
         yield f"WARNING: {lock.sentence}"
     if any(lock.is_refused for lock in planned.long_locks):
@@ -48,70 +58,89 @@ def _describe_step(planned: PlannedStep, *, shows_sql: bool) -> Iterator[str]:
         if effect.assumption:
             yield f"Assumes the worst for {effect.table}, because {effect.assumption}."
     if planned.caveats:
-        yield f"The SQL may differ, because {', and '.join(planned.caveats)}."
-    if shows_sql:
-        comment = "  -- in batches" if step.kind is StepKind.BACKFILL else ""
-        yield from (f"{statement.sql};{comment}" for statement in step.statements)
+        reasons = ", and ".join(planned.caveats)
+        yield f"The SQL may differ, because {reasons}."
+
+
+def _format_statements(step: Step) -> Iterator[str]:
+    for statement in step.statements:
+        if step.kind is StepKind.BACKFILL:
+            yield f"{statement.sql};  -- in batches"
+        else:
+            yield f"{statement.sql};"
 
 
 def describe_effect(effect: TableEffect) -> str:
-    """Return what a step does to a table, such as "shop_order (9 rows, 8 kB): scans the table"."""
-    clauses = [_WORK[effect.work]] if effect.work and effect.size else []
+    """Return one line that says what a step does to a table.
+
+    An example is "shop_order (9 rows, 8 kB): scans the table, blocks nothing".
+    """
+    clauses = []
+    if effect.work and effect.size:
+        clauses.append(_WORK[effect.work])
+    clauses.append(_describe_lock(effect))
+    summary = ", ".join(clauses)
+    size = _describe_size(effect.size)
+    return f"{effect.table} ({size}): {summary}"
+
+
+def _describe_lock(effect: TableEffect) -> str:
     lock = effect.long_lock or effect.lock
     if lock == NO_LOCK:
-        clauses.append("blocks nothing")
-    elif effect.size is None:
-        clauses.append("no client uses it yet")
-    else:
-        is_brief = lock.blocks >= Blocks.WRITES and not effect.long_lock
-        duration = " for a moment" if is_brief else ""
-        clauses.append(f"blocks {_BLOCKS[lock.blocks]}{duration} ({lock.name})")
-    size = _describe_size(effect)
-    return f"{effect.table} ({size}): {', '.join(clauses)}"
-
-
-def _describe_size(effect: TableEffect) -> str:
+        return "blocks nothing"
     if effect.size is None:
+        return "no client uses it yet"
+    blocked = _BLOCKS[lock.blocks]
+    if lock.blocks >= Blocks.WRITES and not effect.long_lock:
+        return f"blocks {blocked} for a moment ({lock.name})"
+    return f"blocks {blocked} ({lock.name})"
+
+
+def _describe_size(size: TableSize | None) -> str:
+    if size is None:
         return "new"
-    count = effect.size.rows
-    rows = "1 row" if count == 1 else f"{count:,} rows"
-    if effect.size.total_bytes is None:
+    rows = "1 row" if size.rows == 1 else f"{size.rows:,} rows"
+    if size.total_bytes is None:
         return rows
-    return f"{rows}, {format_bytes(effect.size.total_bytes)}"
+    return f"{rows}, {format_bytes(size.total_bytes)}"
 
 
-def as_json(plan: Sequence[PlannedStep]) -> list[dict[str, Any]]:
+def as_json(plan: Sequence[PlannedStep]) -> list[dict[str, object]]:
     """Return the steps of a plan. Each also has the keys of its most affected table."""
-    steps = []
-    for planned in plan:
-        step = planned.step
-        main_effect = (
-            planned.effects[0] if planned.effects else TableEffect("", None, False)
-        )
-        steps.append(
-            {
-                "migration": step.migration,
-                "description": step.description,
-                "kind": step.kind.value,
-                **_effect_as_json(main_effect),
-                "seconds": planned.slow_work.seconds if planned.slow_work else None,
-                "destructive": step.is_destructive,
-                "sql": [statement.sql for statement in step.statements],
-                "unknown": list(planned.caveats),
-                "warnings": [lock.sentence for lock in planned.long_locks],
-                "refused": any(lock.is_refused for lock in planned.long_locks),
-                "tables": [_effect_as_json(effect) for effect in planned.effects],
-            }
-        )
-    return steps
+    return [_step_as_json(planned) for planned in plan]
 
 
-def _effect_as_json(effect: TableEffect) -> dict[str, Any]:
+def _step_as_json(planned: PlannedStep) -> dict[str, object]:
+    step = planned.step
+    if planned.effects:
+        main_effect = planned.effects[0]
+    else:
+        main_effect = TableEffect(table="", size=None, is_large=False)
+    return {
+        "migration": step.migration,
+        "description": step.description,
+        "kind": step.kind.value,
+        **_effect_as_json(main_effect),
+        "seconds": planned.slow_work.seconds if planned.slow_work else None,
+        "destructive": step.is_destructive,
+        "sql": [statement.sql for statement in step.statements],
+        "unknown": list(planned.caveats),
+        "warnings": [lock.sentence for lock in planned.long_locks],
+        "refused": any(lock.is_refused for lock in planned.long_locks),
+        "tables": [_effect_as_json(effect) for effect in planned.effects],
+    }
+
+
+def _effect_as_json(effect: TableEffect) -> dict[str, object]:
     lock = effect.long_lock or effect.lock
+    rows = total_bytes = None
+    if effect.size:
+        rows = effect.size.rows
+        total_bytes = effect.size.total_bytes
     return {
         "table": effect.table or None,
-        "rows": effect.size.rows if effect.size else None,
-        "bytes": effect.size.total_bytes if effect.size else None,
+        "rows": rows,
+        "bytes": total_bytes,
         "lock": None if lock == NO_LOCK else lock.name,
         "blocks": _BLOCKS[lock.blocks],
         "scans": effect.work >= Work.SCAN,

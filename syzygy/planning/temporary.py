@@ -3,12 +3,13 @@
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import NamedTuple, TypeAlias, cast
 
 from django.db import DatabaseError, DataError
 from django.db.migrations import AlterField, Migration
 from django.db.migrations.operations.base import Operation
-from django.db.models import Field
+from django.db.models import Field, Model
+from django.utils.text import capfirst
 
 from syzygy.backends.errors import is_caused_by_rows
 from syzygy.journal import Kind, MigrationKey
@@ -31,25 +32,44 @@ from syzygy.transitional.parts import PartKey, Parts
 from syzygy.transitional.schema import TransitionalSchema
 
 # An operation that alters the transitional schema, with the label of its app.
-Alter = tuple[str, Operation]
+Alter: TypeAlias = tuple[str, Operation]
+# Steps, and the operations that have failed because existing rows violate them.
+_StepsToRejected: TypeAlias = Generator[Step | Record | Begin, None, list[Alter]]
 
-# The descriptions of the step that creates a temporary change, and of the step that
-# removes it.
-_DESCRIPTIONS = {
-    Kind.TEMPORARY_DEFAULT: (
-        "give {} a temporary default",
-        "drop the temporary default of {}",
+
+class _Wording(NamedTuple):
+    """The descriptions of the steps that create and remove a temporary change."""
+
+    creation: str
+    removal: str
+
+
+_WORDINGS = {
+    Kind.TEMPORARY_DEFAULT: _Wording(
+        creation="give {} a temporary default",
+        removal="drop the temporary default of {}",
     ),
-    Kind.DROPPED_NOT_NULL: ("allow NULL in {}", "restore NOT NULL on {}"),
-    Kind.DROPPED_UNIQUE: ("allow duplicates in {}", "restore UNIQUE on {}"),
-    Kind.DROPPED_FOREIGN_KEY: (
-        "drop the foreign key of {}",
-        "restore the foreign key of {}",
+    Kind.DROPPED_NOT_NULL: _Wording(
+        creation="allow NULL in {}", removal="restore NOT NULL on {}"
     ),
-    Kind.DROPPED_CONSTRAINT: ("drop the constraint {}", "restore the constraint {}"),
-    Kind.DROPPED_UNIQUE_TOGETHER: ("allow duplicates in {}", "restore UNIQUE on {}"),
-    Kind.WIDENED_COLUMN: ("widen {}", "restore the type of {}"),
-    Kind.SHADOW_COLUMN: ("add the shadow column {}", "drop the shadow column {}"),
+    Kind.DROPPED_UNIQUE: _Wording(
+        creation="allow duplicates in {}", removal="restore UNIQUE on {}"
+    ),
+    Kind.DROPPED_FOREIGN_KEY: _Wording(
+        creation="drop the foreign key of {}", removal="restore the foreign key of {}"
+    ),
+    Kind.DROPPED_CONSTRAINT: _Wording(
+        creation="drop the constraint {}", removal="restore the constraint {}"
+    ),
+    Kind.DROPPED_UNIQUE_TOGETHER: _Wording(
+        creation="allow duplicates in {}", removal="restore UNIQUE on {}"
+    ),
+    Kind.WIDENED_COLUMN: _Wording(
+        creation="widen {}", removal="restore the type of {}"
+    ),
+    Kind.SHADOW_COLUMN: _Wording(
+        creation="add the shadow column {}", removal="drop the shadow column {}"
+    ),
 }
 
 
@@ -64,72 +84,97 @@ def alter(  # noqa: PLR0913 - the last two are optional
 ) -> Steps:
     """Yield the steps that run an operation and record it, and update ``schema``.
 
-    ``owner`` is the migration that it is for.
+    ``owner`` is the migration that the operation is for. It owns any new temporary
+    change, unless ``only_ends_changes`` is true. The default ``description`` names the
+    temporary changes that the operation creates and removes.
     """
     app_label, operation = alteration
     migration = Migration("columns", app_label)
     migration.operations = [operation]
     before = schema.differences
-    state = migration.mutate_state(schema.state)
-    after = find_differences(schema.models, state)
-    description = description or _describe(before, after) or operation.describe()
+    new_state = migration.mutate_state(schema.state)
+    after = find_differences(schema.models, new_state)
+    if not description:
+        description = _describe(before, after) or operation.describe()
     yield from Alteration(
-        database,
-        description,
-        migration,
-        schema.state,
-        owner,
-        before,
-        after,
-        only_ends_changes,
+        database=database,
+        description=description,
+        migration=migration,
+        state=schema.state,
+        owner=owner,
+        before=before,
+        after=after,
+        only_ends_changes=only_ends_changes,
     ).steps()
-    schema.state = state
+    schema.state = new_state
 
 
 def _describe(before: Differences, after: Differences) -> str:
+    """Describe the temporary changes that a step creates and removes, if any."""
     clauses = []
     for key in {**before, **after}:
-        if before.get(key) != after.get(key):
-            creation, removal = _DESCRIPTIONS[key.kind]
-            template = creation if key in after else removal
-            clauses.append(template.format(f"{key.table}.{key.column}"))
-    text = "; ".join(clauses)
-    return text[:1].upper() + text[1:]
+        if before.get(key) == after.get(key):
+            continue
+        wording = _WORDINGS[key.kind]
+        name = f"{key.table}.{key.column}"
+        if key in after:
+            clauses.append(wording.creation.format(name))
+        else:
+            clauses.append(wording.removal.format(name))
+    return capfirst("; ".join(clauses))
 
 
 def restore(
     database: Database, schema: TransitionalSchema, parts: Parts
-) -> Generator[Step | Record | Begin, None, list[Alter]]:
-    """Yield the steps that make these parts strict again. Return what existing rows violate."""
-    owners = {key: row.owner for key, row in schema.changes}
-    rejected = []
+) -> _StepsToRejected:
+    """Yield the steps that make these parts strict again, and update ``schema``.
+
+    Return the operations that have failed because existing rows violate them.
+    """
+    owners = _get_owners(schema)
+    all_rejected = []
     for key, part in parts.items():
-        attempt = partial(_try_part, database, schema, key, owners.get(key))
-        failed = yield from attempt(part)
-        rejected += failed
-        if failed and isinstance(key[2], str) and not part.many_to_many:
-            # Restore the field except for NOT NULL. If that also fails, restore only
-            # its default.
-            current = get_field(schema.state, *key)
-            failed_with_null = yield from attempt(change(part, null=current.null))
-            if failed_with_null:
-                current = get_field(schema.state, *key)
-                yield from attempt(change(current, db_default=part.db_default))
-    return rejected
+        owner = owners.get(key)
+        rejected = yield from _try_to_restore(database, schema, key, part, owner)
+        all_rejected += rejected
+        if rejected and isinstance(part, Field) and not part.many_to_many:
+            yield from _restore_partially(database, schema, key, part, owner)
+    return all_rejected
 
 
-def _try_part(
+def _get_owners(schema: TransitionalSchema) -> dict[PartKey, MigrationKey]:
+    """Return the migration that owns the last temporary change of each part."""
+    return {key: row.owner for key, row in schema.changes}
+
+
+def _restore_partially(
     database: Database,
     schema: TransitionalSchema,
     key: PartKey,
+    field: Field,
     owner: MigrationKey | None,
-    part: Any,
-) -> Generator[Step | Record | Begin, None, list[Alter]]:
-    """Yield the steps that alter one part. Return the operations that existing rows violate."""
+) -> Steps:
+    """Restore a field except for NOT NULL. If that fails, restore only its default."""
+    current = get_field(schema.state, *key)
+    except_not_null = change(field, null=current.null)
+    rejected = yield from _try_to_restore(database, schema, key, except_not_null, owner)
+    if rejected:
+        current = get_field(schema.state, *key)
+        only_default = change(current, db_default=field.db_default)
+        yield from _try_to_restore(database, schema, key, only_default, owner)
+
+
+def _try_to_restore(
+    database: Database,
+    schema: TransitionalSchema,
+    key: PartKey,
+    part: object,
+    owner: MigrationKey | None,
+) -> _StepsToRejected:
+    """Yield the steps that alter one part. Return the operations that rows violate."""
     rejected = []
     for alteration in schema.compare({key: part}):
-        kinds = {row.key.kind for changed, row in schema.changes if changed == key}
-        if kinds != {Kind.TEMPORARY_DEFAULT}:
+        if not _has_only_temporary_default(schema, key):
             database.forecast.add_caveat(
                 "constraints that existing rows violate are not restored"
             )
@@ -142,13 +187,24 @@ def _try_part(
             if not is_caused_by_rows(error):
                 raise
             rejected.append(alteration)
-            # Some statements have run.
             if not database.connection.features.can_rollback_ddl:
-                database.forecast.defaults.clear()
-                current = database.read_schema(schema.models)
-                yield Record(current.settle_journal)
-                schema.state = current.state
+                # The statements before the failed one are still in effect.
+                yield from _reload_schema(database, schema)
     return rejected
+
+
+def _has_only_temporary_default(schema: TransitionalSchema, key: PartKey) -> bool:
+    rows = [row for part_key, row in schema.changes if part_key == key]
+    kinds = {row.key.kind for row in rows}
+    return kinds == {Kind.TEMPORARY_DEFAULT}
+
+
+def _reload_schema(database: Database, schema: TransitionalSchema) -> Steps:
+    """Update the journal and ``schema`` from the catalog, after a step has failed."""
+    database.forecast.defaults.clear()
+    current = database.read_schema(schema.models)
+    yield Record(current.settle_journal)
+    schema.state = current.state
 
 
 def _check_rounding(
@@ -157,26 +213,24 @@ def _check_rounding(
     alteration: Alter,
     owner: MigrationKey | None,
 ) -> Iterator[Step]:
-    """Yield a step that fails if a column has values which the server would round silently."""
+    """Yield a step that fails if the server would silently round a column's values."""
     app_label, operation = alteration
     if not isinstance(operation, AlterField):
         return
-    model: Any = schema.state.apps.get_model(app_label, operation.model_name)
+    model = schema.state.apps.get_model(app_label, operation.model_name)
     field = model._meta.get_field(operation.name)
-    rounded = find_rounded(
-        field, operation.field, model._base_manager.using(database.connection.alias)
-    )
-    if rounded is None:
+    rows = model._base_manager.using(database.connection.alias)
+    rounded_rows = find_rounded(field, operation.field, rows)
+    if rounded_rows is None:
         return
 
     def run() -> None:
-        if rounded.exists():
+        if rounded_rows.exists():
             raise DataError(f"{field.column} has values with more decimal places.")
 
     table = model._meta.db_table
-    yield make_check_step(
-        f"Check that no value of {table}.{field.column} is rounded", run, owner, table
-    )
+    description = f"Check that no value of {table}.{field.column} is rounded"
+    yield make_check_step(description, run, owner, table)
 
 
 def fill_unique_fields(
@@ -186,28 +240,47 @@ def fill_unique_fields(
     *,
     is_optional: bool,
 ) -> Steps:
-    """Yield the steps that give each row a distinct value in these fields, if they need one."""
-    owners = {key: row.owner for key, row in schema.changes}
+    """Yield the backfills for those fields that need a distinct value in each row.
+
+    With ``is_optional``, the steps don't count for ``migrate --check``.
+    """
+    owners = _get_owners(schema)
     for key in keys:
-        field = find_field(schema.models, *key)
-        if field and has_own_values(field):
-            model = schema.state.apps.get_model(*key[:2])
-            for step in fill_unique_field(
-                database, model, key[2], field, owners.get(key)
-            ):
-                yield replace(step, is_optional=is_optional)
+        app_label, model_name, name = key
+        field = find_field(schema.models, app_label, model_name, name)
+        if not field or not has_own_values(field):
+            continue
+        model = schema.state.apps.get_model(app_label, model_name)
+        owner = owners.get(key)
+        for step in fill_unique_field(database, model, name, field, owner):
+            yield replace(step, is_optional=is_optional)
 
 
 def fill_unique_field(
-    database: Database, model: Any, name: str, field: Field, owner: MigrationKey | None
+    database: Database,
+    model: type[Model],
+    name: str,
+    field: Field,
+    owner: MigrationKey | None,
 ) -> Iterator[Step]:
-    """Yield the step that replaces each NULL in a model's field with a new default of ``field``."""
+    """Yield the step that replaces each NULL in the model's field ``name``.
+
+    Each row gets a new value from the default of ``field``.
+    """
     if not Operation().allow_migrate_model(database.connection.alias, model):
         return
-    table, column = model._meta.db_table, model._meta.get_field(name).column
-    quoted = database.backend.quote(column)
-    run = partial(batches.fill_defaults, database.connection, model, name, field)
+    table = model._meta.db_table
+    model_field = cast("Field", model._meta.get_field(name))
+    column = str(model_field.column)
     quoted_table = database.backend.quote(table)
-    sql = f"UPDATE {quoted_table} SET {quoted} = %s WHERE {quoted} IS NULL"
-    description = f"Give each row a distinct value in {table}.{column}"
-    yield make_backfill_step(description, run, owner, table, sql)
+    quoted_column = database.backend.quote(column)
+    yield make_backfill_step(
+        description=f"Give each row a distinct value in {table}.{column}",
+        run=partial(batches.fill_defaults, database.connection, model, name, field),
+        owner=owner,
+        table=table,
+        sql=(
+            f"UPDATE {quoted_table} SET {quoted_column} = %s "
+            f"WHERE {quoted_column} IS NULL"
+        ),
+    )

@@ -1,4 +1,4 @@
-"""The step that waits until no client relies on the columns and defaults that ``migrate`` drops.
+"""The step that waits until no client relies on the columns and defaults to drop.
 
 The servers count the queries of all their clients: PostgreSQL in pg_stat_statements,
 MySQL and MariaDB in the Performance Schema. A query is in use if its count grows
@@ -9,6 +9,7 @@ import re
 import time
 from collections.abc import Iterable
 from contextlib import suppress
+from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
@@ -34,7 +35,8 @@ QUIET_SECONDS = 5
 POLL_SECONDS = 0.5
 # How many characters of a query a message quotes.
 EXCERPT_LENGTH = 200
-_TEN_YEARS = 10 * 365 * 86_400  # In seconds: since the server began to count.
+# In seconds. This period covers all queries since the server began to count.
+_TEN_YEARS = 10 * 365 * 86_400
 
 # A table and a column. For the whole table, the column is "".
 Name: TypeAlias = tuple[str, str]
@@ -42,7 +44,11 @@ Names: TypeAlias = set[Name]
 
 
 class Losses(NamedTuple):
-    """The tables and columns that are ``dropped``, and the columns that lose their ``defaults``."""
+    """What a command takes away from clients.
+
+    ``dropped`` has the tables and columns that the command drops. ``defaults`` has the
+    columns that lose their defaults.
+    """
 
     dropped: Names
     defaults: Names
@@ -51,66 +57,74 @@ class Losses(NamedTuple):
 def find_losses(
     schema: TransitionalSchema, parts: Parts, after: ProjectState
 ) -> Losses:
-    """Return what clients lose when the models become as in ``after``.
+    """Return what clients lose when the models become as in the state ``after``.
 
     ``parts`` has the columns that become as strict as they are declared. A column that
-    no longer allows NULL also loses its default. This changes ``schema``, so pass a
-    copy.
+    no longer allows NULL also loses its default.
     """
-    columns_before = _find_columns(schema.state)
+    columns_before = _find_columns(schema.state).keys()
     required_before = _find_required_columns(schema.state)
-    schema.assume(parts)
-    newly_required = _find_required_columns(schema.state) - required_before
-    columns_after = _find_columns(after)
+    strict_schema = copy(schema)
+    strict_schema.assume(parts)
+    newly_required = _find_required_columns(strict_schema.state) - required_before
+
+    columns_after = _find_columns(after).keys()
     tables_after = {table for table, _ in columns_after}
-    dropped = {
-        (table, column if table in tables_after else "")
-        for table, column in columns_before.keys() - columns_after.keys()
-    }
-    return Losses(
-        dropped, newly_required & columns_before.keys() & columns_after.keys()
-    )
+    dropped = set()
+    for table, column in columns_before - columns_after:
+        if table in tables_after:
+            dropped.add((table, column))
+        else:
+            dropped.add((table, ""))
+    kept_columns = columns_before & columns_after
+    return Losses(dropped=dropped, defaults=newly_required & kept_columns)
 
 
 def _find_columns(state: ProjectState) -> dict[Name, Field]:
-    return {
-        (model._meta.db_table, str(field.column)): field
-        for model in state.apps.get_models(include_auto_created=True)
-        for field in model._meta.local_concrete_fields
-        if model._meta.managed
-    }
+    """Return the field of each column of the managed models and their join tables."""
+    columns = {}
+    for model in state.apps.get_models(include_auto_created=True):
+        options = model._meta
+        if not options.managed:
+            continue
+        for field in options.local_concrete_fields:
+            columns[options.db_table, str(field.column)] = field
+    return columns
 
 
 def find_names(state: ProjectState) -> Names:
     """Return the tables and the columns of the models."""
     columns = set(_find_columns(state))
-    return columns | {(table, "") for table, _ in columns}
+    tables = {(table, "") for table, _ in columns}
+    return columns | tables
 
 
 def _find_required_columns(state: ProjectState) -> Names:
     """Return the columns that an INSERT can't omit."""
-    columns = _find_columns(state)
     return {
         name
-        for name, field in columns.items()
-        if not (field.null or field.has_db_default())
+        for name, field in _find_columns(state).items()
+        if not field.null and not field.has_db_default()
     }
 
 
 def find_used_names(query: str, names: Iterable[Name]) -> Names:
-    """Return those of the tables and columns that the text of a query reads or writes."""
+    """Return those of the tables and columns that the SQL ``query`` reads or writes."""
     parsed = parse_query(query)
-    return {name for name in names if parsed.uses(*name)}
+    return {(table, column) for table, column in names if parsed.uses(table, column)}
 
 
 def find_used_defaults(query: str, columns: Iterable[Name]) -> Names:
-    """Return those of the columns that the text of an INSERT omits."""
+    """Return those of the columns that the SQL ``query`` omits, if it is an INSERT."""
     parsed = parse_query(query)
-    return {name for name in columns if parsed.omits(*name)}
+    return {(table, column) for table, column in columns if parsed.omits(table, column)}
 
 
 class Use(NamedTuple):
-    """A query that uses a column or a table. ``id`` stands for its text and its database alias."""
+    """A query that uses a column or a table, and how often it has run.
+
+    ``id`` is a digest of the query's text and its database alias.
+    """
 
     id: str
     calls: int
@@ -118,58 +132,79 @@ class Use(NamedTuple):
 
 
 def read_uses(backend: Backend, name: Name) -> list[Use]:
-    """Return each query that has used a name, on the primary and on its replicas.
+    """Return each query that has used a column or a table, on the primary or a replica.
 
     The list is empty if the servers keep no statistics, or if this user may not read
     them.
     """
     table, column = name
-
-    def read(server: Backend) -> dict[str, int]:
-        try:
-            return server.read_query_statistics(re.escape(table), _TEN_YEARS) or {}
-        except DatabaseError as error:
-            if get_code(error) not in ACCESS_DENIED:
-                raise
-            return {}
-
-    readings = {"": read(backend)}
+    read_calls = partial(_read_all_calls, table=table)
+    calls_by_alias = {"": read_calls(backend)}
     for alias in replicas.find_replicas(backend.connection):
-        with suppress(replicas.Unavailable):  # It has printed a warning.
-            readings[alias] = replicas.query(alias, read)
+        with suppress(replicas.Unavailable):  # A warning has been printed.
+            calls_by_alias[alias] = replicas.query(alias, read_calls)
+
     uses = []
-    for alias, calls_by_query in readings.items():
+    for alias, calls_by_query in calls_by_alias.items():
         for query, calls in calls_by_query.items():
             parsed = parse_query(query)
-            # That is "migrate" itself.
-            if parsed.uses(*name) and not parsed.reads_all_columns:
-                identity = f"{alias} {query}".encode()
-                digest = sha256(identity).hexdigest()[:12]
-                uses.append(
-                    Use(digest, int(calls), _get_excerpt(query, column or table))
-                )
+            # A query for all columns comes from "migrate" itself.
+            if not parsed.uses(table, column) or parsed.reads_all_columns:
+                continue
+            use = Use(
+                id=_get_query_id(alias, query),
+                calls=int(calls),
+                excerpt=_get_excerpt(query, column or table),
+            )
+            uses.append(use)
     return uses
+
+
+def _get_query_id(alias: str, query: str) -> str:
+    identity = f"{alias} {query}".encode()
+    digest = sha256(identity).hexdigest()
+    return digest[:12]
+
+
+def _read_all_calls(backend: Backend, table: str) -> dict[str, int]:
+    """Return how often each query that mentions a table has run on one server."""
+    try:
+        calls = backend.read_query_statistics(re.escape(table), _TEN_YEARS)
+    except DatabaseError as error:
+        if get_code(error) not in ACCESS_DENIED:
+            raise
+        return {}
+    return calls or {}
 
 
 def wait_until_unused(
     database: Database, dropped: Names, defaults: Names, limit: float
 ) -> Steps:
-    """Yield the step that waits until no client relies on these, if a server keeps statistics.
+    """Yield the step that waits until no client relies on these columns and defaults.
 
-    The step raises ``CommandError`` if a client still does after ``limit`` seconds.
+    ``dropped`` and ``defaults`` are as in :class:`Losses`. There is no such step if no
+    server keeps statistics. The step raises ``CommandError`` if a client still relies
+    on one of them after ``limit`` seconds.
     """
-    if not (dropped or defaults):
+    if not dropped and not defaults:
         return
     watcher = _Watcher(database.backend, Losses(dropped, defaults))
-    if watcher.find_statistics():
-        names = ", ".join(sorted(map(format_name, dropped | defaults)))
-        run = partial(watcher.wait, limit)
-        yield Step(StepKind.CHECK, f"Wait until no client relies on {names}", run)
+    watcher.discover_statistics()
+    if watcher.has_statistics:
+        names = format_names(dropped | defaults)
+        yield Step(
+            kind=StepKind.CHECK,
+            description=f"Wait until no client relies on {names}",
+            run=partial(watcher.wait, limit),
+        )
 
 
 @dataclass(frozen=True)
 class _Reading:
-    """How often each query has run on a server. ``replica`` is its alias, or "" for the primary."""
+    """How often each query has run on a server.
+
+    ``replica`` is the alias of the server, or "" for the primary.
+    """
 
     replica: str
     server_id: str
@@ -183,39 +218,50 @@ class _Watcher:
         self.backend = backend
         self.losses = losses
         tables = {table for table, _ in losses.dropped | losses.defaults}
-        self.pattern = "|".join(map(re.escape, sorted(tables)))
+        self.pattern = "|".join(re.escape(table) for table in sorted(tables))
         self.reads_primary = False
+        self.has_statistics = False
         self.replicas = replicas.find_replicas(backend.connection)
-        # By server, because a load balancer may lead one alias to several servers.
+        # By server ID, because a load balancer may lead one alias to several servers.
         self.last_readings: dict[str, _Reading] = {}
 
-    def find_statistics(self) -> bool:
-        """Return whether the primary or a replica keeps statistics that this user may read."""
+    def discover_statistics(self) -> None:
+        """Set ``has_statistics`` if a server has statistics that this user may read."""
         try:
             self.reads_primary = self._read(self.backend) is not None
         except DatabaseError as error:
             if get_code(error) not in ACCESS_DENIED:
                 raise
-            say(
-                f"Not waiting for running queries, as they can't be read: {get_reason(error)}"
-            )
-        return self.reads_primary or bool(self._read_replicas())
+            reason = get_reason(error)
+            say(f"Not waiting for running queries, as they can't be read: {reason}")
+        if self.reads_primary or self._poll_replicas():
+            self.has_statistics = True
 
     def wait(self, limit: float) -> None:
-        """Return when no query has relied on the losses for ``QUIET_SECONDS``."""
-        self._poll()
-        start = last_used = time.monotonic()
+        """Return when no query has relied on the losses for ``QUIET_SECONDS``.
+
+        Raises ``CommandError`` if a query still does after ``limit`` seconds.
+        """
+        for reading in self._poll():
+            self.last_readings[reading.server_id] = reading
+        last_used = time.monotonic()
+        deadline = last_used + limit
+        quiet_seconds = min(QUIET_SECONDS, limit)
         is_announced = False
-        while time.monotonic() < last_used + min(QUIET_SECONDS, limit):
+        while time.monotonic() < last_used + quiet_seconds:
             if self._is_known_to_be_quiet():
                 break
             time.sleep(POLL_SECONDS)
-            uses = self._poll()
+            uses = []
+            for reading in self._poll():
+                uses += self._describe_new_uses(reading)
+                self.last_readings[reading.server_id] = reading
             if not uses:
                 continue
-            if time.monotonic() > start + limit:
+            if time.monotonic() > deadline:
                 raise CommandError(
-                    f"{uses[0]}\nNothing was applied. Stop the program that runs this query, and "
+                    f"{uses[0]}\n"
+                    "Nothing was applied. Stop the program that runs this query, and "
                     'run the command again. To apply it anyway, add "--wait 0".'
                 )
             if not is_announced:
@@ -224,84 +270,109 @@ class _Watcher:
             last_used = time.monotonic()
         self._warn_of_truncated_query()
 
-    def _poll(self) -> list[str]:
-        """Take new readings, and describe each use of the losses since the previous readings."""
-        primary = self._read(self.backend) if self.reads_primary else None
-        readings = [primary] if primary else []
-        readings += self._read_replicas()
-        uses = []
-        for reading in readings:
-            previous = self.last_readings.get(reading.server_id, reading)
-            self.last_readings[reading.server_id] = reading
-            for query, calls in reading.calls.items():
-                has_run = calls != previous.calls.get(query)
-                if has_run and (use := self._describe_use(query, reading.replica)):
-                    uses.append(use)
-        return uses
+    def _poll(self) -> list[_Reading]:
+        """Take a reading from each server that keeps statistics."""
+        readings = []
+        if self.reads_primary:
+            reading = self._read(self.backend)
+            if reading:
+                readings.append(reading)
+        return readings + self._poll_replicas()
 
-    def _read(self, backend: Backend, replica: str = "") -> _Reading | None:
-        calls = backend.read_query_statistics(self.pattern, QUIET_SECONDS)
-        return (
-            None
-            if calls is None
-            else _Reading(replica, backend.read_server_id(), calls)
-        )
-
-    def _read_replicas(self) -> list[_Reading]:
+    def _poll_replicas(self) -> list[_Reading]:
+        """Take a reading from each replica, and stop polling those that have none."""
         readings = []
         for alias in list(self.replicas):
+            read = partial(self._read, replica=alias)
             try:
-                reading = replicas.query(alias, partial(self._read, replica=alias))
+                reading = replicas.query(alias, read)
             except replicas.Unavailable:
                 continue
             if reading:
                 readings.append(reading)
-                continue
-            self.replicas.remove(alias)
-            # Don't warn if the primary has no statistics either: the project doesn't
-            # use them.
-            if self.reads_primary:
-                say(
-                    f'WARNING: The replica "{alias}" keeps no query statistics, so it is ignored.'
-                )
+            else:
+                self._ignore_replica(alias)
         return readings
 
+    def _ignore_replica(self, alias: str) -> None:
+        self.replicas.remove(alias)
+        # Don't warn if the primary has no statistics either: the project doesn't use
+        # them.
+        if self.reads_primary:
+            say(
+                f'WARNING: The replica "{alias}" keeps no query statistics, so it is '
+                "ignored."
+            )
+
+    def _read(self, backend: Backend, replica: str = "") -> _Reading | None:
+        calls = backend.read_query_statistics(self.pattern, QUIET_SECONDS)
+        if calls is None:
+            return None
+        server_id = backend.read_server_id()
+        return _Reading(replica, server_id, calls)
+
+    def _describe_new_uses(self, reading: _Reading) -> list[str]:
+        """Describe each use of the losses since the server's previous reading."""
+        previous = self.last_readings.get(reading.server_id)
+        if previous is None:
+            return []
+        uses = []
+        for query, calls in reading.calls.items():
+            if calls == previous.calls.get(query):
+                continue
+            use = self._describe_use(query, reading.replica)
+            if use:
+                uses.append(use)
+        return uses
+
     def _get_listed_queries(self) -> list[str]:
-        return [
-            query for reading in self.last_readings.values() for query in reading.calls
-        ]
+        """Return the queries in the last reading of each server."""
+        queries: list[str] = []
+        for reading in self.last_readings.values():
+            queries.extend(reading.calls)
+        return queries
 
     def _is_known_to_be_quiet(self) -> bool:
-        """Return whether the statistics themselves tell that no recent query needs the losses."""
+        """Return whether the statistics show that no recent query needs the losses."""
         if not self.backend.has_recent_query_statistics:
             return False
-        return not any(map(self._describe_use, self._get_listed_queries()))
+        queries = self._get_listed_queries()
+        return not any(self._describe_use(query) for query in queries)
 
     def _describe_use(self, query: str, replica: str = "") -> str | None:
         """Return how a query relies on the losses, or ``None`` if it doesn't."""
         place = f' on the replica "{replica}"' if replica else ""
-        if names := find_used_names(query, self.losses.dropped):
-            table, column = min(names)
+        used_names = find_used_names(query, self.losses.dropped)
+        if used_names:
+            table, column = min(used_names)
+            name = format_name((table, column))
             excerpt = _get_excerpt(query, column or table)
-            return f"{format_name((table, column))} is still in use{place}: {excerpt}"
-        if names := find_used_defaults(query, self.losses.defaults):
+            return f"{name} is still in use{place}: {excerpt}"
+        used_defaults = find_used_defaults(query, self.losses.defaults)
+        if used_defaults:
+            name = format_name(min(used_defaults))
+            excerpt = _get_excerpt(query)
             return (
-                f"The default of {format_name(min(names))} is still in use{place}, because this "
-                f"INSERT omits the column: {_get_excerpt(query)}"
+                f"The default of {name} is still in use{place}, because this INSERT "
+                f"omits the column: {excerpt}"
             )
         return None
 
     def _warn_of_truncated_query(self) -> None:
-        """Only warn: the new release may have sent that query, so that waiting wouldn't help."""
+        """Warn of the first query whose truncated text may hide a dropped column.
+
+        Waiting wouldn't help, because the new release may have sent the query.
+        """
         if not self.losses.dropped:
             return
         for query in self._get_listed_queries():
             advice = self.backend.advise_on_truncated_query(query)
             if advice and not self._describe_use(query):
+                excerpt = _get_excerpt(query)
                 say(
-                    "The server truncated this query, so Syzygy can't tell whether it uses a "
-                    "column or table that is about to be dropped: "
-                    f"{_get_excerpt(query)}\n{advice}"
+                    "The server truncated this query, so Syzygy can't tell whether it "
+                    f"uses a column or table that is about to be dropped: {excerpt}\n"
+                    f"{advice}"
                 )
                 return
 
@@ -309,11 +380,18 @@ class _Watcher:
 def format_name(name: Name) -> str:
     """Return "table.column", or the name of a table."""
     table, column = name
-    return f"{table}.{column}" if column else table
+    if not column:
+        return table
+    return f"{table}.{column}"
+
+
+def format_names(names: Iterable[Name]) -> str:
+    """Return tables and columns in alphabetical order, separated by commas."""
+    return ", ".join(sorted(format_name(name) for name in names))
 
 
 def _get_excerpt(query: str, word: str = "") -> str:
-    """Return the beginning of a query, and the place where it has a word if that comes later."""
+    """Return the beginning of a query, and the text before ``word`` if it is later."""
     text = " ".join(query.split())
     if len(text) <= EXCERPT_LENGTH:
         return text
