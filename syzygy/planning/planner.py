@@ -25,6 +25,7 @@ from syzygy.loader import History, Loader
 from syzygy.lock import claim
 from syzygy.operations import find_conversions
 from syzygy.planning import (
+    adopted_tables,
     holds,
     online,
     ownership,
@@ -352,6 +353,7 @@ class Planner:
         renames.refuse_stale_shadows(schema, self.order, self.loader.applied_migrations)
         schema.check_journal()
         self._refuse_irreversible()
+        adopted_tables.refuse_lost_changes(schema, self.schedule, self.get_state)
 
     def _refuse_squash_of_unfinished(self) -> None:
         squashed = self.loader.get_known() - self.loader.graph.nodes.keys()

@@ -1,0 +1,119 @@
+"""Refuses to revert a migration if the temporary changes of a table would be lost.
+
+A migration *adopts* a table if it creates a model for the table in the state only. That
+is how a join table gets a ``through`` model, and how a model moves to another app.
+Reverting the migration removes the model, and leaves the table. But a command ends its
+temporary changes only after its last migration, and it needs the model to do so.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+
+from django.core.management import CommandError
+from django.db.migrations import CreateModel, Migration, SeparateDatabaseAndState
+from django.db.migrations.state import ProjectState
+from django.db.migrations.utils import resolve_relation
+
+from syzygy import changes
+from syzygy.output import name_database
+from syzygy.planning.usage import find_names
+from syzygy.stages.fields import ModelKey, find_field, get_table
+from syzygy.stages.schedule import Plan, Schedule
+from syzygy.stages.split import FirstPart
+from syzygy.transitional.differences import locate
+from syzygy.transitional.schema import TransitionalSchema
+
+
+def refuse_lost_changes(
+    schema: TransitionalSchema,
+    schedule: Schedule,
+    get_state: Callable[[Plan], ProjectState],
+) -> None:
+    """Raise ``CommandError`` if a schedule reverts the adoption of a relaxed table.
+
+    ``get_state`` returns the state after the applied migrations and a plan.
+    """
+    if not schedule.is_backward:
+        return
+    running = schedule.running
+    for position, migration in enumerate(running):
+        if isinstance(migration, FirstPart):
+            # As a target, the migration would apply its other part.
+            continue
+        for model in _find_state_only_models(migration):
+            state = get_state(schedule.plan[:position])
+            if model not in state.models:
+                continue
+            table = get_table(model, state.models)
+            reverted_state = get_state(schedule.plan[: position + 1])
+            if _has_model_for(table, reverted_state):
+                continue
+            final_state = get_state(schedule.plan)
+            if not _is_table_kept(model, state, final_state):
+                continue
+            reverted_first = running[:position]
+            if _is_relaxed(model, state, schema, reverted_first):
+                raise _make_refusal(migration, table, schema.connection.alias)
+
+
+def _find_state_only_models(migration: Migration) -> Iterator[ModelKey]:
+    for operation in migration.operations:
+        if not isinstance(operation, SeparateDatabaseAndState):
+            continue
+        for state_operation in operation.state_operations:
+            if isinstance(state_operation, CreateModel):
+                yield migration.app_label, state_operation.name_lower
+
+
+def _has_model_for(table: str, state: ProjectState) -> bool:
+    """Return whether a state has a managed model for a table."""
+    for model, model_state in state.models.items():
+        is_managed = model_state.options.get("managed", True)
+        if is_managed and get_table(model, state.models) == table:
+            return True
+    return False
+
+
+def _is_table_kept(
+    model: ModelKey, state: ProjectState, final_state: ProjectState
+) -> bool:
+    """Return whether the table of a model in ``state`` still exists in the end."""
+    table = get_table(model, state.models)
+    if (table, "") in find_names(final_state):
+        return True
+    # A join table may have been renamed when it got its model.
+    for (app_label, model_name), model_state in state.models.items():
+        for name, field in model_state.fields.items():
+            through = getattr(field.remote_field, "through", None)
+            if through and resolve_relation(through, app_label, model_name) == model:
+                return find_field(final_state, app_label, model_name, name) is not None
+    return False
+
+
+def _is_relaxed(
+    model: ModelKey,
+    state: ProjectState,
+    schema: TransitionalSchema,
+    reverted: Sequence[Migration],
+) -> bool:
+    """Return whether a model has temporary changes once these migrations are reverted.
+
+    ``state`` is the state without the migrations, and ``schema`` is the current one.
+    """
+    for _, row in schema.changes:
+        key = locate(state, row.key)
+        if key is not None and key[:2] == model:
+            return True
+    # Reverting a migration leaves the temporary changes that postponing it makes.
+    parts = changes.relax(reverted[::-1], state, schema.connection)
+    model_parts = {key: part for key, part in parts.items() if key[:2] == model}
+    strict_schema = TransitionalSchema(schema.journal, state, known_defaults={})
+    return any(strict_schema.compare(model_parts))
+
+
+def _make_refusal(migration: Migration, table: str, alias: str) -> CommandError:
+    command = f"migrate {migration.app_label} {migration.name}{name_database(alias)}"
+    return CommandError(
+        f"Reverting {migration} removes the model of {table} before the constraints "
+        "and defaults of that table are restored. Nothing was undone. Run "
+        f'"{command}" first, and then this command again.'
+    )

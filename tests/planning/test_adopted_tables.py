@@ -1,0 +1,141 @@
+"""A table whose model exists in the state only keeps its constraints in a rollback."""
+
+from __future__ import annotations
+
+import pytest
+from django.core.management import CommandError
+from django.db import migrations as m
+from django.db.migrations.operations.base import Operation
+from django.db.models import CASCADE, BigAutoField, ForeignKey, ManyToManyField
+
+from tests.support.books import Books, applied, execute, migrate
+from tests.support.fields import char
+from tests.support.schema import schema
+
+PRE = "--pre-deploy"
+REFUSAL = 'Nothing was undone. Run "migrate shop 0003_step" first'
+
+
+@pytest.fixture
+def original(books: Books) -> list[str]:
+    """The schema in which books have tags, with a join table that Django creates."""
+    books.deploy("'a'")
+    books.add(
+        m.CreateModel("Tag", [("id", BigAutoField(primary_key=True))]),
+        m.AddField("Book", "tags", ManyToManyField("shop.Tag")),
+    )
+    migrate()
+    return schema()
+
+
+def add_through_model(books: Books, table: str = "shop_book_tags") -> None:
+    create = m.CreateModel(
+        "Link",
+        [
+            ("id", BigAutoField(primary_key=True)),
+            ("book", ForeignKey("shop.Book", CASCADE)),
+            ("tag", ForeignKey("shop.Tag", CASCADE)),
+        ],
+        {"db_table": table, "unique_together": {("book", "tag")}},
+    )
+    alter = m.AlterField(
+        "Book", "tags", ManyToManyField("shop.Tag", through="shop.Link")
+    )
+    renames: list[Operation] = []
+    if table != "shop_book_tags":
+        rename = m.RunSQL(
+            f"ALTER TABLE shop_book_tags RENAME TO {table}",
+            f"ALTER TABLE {table} RENAME TO shop_book_tags",
+        )
+        renames.append(rename)
+    books.add(m.SeparateDatabaseAndState(renames, [create, alter]))
+
+
+def remove_key(books: Books) -> None:
+    books.add(m.AlterUniqueTogether("Link", set()))
+    books.add(m.RemoveField("Link", "tag"))
+
+
+def assert_undo_is_refused() -> None:
+    before = schema(), applied()
+    with pytest.raises(CommandError, match=REFUSAL):
+        migrate("--undo")
+    assert (schema(), applied()) == before
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [[[]], [[PRE]], [[PRE], [], [PRE, "--undo"]]],
+    ids=["one-stage", "pre-deployed", "undone-in-two-stages"],
+)
+def test_undo_is_refused_until_the_keys_of_a_join_table_are_restored(
+    books: Books, original: list[str], commands: list[list[str]]
+) -> None:
+    add_through_model(books)
+    remove_key(books)
+    for arguments in commands:
+        migrate(*arguments)
+    assert_undo_is_refused()
+    migrate("shop", "0003_step")
+    migrate("--undo")
+    assert applied() == ["0001", "0002"]
+    assert schema() == original
+
+
+def test_undo_is_refused_for_a_renamed_join_table(
+    books: Books, original: list[str]
+) -> None:
+    add_through_model(books, table="shop_link")
+    remove_key(books)
+    migrate()
+    assert_undo_is_refused()
+
+
+def test_undo_is_refused_while_rows_violate_a_restored_key(
+    books: Books, original: list[str]
+) -> None:
+    add_through_model(books)
+    remove_key(books)
+    migrate()
+    execute("INSERT INTO shop_book_tags (book_id) VALUES (1)")
+    assert "tag_id" in migrate("shop", "0003_step")
+    assert_undo_is_refused()
+    execute("DELETE FROM shop_book_tags")
+    migrate("shop", "0003_step")
+    migrate("--undo")
+    assert schema() == original
+
+
+def test_undo_is_refused_until_a_moved_model_is_restored(books: Books) -> None:
+    books.deploy("'a'")
+    original = schema()
+    fields = [("id", BigAutoField(primary_key=True)), ("title", char())]
+    create = m.CreateModel("Volume", fields, {"db_table": "shop_book"})
+    books.add(m.SeparateDatabaseAndState(state_operations=[m.DeleteModel("Book")]))
+    books.add(m.SeparateDatabaseAndState(state_operations=[create]))
+    books.add(m.RemoveField("Volume", "title"))
+    migrate()
+    assert_undo_is_refused()
+    migrate("shop", "0003_step")
+    migrate("--undo")
+    assert schema() == original
+
+
+def test_through_model_with_a_new_field_is_undone_at_once(
+    books: Books, original: list[str]
+) -> None:
+    add_through_model(books)
+    books.add(m.AddField("Link", "note", char(default="")))
+    migrate(PRE)
+    migrate("--undo")
+    assert schema() == original
+
+
+def test_join_table_that_is_dropped_needs_no_keys(
+    books: Books, original: list[str]
+) -> None:
+    add_through_model(books)
+    remove_key(books)
+    migrate()
+    migrate("shop", "0001_step")
+    assert applied() == ["0001"]
