@@ -53,7 +53,7 @@ def get_referenced_fields(resolved_expression: Any) -> set[Field]:
 
 
 def get_fetched_relations(row: Model) -> list[str]:
-    """Return the names of the relations that have been followed from a model instance."""
+    """Return the names of the relations that a model instance has loaded."""
     return list(row._state.fields_cache)
 
 
@@ -66,7 +66,7 @@ def remove_model_field(model: Any, name: str) -> None:
 
 
 def set_field_options(field: Field, options: Mapping[str, Any]) -> None:
-    """Set options of a field without calling its constructor, which may not accept them."""
+    """Set options of a field without its constructor, which may not accept them."""
     attributes = vars(field)
     for cached_property in ("unique", "_db_default_expression", "_get_default"):
         attributes.pop(cached_property, None)
@@ -75,7 +75,7 @@ def set_field_options(field: Field, options: Mapping[str, Any]) -> None:
 
 
 def ask_for_choice(questioner: Any, question: str, choices: list[str]) -> int:
-    """Ask a question at the terminal, and return the number of the answer, counted from 1."""
+    """Ask at the terminal, and return the number of the answer, counted from 1."""
     return int(questioner._choice_input(question, choices))
 
 
@@ -99,14 +99,14 @@ def create_empty_test_database(connection: BaseDatabaseWrapper) -> None:
 
 
 class AutodetectorHooks(MigrationAutodetector):
-    """Django's autodetector, with a hook between detecting migrations and numbering them."""
+    """Django's autodetector, with a hook before the new migrations are numbered."""
 
     def revise_migrations(
         self, found: dict[str, list[Migration]], state: ProjectState
     ) -> dict[str, list[Migration]]:
-        """Return the migrations to write, by app label, in place of those that Django has found.
+        """Return the migrations to write in place of those that Django has detected.
 
-        ``state`` is the state before them.
+        Both are by app label. ``state`` is the state before the migrations.
         """
         raise NotImplementedError
 
@@ -119,7 +119,7 @@ class AutodetectorHooks(MigrationAutodetector):
 
 
 class ExecutorHooks(MigrationExecutor):
-    """Django's executor, with a hook for the state that ``migrate`` passes to ``pre_migrate``."""
+    """Django's executor, with a hook for the state that ``pre_migrate`` receives."""
 
     def get_applied_state(self) -> ProjectState:
         """Return the state after the applied migrations."""
@@ -134,7 +134,7 @@ class ExecutorHooks(MigrationExecutor):
 
 
 class EditorHooks(BaseDatabaseSchemaEditor):
-    """A mixin for Django's schema editors. By default, its hooks keep Django's behaviour."""
+    """A mixin for Django's schema editors. By default, its hooks change nothing."""
 
     def copy_table(
         self, run: Callable[[], None], model: Any, new_field: Field | None
@@ -150,7 +150,7 @@ class EditorHooks(BaseDatabaseSchemaEditor):
         *,
         drop: bool,
     ) -> Fragment:
-        """Return the clause that changes the default of a column. ``build`` returns Django's."""
+        """Return the clause that changes a default. ``build`` returns Django's."""
         return build()
 
     def amend_column_change(self, model: Any, field: Any, sql: str) -> str:
@@ -238,14 +238,14 @@ def _patched(target: Any, name: str, value: object) -> Iterator[None]:
 def using_executor(
     make_executor: Callable[..., MigrationExecutor],
 ) -> AbstractContextManager[None]:
-    """Replace the executor of Django's ``migrate`` command, which has no hook for doing so."""
+    """Replace the executor of Django's ``migrate``, which has no hook for that."""
     from django.core.management.commands import migrate
 
     return _patched(migrate, "MigrationExecutor", make_executor)
 
 
 def using_loader(loader_class: type) -> AbstractContextManager[None]:
-    """Replace the loader of Django's ``makemigrations`` command, which has no hook for doing so."""
+    """Replace the loader of Django's ``makemigrations``, which has no hook for that."""
     from django.core.management.commands import makemigrations
 
     return _patched(makemigrations, "MigrationLoader", loader_class)
@@ -280,7 +280,7 @@ def filtering_constraints(
 
 
 def muting_schema_log() -> AbstractContextManager[None]:
-    """Disable Django's schema log, which lists even statements that are only collected."""
+    """Disable Django's schema log, which also lists SQL that is only collected."""
     return _patched(schema_logger, "disabled", value=True)
 
 
@@ -290,7 +290,7 @@ def muting_model_signals() -> AbstractContextManager[object]:
 
 
 def reading_from(alias: str) -> AbstractContextManager[None]:
-    """Route the reads of all models on ``alias`` to that database, because a replica may lag."""
+    """Route the reads of all models on ``alias`` there, because a replica may lag."""
     db_for_read = router.db_for_read
 
     def choose_database(model: Any, **hints: Any) -> str:
@@ -311,7 +311,10 @@ def assuming_applied(keys: Collection[tuple[str, str]]) -> AbstractContextManage
 def finding_history(
     has_table: Callable[[BaseDatabaseWrapper, str], bool],
 ) -> AbstractContextManager[object]:
-    """Make Django find ``django_migrations`` with ``has_table``, instead of listing all tables."""
+    """Make Django find its table of migrations with ``has_table``.
+
+    Django itself lists all tables, which is slow with many tenants.
+    """
     # Aliases and schemas. The table is never dropped.
     known: set[tuple[str, str | None]] = set()
 
@@ -330,7 +333,7 @@ def finding_history(
 
 
 def skipping_reference_search() -> AbstractContextManager[None]:
-    """Skip Django's search for references to a field if the state has no rendered models.
+    """Skip Django's search for references to a field in a state that isn't rendered.
 
     Django searches all models for each AlterField, which takes a tenth of the time of a
     command.
@@ -346,7 +349,7 @@ def skipping_reference_search() -> AbstractContextManager[None]:
 def only_database(
     alias: str, settings: dict[str, Any], refuse: Callable[..., None]
 ) -> Iterator[None]:
-    """Give an alias other settings. Any use of another alias calls ``refuse(connection)``."""
+    """Give an alias other settings. Using another one calls ``refuse(connection)``."""
     others = {other: {"ENGINE": "django.db.backends.dummy"} for other in connections}
     with (
         patch.dict(connections.settings, {**others, alias: settings}),
@@ -358,7 +361,7 @@ def only_database(
 
 @contextmanager
 def closing_abandoned_transaction(connection: BaseDatabaseWrapper) -> Iterator[None]:
-    """End the transaction that a schema editor leaves open if its deferred SQL fails."""
+    """End the transaction that a schema editor leaves open if deferred SQL fails."""
     is_nested = connection.in_atomic_block
     try:
         yield

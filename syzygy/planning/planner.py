@@ -431,7 +431,7 @@ class Planner:
         if not changes_schema:
             return usage.Losses(set(), set())
         final_state = self.get_state(plan)
-        return usage.find_losses(copy(schema), parts, final_state)
+        return usage.find_losses(schema, parts, final_state)
 
     # The tables of the records.
 

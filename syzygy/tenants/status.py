@@ -8,7 +8,9 @@ _DESCRIPTIONS = {
     State.CURRENT: "up to date",
     State.AHEAD: "migrated by a newer release",
     State.PENDING: "with pending migrations, and no rollout yet",
-    State.EXPANDING: 'where "migrate --pre-deploy" has begun, and has not succeeded yet',
+    State.EXPANDING: (
+        'where "migrate --pre-deploy" has begun, and has not succeeded yet'
+    ),
     State.EXPANDED: 'pre-deployed, waiting for "migrate"',
     State.APPLYING: 'where "migrate" has begun, and has not succeeded yet',
     State.HOLDING: "with drops that MIGRATION_DROP_DELAY holds back",

@@ -37,7 +37,9 @@ PLAIN_SETTINGS = """
 DATABASES = {{"default": {database!r}}}
 DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
-INSTALLED_APPS = ["shop", "django_tenants", "django.contrib.auth", "django.contrib.contenttypes"]
+INSTALLED_APPS = [
+    "shop", "django_tenants", "django.contrib.auth", "django.contrib.contenttypes"
+]
 SHARED_APPS = TENANT_APPS = INSTALLED_APPS
 TENANT_MODEL = "shop.Client"
 TENANT_DOMAIN_MODEL = "shop.Domain"
@@ -72,12 +74,15 @@ from django.db import migrations, models
 
 class Migration(migrations.Migration):
     dependencies = [("shop", "{previous}")]
-    operations = [migrations.AlterField("thing{thing}", "name", models.CharField(max_length=9))]
+    operations = [
+        migrations.AlterField("thing{thing}", "name", models.CharField(max_length=9))
+    ]
 """
 CREATE_TENANTS = """
 from shop.models import Client
 Client.objects.create(schema_name="tenant_0")
-Client.objects.bulk_create(Client(schema_name=f"tenant_{{n}}") for n in range(1, {count}))
+names = [f"tenant_{{number}}" for number in range(1, {count})]
+Client.objects.bulk_create([Client(schema_name=name) for name in names])
 """
 
 
@@ -104,7 +109,7 @@ def manage(release: Path, settings_module: str, *arguments: str) -> None:
 
 
 def write_releases(folder: Path, databases: dict[str, str]) -> None:
-    """Write the releases "old" and "new". ``databases`` has a name for each settings module."""
+    """Write the releases "old" and "new". ``databases`` is by settings module."""
     old, new = folder / "old", folder / "new"
     (old / "shop/migrations").mkdir(parents=True)
     (old / "shop/__init__.py").touch()
@@ -131,7 +136,7 @@ def write_releases(folder: Path, databases: dict[str, str]) -> None:
 
 
 def create_tenants(release: Path, database: str, count: int) -> None:
-    """Migrate one tenant, and copy its schema. That is much faster than django-tenants' clones."""
+    """Migrate one tenant, and copy its schema, much faster than django-tenants."""
     manage(release, "plain", "migrate")
     manage(release, "plain", "shell", "-c", CREATE_TENANTS.format(count=count))
     server = settings.DATABASES["default"]
@@ -168,16 +173,18 @@ def measure(release: Path, settings_module: str, *commands: str) -> Duration:
 
 
 def compare(folder: Path) -> bool:
-    """Print how long each deployment takes. Return whether all are within their limits."""
+    """Print how long each deployment takes. Return whether all keep their limits."""
     is_within_limits = True
     for title, release, limit in DEPLOYMENTS:
         plain = measure(folder / release, "plain", "migrate_schemas")
         staged = measure(folder / release, "staged", "migrate --pre-deploy", "migrate")
         ratio = staged.elapsed / plain.elapsed
+        cpu_ratio = staged.cpu / plain.cpu
         is_within_limits = is_within_limits and ratio <= limit
         sys.stdout.write(
-            f"{title}: {staged.elapsed:.1f} s / {plain.elapsed:.1f} s = {ratio:.2f} (limit {limit})"
-            f"; CPU {staged.cpu:.1f} s / {plain.cpu:.1f} s = {staged.cpu / plain.cpu:.2f}\n"
+            f"{title}: {staged.elapsed:.1f} s / {plain.elapsed:.1f} s = {ratio:.2f} "
+            f"(limit {limit}); "
+            f"CPU {staged.cpu:.1f} s / {plain.cpu:.1f} s = {cpu_ratio:.2f}\n"
         )
         sys.stdout.flush()
     return is_within_limits

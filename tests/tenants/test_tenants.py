@@ -68,7 +68,34 @@ class Migration(migrations.Migration):
     dependencies = [("shop", "{previous}")]
     operations = [{operation}]
 """
-ADD_EMAIL = 'migrations.AddField("customer", "email", models.CharField(default="", max_length=9))'
+PRINT_CONTENT_TYPE = """
+def print_content_type(app_config, apps, **arguments):
+    if app_config.label == "shop" and connection.schema_name != "public":
+        content_types = apps.get_model("contenttypes", "ContentType").objects
+        content_type = content_types.get_for_model(apps.get_model("shop", "Product"))
+        print("Content type", content_type.pk)
+
+models.signals.post_migrate.connect(print_content_type)
+"""
+END_IDLE_CONNECTIONS = """
+from django_tenants.signals import schema_migrated
+
+def end_idle_connections(schema_name, **arguments):
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT state, %s AND pg_terminate_backend(pid, 5000) "
+            "FROM pg_stat_activity WHERE datname = current_database() "
+            "AND query = 'ROLLBACK'",
+            [schema_name == "template"],
+        )
+        print("Between two schemas:", cursor.fetchall())
+
+schema_migrated.connect(end_idle_connections)
+"""
+ADD_EMAIL = (
+    'migrations.AddField("customer", "email", '
+    'models.CharField(default="", max_length=9))'
+)
 REMOVE_PHONE = 'migrations.RemoveField("customer", "phone")'
 
 
@@ -292,7 +319,7 @@ def test_held_drop_is_applied_when_it_is_due(shop: Shop) -> None:
 
 
 def test_tenants_get_the_same_schema_from_the_shared_migrations(shop: Shop) -> None:
-    """This release skips a constraint and splits a migration, which changes the graph."""
+    """This release changes the graph: it skips a constraint and splits a migration."""
     unique = 'models.UniqueConstraint(fields=["name"], name="one_name")'
     add_migration(shop, "0004_add", f'migrations.AddConstraint("product", {unique})')
     add_migration(
@@ -353,7 +380,7 @@ def test_rehearsal_needs_settings_with_all_apps_shared(shop: Shop) -> None:
 
 
 def test_tenants_with_other_pending_migrations_get_their_own_models(shop: Shop) -> None:
-    """Tenants share the rendered models of equal states, but not those that differ in an option."""
+    """Tenants share the models of equal states, but not if an option differs."""
     field = "models.CharField(max_length={})"
     add_migration(
         shop, "0004_a", f'migrations.AlterField("product", "name", {field.format(200)})'
@@ -368,3 +395,25 @@ def test_tenants_with_other_pending_migrations_get_their_own_models(shop: Shop) 
         "WHERE table_name = 'shop_product' AND column_name = 'name'"
     )
     assert lengths == [(300,)] * len(TENANTS)
+
+
+def test_post_migrate_gets_the_content_types_of_its_own_tenant(shop: Shop) -> None:
+    shop.write("tenants/models.py", PRINT_CONTENT_TYPE)
+    for number, tenant in enumerate(TENANTS):
+        table = f"{tenant}.django_content_type"
+        execute(f"CREATE TABLE {table} (LIKE public.django_content_type)")
+        execute(f"INSERT INTO {table} VALUES ({number}, 'shop', 'product')")
+    output = succeed(shop, "migrate --pre-deploy")
+    assert re.findall(r"Content type (\d+)", output) == ["0", "1", "2"]
+
+
+def test_connection_of_the_lock_may_be_lost_between_two_tenants(shop: Shop) -> None:
+    shop.write("tenants/models.py", END_IDLE_CONNECTIONS)
+    output = succeed(shop, "migrate")
+    assert re.findall(r"Between two schemas: (.*)", output) == [
+        "[('idle', False)]",
+        "[('idle', True)]",
+        "[('idle', False)]",
+        "[('idle', False)]",
+    ]
+    assert not find_tenants("name, phone")
