@@ -6,6 +6,7 @@ from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
 
+from django.core.management import CommandError
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
@@ -272,6 +273,7 @@ class Alteration:
                 internals.closing_abandoned_transaction(connection),
                 backend.migration_transaction() if is_atomic else nullcontext(),
             ):
+                self._check_builds(preparation)
                 for statement in prologue:
                     backend.execute_ddl(statement)
                 self._result = self._run_operations()
@@ -284,6 +286,24 @@ class Alteration:
                 timeouts.retry(connection, attempt)
             else:  # Each statement is retried by itself.
                 attempt()
+
+    def _check_builds(self, preparation: Preparation) -> None:
+        """Raise ``CommandError`` if a prebuilt index or constraint is missing.
+
+        Django's statement would build the object again, under a long lock that the
+        plan doesn't have.
+        """
+        build = preparation.find_lost_build()
+        if build is None:
+            return
+        kind = "index" if build.is_index else "constraint"
+        outcome = "reverted" if self.is_backward else "applied"
+        raise CommandError(
+            f"The {kind} {build.name} on {build.table} was built ahead as "
+            f"{build.temporary_name}, but is now missing or invalid. Another client "
+            f"may have dropped it. The migration wasn't {outcome}.\n"
+            f"Run migrate again to rebuild the {kind} online."
+        )
 
     def _run_operations(self) -> ProjectState:
         journal = self.database.journal

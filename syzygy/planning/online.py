@@ -88,6 +88,7 @@ class Preparation:
         # The tables that Django's own statements alter.
         self._blocked: set[str] = set()
         self._prebuilt: dict[ChangeKey, TemporaryChange] = {}
+        self._completed_builds: list[Build] = []
         # The prebuilt objects that can't reject a write.
         self._harmless: set[ChangeKey] = set()
         self._partitions: set[str] = set()  # Unquoted, as the journal has them.
@@ -125,6 +126,21 @@ class Preparation:
             yield from self._verify_shadow_columns(type_change)
 
     # The statements that the migration itself still runs.
+
+    def find_lost_build(self) -> Build | None:
+        """Return an index or a constraint that was built, but is no longer usable.
+
+        Call this method before the migration's first statement. At that point, only
+        another client can have dropped the object.
+        """
+        for build in self._completed_builds:
+            found = online.find_objects(self.backend, build.table, build.temporary_name)
+            if found and found[0].is_valid:
+                continue
+            # A partition that has been dropped needs no index or constraint.
+            if online.exists(self.backend, self.database.forecast, build.table):
+                return build
+        return None
 
     def get_replacements(self) -> dict[str, Callable[[], Iterable[str] | None]]:
         """Return the ``replacements`` for the migration's schema editor."""
@@ -536,7 +552,8 @@ class Preparation:
 
     def _finish(self, recipe: Recipe) -> list[str] | None:
         """Return the remaining part of a recipe, or ``None`` if its objects no longer exist."""
-        # An earlier statement of the migration may have dropped them with a column.
+        # They existed when the migration began: see find_lost_build(). An earlier
+        # statement of the migration may have dropped or adopted them since.
         for build in recipe.builds:
             if not online.find_objects(self.backend, build.table, build.temporary_name):
                 return None
@@ -664,6 +681,7 @@ class Preparation:
                 )
             run = partial(self._validate, build)
             yield replace(step, run=run, is_atomic=False, caveats=self.caveats)
+        self._completed_builds.append(build)
         yield self._record_done(row)
 
     def _validate(self, build: Build) -> None:

@@ -36,7 +36,7 @@ from django.db.models import (
 )
 from django.utils import timezone
 
-from syzygy import Stage
+from syzygy import Stage, signals
 from syzygy.operations import RenameField
 from tests.settings import VENDOR
 from tests.support.books import only_postgresql
@@ -485,6 +485,54 @@ def test_violated_constraint_is_named_and_leaves_nothing_behind(shop: Project) -
     with pytest.raises(CommandError, match='"only_one"'):
         migrate()
     assert schema() == before
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    ("change", "drop_sql", "missing"),
+    [
+        ("index", "DROP INDEX {}", 'index "by_number"'),
+        ("field-unique", "ALTER TABLE shop_order DROP code", 'index "shop_order_code'),
+        ("check", "ALTER TABLE shop_order DROP CONSTRAINT {}", 'constraint "check"'),
+        ("not-null", "ALTER TABLE shop_order DROP CONSTRAINT {}", 'constraint "note"'),
+    ],
+)
+def test_dropped_prebuilt_object_stops_the_migration_and_is_rebuilt_online(
+    shop: Project, change: str, drop_sql: str, missing: str
+) -> None:
+    shop.add("shop", "0002_change", CHANGES[change])
+    before = schema()
+    builds: list[str] = []
+
+    def note_build(sql: str) -> None:
+        builds.extend(re.findall(r"(?:CONCURRENTLY|VALIDATE CONSTRAINT) (syz\w+)", sql))
+
+    def drop(description: str, **kwargs: Any) -> None:
+        if description.startswith(CHANGES[change][0].describe()):
+            run(drop_sql.format(builds[0]))
+
+    message = f"(?s)The {missing}.* missing .* wasn't applied.*Run migrate again"
+    signals.pre_step.connect(drop)
+    try:
+        with observed(note_build), pytest.raises(CommandError, match=message):
+            migrate()
+    finally:
+        signals.pre_step.disconnect(drop)
+    assert schema() == before
+    lost = builds[0]
+    builds.clear()
+    with observed(note_build):
+        migrate()
+    assert lost in builds
+    assert schema() == schema_of_django()
+
+
+@only_postgresql
+def test_migration_may_drop_its_own_prebuilt_object(shop: Project) -> None:
+    removal = m.RemoveIndex("Order", "by_number")
+    shop.add("shop", "0002_change", [*CHANGES["index"], removal, *CHANGES["index"]])
+    migrate()
+    assert schema() == schema_of_django()
 
 
 @contextmanager
