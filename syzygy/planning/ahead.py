@@ -1,15 +1,13 @@
 """The steps of ``backfill``: the slow and repeatable part of the plan of ``migrate``.
 
-It reads that plan, and repeats the preparation of each migration with those of its
-statements that are safe now. ``migrate`` finds the objects in the journal, as it does
-after an interruption.
+``backfill`` reads that plan. For each migration, it runs the preparation with only the
+statements that are safe now. ``migrate`` later finds the prebuilt objects in the
+journal, as it does after an interruption.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import takewhile
-from typing import Any
 
 from django.core.management import CommandError
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -33,22 +31,33 @@ from syzygy.planning.pre_deploy import PreDeployPlanner
 from syzygy.planning.steps import Database, Record, Source, Step, StepKind, Steps
 from syzygy.rows.ranges import find_entry
 from syzygy.stages.fields import get_table
-from syzygy.stages.ordering import find_blockers, flatten, get_effect
+from syzygy.stages.ordering import Effect, find_blockers, flatten, get_effect
 from syzygy.stages.split import get_key
+
+# Matches the definition of a column that has or needs values from the start.
+_HAS_VALUES = r"\b(DEFAULT|NOT NULL|GENERATED|PRIMARY KEY)\b"
+# Matches the DDL that may scan or rewrite a table.
+_SLOW_DDL = (
+    r"^CREATE (UNIQUE )?INDEX\b"
+    r"|\bADD CONSTRAINT\b"
+    r"|\bSET NOT NULL\b"
+    r"|\bCOLUMN \? TYPE\b"
+)
 
 
 @dataclass
 class Job:
-    """What can be done ahead for one migration, under the work ``locks``.
+    """The work that can be done ahead for one migration.
 
-    That is either its ``preparation``, or the ``backfills`` with which it begins.
-    ``remarks`` has a sentence for each thing that is left to ``migrate``.
+    The work is either the migration's ``preparation``, or the ``backfills`` with which
+    the migration begins. ``locks`` names the work locks that it needs. ``remarks`` has
+    a sentence for each part that is left for ``migrate``.
     """
 
     migration: Migration
     locks: set[str] = field(default_factory=set)
     preparation: Callable[[], Steps] | None = None
-    backfills: Sequence[Backfill] = ()
+    backfills: list[Backfill] = field(default_factory=list)
     remarks: list[str] = field(default_factory=list)
 
     @property
@@ -56,9 +65,13 @@ class Job:
         """The app label and the name of the migration."""
         return get_key(self.migration)
 
+    def leave(self, reason: str) -> None:
+        """Add the remark that work is left for ``migrate``. ``reason`` is a clause."""
+        self.remarks.append(f"Left for migrate: {reason}.")
+
 
 class AheadPlanner:
-    """Finds the jobs of ``backfill``, from the database as it is now. Changes nothing.
+    """Finds the jobs of ``backfill`` for the current database. Changes nothing.
 
     With ``is_post_deploy``, the user has said that only the new release is running.
     """
@@ -68,238 +81,295 @@ class AheadPlanner:
     ) -> None:
         self.planner = Planner(connection, Request())
         self.planner.loader.check_consistent_history(connection)
-        self.planner.select(self.planner.loader.graph.leaf_nodes())
+        targets = self.planner.loader.graph.leaf_nodes()
+        self.planner.select(targets)
         self.database = self.planner.database
         self.is_post_deploy = is_post_deploy
         self.postponed = self.database.journal.get_postponed_by_deployed()
 
     def find_jobs(self) -> Iterator[Job]:
-        """Yield the jobs in the order of the migrations, up to the first data migration."""
+        """Yield the jobs in the order of the migrations.
+
+        Stop at the first data migration that can't be done ahead completely.
+        """
         if not (self.database.is_in_use and self.planner.schedule.plan):
             return
+        plan = self._make_plan()
+        # The data migrations that consist of backfills, all of which are done ahead.
+        backfilled: list[Migration] = []
+        for position, planned in enumerate(plan):
+            if not planned.step.migration_run:
+                continue
+            migration = planned.step.migration_run.migration
+            if not _is_data_migration(migration):
+                job = self._plan_preparation(migration, plan, position, backfilled)
+                if not (backfilled or job.preparation):
+                    self._add_shadow_columns(job)
+                if job.preparation or job.remarks:
+                    yield job
+                continue
+            job = self._plan_backfills(migration, backfilled)
+            if len(job.backfills) == len(migration.operations):
+                backfilled.append(migration)
+                yield job
+                continue
+            if _get_later_migrations(plan, position):
+                job.remarks.append("The later migrations are left for migrate too.")
+            yield job
+            return
+
+    def _make_plan(self) -> list[PlannedStep]:
+        """Return the plan of ``migrate``."""
         schema = self.database.read_schema(self.planner.get_state())
         applied = self.planner.loader.applied_migrations
         renames.refuse_stale_shadows(schema, self.planner.order, applied)
         # Another deployment may be halfway through its temporary changes.
-        plan = make_plan(self.planner, validates=False)
-        runs = [
-            (position, planned.step.migration_run)
-            for position, planned in enumerate(plan)
-            if planned.step.migration_run
-        ]
-        filled: list[Migration] = []
-        for position, run in runs:
-            migration = run.migration
-            if not _is_data_migration(migration):
-                job = self._plan_preparation(migration, plan, position, filled)
-                if not (filled or job.preparation):
-                    self._plan_shadow_columns(job)
-                if job.preparation or job.remarks:
-                    yield job
-                continue
-            job = self._plan_backfills(migration, filled)
-            if len(job.backfills) == len(migration.operations):
-                filled.append(migration)
-                yield job
-                continue
-            if position < runs[-1][0]:
-                job.remarks.append("The later migrations are left for migrate too.")
-            yield job
-            return
+        return make_plan(self.planner, validates=False)
+
+    # Schema migrations.
 
     def _plan_preparation(
         self,
         migration: Migration,
         plan: list[PlannedStep],
         position: int,
-        filled: list[Migration],
+        backfilled: list[Migration],
     ) -> Job:
-        job, planned = Job(migration), plan[position]
-        job.remarks += [
-            f"Left for migrate: {lock.sentence}" for lock in planned.long_locks
-        ]
-        preceding = takewhile(
-            lambda earlier: not earlier.step.source, reversed(plan[:position])
-        )
-        is_slow = any(
-            earlier.step.owner == job.key and earlier.slow_work for earlier in preceding
-        )
+        """Return the job of a schema migration, whose step is ``plan[position]``."""
+        job = Job(migration)
+        planned = plan[position]
+        earlier = plan[:position]
+        for lock in planned.long_locks:
+            job.remarks.append(f"Left for migrate: {lock.sentence}")
         source = planned.step.source
-        if not (is_slow and source):
+        if not (source and _ends_with_slow_work(earlier, job.key)):
             return job
-        if filled:
-            job.remarks.append(
-                f"Left for migrate: it follows the data migration {filled[-1]}."
-            )
+        if backfilled:
+            job.leave(f"it follows the data migration {backfilled[-1]}")
             return job
-        later = [
-            following
-            for following in plan[position + 1 :]
-            if following.step.migration_run
-        ]
+        later = _get_later_migrations(plan, position)
         selection = _Selection(
             self.database,
-            _get_statements(plan[:position]),
-            _get_statements(later),
-            self._find_obstacle_to_restrictions(job.key),
+            earlier=_get_statements(earlier),
+            later=_get_statements(later),
+            obstacle=self._find_obstacle_to_restrictions(job.key),
         )
-        statements = selection.select(source.statements)
+        for statement in source.statements:
+            selection.consider(statement)
         job.remarks += selection.remarks
         stage = Stage.PRE_DEPLOY if selection.obstacle else Stage.POST_DEPLOY
-        job.preparation = partial(
-            self._prepare, job, Source(statements, source.state), stage
-        )
-        job.locks = exclusion.find_table_locks(migration, self.planner.get_state())
-        tables = {statement.table for statement in statements if statement.template}
-        job.locks.update(
-            map(exclusion.name_table_lock, filter(self.database.is_large, tables))
-        )
+        selected = Source(selection.statements, source.state)
+        job.preparation = partial(self._prepare, job, selected, stage)
+        job.locks = self._find_locks(migration, selection.statements)
         return job
 
+    def _find_locks(
+        self, migration: Migration, statements: list[Statement]
+    ) -> set[str]:
+        locks = exclusion.find_table_locks(migration, self.planner.get_state())
+        tables = {statement.table for statement in statements if statement.template}
+        for table in tables:
+            if self.database.is_large(table):
+                locks.add(exclusion.name_table_lock(table))
+        return locks
+
     def _find_obstacle_to_restrictions(self, key: MigrationKey) -> str:
+        """Return why a migration's objects must not reject writes yet, or ""."""
         if key not in self.postponed:
             return "it may reject writes of the old release"
         if not self.is_post_deploy:
-            return 'it may reject writes of the old release, so it needs "backfill --post-deploy"'
+            return (
+                "it may reject writes of the old release, so it needs "
+                '"backfill --post-deploy"'
+            )
         return ""
 
     def _prepare(self, job: Job, source: Source, stage: Stage) -> Steps:
         preparation = Preparation(self.database, job.key, ahead=stage)
+        collected = CollectedSQL(list(source.statements))
         try:
-            yield from preparation.steps(
-                CollectedSQL(list(source.statements)), source.state
-            )
+            yield from preparation.steps(collected, source.state)
         except (Exception, KeyboardInterrupt) as error:
             yield from preparation.abort(error)
             raise
-        if preparation.obstacle and not job.remarks:  # The plan hasn't foreseen it.
+        if preparation.obstacle and not job.remarks:
+            # The plan hasn't foreseen this obstacle.
             job.remarks.append(f"A part is left for migrate: {preparation.obstacle}.")
 
-    def _plan_shadow_columns(self, job: Job) -> None:
-        """Add the shadow columns of all renames, in the job of the last migration with a rename.
+    def _add_shadow_columns(self, job: Job) -> None:
+        """Let the job of the last renaming migration add all renames' shadow columns.
 
-        ``migrate --pre-deploy`` begins with the same steps. Elsewhere than on
-        PostgreSQL, a concurrent ``migrate`` would take them for interrupted ones.
+        ``migrate --pre-deploy`` begins with the same steps. They are done ahead only on
+        PostgreSQL. On other databases, a concurrent ``migrate`` would mistake them for
+        interrupted steps.
         """
-        operations = flatten(job.migration.operations)
-        is_renaming = any(
-            isinstance(operation, RenameField) for operation in operations
-        )
-        if not (is_renaming and self.database.backend.builds_online):
+        if not _renames_field(job.migration):
+            return
+        if not self.database.backend.builds_online:
             return
         planner = PreDeployPlanner(self.database.connection, Request())
         try:
             planner.select(planner.loader.graph.leaf_nodes())
             rollout = planner.read_rollout()
         except (CommandError, StageError):
-            job.remarks.append(
-                'Left for migrate: "migrate --pre-deploy" would refuse this release.'
-            )
+            job.leave('"migrate --pre-deploy" would refuse this release')
             return
-        fields = select_renamed(rollout)
-        owners = {renames.find_owner(rollout, renamed) for renamed in fields}
-        owners_in_order = [
-            key for key in map(get_key, self.planner.order) if key in owners
-        ]
-        is_last_owner = owners_in_order[-1:] == [job.key]
-        tables = {
-            get_table(renamed.model, rollout.schema.models.models) for renamed in fields
-        }
-        if is_last_owner and any(map(self.database.is_large, tables)):
+        models = rollout.schema.models.models
+        owners = set()
+        tables = set()
+        for renamed in select_renamed(rollout):
+            owners.add(renames.find_owner(rollout, renamed))
+            tables.add(get_table(renamed.model, models))
+        if self._find_last(owners) != job.key:
+            return
+        if any(self.database.is_large(table) for table in tables):
             job.preparation = partial(
                 renames.add_shadow_columns, planner.database, rollout, is_ahead=True
             )
-            job.locks = set(map(exclusion.name_table_lock, tables))
+            job.locks = {exclusion.name_table_lock(table) for table in tables}
 
-    def _plan_backfills(self, migration: Migration, filled: list[Migration]) -> Job:
-        backfills: list[Backfill] = []
-        job = Job(
-            migration,
-            {exclusion.name_migration_lock(get_key(migration))},
-            None,
-            backfills,
-        )
-        obstacle = self._find_obstacle_to_backfills(migration, filled)
+    def _find_last(self, keys: Container[MigrationKey]) -> MigrationKey | None:
+        """Return the one of these migrations that runs last."""
+        for migration in reversed(self.planner.order):
+            key = get_key(migration)
+            if key in keys:
+                return key
+        return None
+
+    # Data migrations.
+
+    def _plan_backfills(self, migration: Migration, backfilled: list[Migration]) -> Job:
+        """Return the job with the leading backfills that can run ahead."""
+        job = Job(migration)
+        job.locks.add(exclusion.name_migration_lock(job.key))
+        obstacle = self._find_obstacle_to_backfills(migration, backfilled)
         for operation in migration.operations:
             if not isinstance(operation, Backfill):
-                job.remarks.append("Left for migrate: it is a data migration.")
+                job.leave("it is a data migration")
                 break
             if operation.where is not None:
                 obstacle = 'with "where", it may not be safe to repeat'
             if obstacle:
-                job.remarks.append(
-                    f"Left for migrate: {operation.describe()}: {obstacle}."
-                )
+                job.leave(f"{operation.describe()}: {obstacle}")
                 break
-            backfills.append(operation)
+            job.backfills.append(operation)
         return job
 
     def _find_obstacle_to_backfills(
-        self, migration: Migration, filled: list[Migration]
+        self, migration: Migration, backfilled: list[Migration]
     ) -> str:
+        """Return why no backfill of a migration can run ahead, or ""."""
         if get_key(migration) not in self.postponed:
             # No trigger keeps the values current.
             return '"migrate --pre-deploy" has not postponed it'
-        pending = {(m.app_label, m.name) for m in self.planner.order if m not in filled}
+        pending = {
+            (other.app_label, other.name)
+            for other in self.planner.order
+            if other not in backfilled
+        }
         key = migration.app_label, migration.name
-        if blockers := find_blockers(self.planner.loader.graph, key, pending):
-            return f"it needs {'.'.join(blockers[-1])}, which is pending"
+        blockers = find_blockers(self.planner.loader.graph, key, pending)
+        if blockers:
+            app_label, name = blockers[-1]
+            return f"it needs {app_label}.{name}, which is pending"
         return ""
 
     def get_state(self, job: Job) -> ProjectState:
-        """Return the models with which the backfills of a job run."""
+        """Return the project state with which the backfills of a job run."""
         key = job.migration.app_label, job.migration.name
         return self.planner.loader.project_state(key, at_end=False)
 
     def find_unfinished_backfill(
         self, jobs: list[Job], job: Job, position: int
     ) -> Backfill | None:
-        """Return a ``Backfill`` that precedes one of a job, and still has rows with NULL.
+        """Return a ``Backfill`` before ``job.backfills[position]`` that has left NULLs.
 
-        ``migrate`` runs it again for these rows. It must not see the values of a later
-        one then.
+        ``migrate`` runs that ``Backfill`` again for these rows. It must not see the
+        values of a later ``Backfill`` then.
         """
-        earlier = [
-            (other, op) for other in jobs[: jobs.index(job)] for op in other.backfills
-        ]
-        earlier += [(job, operation) for operation in job.backfills[:position]]
-        for owner, operation in earlier:
-            app_label, state = owner.migration.app_label, self.get_state(owner)
-            rows = operation.find_rows(self.database.connection, app_label, state)
-            if rows is not None and rows.exists():
+        for earlier_job in jobs[: jobs.index(job)]:
+            for operation in earlier_job.backfills:
+                if self._has_remaining_rows(earlier_job, operation):
+                    return operation
+        for operation in job.backfills[:position]:
+            if self._has_remaining_rows(job, operation):
                 return operation
         return None
 
-    def fill(self, job: Job, position: int) -> Steps:
-        """Yield the step that runs one of the backfills of a job, in place of any workers."""
-        operation, journal = job.backfills[position], self.database.journal
-        connection, state = self.database.connection, self.get_state(job)
+    def _has_remaining_rows(self, job: Job, operation: Backfill) -> bool:
         app_label = job.migration.app_label
-        table = state.apps.get_model(app_label, operation.model_name)._meta.db_table
-        run = partial(operation.fill, connection, app_label, state)
-        accesses = [Access(table, ROW_LOCKS, Work.SCAN)]
+        state = self.get_state(job)
+        rows = operation.find_rows(self.database.connection, app_label, state)
+        return rows is not None and rows.exists()
+
+    def fill(self, job: Job, position: int) -> Steps:
+        """Yield the step that runs ``job.backfills[position]`` in this process.
+
+        Afterwards, delete the entry of any ranges that were enqueued for workers.
+        """
+        operation = job.backfills[position]
+        app_label = job.migration.app_label
+        state = self.get_state(job)
+        model = state.apps.get_model(app_label, operation.model_name)
+        table = model._meta.db_table
         yield Step(
-            StepKind.BACKFILL, operation.describe(), run, job.key, table, (), accesses
+            kind=StepKind.BACKFILL,
+            description=operation.describe(),
+            run=partial(operation.fill, self.database.connection, app_label, state),
+            owner=job.key,
+            table=table,
+            accesses=[Access(table, ROW_LOCKS, Work.SCAN)],
         )
-        if entry := find_entry(journal, job.key, position):
+        journal = self.database.journal
+        entry = find_entry(journal, job.key, position)
+        if entry:
             yield Record(partial(journal.delete_change, entry.row))
 
 
 def _is_data_migration(migration: Migration) -> bool:
+    return any(
+        get_effect(operation, migration.app_label) is not Effect.KNOWN
+        for operation in flatten(migration.operations)
+    )
+
+
+def _renames_field(migration: Migration) -> bool:
     operations = flatten(migration.operations)
-    return any(get_effect(operation, migration.app_label) for operation in operations)
+    return any(isinstance(operation, RenameField) for operation in operations)
+
+
+def _ends_with_slow_work(plan: list[PlannedStep], owner: MigrationKey) -> bool:
+    """Return whether the steps since the last alteration do slow work for ``owner``."""
+    for planned in reversed(plan):
+        if planned.step.source:
+            break
+        if planned.step.owner == owner and planned.slow_work:
+            return True
+    return False
+
+
+def _get_later_migrations(plan: list[PlannedStep], position: int) -> list[PlannedStep]:
+    later = plan[position + 1 :]
+    return [planned for planned in later if planned.step.migration_run]
 
 
 def _get_statements(plan: Sequence[PlannedStep]) -> list[Statement]:
-    sources = [planned.step.source for planned in plan if planned.step.source]
-    return [statement for source in sources for statement in source.statements]
+    """Return Django's own statements for the steps of a plan."""
+    statements: list[Statement] = []
+    for planned in plan:
+        if planned.step.source:
+            statements += planned.step.source.statements
+    return statements
 
 
 class _Selection:
     """Selects the statements of a migration whose slow work can be done now.
 
     ``earlier`` and ``later`` are the statements of the other pending steps.
-    ``obstacle`` says why nothing may be built that can reject a write, if that is so.
+    ``obstacle`` says why no object may be built that can reject a write, or is "".
+
+    ``statements`` collects the selected statements. They include fast statements, which
+    the preparation ignores. ``remarks`` names the slow statements that are left out.
     """
 
     def __init__(
@@ -310,107 +380,110 @@ class _Selection:
         obstacle: str,
     ) -> None:
         self.database = database
-        self.editor: Any = type(database.connection).SchemaEditorClass
+        self.backend = database.backend
+        self.editor = database.editor_class
         self.earlier = earlier
         self.later = later
         self.obstacle = obstacle
+        self.statements: list[Statement] = []
         self.remarks: list[str] = []
-        # Both by table and column.
+        # Both have pairs of a table and a column.
         self._empty_columns: set[tuple[str, str]] = set()
         self._widened_columns: set[tuple[str, str]] = set()
 
-    def select(self, statements: Sequence[Statement]) -> list[Statement]:
-        """Return the statements for the preparation. It ignores those that take no time."""
-        selected = []
-        for statement in statements:
-            if statement.template == self.editor.sql_create_column:
-                if not self._is_empty_column(statement):
-                    self.earlier.append(statement)
-                    continue
-                self._empty_columns.add(
-                    (statement.get("table"), statement.get("column"))
-                )
-            elif self._is_slow(statement) and (
-                obstacle := self._find_obstacle(statement)
-            ):
+    def consider(self, statement: Statement) -> None:
+        """Select the migration's next statement, or leave it for ``migrate``."""
+        table = statement.get("table")
+        if statement.template == self.editor.sql_create_column:
+            if not self._is_empty_column(statement):
+                self.earlier.append(statement)
+                return
+            self._empty_columns.add((table, statement.get("column")))
+        elif self._is_slow(statement):
+            obstacle = self._find_obstacle(statement)
+            if obstacle:
                 self.earlier.append(statement)
                 if self.database.is_large(statement.table):
-                    self.remarks.append(
-                        f"Left for migrate, as {obstacle}: {statement.sql}"
-                    )
-                continue
-            if column := shadow_columns.find_retyped_column(statement):
-                self._widened_columns.add((statement.get("table"), column))
-            selected.append(statement)
-        return selected
+                    remark = f"Left for migrate, as {obstacle}: {statement.sql}"
+                    self.remarks.append(remark)
+                return
+        retyped_column = shadow_columns.find_retyped_column(statement)
+        if retyped_column:
+            self._widened_columns.add((table, retyped_column))
+        self.statements.append(statement)
 
     def _is_empty_column(self, addition: Statement) -> bool:
-        """Return whether a new column can be added now, and is NULL until the migration."""
-        has_values = addition.matches(r"\b(DEFAULT|NOT NULL|GENERATED|PRIMARY KEY)\b")
-        return not has_values and not self._is_invalidated(addition, self.earlier)
+        """Return whether a column can be added now, and is NULL until its migration."""
+        if addition.matches(_HAS_VALUES):
+            return False
+        return not self._is_invalidated(addition, self.earlier)
 
     def _is_slow(self, statement: Statement) -> bool:
         if statement.template == self.editor.sql_update_with_default:
             return True
-        slow = r"^CREATE (UNIQUE )?INDEX\b|\bADD CONSTRAINT\b|\bSET NOT NULL\b|\bCOLUMN \? TYPE\b"
-        is_known = self.database.backend.builds_online and bool(statement.template)
-        return is_known and statement.matches(slow)
+        if not (self.backend.builds_online and statement.template):
+            return False
+        return statement.matches(_SLOW_DDL)
 
     def _is_invalidated(
         self, statement: Statement, others: Sequence[Statement]
     ) -> bool:
         return any(
-            conflicts.invalidates_statement(self.editor, o, statement) for o in others
+            conflicts.invalidates_statement(self.editor, other, statement)
+            for other in others
         )
 
     def _find_obstacle(self, statement: Statement) -> str:
+        """Return why the work for a statement can't be done now, or ""."""
         if self._is_invalidated(statement, self.earlier):
             return "it needs an earlier statement"
         if self._is_harmless(statement):
             return ""
         # The new release is written for the last of the pending migrations.
-        is_lifted = any(
-            conflicts.drops_constraint(other)
-            and other.get("name") == statement.get("name")
-            for other in self.later
-        )
-        if is_lifted or self._is_invalidated(statement, self.later):
+        is_dropped = self._is_dropped_later(statement.get("name"))
+        if is_dropped or self._is_invalidated(statement, self.later):
             return "a later migration changes the same column or constraint"
         return self.obstacle
 
-    def _is_harmless(self, statement: Statement) -> bool:
-        """Return whether the work for a statement accepts all that the table accepts now."""
-        editor, backend, table = (
-            self.editor,
-            self.database.backend,
-            statement.get("table"),
+    def _is_dropped_later(self, constraint: str) -> bool:
+        return any(
+            conflicts.drops_constraint(other) and other.get("name") == constraint
+            for other in self.later
         )
-        if statement.template == editor.sql_create_unique:
-            is_empty = (table, statement.get("columns")) in self._empty_columns
-            return is_empty and not statement.get("nulls_distinct")
-        if statement.template == editor.sql_create_fk:
-            column = table, statement.get("column")
-            target = statement.get("to_table"), statement.get("to_column")
-            is_widened = not self._widened_columns.isdisjoint({column, target})
-            return column in self._empty_columns or (
-                is_widened and self._has_copy(statement)
-            )
+
+    def _is_harmless(self, statement: Statement) -> bool:
+        """Return whether a statement's objects accept every write that is valid now."""
+        if statement.template == self.editor.sql_create_unique:
+            columns = statement.get("table"), statement.get("columns")
+            rejects_second_null = statement.get("nulls_distinct")
+            return columns in self._empty_columns and not rejects_second_null
+        if statement.template == self.editor.sql_create_fk:
+            return self._is_harmless_foreign_key(statement)
         if shadow_columns.find_retyped_column(statement):
             is_required = statement.matches(r"\bSET NOT NULL\b")
-            return shadow_columns.is_lossless(backend, statement) and not is_required
+            is_lossless = shadow_columns.is_lossless(self.backend, statement)
+            return is_lossless and not is_required
         return statement.sql.startswith("CREATE INDEX ")
 
-    def _has_copy(self, foreign_key: Statement) -> bool:
-        """Return whether the table has this foreign key already. Django creates it again."""
-        columns = [unquote(foreign_key.get("column"))]
-        target = (
-            unquote(foreign_key.get("to_table")),
-            unquote(foreign_key.get("to_column")),
-        )
-        constraints = self.database.backend.read_table(
-            foreign_key.table
-        ).constraints.values()
-        return any(
-            constraint["columns"] == columns and constraint["foreign_key"] == target
-            for constraint in constraints
-        )
+    def _is_harmless_foreign_key(self, statement: Statement) -> bool:
+        column = statement.get("table"), statement.get("column")
+        target = statement.get("to_table"), statement.get("to_column")
+        if column in self._empty_columns:
+            return True
+        # Django drops a foreign key and creates it again when a column's type changes.
+        if column in self._widened_columns or target in self._widened_columns:
+            return self._has_foreign_key(statement)
+        return False
+
+    def _has_foreign_key(self, statement: Statement) -> bool:
+        """Return whether the foreign key that a statement adds already exists."""
+        column = unquote(statement.get("column"))
+        to_table = unquote(statement.get("to_table"))
+        to_column = unquote(statement.get("to_column"))
+        table = self.backend.read_table(statement.table)
+        for constraint in table.constraints.values():
+            if constraint["columns"] != [column]:
+                continue
+            if constraint["foreign_key"] == (to_table, to_column):
+                return True
+        return False

@@ -1,4 +1,4 @@
-"""The steps that run one migration, or one operation of a temporary change, on tables in use."""
+"""The steps that run one migration, or one operation of a temporary change."""
 
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -8,15 +8,18 @@ from functools import partial
 
 from django.core.management import CommandError
 from django.db.migrations import Migration
+from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
+from django.db.models import Expression
 
 from syzygy import conf, internals
 from syzygy.backends import timeouts
 from syzygy.backends.editor import EditorOptions
 from syzygy.backends.statements import Statement
-from syzygy.journal import ChangeStatus, Kind, MigrationKey, TemporaryChange
+from syzygy.journal import ChangeKey, ChangeStatus, Kind, MigrationKey, TemporaryChange
 from syzygy.planning.collecting import CollectedSQL, Collector
-from syzygy.planning.online import Preparation, forget_adopted_columns
+from syzygy.planning.online import Preparation
+from syzygy.planning.prebuilt import forget_adopted_columns, has_leftovers
 from syzygy.planning.resume import resumed, skip_done
 from syzygy.planning.steps import Database, MigrationRun, Source, Step, StepKind, Steps
 from syzygy.stages.fields import get_field, get_table
@@ -29,29 +32,26 @@ from syzygy.transitional.recording import recorded
 
 @dataclass
 class Alteration:
-    """Runs the operations of ``migration``, which are adapted to the database already.
-
-    ``state`` is the state of the database without the migration. ``before`` and
-    ``after`` are the temporary changes that it finds, and those that it leaves.
-    ``owner`` is the migration that it is for, and which owns any new temporary change
-    unless ``only_ends_changes``.
-
-    ``migration_run`` is set for a project's migration. Then ``claim`` makes sure that
-    no other process has run it, and ``run_and_record`` is the method of Django's
-    executor that does.
-    """
+    """Runs a migration whose operations are already adapted to the database."""
 
     database: Database
     description: str
     migration: Migration
+    # The state of the database without the migration.
     state: ProjectState
+    # The migration that the alteration is for. It owns any new temporary change, unless
+    # ``only_ends_changes`` is set.
     owner: MigrationKey | None
+    # The temporary changes that exist before and after the alteration.
     before: Differences = field(default_factory=dict)
     after: Differences = field(default_factory=dict)
     only_ends_changes: bool = False
     is_destructive: bool = False
+    # The next three are set only for a migration of the project.
     migration_run: MigrationRun | None = None
+    # Makes sure that no other process has run the migration.
     claim: Callable[[], None] | None = None
+    # The method of Django's executor that applies or reverts the migration.
     run_and_record: Callable[[ProjectState, Migration], ProjectState] | None = None
     _result: ProjectState | None = None
 
@@ -69,40 +69,28 @@ class Alteration:
         return self._result
 
     def steps(self) -> Steps:
-        """Yield the steps that do the slow work ahead, and then the one that runs the migration."""
+        """Yield the steps that do the slow work, and then the migration's own step."""
         database = self.database
-        # Alike in a preview and a run: the order of rendering decides that of SQLite's
-        # columns.
+        backend = database.backend
+        # Render the models at the same point in a preview and in a run. The order of
+        # rendering decides the order of the columns on SQLite.
         self.state.apps  # noqa: B018
-        yield from forget_adopted_columns(
-            database, lambda row: locate(self.state, row.key)
-        )
+        yield from forget_adopted_columns(database, self._is_declared)
         obstacle = self._find_obstacle()
-        is_possible = database.backend.backfills_online and obstacle is None
-        has_large_table = database.is_in_use and database.backend.has_large_table()
-        is_online = is_possible and has_large_table
-        options = EditorOptions(
-            # The history of a new database may drop what its own views use.
-            find_views=database.backend.find_views if database.is_in_use else None,
-            is_temporary=self.migration_run is None,
-            separates_constraints=is_online and database.backend.builds_online,
-            is_guarded=partial(
-                database.is_guarded, allows_long_locks=self._allows_long_locks
-            ),
-        )
+        has_large_table = database.is_in_use and backend.has_large_table()
+        is_online = has_large_table and backend.backfills_online and obstacle is None
+        options = self._get_editor_options(is_online=is_online)
+        # Collecting the SQL takes as long as running it on small tables.
+        if database.is_preview or has_large_table or has_leftovers(database):
+            collected = self._collect_sql(options)
+        else:
+            collected = CollectedSQL()
         preparation = Preparation(database, self.owner)
-        collected = CollectedSQL()
-        # Writing the SQL takes as long as running it on small tables.
-        if database.is_preview or has_large_table or preparation.has_leftovers():
-            collector = Collector(database, options)
-            remaining = skip_done(database.journal, self.migration_run, self.migration)
-            collected = collector.collect(
-                remaining, self.state, is_backward=self.is_backward
-            )
+        prebuilt = preparation.prebuilt
         try:
             if is_online:
                 yield from preparation.steps(collected, self.get_resulting_state())
-            yield from preparation.drop_conflicting_leftovers(
+            yield from prebuilt.drop_conflicting_leftovers(
                 collected.statements, self._is_obsolete
             )
             yield self._make_step(collected, preparation, options, obstacle)
@@ -111,32 +99,58 @@ class Alteration:
             raise
         if database.is_preview:
             self._draft_journal(collected.statements)
-            preparation.forget_all()
+            prebuilt.forget_all()
         self._remember_defaults()
-        yield from preparation.drop_unused()
+        yield from prebuilt.drop_unused()
         if database.is_in_use and not self.is_backward:
             yield from self._analyze_expressions()
 
+    def _get_editor_options(self, *, is_online: bool) -> EditorOptions:
+        database = self.database
+        # The history of a new database may drop columns that its own views use.
+        find_views = database.backend.find_views if database.is_in_use else None
+        return EditorOptions(
+            find_views=find_views,
+            is_temporary=self.migration_run is None,
+            separates_constraints=is_online and database.backend.builds_online,
+            is_guarded=partial(
+                database.is_guarded, allows_long_locks=self._allows_long_locks
+            ),
+        )
+
+    def _collect_sql(self, options: EditorOptions) -> CollectedSQL:
+        collector = Collector(self.database, options)
+        journal = self.database.journal
+        remaining = skip_done(journal, self.migration_run, self.migration)
+        return collector.collect(remaining, self.state, is_backward=self.is_backward)
+
     def _analyze_expressions(self) -> Steps:
-        """Collect statistics for new indexes on expressions. Autovacuum waits for changed rows."""
-        database, tables = self.database, set()
+        """Collect statistics for new indexes on expressions.
+
+        Autovacuum wouldn't collect them until enough rows have changed.
+        """
+        database = self.database
+        for table in sorted(self._find_tables_with_new_expressions()):
+            statements = database.backend.get_analyze_sql(table)
+            if statements:
+                description = f"Analyze {table}"
+                yield database.make_sql_step(description, statements, self.owner, table)
+
+    def _find_tables_with_new_expressions(self) -> set[str]:
+        alias = self.database.connection.alias
+        tables = set()
         for operation in flatten(self.migration.operations):
-            added = getattr(operation, "index", None) or getattr(
-                operation, "constraint", None
-            )
             key = model_key(operation, self.migration.app_label)
-            if key and getattr(added, "contains_expressions", False):
-                state = self.get_resulting_state()
-                model = state.apps.get_model(*key) if key in state.models else None
-                if model and operation.allow_migrate_model(
-                    database.connection.alias, model
-                ):
-                    tables.add(model._meta.db_table)
-        for table in sorted(tables):
-            if statements := database.backend.get_analyze_sql(table):
-                yield database.make_sql_step(
-                    f"Analyze {table}", statements, self.owner, table
-                )
+            if not (key and _adds_expression(operation)):
+                continue
+            state = self.get_resulting_state()
+            if key not in state.models:
+                continue
+            app_label, model_name = key
+            model = state.apps.get_model(app_label, model_name)
+            if operation.allow_migrate_model(alias, model):
+                tables.add(model._meta.db_table)
+        return tables
 
     @property
     def _allows_long_locks(self) -> bool:
@@ -144,23 +158,34 @@ class Alteration:
 
     @property
     def _owner_of_changes(self) -> MigrationKey | None:
-        return None if self.only_ends_changes else self.owner
+        if self.only_ends_changes:
+            return None
+        return self.owner
+
+    @property
+    def _new_changes(self) -> set[ChangeKey]:
+        return self.after.keys() - self.before.keys()
+
+    def _is_declared(self, row: TemporaryChange) -> bool:
+        """Return whether a model has a prebuilt column even without the migration."""
+        return locate(self.state, row.key) is not None
 
     def _is_obsolete(self, leftover: TemporaryChange) -> bool:
-        """Return whether an object that the preparation hasn't used was built for this migration.
+        """Return whether an unused object was built for an older form of the migration.
 
-        Then its file has been edited since. A column that the models get may be in use.
+        If the object belongs to this migration, and the preparation hasn't used it, the
+        migration's file has been edited since.
         """
-        if self.is_backward or leftover.owner != (
-            self.migration.app_label,
-            self.migration.name,
-        ):
+        key = self.migration.app_label, self.migration.name
+        if self.is_backward or leftover.owner != key:
             return False
-        is_column = leftover.key.kind is Kind.PREBUILT_COLUMN
-        return not (is_column and locate(self.get_resulting_state(), leftover.key))
+        if leftover.key.kind is Kind.PREBUILT_COLUMN:
+            # A column that the migration gives to a model may already be in use.
+            return locate(self.get_resulting_state(), leftover.key) is None
+        return True
 
     def _find_obstacle(self) -> str | None:
-        """Return why nothing of the migration can be done ahead, if that is so."""
+        """Return the reason why no work can be done ahead, or ``None``."""
         if not conf.get("MIGRATION_ONLINE_DDL"):
             return "MIGRATION_ONLINE_DDL is off"
         if self.database.connection.in_atomic_block:
@@ -178,28 +203,26 @@ class Alteration:
         options: EditorOptions,
         obstacle: str | None,
     ) -> Step:
-        is_atomic = (
-            self.migration.atomic and self.database.backend.can_enclose_migrations()
-        )
-        prologue = [
-            *preparation.get_lock_sql(collected.statements),
-            *self._get_refresh_sql(),
-        ]
-        prologue = prologue if is_atomic else []
-        options = replace(options, replacements=preparation.get_replacements())
+        backend = self.database.backend
+        is_atomic = self.migration.atomic and backend.can_enclose_migrations()
+        # The prologue runs first in the migration's transaction.
+        lock_sql = preparation.get_lock_sql(collected.statements)
+        refresh_sql = self._get_refresh_sql()
+        prologue = lock_sql + refresh_sql if is_atomic else []
         statements = [Statement(sql, is_prepared=True) for sql in prologue]
         statements += preparation.replace(collected.statements)
+        options = replace(options, replacements=preparation.get_replacements())
         source = None
         if self.database.is_preview:
             source = Source(collected.statements, self.get_resulting_state())
         return Step(
-            StepKind.MIGRATION if self.migration_run else StepKind.SCHEMA,
-            self.description,
-            partial(self._run, options, prologue, preparation, is_atomic=is_atomic),
-            self.owner,
-            self._find_table(),
-            statements,
-            collected.accesses,
+            kind=StepKind.MIGRATION if self.migration_run else StepKind.SCHEMA,
+            description=self.description,
+            run=partial(self._run, options, prologue, preparation, is_atomic=is_atomic),
+            owner=self.owner,
+            table=self._find_table(),
+            statements=statements,
+            accesses=collected.accesses,
             is_atomic=is_atomic,
             is_destructive=self.is_destructive and bool(collected.statements),
             runs_python=collected.runs_python,
@@ -212,51 +235,76 @@ class Alteration:
 
     def _find_table(self) -> str:
         """Return the table of the first operation that affects an existing model."""
+        models = self.state.models
         for operation in flatten(self.migration.operations):
-            model = model_key(operation, self.migration.app_label)
-            if model and model in self.state.models:
-                return get_table(model, self.state.models)
+            key = model_key(operation, self.migration.app_label)
+            if key and key in models:
+                return get_table(key, models)
         return ""
 
     def _get_refresh_sql(self) -> list[str]:
+        """Return the SQL that refreshes the sync triggers, if there are any."""
         statements = self.database.backend.get_refresh_triggers_sql()
         if not (statements and self.database.is_in_use):
             return []
-        kinds = {change.key.kind for change in self.database.journal.get_changes()}
-        return statements if Kind.SYNC_TRIGGER in kinds else []
+        changes = self.database.journal.get_changes()
+        if any(change.key.kind is Kind.SYNC_TRIGGER for change in changes):
+            return statements
+        return []
+
+    # What a preview has to know about the steps that it doesn't run.
 
     def _draft_journal(self, statements: list[Statement]) -> None:
-        """Make the entries in a preview's journal that running the statements would make."""
+        """Update a preview's journal as running the statements would update it."""
         journal = self.database.journal
         with recorded(journal, self.before, self.after, self._owner_of_changes):
             pass
-        new_keys = self.after.keys() - self.before.keys() if self.is_backward else ()
-        for key in new_keys:
-            # Reverting relaxes only what it touches. The catalog tells about the rest.
-            column = self.database.backend.quote(key.column)
-            join_table = f"{key.table}_{key.column}"
-            is_touched = any(
-                statement.table.endswith(join_table)
-                or (key.table in statement.table and column in statement.sql)
-                for statement in statements
-            )
-            if not is_touched and (row := journal.find_change(key)):
+        if not self.is_backward:
+            return
+        # Reverting relaxes only the columns that it touches. For the other temporary
+        # changes, the catalog has to tell whether they exist.
+        for key in self._new_changes:
+            if self._is_touched(key, statements):
+                continue
+            row = journal.find_change(key)
+            if row:
                 journal.save_change(replace(row, status=ChangeStatus.INTENDED))
 
+    def _is_touched(self, key: ChangeKey, statements: list[Statement]) -> bool:
+        """Return whether a statement names the column or the join table of a change."""
+        column = self.database.backend.quote(key.column)
+        join_table = f"{key.table}_{key.column}"
+        for statement in statements:
+            if statement.table.endswith(join_table):
+                return True
+            if key.table in statement.table and column in statement.sql:
+                return True
+        return False
+
     def _remember_defaults(self) -> None:
-        """Note the temporary defaults that are set now. A preview can't read them later."""
+        """Add the temporary defaults that are set now to the forecast.
+
+        A preview can't read them from the catalog later.
+        """
         defaults = self.database.forecast.defaults
         for key in self.before.keys() | self.after.keys():
             if key.kind is not Kind.TEMPORARY_DEFAULT:
                 continue
-            defaults.pop((key.table, key.column), None)
+            column = key.table, key.column
+            defaults.pop(column, None)
             state = self.get_resulting_state()
-            if key in self.after and (part := locate(state, key)):
-                model_field = get_field(state, *part)
-                if get_purpose(model_field):
-                    defaults[key.table, key.column] = model_field.db_default
+            if key not in self.after:
+                continue
+            location = locate(state, key)
+            if location is None:
+                continue
+            app_label, model_name, field_name = location
+            model_field = get_field(state, app_label, model_name, field_name)
+            default = model_field.db_default
+            if get_purpose(model_field) and isinstance(default, Expression):
+                defaults[column] = default
 
-    # The rest runs in the executor.
+    # The executor calls the following methods, through the step's ``run``.
 
     def _run(
         self,
@@ -266,25 +314,25 @@ class Alteration:
         *,
         is_atomic: bool,
     ) -> None:
-        backend, connection = self.database.backend, self.database.connection
+        backend = self.database.backend
+        connection = self.database.connection
+        transaction = backend.migration_transaction if is_atomic else nullcontext
 
         def attempt() -> None:
-            with (
-                internals.closing_abandoned_transaction(connection),
-                backend.migration_transaction() if is_atomic else nullcontext(),
-            ):
+            with internals.closing_abandoned_transaction(connection), transaction():
                 self._check_builds(preparation)
                 for statement in prologue:
                     backend.execute_ddl(statement)
                 self._result = self._run_operations()
-                preparation.forget_adopted()
+                preparation.prebuilt.forget_adopted()
 
-        if self.after.keys() - self.before.keys():
+        if self._new_changes:
             self.database.journal.ensure_tables()
         with backend.editing(options):
             if is_atomic:
                 timeouts.retry(connection, attempt)
-            else:  # Each statement is retried by itself.
+            else:
+                # Each statement is retried by itself.
                 attempt()
 
     def _check_builds(self, preparation: Preparation) -> None:
@@ -293,7 +341,7 @@ class Alteration:
         Django's statement would build the object again, under a long lock that the
         plan doesn't have.
         """
-        build = preparation.find_lost_build()
+        build = preparation.builder.find_lost_build()
         if build is None:
             return
         kind = "index" if build.is_index else "constraint"
@@ -309,18 +357,26 @@ class Alteration:
         journal = self.database.journal
         if self.claim:
             self.claim()
-        # Reverse SQL and custom operations don't follow the state, so the catalog has
-        # to confirm.
-        outcome = ChangeStatus.INTENDED if self.is_backward else ChangeStatus.DONE
+        outcome = ChangeStatus.DONE
+        if self.is_backward:
+            # Reverse SQL and custom operations don't follow the state, so the catalog
+            # has to confirm the temporary changes.
+            outcome = ChangeStatus.INTENDED
         migration = copy(self.migration)
+        originals = migration.operations
         with (
             recorded(journal, self.before, self.after, self._owner_of_changes, outcome),
-            resumed(
-                journal, self.migration_run, self.owner, migration.operations
-            ) as operations,
+            resumed(journal, self.migration_run, self.owner, originals) as operations,
         ):
             migration.operations = list(operations)
             if self.run_and_record:
                 return self.run_and_record(self.state.clone(), migration)
             with self.database.connection.schema_editor() as editor:
                 return migration.apply(self.state.clone(), editor)
+
+
+def _adds_expression(operation: Operation) -> bool:
+    """Return whether an operation adds an index or a constraint on an expression."""
+    index = getattr(operation, "index", None)
+    constraint = getattr(operation, "constraint", None)
+    return bool(getattr(index or constraint, "contains_expressions", False))

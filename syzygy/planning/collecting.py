@@ -1,16 +1,15 @@
 """Lets Django write the SQL of a migration, without running any of it."""
 
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import chain
-from typing import Any
 
 from django.core.exceptions import ObjectDoesNotExist
 from django.core.management import CommandError
 from django.db import DatabaseError, transaction
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations import Migration, RunPython, RunSQL, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
@@ -24,15 +23,15 @@ from syzygy.internals import Constraints
 from syzygy.operations import Backfill, ConvertFields
 from syzygy.planning.steps import Database
 from syzygy.stages.fields import get_table
-from syzygy.stages.ordering import get_effect
+from syzygy.stages.ordering import Effect, get_effect
 
 
 @dataclass
 class CollectedSQL:
     """The statements of a migration, and the ``accesses`` of its backfills.
 
-    ``caveats`` says why they may be incomplete, or differ when they run. ``failure`` is
-    the error of an operation that couldn't write its SQL.
+    ``caveats`` says why the statements may be incomplete, or may differ when they run.
+    ``failure`` is the error of an operation that couldn't write its SQL.
     """
 
     statements: list[Statement] = field(default_factory=list)
@@ -43,10 +42,15 @@ class CollectedSQL:
 
 
 class Collector:
-    """Collects the SQL of one migration. It never calls the code of a project or a package."""
+    """Collects the SQL of one migration.
+
+    It never calls the Python code of the project or of a third-party app.
+    """
 
     def __init__(self, database: Database, options: EditorOptions) -> None:
         self.database = database
+        self.connection = database.connection
+        self.backend = database.backend
         self.forecast = database.forecast.copy()
         self.result = CollectedSQL(caveats=self.forecast.caveats)
         self.options = replace(
@@ -56,22 +60,14 @@ class Collector:
     def collect(
         self, migration: Migration, state: ProjectState, *, is_backward: bool
     ) -> CollectedSQL:
-        """Return the SQL that applies or reverts a migration. ``state`` is the one before it."""
-        guarded: Any = copy(migration)
-        guarded.atomic = False
-        guarded.operations = [
-            self._guard(operation) for operation in migration.operations
-        ]
-        # There, each operation is complete in itself.
-        if self.database.backend.resumes_operations:
-            flush = RunPython(_flush_deferred_sql, _flush_deferred_sql)
-            pairs = [(operation, flush) for operation in guarded.operations]
-            guarded.operations = list(chain.from_iterable(pairs))
+        """Return the SQL that applies a migration, or reverts it if ``is_backward``.
+
+        In both directions, ``state`` is the state without the migration.
+        """
+        guarded = self._guard_migration(migration)
         with (
-            self.database.backend.collecting(self.options) as editor,
-            internals.filtering_constraints(
-                self.database.connection, self._look_up_constraints
-            ),
+            self.backend.collecting(self.options) as editor,
+            internals.filtering_constraints(self.connection, self._look_up_constraints),
         ):
             if is_backward:
                 guarded.unapply(state.clone(), editor)
@@ -84,69 +80,81 @@ class Collector:
     ) -> Constraints:
         if self.forecast.changes_constraints(table):
             self.forecast.add_caveat(f"the constraints of {table} are looked up later")
-            if not self.database.backend.has_table(table):
+            if not self.backend.has_table(table):
                 return {}
         return read()
 
-    def _guard(self, operation: Operation) -> Operation:
-        """Return a copy of an operation that does nothing but collect its SQL."""
-        guarded: Any = copy(operation)
-        if type(operation) is SeparateDatabaseAndState:
-            guarded.database_operations = list(
-                map(self._guard, operation.database_operations)
-            )
-        else:
-            guarded.database_forwards = partial(
-                self._collect, operation, is_backward=False
-            )
-            guarded.database_backwards = partial(
-                self._collect, operation, is_backward=True
-            )
-        return guarded  # type: ignore[no-any-return]
+    def _guard_migration(self, migration: Migration) -> Migration:
+        """Return a copy of a migration that only collects its SQL."""
+        operations = []
+        for operation in migration.operations:
+            operations.append(self._guard(operation))
+            if self.backend.resumes_operations:
+                # A resumable operation runs its deferred SQL before the next operation.
+                operations.append(RunPython(_flush_deferred_sql, _flush_deferred_sql))
+        guarded = copy(migration)
+        guarded.atomic = False  # type: ignore[misc]
+        guarded.operations = operations
+        return guarded
 
-    def _collect(
-        self, operation: Operation, app_label: str, *args: Any, is_backward: bool
+    def _guard(self, operation: Operation) -> Operation:
+        """Return a copy of an operation that only collects its SQL."""
+        guarded = copy(operation)
+        if type(guarded) is SeparateDatabaseAndState:
+            guarded.database_operations = [
+                self._guard(inner) for inner in guarded.database_operations
+            ]
+            return guarded
+        forwards = partial(self._collect, operation, is_backward=False)
+        backwards = partial(self._collect, operation, is_backward=True)
+        guarded.database_forwards = forwards  # type: ignore[method-assign]
+        guarded.database_backwards = backwards  # type: ignore[method-assign]
+        return guarded
+
+    def _collect(  # noqa: PLR0913 - Django passes four of the arguments
+        self,
+        operation: Operation,
+        app_label: str,
+        schema_editor: BaseDatabaseSchemaEditor,
+        from_state: ProjectState,
+        to_state: ProjectState,
+        *,
+        is_backward: bool,
     ) -> None:
-        _, from_state, _ = args
         if isinstance(operation, RunPython):
             self._note_python(operation, app_label, from_state, is_backward=is_backward)
             return
-        is_known = type(operation) is RunSQL or isinstance(operation, ConvertFields)
-        if not is_known and get_effect(operation, app_label):
-            self.forecast.add_caveat(
-                f"it runs the Python code of {type(operation).__name__}"
-            )
+        if _runs_custom_code(operation, app_label):
+            class_name = type(operation).__name__
+            self.forecast.add_caveat(f"it runs the Python code of {class_name}")
             self.result.runs_python = True
             return
         if isinstance(operation, ConvertFields) and not operation.is_schema_only:
-            table = get_table(
-                (app_label, operation.model_name_lower), from_state.models
-            )
-            self.result.accesses.append(Access(table, ROW_LOCKS, Work.SCAN))
-        # Some of Django's operations change themselves for a moment.
-        own_copy = copy(operation)
-        method = (
-            own_copy.database_backwards if is_backward else own_copy.database_forwards
-        )
-        connection = self.database.connection
-        needs_savepoint = (
-            connection.in_atomic_block and connection.features.can_rollback_ddl
-        )
+            self._note_backfill(app_label, operation.model_name_lower, from_state)
+        # Some of Django's operations change their own attributes while they run.
+        disposable = copy(operation)
+        if is_backward:
+            method = disposable.database_backwards
+        else:
+            method = disposable.database_forwards
         try:
-            with (
-                transaction.atomic(connection.alias)
-                if needs_savepoint
-                else nullcontext()
-            ):
-                method(app_label, *args)
+            with self._savepoint():
+                method(app_label, schema_editor, from_state, to_state)
         except (CommandError, DatabaseError, ObjectDoesNotExist, ValueError) as error:
-            # It may need what an earlier statement changes. If not, it fails again when
-            # it runs.
+            # The operation may depend on an earlier statement, which hasn't run. If it
+            # doesn't, it fails again in the migration.
             self.result.failure = get_reason(error).rstrip(".")
             self.forecast.add_caveat(
                 f'"{operation.describe()}" would fail on the database as it is now: '
                 f"{self.result.failure}"
             )
+
+    def _savepoint(self) -> AbstractContextManager[None]:
+        """Keep a failed query from breaking the transaction, if there is one."""
+        connection = self.connection
+        if connection.in_atomic_block and connection.features.can_rollback_ddl:
+            return transaction.atomic(connection.alias)
+        return nullcontext()
 
     def _note_python(
         self,
@@ -157,16 +165,31 @@ class Collector:
         is_backward: bool,
     ) -> None:
         if isinstance(operation, Backfill) and not is_backward:
-            table = get_table((app_label, operation.model_name.lower()), state.models)
-            self.result.accesses.append(Access(table, ROW_LOCKS, Work.SCAN))
+            self._note_backfill(app_label, operation.model_name.lower(), state)
             self.forecast.add_caveat("it writes an UPDATE for each batch of rows")
             return
         code = operation.reverse_code if is_backward else operation.code
-        if code is not RunPython.noop or type(operation) not in {RunPython, Backfill}:
+        is_subclass = type(operation) not in {RunPython, Backfill}
+        if code is not RunPython.noop or is_subclass:
             self.forecast.add_caveat("it runs Python code")
             self.result.runs_python = True
 
+    def _note_backfill(
+        self, app_label: str, model_name: str, state: ProjectState
+    ) -> None:
+        table = get_table((app_label, model_name), state.models)
+        access = Access(table, ROW_LOCKS, Work.SCAN)
+        self.result.accesses.append(access)
 
-def _flush_deferred_sql(apps: object, editor: Any) -> None:
+
+def _runs_custom_code(operation: Operation, app_label: str) -> bool:
+    """Return whether asking an operation for its SQL would call unknown Python code."""
+    if type(operation) is RunSQL or isinstance(operation, ConvertFields):
+        return False
+    return get_effect(operation, app_label) is not Effect.KNOWN
+
+
+def _flush_deferred_sql(apps: object, editor: BaseDatabaseSchemaEditor) -> None:
     while editor.deferred_sql:
-        editor.execute(editor.deferred_sql.pop(0), None)
+        sql = editor.deferred_sql.pop(0)
+        editor.execute(sql, None)

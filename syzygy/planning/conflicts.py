@@ -1,12 +1,13 @@
-"""Which statements invalidate an index, a constraint or a shadow column that is built ahead.
+"""Tells which statements invalidate a prebuilt index, constraint or shadow column.
 
-``backfill`` doesn't build what a pending statement invalidates, and ``migrate`` drops
-what one of its own statements does. ``editor`` is a class of schema editors, which has
-Django's templates.
+``backfill`` doesn't build an object that a pending statement invalidates, and
+``migrate`` drops an object that one of its own statements invalidates. The argument
+``editor`` is the class of the schema editor, which has Django's SQL templates.
 """
 
 import re
-from typing import Any
+
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 
 from syzygy.backends.statements import Statement, unquote
 from syzygy.journal import Kind, TemporaryChange
@@ -15,11 +16,13 @@ _QUOTED_NAME = re.compile(r'"[^"]+"|`[^`]+`')
 
 
 def find_names(sql: str) -> set[str]:
-    """Return the names that a statement of Django's has in quotes, without these."""
+    """Return the quoted names in SQL that Django has written, without the quotes."""
     return {unquote(name) for name in _QUOTED_NAME.findall(sql)}
 
 
-def find_changed_columns(editor: Any, statement: Statement) -> set[str]:
+def find_changed_columns(
+    editor: type[BaseDatabaseSchemaEditor], statement: Statement
+) -> set[str]:
     """Return the columns that a statement adds, drops, alters or backfills."""
     if statement.template == editor.sql_alter_column:
         return find_names(statement.get("changes"))
@@ -28,43 +31,52 @@ def find_changed_columns(editor: Any, statement: Statement) -> set[str]:
         editor.sql_delete_column,
         editor.sql_update_with_default,
     }
-    return (
-        find_names(statement.get("column"))
-        if statement.template in templates
-        else set()
-    )
+    if statement.template in templates:
+        return find_names(statement.get("column"))
+    return set()
 
 
-def redefines_table(editor: Any, statement: Statement, table: str) -> bool:
-    """Return whether the name of a table, or of any column, may stand for another one afterwards.
+def redefines_table(
+    editor: type[BaseDatabaseSchemaEditor], statement: Statement, table: str
+) -> bool:
+    """Return whether a statement may change what a table's names refer to.
 
-    That has to be assumed of DDL that Django hasn't built from a template, such as
-    ``RunSQL``.
+    Renaming or dropping the table does that, and so does renaming a column. It also has
+    to be assumed of DDL that Django hasn't built from a template, such as ``RunSQL``.
     """
     if not statement.template:
         pattern = rf"\b{re.escape(table)}\b"
-        is_named = re.search(pattern, statement.sql, re.IGNORECASE) is not None
-        return is_named and statement.matches(r"\b(CREATE|ALTER|DROP) TABLE\b")
+        if not re.search(pattern, statement.sql, re.IGNORECASE):
+            return False
+        return statement.matches(r"\b(CREATE|ALTER|DROP) TABLE\b")
     templates = {
         editor.sql_rename_column,
         editor.sql_rename_table,
         editor.sql_delete_table,
     }
-    tables = {statement.table, unquote(statement.get("new_table"))}
-    return statement.template in templates and table in tables
+    if statement.template not in templates:
+        return False
+    new_table = unquote(statement.get("new_table"))
+    return table in {statement.table, new_table}
 
 
-def invalidates_statement(editor: Any, statement: Statement, other: Statement) -> bool:
-    """Return whether a statement changes a table or a column that another one names."""
-    tables = {other.table, unquote(other.get("to_table"))} - {""}
-    if any(redefines_table(editor, statement, table) for table in tables):
+def invalidates_statement(
+    editor: type[BaseDatabaseSchemaEditor], statement: Statement, other: Statement
+) -> bool:
+    """Return whether a statement changes a table or a column that ``other`` names."""
+    referenced_table = unquote(other.get("to_table"))
+    referenced_column = unquote(other.get("to_column"))
+    for table in (other.table, referenced_table):
+        if table and redefines_table(editor, statement, table):
+            return True
+    changed_columns = find_changed_columns(editor, statement)
+    if statement.table == referenced_table and referenced_column in changed_columns:
         return True
-    changed = find_changed_columns(editor, statement)
-    is_target = statement.table == unquote(other.get("to_table"))
-    if is_target and unquote(other.get("to_column")) in changed:
-        return True
-    named = find_names(other.sql.partition(" REFERENCES ")[0])
-    return statement.table == other.table and not changed.isdisjoint(named)
+    if statement.table != other.table:
+        return False
+    # The names after REFERENCES belong to the referenced table.
+    own_sql, _, _ = other.sql.partition(" REFERENCES ")
+    return any(name in changed_columns for name in find_names(own_sql))
 
 
 def drops_constraint(statement: Statement) -> bool:
@@ -72,34 +84,53 @@ def drops_constraint(statement: Statement) -> bool:
     return "DROP " in statement.template and "name" in statement.parts
 
 
-def invalidates_object(editor: Any, statement: Statement, row: TemporaryChange) -> bool:
-    """Return whether a prebuilt object has to be dropped before a statement runs."""
-    kind, table, name = row.key
-    if kind is Kind.PREBUILT_COLUMN:
-        # Only if it is in the way: it is in use if its migration was completed by hand.
-        is_added = statement.template == editor.sql_create_column
-        new_name = unquote(statement.get("column" if is_added else "new_column"))
-        is_moved = statement.template == editor.sql_rename_table
-        return statement.table == table and (new_name == name or is_moved)
-    if redefines_table(editor, statement, table):
+def invalidates_object(
+    editor: type[BaseDatabaseSchemaEditor], statement: Statement, row: TemporaryChange
+) -> bool:
+    """Return whether the prebuilt object of ``row`` must be dropped for a statement."""
+    if row.key.kind is Kind.PREBUILT_COLUMN:
+        return _conflicts_with_column(editor, statement, row)
+    if redefines_table(editor, statement, row.key.table):
         # An index would be adopted on the wrong column, and a trigger would fail.
         return True
-    if kind is Kind.RETYPED_COLUMN:
-        changed = find_changed_columns(editor, statement)
-        return statement.table == table and row.definition["name"] in changed
+    if row.key.kind is Kind.RETYPED_COLUMN:
+        if statement.table != row.key.table:
+            return False
+        original = row.definition["name"]
+        return original in find_changed_columns(editor, statement)
     return _may_drop_original(statement, row)
 
 
+def _conflicts_with_column(
+    editor: type[BaseDatabaseSchemaEditor], statement: Statement, row: TemporaryChange
+) -> bool:
+    """Return whether a statement needs a prebuilt column's name, or renames its table.
+
+    No other statement is a reason to drop the column, which is in use if its migration
+    was completed by hand.
+    """
+    if statement.table != row.key.table:
+        return False
+    if statement.template == editor.sql_rename_table:
+        return True
+    if statement.template == editor.sql_create_column:
+        new_name = statement.get("column")
+    else:
+        new_name = statement.get("new_column")
+    return unquote(new_name) == row.key.column
+
+
 def _may_drop_original(statement: Statement, row: TemporaryChange) -> bool:
-    """Return whether an index or a constraint of a shadow column may outlive its original."""
+    """Return whether a statement may drop the original of an index or a constraint.
+
+    The copy that was built for a shadow column must not outlive its original.
+    """
     original = row.definition["name"]
     if not statement.template:
         return original in statement.sql and statement.matches(r"\bDROP\b")
     if row.key.kind is Kind.PREBUILT_INDEX:
-        return (
-            drops_constraint(statement) and unquote(statement.get("name")) == original
-        )
+        name = unquote(statement.get("name"))
+        return drops_constraint(statement) and name == original
     # The copy of a foreign key has another name than the original.
-    return statement.table == row.key.table and statement.matches(
-        r"\bDROP CONSTRAINT\b"
-    )
+    is_same_table = statement.table == row.key.table
+    return is_same_table and statement.matches(r"\bDROP CONSTRAINT\b")

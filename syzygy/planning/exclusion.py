@@ -1,4 +1,4 @@
-"""The work locks that keep ``migrate`` and ``backfill`` from doing the same work concurrently.
+"""The work locks that keep ``migrate`` and ``backfill`` from doing the same work.
 
 Each table has a lock for its indexes, constraints and shadow columns. Each migration
 has a lock for its ``Backfill`` operations. Each range of keys that was enqueued for
@@ -36,60 +36,71 @@ def name_migration_lock(key: MigrationKey) -> str:
 
 
 def find_table_locks(migration: Migration, state: ProjectState) -> set[str]:
-    """Return the locks of the tables in ``state`` that a migration alters or builds objects on."""
-    operations = [
-        operation
-        for operation in flatten(migration.operations)
-        if not _adds_plain_column(operation)
-    ]
-    models = {model_key(operation, migration.app_label) for operation in operations}
-    return {
-        name_table_lock(get_table(key, state.models))
-        for key in models
-        if key and key in state.models
-    }
+    """Return the locks of the tables that a migration alters or builds objects on.
+
+    Tables that aren't in ``state`` get no lock.
+    """
+    names = set()
+    for operation in flatten(migration.operations):
+        if _adds_plain_column(operation):
+            continue
+        key = model_key(operation, migration.app_label)
+        if key and key in state.models:
+            table = get_table(key, state.models)
+            names.add(name_table_lock(table))
+    return names
 
 
 def _adds_plain_column(operation: Operation) -> bool:
     if not isinstance(operation, AddField):
         return False
     field = operation.field
-    return not (field.is_relation or field.unique or field.db_index)  # type: ignore[attr-defined]
+    if field.is_relation or field.unique:
+        return False
+    return not field.db_index  # type: ignore[attr-defined]
 
 
 @contextmanager
 def excluding_backfill(planner: Planner, state: ProjectState) -> Iterator[None]:
-    """Hold the work locks of the tables and migrations that a ``migrate`` command works on.
+    """Hold the work locks of the tables and migrations that ``migrate`` works on.
 
     ``state`` is the project state of the applied migrations. If the block succeeds,
     also delete the journal entries of enqueued backfills whose migrations are no longer
     postponed.
     """
-    database, schedule = planner.database, planner.schedule
+    database = planner.database
     if not database.is_in_use or database.is_test:
         yield
         return
-    # A running Backfill doesn't interfere with a rollback, so a rollback doesn't wait
-    # for it.
-    applying = [] if schedule.is_backward else schedule.running
-    backfilling = {
-        get_key(migration) for migration in applying if _has_backfill(migration)
-    }
-    names = {
-        *map(name_migration_lock, backfilling),
-        *_find_all_table_locks(planner, state),
-    }
+    backfilling = _find_backfilling(planner)
+    names = {name_migration_lock(key) for key in backfilling}
+    names.update(_find_all_table_locks(planner, state))
     with holding(database.journal, names, backfilling):
         yield
-    if entries := find_enqueued(database.journal):
-        pending = (
-            database.journal.get_postponed_by_deployed()
-            - planner.loader.applied_migrations.keys()
-        )
-        for entry in entries:
-            if entry.row.owner not in pending:
-                # Without the entry, the tasks that are still in the queue do nothing.
-                database.journal.delete_change(entry.row)
+    _forget_obsolete_enqueued(planner)
+
+
+def _find_backfilling(planner: Planner) -> set[MigrationKey]:
+    """Return the migrations with a ``Backfill`` that a command applies."""
+    if planner.schedule.is_backward:
+        # A running Backfill doesn't interfere with a rollback, so a rollback doesn't
+        # wait for it.
+        return set()
+    running = planner.schedule.running
+    return {get_key(migration) for migration in running if _has_backfill(migration)}
+
+
+def _forget_obsolete_enqueued(planner: Planner) -> None:
+    journal = planner.database.journal
+    entries = find_enqueued(journal)
+    if not entries:
+        return
+    applied = planner.loader.applied_migrations
+    pending = journal.get_postponed_by_deployed() - applied.keys()
+    for entry in entries:
+        if entry.row.owner not in pending:
+            # Without the entry, the tasks that are still in the queue do nothing.
+            journal.delete_change(entry.row)
 
 
 @contextmanager
@@ -104,20 +115,28 @@ def holding(
     with work_locks(journal.connection, names):
         # Read the ranges after taking the locks: "backfill --enqueue" may have added
         # ranges while this process was waiting.
-        enqueued = find_enqueued(journal) if backfilling else []
-        entries = [entry for entry in enqueued if entry.row.owner in backfilling]
-        ranges = {
-            entry.get_lock_name(index)
-            for entry in entries
-            for index in entry.unfinished
-        }
-        with work_locks(journal.connection, ranges):
+        range_locks = _find_range_locks(journal, backfilling)
+        with work_locks(journal.connection, range_locks):
             yield
+
+
+def _find_range_locks(
+    journal: Journal, backfilling: Collection[MigrationKey]
+) -> set[str]:
+    if not backfilling:
+        return set()
+    names = set()
+    for entry in find_enqueued(journal):
+        if entry.row.owner in backfilling:
+            for index in entry.unfinished:
+                names.add(entry.get_lock_name(index))
+    return names
 
 
 def _find_all_table_locks(planner: Planner, state: ProjectState) -> set[str]:
     backend = planner.database.backend
-    names = {name_table_lock(row.key.table) for row in planner.find_obsolete_prebuilt()}
+    obsolete = planner.find_obsolete_prebuilt()
+    names = {name_table_lock(row.key.table) for row in obsolete}
     if planner.is_last_release or planner.schedule.planned:
         names.update(_find_shadow_locks(planner, state))
     affected = list(_find_affected(planner))
@@ -128,17 +147,17 @@ def _find_all_table_locks(planner: Planner, state: ProjectState) -> set[str]:
 
 
 def _find_shadow_locks(planner: Planner, state: ProjectState) -> set[str]:
-    """Return the locks of the tables on which the command may drop shadow columns of renames."""
+    """Return the locks of the tables that may lose the shadow column of a rename."""
     rows = planner.database.journal.get_changes()
     if not any(row.key.kind is Kind.SHADOW_COLUMN for row in rows):
         return set()
     schema = planner.database.read_schema(state)
-    dropped = (
-        schema.shadows
-        if planner.is_last_release
-        else planner.find_obsolete_shadows(schema)
-    )
-    return {name_table_lock(schema.shadows[renamed].key.table) for renamed in dropped}
+    if planner.is_last_release:
+        dropped = list(schema.shadows)
+    else:
+        dropped = list(planner.find_obsolete_shadows(schema))
+    tables = {schema.shadows[renamed].key.table for renamed in dropped}
+    return {name_table_lock(table) for table in tables}
 
 
 def _has_backfill(migration: Migration) -> bool:
@@ -154,14 +173,10 @@ def _find_affected(planner: Planner) -> Iterator[Migration]:
     """
     yield from planner.schedule.running
     if planner.stage is Stage.PRE_DEPLOY:
-        postponed = planner.database.journal.get_postponed_by_deployed()
-        yield from (
-            migration
-            for migration in planner.schedule.postponed
-            if get_key(migration) not in postponed
-        )
-    yield from (
-        migration
-        for migration in planner.loader.get_unapplied()
-        if planner.withdraws(get_key(migration))
-    )
+        already_postponed = planner.database.journal.get_postponed_by_deployed()
+        for migration in planner.schedule.postponed:
+            if get_key(migration) not in already_postponed:
+                yield migration
+    for migration in planner.loader.get_unapplied():
+        if planner.withdraws(get_key(migration)):
+            yield migration

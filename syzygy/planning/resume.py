@@ -8,20 +8,26 @@ The journal stores the SQL, because the next run may be unable to generate it ag
 Django derives it from the catalog as it was before the operation, the next run may use
 a release that doesn't have the migration, and the operation of a temporary change isn't
 in any migration file.
+
+Each entry has a name, such as "apply shop.0002_order" or "unapply shop.0002_order". An
+entry isn't about a column, so the ``column`` of its key stores the name.
 """
 
-from collections.abc import Container, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Container, Iterator, Sequence
+from contextlib import contextmanager
 from copy import copy
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256
-from typing import Any
+from typing import TypeAlias
 
 import django
 from django.db import DatabaseError, ProgrammingError, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations import Migration, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
 
 from syzygy import internals
 from syzygy.backends import errors, get_backend
@@ -41,20 +47,56 @@ from syzygy.planning.steps import Database, MigrationRun, Record, Step, StepKind
 from syzygy.sql import locks_table
 from syzygy.stages.ordering import flatten
 
+# The first word in the name of a migration's entry.
+_APPLY = "apply"
+_UNAPPLY = "unapply"
+# The name of the entry for an operation that belongs to no migration.
+_TEMPORARY = "alter a temporary change"
 # Stored instead of the table's digest if the server has rejected the next statement.
 # That statement then counts as not run, even if the table changes before the next
 # migrate.
 _REFUSED = "refused"
-# The name of the entry for an operation that belongs to no migration.
-_TEMPORARY = "alter a temporary change"
+
+# An operation's ``database_forwards`` or ``database_backwards``.
+_DatabaseMethod: TypeAlias = Callable[
+    [str, BaseDatabaseSchemaEditor, ProjectState, ProjectState], None
+]
+
+
+def get_entry_name(row: TemporaryChange) -> str:
+    """Return the name of an entry from :func:`find_unfinished`."""
+    return row.key.column
+
+
+def _make_entry_name(migration_run: MigrationRun | None) -> str:
+    if migration_run is None:
+        return _TEMPORARY
+    verb = _UNAPPLY if migration_run.is_backward else _APPLY
+    migration = migration_run.migration
+    return f"{verb} {migration.app_label}.{migration.name}"
+
+
+def _is_recorded(entry_name: str, applied: Container[MigrationKey]) -> bool:
+    """Return whether ``applied`` shows the outcome that an entry's run was to have."""
+    verb, _, label = entry_name.partition(" ")
+    app_label, _, migration_name = label.partition(".")
+    if verb == _APPLY:
+        return (app_label, migration_name) in applied
+    if verb == _UNAPPLY:
+        return (app_label, migration_name) not in applied
+    return False
+
+
+def _get_operation_key(position: int, operation: Operation) -> str:
+    return f"{position} {operation.describe()}"
 
 
 class _Progress:
-    """The journal entry that records how far a migration has run.
+    """The journal entry ``name``, which records how far a migration has run.
 
-    ``done`` has the keys of the operations that were started. ``left`` has the
-    statements of the last operation that have yet to run. ``name`` identifies the
-    entry, for example "apply shop.0002_order".
+    ``started`` has the keys of the operations that were started. ``remaining`` has the
+    statements of the last operation that have yet to run. The entry stores these lists
+    as "done" and "left".
     """
 
     def __init__(self, journal: Journal, name: str, owner: MigrationKey | None) -> None:
@@ -62,27 +104,40 @@ class _Progress:
         self.connection = journal.connection
         self.backend = get_backend(self.connection)
         self.name = name
-        key = ChangeKey(Kind.UNFINISHED_STATEMENT, "", name)
-        empty = TemporaryChange(key, owner or ("", ""), {}, ChangeStatus.DONE)
-        self.row = journal.find_change(key) or empty
-        self.done: list[str] = list(self.row.definition.get("done", []))
-        self.left: list[str] = list(self.row.definition.get("left", []))
-        self.allows_long_locks: bool = self.row.definition.get(
-            "allows_long_locks", False
+        key = ChangeKey(Kind.UNFINISHED_STATEMENT, table="", column=name)
+        self.row = journal.find_change(key) or TemporaryChange(
+            key=key,
+            owner=owner or ("", ""),
+            definition={},
+            status=ChangeStatus.DONE,
         )
-        if self.left and self.row.definition["digest"] not in {
-            _REFUSED,
-            self._get_digest(),
-        }:
-            # The table has changed, so the statement ran, and migrate stopped before
-            # recording it.
-            del self.left[0]
+        definition = self.row.definition
+        self.started: list[str] = list(definition.get("done", []))
+        self.remaining: list[str] = list(definition.get("left", []))
+        self.allows_long_locks: bool = definition.get("allows_long_locks", False)
+        if self.remaining and self._has_next_statement_run():
+            del self.remaining[0]
+
+    def _has_next_statement_run(self) -> bool:
+        """Return whether migrate stopped between a statement and recording it.
+
+        In that case the statement's table has changed since the entry was saved.
+        """
+        saved_digest = self.row.definition["digest"]
+        return saved_digest not in {_REFUSED, self._read_digest()}
+
+    def _read_digest(self) -> str:
+        """Return a digest of the table that the next statement changes."""
+        definition = ""
+        if self.remaining:
+            definition = self.backend.read_definition(self.remaining[0])
+        return sha256(definition.encode()).hexdigest()
 
     def save(self, digest: str | None = None) -> None:
         definition = {
-            "done": self.done,
-            "left": self.left,
-            "digest": digest or self._get_digest(),
+            "done": self.started,
+            "left": self.remaining,
+            "digest": digest or self._read_digest(),
             "allows_long_locks": self.allows_long_locks,
         }
         self.row = replace(self.row, definition=definition)
@@ -96,75 +151,95 @@ class _Progress:
             self.journal.delete_change(self.row)
             self.row = replace(self.row, id=None)
 
-    def _get_digest(self) -> str:
-        """Return a digest of the table that the next statement changes."""
-        definition = self.backend.read_definition(self.left[0]) if self.left else ""
-        return sha256(definition.encode()).hexdigest()
+    def track(self, operation: Operation, position: int) -> Operation:
+        """Return a copy of an operation that records its progress in this entry.
 
-    def run(
-        self, key: str, method: Any, app_label: str, _: object, *states: Any
-    ) -> None:
-        """Run an operation's ``database_forwards`` or ``database_backwards``, unless it is done."""
-        if key in self.done:
-            return
-        statements = self._collect_or_run(method, app_label, states)
-        self.left = list(statements)
-        self.done.append(key)
+        The copy does nothing if an earlier run has started the operation.
+        """
+        tracked = copy(operation)
+        key = _get_operation_key(position, tracked)
+
+        def run(
+            method: _DatabaseMethod,
+            app_label: str,
+            unused_editor: BaseDatabaseSchemaEditor,
+            from_state: ProjectState,
+            to_state: ProjectState,
+        ) -> None:
+            if key in self.started:
+                return
+
+            def call_method(editor: BaseDatabaseSchemaEditor) -> None:
+                method(app_label, editor, from_state, to_state)
+
+            statements = self._collect_sql(tracked, call_method)
+            if statements is None:
+                with self.connection.schema_editor() as editor:
+                    call_method(editor)
+                statements = []
+            self._start(key, statements)
+
+        for name in ("database_forwards", "database_backwards"):
+            method = getattr(tracked, name)
+            setattr(tracked, name, partial(run, method))
+        return tracked
+
+    def _collect_sql(
+        self,
+        operation: Operation,
+        call_method: Callable[[BaseDatabaseSchemaEditor], None],
+    ) -> list[str] | None:
+        """Return an operation's statements, or ``None`` if they can't be collected."""
+        for part in flatten([operation]):
+            if not _is_only_sql(part):
+                return None
+        try:
+            with (
+                internals.muting_schema_log(),
+                self.connection.schema_editor(collect_sql=True) as editor,
+            ):
+                call_method(editor)
+        except ProgrammingError:
+            # Before 6.1, Django looks for the join table of a renamed model by its new
+            # name.
+            if django.VERSION >= (6, 1):
+                raise
+            return None
+        return [sql.removesuffix(";") for sql in editor.collected_sql]
+
+    def _start(self, key: str, statements: list[str]) -> None:
+        """Record that an operation has started, and run its statements."""
+        self.remaining = list(statements)
+        self.started.append(key)
         try:
             self.finish()
         except DatabaseError:
-            if self.left == statements and self.connection.is_usable():
+            if self.remaining == statements and self.connection.is_usable():
                 # The server has rejected the first statement, so nothing was changed.
-                # Discard the SQL: the next run generates it again, because the table
-                # may be different by then.
-                self.done.pop()
-                self.left = []
-                if self.done:
-                    self.save()
-                else:
-                    self.forget()
+                self._discard_last_operation()
             raise
 
-    def _collect_or_run(
-        self, method: Any, app_label: str, states: Sequence[Any]
-    ) -> list[str]:
-        """Return the SQL statements of an operation, without running them.
-
-        If the operation can't be collected as SQL, run it, and return an empty list.
-        """
-        if all(map(_is_only_sql, flatten([method.__self__]))):
-            try:
-                with (
-                    internals.muting_schema_log(),
-                    self.connection.schema_editor(collect_sql=True) as editor,
-                ):
-                    method(app_label, editor, *states)
-                return [sql.removesuffix(";") for sql in editor.collected_sql]
-            except ProgrammingError:
-                # Before 6.1, Django looks for the join table of a renamed model by its
-                # new name.
-                if django.VERSION >= (6, 1):
-                    raise
-        with self.connection.schema_editor() as editor:
-            method(app_label, editor, *states)
-        return []
+    def _discard_last_operation(self) -> None:
+        """Let the next run generate the SQL again. The table may differ by then."""
+        self.started.pop()
+        self.remaining = []
+        if self.started:
+            self.save()
+        else:
+            self.forget()
 
     def finish(self) -> None:
         """Run the remaining statements, and update the journal after each statement."""
         self.save()
-        while self.left:
-            # A statement that changes rows shares a transaction with the update of the
-            # journal, so that it can't run twice.
-            is_ddl = locks_table(self.left[0])
+        while self.remaining:
             try:
-                with (
-                    nullcontext()
-                    if is_ddl
-                    else transaction.atomic(self.connection.alias)
-                ):
-                    self._execute(self.left[0])
-                    del self.left[0]
-                    self.save()
+                if locks_table(self.remaining[0]):
+                    self._run_next_statement()
+                else:
+                    # A statement that changes rows shares a transaction with the update
+                    # of the journal, so that it can't run twice.
+                    with transaction.atomic(self.connection.alias):
+                        self._run_next_statement()
             except DatabaseError as error:
                 if self.name != _TEMPORARY:
                     if self.connection.is_usable():
@@ -172,56 +247,53 @@ class _Progress:
                     raise
                 # Existing rows violate the new definition. Skip this statement, but run
                 # the later statements, which restore what had to be dropped for it.
-                del self.left[0]
+                del self.remaining[0]
                 self.finish()
                 # Ignore a duplicate: an earlier run may have restored one key of a join
                 # table.
                 if errors.get_code(error) != errors.DUPLICATE_FOREIGN_KEY:
                     raise
 
-    def _execute(self, sql: str) -> None:
-        # There, Django's editor refuses any statement.
+    def _run_next_statement(self) -> None:
+        sql = self.remaining[0]
         if self.connection.in_atomic_block:
+            # Django's schema editor refuses every statement in a transaction.
             self.backend.execute_ddl(sql)
-            return
-        with self.connection.schema_editor() as editor:
-            editor.execute(sql, None)
+        else:
+            with self.connection.schema_editor() as editor:
+                editor.execute(sql, None)
+        del self.remaining[0]
+        self.save()
 
 
 def _is_only_sql(operation: Operation) -> bool:
-    """Return whether running the operation's collected SQL has the operation's full effect."""
+    """Return whether an operation's collected SQL has the operation's full effect."""
     if isinstance(operation, ConvertFields):
         return operation.is_verified
     return operation.reduces_to_sql
 
 
-def _get_name(migration_run: MigrationRun | None) -> str:
-    """Return the name of the entry in the journal."""
-    if migration_run is None:
-        return _TEMPORARY
-    verb = "unapply" if migration_run.is_backward else "apply"
-    return f"{verb} {migration_run.migration.app_label}.{migration_run.migration.name}"
-
-
-def _get_key(number: int, operation: Operation) -> str:
-    return f"{number} {operation.describe()}"
-
-
 def skip_done(
     journal: Journal, migration_run: MigrationRun | None, migration: Migration
 ) -> Migration:
-    """Return the migration for the plan, with the operations that are done made state-only."""
-    name = _get_name(migration_run)
-    rows = [row for row in find_unfinished(journal) if row.key.column == name]
-    if not (rows and migration_run):
+    """Return a migration for the plan, without the SQL of an interrupted run.
+
+    The operations that the interrupted run has started change only the state.
+    """
+    name = _make_entry_name(migration_run)
+    unfinished = find_unfinished(journal)
+    rows = [row for row in unfinished if get_entry_name(row) == name]
+    if not rows or migration_run is None:
         return migration
+    started = rows[0].definition["done"]
+    operations: list[Operation] = []
+    for position, operation in enumerate(migration.operations):
+        if _get_operation_key(position, operation) in started:
+            operations.append(SeparateDatabaseAndState(state_operations=[operation]))
+        else:
+            operations.append(operation)
     remaining = copy(migration)
-    remaining.operations = [
-        SeparateDatabaseAndState(state_operations=[operation])
-        if _get_key(number, operation) in rows[0].definition["done"]
-        else operation
-        for number, operation in enumerate(migration.operations)
-    ]
+    remaining.operations = operations
     return remaining
 
 
@@ -232,90 +304,94 @@ def resumed(
     owner: MigrationKey | None,
     operations: Sequence[Operation],
 ) -> Iterator[Sequence[Operation]]:
-    """Provide copies of operations that skip what an interrupted run has done."""
+    """Provide copies of operations that skip the work of an interrupted run.
+
+    The remaining statements of that run are executed first. ``migration_run`` is
+    ``None`` for a temporary change. If a transaction protects the operations, provide
+    the operations themselves.
+    """
     connection = journal.connection
     has_ddl = any(operation.reduces_to_sql for operation in operations)
     is_atomic = connection.in_atomic_block and not has_ddl
     if is_atomic or not get_backend(connection).resumes_operations:
         yield operations
         return
-    progress = _Progress(journal, _get_name(migration_run), owner)
-    progress.allows_long_locks = (
-        migration_run is not None and migration_run.allows_long_locks
-    )
+    progress = _Progress(journal, _make_entry_name(migration_run), owner)
+    progress.allows_long_locks = bool(migration_run and migration_run.allows_long_locks)
     progress.finish()
-    if not migration_run:
+    if migration_run is None:
         # All temporary changes share one entry. It may list a failed operation with the
         # same key, which must not cause this operation to be skipped.
-        progress.done.clear()
-    copies = [copy(operation) for operation in operations]
-    for number, operation in enumerate(copies):
-        key = _get_key(number, operation)
-        for method in ("database_forwards", "database_backwards"):
-            setattr(
-                operation,
-                method,
-                partial(progress.run, key, getattr(operation, method)),
-            )
+        progress.started.clear()
+    copies = [
+        progress.track(operation, position)
+        for position, operation in enumerate(operations)
+    ]
     try:
         yield copies
     except Exception:
-        if (
-            not progress.done
-            and connection.is_usable()
-            and not connection.needs_rollback
-        ):
+        if not progress.started and _accepts_queries(connection):
             progress.forget()
         raise
     progress.forget()
+
+
+def _accepts_queries(connection: BaseDatabaseWrapper) -> bool:
+    return connection.is_usable() and not connection.needs_rollback
 
 
 def find_unfinished(journal: Journal) -> list[TemporaryChange]:
     """Return the entries of the migrations that were interrupted."""
     if not get_backend(journal.connection).resumes_operations:
         return []
-    return [
-        row
-        for row in journal.get_changes()
-        if row.key.kind is Kind.UNFINISHED_STATEMENT
-    ]
+    rows = journal.get_changes()
+    return [row for row in rows if row.key.kind is Kind.UNFINISHED_STATEMENT]
 
 
 def complete_interrupted(database: Database, applied: Container[MigrationKey]) -> Steps:
-    """Yield the steps that run the remaining statements of interrupted operations."""
+    """Yield the steps that run the remaining statements of interrupted operations.
+
+    ``applied`` has the migrations that are recorded as applied.
+    """
     # DDL would commit the transaction of a test.
     if database.connection.in_atomic_block:
         return
     for row in find_unfinished(database.journal):
-        progress = _Progress(database.journal, row.key.column, row.owner)
-        verb, _, migration = progress.name.partition(" ")
-        is_applied = tuple(migration.split(".", 1)) in applied
-        is_recorded = {"apply": is_applied, "unapply": not is_applied}.get(verb, False)
-        if not is_recorded:
-            database.forecast.is_resumed = True
-            yield from _complete(database, progress)
-        if is_recorded or progress.name == _TEMPORARY:
+        name = get_entry_name(row)
+        progress = _Progress(database.journal, name, row.owner)
+        if _is_recorded(name, applied):
+            yield Record(progress.forget)
+            continue
+        database.forecast.is_resumed = True
+        yield from _complete(database, progress)
+        if name == _TEMPORARY:
             yield Record(progress.forget)
 
 
 def _complete(database: Database, progress: _Progress) -> Steps:
-    if not progress.left:
+    if not progress.remaining:
         yield Record(progress.save)
         return
-    statements = [Statement(sql) for sql in progress.left]
-    description = "Complete an interrupted operation"
-    owner, table = progress.row.owner, statements[0].table
-    is_guarded = partial(
-        database.is_guarded, allows_long_locks=progress.allows_long_locks
-    )
+    statements = [Statement(sql) for sql in progress.remaining]
+    allows_long_locks = progress.allows_long_locks
+    is_guarded = partial(database.is_guarded, allows_long_locks=allows_long_locks)
 
     def run() -> None:
-        with database.backend.editing(EditorOptions(is_guarded=is_guarded)):
+        options = EditorOptions(is_guarded=is_guarded)
+        with database.backend.editing(options):
             progress.finish()
 
-    step = Step(StepKind.SCHEMA, description, run, owner, table, statements)
+    step = Step(
+        kind=StepKind.SCHEMA,
+        description="Complete an interrupted operation",
+        run=run,
+        owner=progress.row.owner,
+        table=statements[0].table,
+        statements=statements,
+        allows_long_locks=allows_long_locks,
+    )
     try:
-        yield replace(step, allows_long_locks=progress.allows_long_locks)
+        yield step
     except DatabaseError as error:
         if not database.connection.is_usable():
             raise

@@ -1,4 +1,4 @@
-"""What the planner yields, and the database that it plans for."""
+"""The items that the planner yields, and the database that it plans for."""
 
 from collections.abc import Callable, Collection, Generator, Sequence
 from dataclasses import dataclass, field
@@ -6,6 +6,7 @@ from enum import Enum
 from functools import partial
 from typing import TypeAlias
 
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
@@ -21,13 +22,12 @@ from syzygy.transitional.schema import TransitionalSchema
 class StepKind(Enum):
     """What a step does to the database."""
 
-    MIGRATION = "migration"  # It applies or reverts a migration.
-    SCHEMA = "schema"  # It makes or ends a temporary change, or builds an object ahead.
-    BACKFILL = "backfill"  # It updates rows, in batches that each have a transaction.
-    HOLD = "hold"  # It records that the delay of a drop begins.
-    CHECK = "check"  # It only reads.
-    # It creates or drops the tables in which migrations are recorded.
-    JOURNAL = "journal"
+    MIGRATION = "migration"  # Applies or reverts a migration.
+    SCHEMA = "schema"  # Creates or ends a temporary change, or builds an object ahead.
+    BACKFILL = "backfill"  # Updates rows, with a transaction for each batch.
+    HOLD = "hold"  # Records that the delay of a drop begins.
+    CHECK = "check"  # Only reads.
+    JOURNAL = "journal"  # Creates or drops the tables that record migrations.
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,10 @@ class MigrationRun:
 
 @dataclass(frozen=True)
 class Source:
-    """Django's own statements for a step, and the state after them. ``backfill`` reads it."""
+    """Django's own statements for a step, and the project state after them.
+
+    ``backfill`` selects its work from these statements.
+    """
 
     statements: Sequence[Statement]
     state: ProjectState
@@ -50,55 +53,58 @@ class Source:
 
 @dataclass(frozen=True)
 class Step:
-    """One unit of work. The executor calls ``run``.
-
-    ``owner`` is the migration that the step is for. ``statements`` is its SQL, and
-    ``accesses`` has what it does to tables by other means. With ``is_atomic`` it holds
-    each lock until its end. ``caveats`` says why the SQL may differ when it runs, and
-    ``obstacle`` why it can't run online. An ``is_optional`` step doesn't count for
-    ``migrate --check``. With ``runs_python`` it calls code of the project, which may
-    take any time. ``allows_long_locks`` comes from its migration.
-    """
+    """One unit of work. The executor calls ``run``."""
 
     kind: StepKind
     description: str
     run: Callable[[], object]
+    # The migration that the step is for.
     owner: MigrationKey | None = None
     table: str = ""
     statements: Sequence[Statement] = ()
+    # What the step does to tables, apart from the effects of its statements.
     accesses: Sequence[Access] = ()
+    # Whether the step holds each lock until its end.
     is_atomic: bool = False
     is_destructive: bool = False
+    # An optional step doesn't count for "migrate --check".
     is_optional: bool = False
+    # Whether the step calls code of the project, which may take any amount of time.
     runs_python: bool = False
+    # Whether the step's migration has "allow_long_locks = True".
     allows_long_locks: bool = False
+    # Why the SQL may differ when the step runs.
     caveats: Sequence[str] = ()
+    # Why the step can't run online.
     obstacle: str = ""
     migration_run: MigrationRun | None = None
-    source: Source | None = None  # Only in a preview.
+    # Set only in a preview.
+    source: Source | None = None
 
     @property
     def migration(self) -> str | None:
         """The name of the owner, such as "shop.0002_order"."""
-        return ".".join(self.owner) if self.owner and all(self.owner) else None
+        if self.owner and all(self.owner):
+            return ".".join(self.owner)
+        return None
 
     @property
     def is_pending_change(self) -> bool:
         """Whether the command has work to do as long as this step is in its plan."""
-        return (
-            self.kind not in {StepKind.CHECK, StepKind.JOURNAL} and not self.is_optional
-        )
+        if self.is_optional:
+            return False
+        return self.kind not in {StepKind.CHECK, StepKind.JOURNAL}
 
 
 @dataclass(frozen=True)
 class Record:
-    """An update of the journal between two steps. A preview makes it in a ``DraftJournal``."""
+    """An update of the journal between steps. A preview updates a ``DraftJournal``."""
 
     write: Callable[[], object]
 
 
 class Begin:
-    """Tells the executor that all checks have passed, so that it records the rollout."""
+    """Tells the executor to record the rollout, because all checks have passed."""
 
 
 # If a step fails, the executor raises its error at the yield, where the planner can
@@ -108,21 +114,20 @@ Steps: TypeAlias = Generator[Step | Record | Begin, None, None]
 
 @dataclass
 class Database:
-    """The database that a plan is for.
-
-    In a preview no step runs, and ``forecast`` has what the earlier steps would have
-    changed. ``is_in_use`` is false for a new database, which no release uses yet, and
-    ``is_test`` true for that of a test run. ``accepts_long_locks`` is the option
-    ``--allow-long-locks``, and ``accepting_migrations`` are those with
-    ``allow_long_locks = True``.
-    """
+    """The database that a plan is for."""
 
     journal: Journal
+    # In a preview, no step runs.
     is_preview: bool = False
+    # False for a new database, which no release uses yet.
     is_in_use: bool = True
+    # True for the database of a test run.
     is_test: bool = False
+    # The option --allow-long-locks.
     accepts_long_locks: bool = False
+    # The migrations that have "allow_long_locks = True".
     accepting_migrations: Collection[MigrationKey] = ()
+    # What the earlier steps of a preview would have changed.
     forecast: Forecast = field(default_factory=Forecast)
 
     def __post_init__(self) -> None:
@@ -130,34 +135,41 @@ class Database:
         self.connection = self.journal.connection
         self.backend = get_backend(self.connection)
 
+    @property
+    def editor_class(self) -> type[BaseDatabaseSchemaEditor]:
+        """The backend's own schema editor class, which has Django's SQL templates."""
+        return type(self.connection).SchemaEditorClass
+
     def read_schema(self, models: ProjectState) -> TransitionalSchema:
-        """Return the schema of the database, whose applied migrations declare these models."""
-        return TransitionalSchema(
-            self.journal, models, self.forecast.defaults
-        ).read_journal()
+        """Return the database's schema, given the state of the applied migrations."""
+        schema = TransitionalSchema(self.journal, models, self.forecast.defaults)
+        return schema.read_journal()
 
     def is_large(self, table: str) -> bool:
-        """Return whether a table is too large to lock while the server reads all of it."""
-        return self.backend.is_large(self.forecast.get_current_name(table))
+        """Return whether a table is too large to lock while the server scans it."""
+        current_name = self.forecast.get_current_name(table)
+        return self.backend.is_large(current_name)
 
     def exceeds_lock_limit(self, table: str) -> bool:
         """Return whether a table is larger than ``MIGRATION_LONG_LOCK_LIMIT``."""
-        name = self.forecast.get_current_name(table)
-        return self.is_large(table) and is_above_lock_limit(
-            self.backend.read_size(name)
-        )
+        if not self.is_large(table):
+            return False
+        current_name = self.forecast.get_current_name(table)
+        size = self.backend.read_size(current_name)
+        return is_above_lock_limit(size)
 
     def is_guarded(self, table: str, *, allows_long_locks: bool) -> bool:
-        """Return whether the server is told to refuse a statement that takes a long lock.
+        """Return whether the server is told to refuse a long lock on a table.
 
-        ``allows_long_locks`` is that of the statement's step.
+        ``allows_long_locks`` is the attribute of the step that alters the table.
         """
         if allows_long_locks or self.accepts_long_locks or not self.is_in_use:
             return False
-        is_enabled = self.backend.enforces_online_ddl and conf.get(
-            "MIGRATION_ONLINE_DDL"
-        )
-        return is_enabled and self.exceeds_lock_limit(table)
+        if not self.backend.enforces_online_ddl:
+            return False
+        if not conf.get("MIGRATION_ONLINE_DDL"):
+            return False
+        return self.exceeds_lock_limit(table)
 
     def make_sql_step(
         self,
@@ -166,16 +178,21 @@ class Database:
         owner: MigrationKey | None,
         table: str,
     ) -> Step:
-        """Return a step that runs DDL in one transaction, and retries after a lock timeout."""
-        run = partial(self.backend.execute_all, statements)
-        if len(statements) == 1:  # It may be one that can't run in a transaction.
-            run = partial(self.backend.execute_ddl, statements[0])
+        """Return a step that runs DDL, and retries after a lock timeout.
+
+        Several statements run in one transaction.
+        """
+        if len(statements) == 1:
+            # A single statement may be one that can't run in a transaction.
+            attempt = partial(self.backend.execute_ddl, statements[0])
+        else:
+            attempt = partial(self.backend.execute_all, statements)
         return Step(
-            StepKind.SCHEMA,
-            description,
-            partial(timeouts.retry, self.connection, run),
-            owner,
-            table,
+            kind=StepKind.SCHEMA,
+            description=description,
+            run=partial(timeouts.retry, self.connection, attempt),
+            owner=owner,
+            table=table,
             statements=[Statement(sql, parts={"table": table}) for sql in statements],
             is_atomic=self.connection.features.can_rollback_ddl,
         )
@@ -184,7 +201,9 @@ class Database:
 def is_above_lock_limit(size: TableSize | None) -> bool:
     """Return whether the size of a table is above ``MIGRATION_LONG_LOCK_LIMIT``."""
     limit: int | None = conf.get("MIGRATION_LONG_LOCK_LIMIT")
-    return limit is not None and size is not None and size.data_bytes > limit
+    if limit is None or size is None:
+        return False
+    return size.data_bytes > limit
 
 
 def make_backfill_step(
@@ -194,11 +213,18 @@ def make_backfill_step(
     table: str,
     sql: str,
 ) -> Step:
-    """Return a step that updates rows in batches. ``sql`` omits the range of keys of a batch."""
-    statement = Statement(sql, parts={"table": table})
-    accesses = [Access(table, ROW_LOCKS, Work.SCAN)]
+    """Return a step that updates rows in batches.
+
+    ``sql`` is the statement for the plan, without the range of keys of a batch.
+    """
     return Step(
-        StepKind.BACKFILL, description, run, owner, table, [statement], accesses
+        kind=StepKind.BACKFILL,
+        description=description,
+        run=run,
+        owner=owner,
+        table=table,
+        statements=[Statement(sql, parts={"table": table})],
+        accesses=[Access(table, ROW_LOCKS, Work.SCAN)],
     )
 
 
@@ -206,5 +232,11 @@ def make_check_step(
     description: str, run: Callable[[], object], owner: MigrationKey | None, table: str
 ) -> Step:
     """Return a step that reads all rows of a table, and changes nothing."""
-    accesses = [Access(table, NO_LOCK, Work.SCAN)]
-    return Step(StepKind.CHECK, description, run, owner, table, accesses=accesses)
+    return Step(
+        kind=StepKind.CHECK,
+        description=description,
+        run=run,
+        owner=owner,
+        table=table,
+        accesses=[Access(table, NO_LOCK, Work.SCAN)],
+    )

@@ -1,0 +1,257 @@
+"""The journal entries of prebuilt objects, and the steps that drop these objects.
+
+A prebuilt object is an index, a constraint, a column or a shadow column that is created
+before its migration runs. It has an entry in the journal until the migration adopts it,
+so that the next run can reuse it or drop it after an interruption.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+
+from django.core.management import CommandError
+from django.db import Error, OperationalError
+from django.db.migrations.state import ProjectState
+
+from syzygy.backends import timeouts
+from syzygy.backends.postgresql import online
+from syzygy.backends.statements import Statement
+from syzygy.constants import Stage
+from syzygy.journal import ChangeKey, ChangeStatus, Kind, MigrationKey, TemporaryChange
+from syzygy.output import name_database, say
+from syzygy.planning import conflicts
+from syzygy.planning.steps import Database, Record, Steps
+from syzygy.transitional.differences import locate
+
+# For how many seconds the cleanup after a failure retries to get a lock. The failure is
+# reported only afterwards.
+CLEANUP_SECONDS = 20
+
+# A full disk, a timeout, a lost connection and Ctrl+C. The next run may well succeed.
+_INTERRUPTIONS = (OperationalError, timeouts.LockNotGranted, KeyboardInterrupt)
+
+
+class PrebuiltObjects:
+    """The objects that this run builds or reuses for the migration ``owner``.
+
+    ``ahead`` is set by ``backfill``. It is the first stage in which the objects may
+    exist. ``partitions`` has the unquoted names of the partitions that get an object.
+    """
+
+    def __init__(
+        self, database: Database, owner: MigrationKey | None, ahead: Stage | None
+    ) -> None:
+        self.database = database
+        self.journal = database.journal
+        self.owner = owner
+        self.ahead = ahead
+        self.partitions: set[str] = set()
+        self._keys: set[ChangeKey] = set()
+        # The objects that can't reject a write.
+        self._harmless_keys: set[ChangeKey] = set()
+
+    def make_entry(
+        self, kind: Kind, table: str, name: str, definition: dict[str, str]
+    ) -> TemporaryChange:
+        """Return the journal entry of an object that is about to be built."""
+        if self.ahead:
+            definition = {**definition, "ahead": self.ahead.value}
+        return TemporaryChange(
+            key=ChangeKey(kind, table, name),
+            owner=self.owner or ("", ""),
+            definition=definition,
+            status=ChangeStatus.INTENDED,
+        )
+
+    def add(self, key: ChangeKey, *, can_reject_writes: bool) -> None:
+        """Count an object among those of the migration. This writes no entry."""
+        self._keys.add(key)
+        if not can_reject_writes:
+            self._harmless_keys.add(key)
+
+    def make_record(self, row: TemporaryChange, status: ChangeStatus) -> Record:
+        """Return the ``Record`` that writes an entry with the given status."""
+        row = replace(row, status=status)
+        return Record(partial(self.journal.put_change, row))
+
+    def _read_entries(self) -> list[TemporaryChange]:
+        if not self._keys:
+            return []
+        rows = self.journal.get_changes()
+        return [row for row in rows if row.key in self._keys]
+
+    def forget_adopted(self) -> None:
+        """Delete the entries of the objects that the migration has just adopted."""
+        for row in self._read_entries():
+            if row.key.table in self.partitions:
+                # There may be hundreds of partitions, and the table is locked.
+                # drop_unused() deletes their entries after the transaction.
+                continue
+            # An adopted column keeps its name. Other objects lose their temporary name.
+            is_column = row.key.kind is Kind.PREBUILT_COLUMN
+            if is_column or not _get_drop_sql(self.database, row):
+                self.journal.delete_change(row)
+
+    def forget_all(self) -> None:
+        """Delete all entries. A preview expects the migration to adopt every object."""
+        for row in self._read_entries():
+            self.journal.delete_change(row)
+
+    def drop_unused(self) -> Steps:
+        """Drop the objects that the migration hasn't adopted."""
+        yield from drop_prebuilt(self.database, self._read_entries())
+
+    def drop_after_failure(self, error: BaseException) -> Steps:
+        """Drop the objects of a failed migration, so that they reject no write.
+
+        After an interruption, the objects that can't reject a write stay, and the next
+        run reuses them. If the cleanup fails, add a note to ``error``.
+        """
+        keys = set(self._keys)
+        if isinstance(error, _INTERRUPTIONS):
+            keys -= self._harmless_keys
+        if not keys or self.database.is_preview:
+            return
+        connection = self.database.connection
+        if connection.connection is not None and not connection.is_usable():
+            connection.close()
+        try:
+            with timeouts.giving_up_after(connection, CLEANUP_SECONDS):
+                rows = [row for row in self._read_entries() if row.key in keys]
+                yield from drop_prebuilt(self.database, rows)
+        except (CommandError, Error) as failure:
+            error.add_note(
+                "The temporary objects of this migration couldn't be dropped "
+                f"({failure}). They may reject writes until you run the command again."
+            )
+
+    def drop_conflicting_leftovers(
+        self,
+        statements: Sequence[Statement],
+        is_obsolete: Callable[[TemporaryChange], bool],
+    ) -> Steps:
+        """Drop the objects of other runs that are obsolete or about to be invalid.
+
+        ``statements`` are those of the migration.
+        """
+        if not self.database.is_in_use:
+            return
+        rows = _find_prebuilt(self.database)
+        leftovers = [row for row in rows if row.key not in self._keys]
+        invalid = []
+        owners_of_shadows = set()
+        for row in leftovers:
+            if is_obsolete(row) or self._is_invalidated(row, statements):
+                invalid.append(row)
+                if row.key.kind is Kind.RETYPED_COLUMN:
+                    owners_of_shadows.add(row.owner)
+        # The foreign key of another table may refer to a shadow column.
+        for row in leftovers:
+            is_constraint = row.key.kind is Kind.PREBUILT_CONSTRAINT
+            if is_constraint and row.owner in owners_of_shadows:
+                invalid.append(row)
+        oldest_first = [row for row in leftovers if row in invalid]
+        yield from drop_prebuilt(self.database, oldest_first)
+
+    def _is_invalidated(
+        self, row: TemporaryChange, statements: Sequence[Statement]
+    ) -> bool:
+        editor = self.database.editor_class
+        return any(
+            conflicts.invalidates_object(editor, statement, row)
+            for statement in statements
+        )
+
+
+def has_leftovers(database: Database) -> bool:
+    """Return whether ``backfill`` or an interrupted run has left prebuilt objects."""
+    return database.is_in_use and bool(_find_prebuilt(database))
+
+
+def forget_adopted_columns(
+    database: Database, is_adopted: Callable[[TemporaryChange], object]
+) -> Iterator[Record]:
+    """Delete the entries of the prebuilt columns for which ``is_adopted`` is true.
+
+    A model can get such a column without its migration running, for example by
+    ``--fake``. Releases write to the column, so it must never be dropped as a leftover.
+    """
+    if not database.is_in_use:
+        return
+    for row in _find_prebuilt(database):
+        if row.key.kind is Kind.PREBUILT_COLUMN and is_adopted(row):
+            yield _make_deletion(database, row)
+
+
+def drop_prebuilt(database: Database, rows: Sequence[TemporaryChange]) -> Steps:
+    """Drop the prebuilt objects of journal entries, and delete the entries.
+
+    ``rows`` has the oldest entry first. The newest object is dropped first.
+    """
+    for row in reversed(rows):
+        statements = _get_drop_sql(database, row)
+        if statements:
+            kind, table, name = row.key
+            yield database.make_sql_step(
+                description=f"Drop the {kind.value} {table}.{name}",
+                statements=statements,
+                owner=row.owner,
+                table=table,
+            )
+        yield _make_deletion(database, row)
+
+
+def clean_up(
+    database: Database,
+    models: ProjectState,
+    is_abandoned: Callable[[TemporaryChange], bool],
+) -> Steps:
+    """Drop the objects of abandoned migrations, and report those of interrupted ones.
+
+    ``models`` is the state of the applied migrations. Its columns are never dropped.
+    """
+    yield from forget_adopted_columns(database, lambda row: locate(models, row.key))
+    abandoned = []
+    interrupted_tables = set()
+    for row in _find_prebuilt(database):
+        if not _get_drop_sql(database, row):
+            yield _make_deletion(database, row)
+        elif is_abandoned(row):
+            abandoned.append(row)
+        elif not row.ahead:
+            interrupted_tables.add(row.key.table)
+    yield from drop_prebuilt(database, abandoned)
+    if interrupted_tables and not database.is_preview:
+        tables = ", ".join(sorted(interrupted_tables))
+        option = name_database(database.connection.alias)
+        say(
+            f"An interrupted migration has left temporary objects on {tables}. "
+            "To finish the migration, run it again. To abandon it, run "
+            f'"migrate APP NAME{option}" with the last migration that you keep.'
+        )
+
+
+def _find_prebuilt(database: Database) -> list[TemporaryChange]:
+    if not database.backend.builds_online:
+        return []
+    rows = database.journal.get_changes()
+    return [row for row in rows if row.key.kind.is_prebuilt]
+
+
+def _make_deletion(database: Database, row: TemporaryChange) -> Record:
+    return Record(partial(database.journal.delete_change, row))
+
+
+def _get_drop_sql(database: Database, row: TemporaryChange) -> list[str]:
+    """Return the statements that drop a prebuilt object, or none if it is missing."""
+    backend = database.backend
+    kind, table, name = row.key
+    quoted_table = backend.quote(table)
+    if kind is not Kind.PREBUILT_COLUMN:
+        objects = online.find_objects(backend, quoted_table, name)
+        return [prebuilt.drop_sql for prebuilt in objects]
+    # A column of that name with another number isn't the one that Syzygy has added.
+    number = online.find_column_number(backend, table, name)
+    if number != row.definition["number"]:
+        return []
+    return [online.get_drop_column_sql(quoted_table, backend.quote(name))]
