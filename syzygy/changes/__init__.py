@@ -1,21 +1,27 @@
 """What each kind of operation needs while two releases use the database.
 
 There is one module for each kind, with a subclass of
-:class:`~syzygy.changes.base.Change`. These return operations, and never run them.
+:class:`~syzygy.changes.base.Change`. These classes return operations, and never run
+them.
 
-================  =========================  ===========================  =================
-Operation         ``migrate --pre-deploy``   While both releases run      ``migrate``
-================  =========================  ===========================  =================
-AddField          adds the column            it has a default             drops the default
-RemoveField       gives it a default, or     the new release omits it     drops the column
-                  allows NULL; drops its
-                  foreign key constraint
-DeleteModel       drops its foreign keys     its rows protect no others   drops the table
-AlterField        makes room for both        it holds what either writes  alters the column
+================  ========================  =======================  =================
+Operation         ``migrate --pre-deploy``  While both releases run  ``migrate``
+================  ========================  =======================  =================
+AddField          adds the column           it has a default         drops the default
+RemoveField       gives the column a        the new release omits    drops the column
+                  default, or allows NULL;  the column
+                  drops its foreign key
+                  constraint
+DeleteModel       drops its foreign keys    its rows don't prevent   drops the table
+                                            any deletion
+AlterField        widens the column         it accepts the values    alters the column
+                                            of both releases
 RemoveConstraint  drops the constraint
-RenameField       adds a shadow column       triggers keep both equal     drops the shadow
-ConvertFields     adds and backfills fields  triggers compute each side   drops the old ones
-================  =========================  ===========================  =================
+RenameField       adds a shadow column      sync triggers keep both  drops the shadow
+                                            columns equal            column
+ConvertFields     adds and backfills the    sync triggers compute    drops the old
+                  new fields                each side                fields
+================  ========================  =======================  =================
 """
 
 from collections.abc import Iterable
@@ -30,6 +36,7 @@ from syzygy.changes.add_field import AddFieldChange
 from syzygy.changes.alter_field import AlterFieldChange
 from syzygy.changes.base import (
     Change,
+    LocatedOperation,
     PlannedRollout,
     Relaxation,
     follow_renamed_models,
@@ -68,12 +75,16 @@ _CHANGES: dict[type[Operation], type[Change]] = {
 def get_change(
     operation: Operation, app_label: str, model: ModelKey | None = None
 ) -> Change:
-    """Return the change for an operation. ``model`` is by default the one that it names.
+    """Return the change for an operation.
 
-    An operation of another kind runs as it is. :mod:`syzygy.stages` has decided when
-    that is safe.
+    ``model`` defaults to the model that the operation names. An operation without a
+    class of its own here runs unchanged. :mod:`syzygy.stages` has decided when that is
+    safe.
     """
-    model = model or model_key(operation, app_label) or (app_label, "")
+    if model is None:
+        model = model_key(operation, app_label)
+    if model is None:  # The operation names no existing model.
+        model = (app_label, "")
     for operation_class, change_class in _CHANGES.items():
         if isinstance(operation, operation_class):
             return change_class(operation, model)
@@ -81,10 +92,11 @@ def get_change(
 
 
 def validate(rollout: PlannedRollout) -> None:
-    """Raise ``CommandError`` if an operation can't run while both releases use the database."""
+    """Raise ``CommandError`` if an operation can't run during the rollout."""
     for migration in rollout.migrations:
         for operation in flatten(migration.operations):
-            get_change(operation, migration.app_label).validate(rollout)
+            change = get_change(operation, migration.app_label)
+            change.validate(rollout)
 
 
 def relax(
@@ -92,26 +104,33 @@ def relax(
     models: ProjectState,
     connection: BaseDatabaseWrapper,
 ) -> Parts:
-    """Return the parts of the models that these migrations change, as both releases can write."""
-    operations = follow_renamed_models(
-        [
-            (migration, operation)
-            for migration in migrations
-            for operation in flatten(migration.operations)
-        ],
-        models,
-    )
-    follow_renamed_fields(operations, models)
-    # A conversion has the last word on its fields.
-    operations.sort(key=lambda item: isinstance(item[1], ConvertFields))
+    """Return the fields and constraints that migrations change, for both releases.
+
+    Each part is relaxed so that it accepts the writes of both releases while the
+    migrations are postponed. ``models`` is the state after the applied migrations.
+    Models that a router excludes from the connection's database are skipped.
+    """
+    operations: list[tuple[str, Operation]] = []
+    for migration in migrations:
+        app_label = migration.app_label
+        flattened = flatten(migration.operations)
+        operations += [(app_label, operation) for operation in flattened]
+    located_operations = follow_renamed_models(operations, models)
+    follow_renamed_fields(located_operations, models)
+    # Conversions come last, so that no other operation overrides their fields.
+    located_operations.sort(key=_is_conversion)
+
     relaxation = Relaxation(connection, models)
-    for model, operation in operations:
-        if model is None or model not in models.models:
-            continue
-        if operation.allow_migrate_model(
-            connection.alias, models.apps.get_model(*model)
-        ):
-            relaxation.parts.update(
-                get_change(operation, model[0], model).relax(relaxation)
-            )
+    for located in located_operations:
+        operation = located.operation
+        app_label, model_name = located.model
+        model = models.apps.get_model(app_label, model_name)
+        if operation.allow_migrate_model(connection.alias, model):
+            change = get_change(operation, app_label, located.model)
+            relaxed_parts = change.relax(relaxation)
+            relaxation.parts.update(relaxed_parts)
     return relaxation.parts
+
+
+def _is_conversion(located: LocatedOperation) -> bool:
+    return isinstance(located.operation, ConvertFields)

@@ -8,7 +8,7 @@ from django.db.migrations import Migration, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation
 
 from syzygy.changes import get_change
-from syzygy.changes.base import Context
+from syzygy.changes.base import Change, Context
 from syzygy.constants import Stage
 from syzygy.stages.rules import model_key
 from syzygy.transitional.differences import Differences, find_differences
@@ -18,56 +18,63 @@ from syzygy.transitional.parts import copy_models
 class Adapter:
     """Adapts one migration that is about to be applied or reverted.
 
-    ``context`` has the states before the migration. After :meth:`adapt`,
-    ``destroys_data`` tells whether the migration does.
+    ``context`` has the states before the migration. The adapter advances its own copies
+    of them. After :meth:`adapt`, ``destroys_data`` is whether the migration loses data.
     """
 
     def __init__(self, context: Context, *, is_backward: bool) -> None:
-        declared, actual = copy_models(context.declared), copy_models(context.actual)
-        self.context = replace(context, declared=declared, actual=actual)
+        self.context = replace(
+            context,
+            declared=copy_models(context.declared),
+            actual=copy_models(context.actual),
+        )
         self.is_backward = is_backward
         self.destroys_data = False
+        # The temporary changes from the database operations of a
+        # SeparateDatabaseAndState. The states don't show them.
         self._database_only: Differences = {}
 
     @property
     def differences(self) -> Differences:
-        """How the database differs from the models after the operations adapted so far."""
-        in_state = find_differences(self.context.declared, self.context.actual)
-        return {**self._database_only, **in_state}
+        """How the database differs from the models after the adapted operations."""
+        context = self.context
+        in_state = find_differences(context.declared, context.actual)
+        return self._database_only | in_state
 
     def adapt(self, migration: Migration) -> Migration:
         """Return a copy of the migration, with operations that fit the database."""
         adapted = copy(migration)
-        adapted.operations = self.adapt_operations(
-            migration.operations, migration.app_label
-        )
+        app_label = migration.app_label
+        adapted.operations = self.adapt_operations(migration.operations, app_label)
         return adapted
 
     def adapt_operations(
         self, operations: Sequence[Operation], app_label: str
     ) -> list[Operation]:
-        """Return the operations that take the place of these, and move the states past them."""
-        adapted = []
+        """Advance the states past the operations, and return their replacements."""
+        adapted: list[Operation] = []
         for position, operation in enumerate(operations):
-            context = replace(self.context, following=operations[position + 1 :])
-            replacements = self._adapt(operation, app_label, context)
+            following = operations[position + 1 :]
+            context = replace(self.context, following=following)
+            if isinstance(operation, SeparateDatabaseAndState):
+                replacements = [self._adapt_separate(operation, app_label)]
+            else:
+                change = get_change(operation, app_label)
+                if change.destroys_data(context, is_backward=self.is_backward):
+                    self.destroys_data = True
+                replacements = self._get_replacements(change, context)
+
             operation.state_forwards(app_label, context.declared)
             for replacement in replacements:
                 replacement.state_forwards(app_label, context.actual)
             adapted += replacements
         return adapted
 
-    def _adapt(
-        self, operation: Operation, app_label: str, context: Context
-    ) -> list[Operation]:
-        if isinstance(operation, SeparateDatabaseAndState):
-            return [self._adapt_separate(operation, app_label)]
-        change = get_change(operation, app_label)
-        if change.destroys_data(context, is_backward=self.is_backward):
-            self.destroys_data = True
-        model = model_key(operation, app_label)
+    def _get_replacements(self, change: Change, context: Context) -> list[Operation]:
+        """Return the operations that run in place of the operation of a change."""
+        model = model_key(change.operation, change.app_label)
         if model is not None and model not in context.actual.models:
-            return [operation]
+            return [change.operation]
         if self.is_backward:
             return change.abort(context)
         if context.stage is Stage.PRE_DEPLOY:
@@ -77,17 +84,19 @@ class Adapter:
     def _adapt_separate(
         self, operation: SeparateDatabaseAndState, app_label: str
     ) -> Operation:
+        """Adapt the database operations, and note their temporary changes."""
         if not operation.database_operations:
             return operation
         # As in Django, the database operations have a state of their own.
         inner = Adapter(self.context, is_backward=self.is_backward)
-        before = inner.differences
+        differences_before = inner.differences
         adapted = copy(operation)
         adapted.database_operations = inner.adapt_operations(
             operation.database_operations, app_label
         )
         for key, difference in inner.differences.items():
-            if key not in before:
+            if key not in differences_before:
                 self._database_only[key] = difference
-        self.destroys_data = self.destroys_data or inner.destroys_data
+        if inner.destroys_data:
+            self.destroys_data = True
         return adapted

@@ -1,27 +1,30 @@
-"""``AddField``. The old release omits the new column, so that needs a temporary default."""
-
-from typing import Any
+"""``AddField``. The old release omits the new column, which needs a default."""
 
 from django.core.management import CommandError
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations import AddField, AlterField, RunPython
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import StateApps
-from django.db.models import NOT_PROVIDED, Field
+from django.db.models import NOT_PROVIDED
 
 from syzygy.changes.base import Change, Context, PlannedRollout, Relaxation, with_field
 from syzygy.journal import Kind
 from syzygy.operations import ConvertFields, RevertConversion
 from syzygy.rows import batches
 from syzygy.stages.fields import change, get_column
-from syzygy.stages.ordering import flatten, get_effect
-from syzygy.transitional.defaults import NULL, has_own_values, with_default
+from syzygy.stages.ordering import Effect, flatten, get_effect
+from syzygy.transitional.defaults import (
+    NULL,
+    has_own_values,
+    needs_distinct_values,
+    with_default,
+)
 from syzygy.transitional.differences import get_table_name
-from syzygy.transitional.parts import Parts
+from syzygy.transitional.parts import Parts, field_key
 
 
 class AddFieldChange(Change):
-    """Adds a column. After the rollout, its temporary default is dropped like any other."""
+    """Adds a column with a temporary default, which is dropped after the rollout."""
 
     operation: AddField
 
@@ -31,83 +34,93 @@ class AddFieldChange(Change):
         self._refuse_name_of_shadow_column(rollout)
 
     def _refuse_name_of_removed_field(self, rollout: PlannedRollout) -> None:
-        """Refuse a shared column. Migrations are ordered by field name, not by ``db_column``."""
-        model = rollout.state.models.get(self.model)
-        # Inside SeparateDatabaseAndState, two fields may share a column on purpose.
-        adds_column = any(
-            self.operation in migration.operations for migration in rollout.migrations
-        )
-        if rollout.is_backward or not adds_column or model is None:
+        """Refuse a column that another field still uses.
+
+        The order of migrations only considers the names of fields, not ``db_column``.
+        """
+        operation = self.operation
+        model_state = rollout.state.models.get(self.model)
+        if rollout.is_backward or model_state is None:
             return
-        added = model.fields.get(self.operation.name)
+        # Inside SeparateDatabaseAndState, two fields may share a column on purpose.
+        is_top_level = any(
+            operation in migration.operations for migration in rollout.migrations
+        )
+        if not is_top_level:
+            return
+        added = model_state.fields.get(operation.name)
         if added is None or added.many_to_many:
             return
-        column = get_column(self.operation.name, added)
-        for name, field in model.fields.items():
-            if (
-                field is not added
-                and not field.many_to_many
-                and get_column(name, field) == column
-            ):
+        column = get_column(operation.name, added)
+        for name, field in model_state.fields.items():
+            if field is added or field.many_to_many:
+                continue
+            if get_column(name, field) == column:
                 raise CommandError(
-                    f"{self.operation.describe()}: until the rollout is over, the column {column} "
-                    f"belongs to the field {name}. Nothing was applied.\n"
-                    "Give the new field another db_column, or add it in a later rollout."
+                    f"{operation.describe()}: until the rollout is over, the column "
+                    f"{column} belongs to the field {name}. Nothing was applied.\n"
+                    "Give the new field another db_column, or add it in a later "
+                    "rollout."
                 )
 
     def _refuse_name_of_shadow_column(self, rollout: PlannedRollout) -> None:
-        model = rollout.schema.models.models.get(self.model)
-        if model is None:
+        operation = self.operation
+        schema = rollout.schema
+        model_state = schema.models.models.get(self.model)
+        if model_state is None:
             return
-        name = self.operation.name
-        for row in rollout.schema.journal.get_changes():
-            if (
-                row.key.kind is not Kind.SHADOW_COLUMN
-                or row.key.table != get_table_name(model)
-            ):
+        table = get_table_name(model_state)
+        column = get_column(operation.name, operation.field)
+        for row in schema.journal.get_changes():
+            key = row.key
+            if key.kind is not Kind.SHADOW_COLUMN or key.table != table:
                 continue
-            has_same_column = row.key.column == get_column(name, self.operation.field)
-            if has_same_column or row.definition["field"] == name:
+            has_same_column = key.column == column
+            has_same_name = row.definition["field"] == operation.name
+            if has_same_column or has_same_name:
                 raise CommandError(
-                    f"{self.operation.describe()}: a renamed field of the model still has the "
-                    f"shadow column {row.key.column}. Nothing was applied."
+                    f"{operation.describe()}: a renamed field of the model still has "
+                    f"the shadow column {key.column}. Nothing was applied."
                 )
 
     def relax(self, relaxation: Relaxation) -> Parts:
-        """Let an INSERT omit the column if it exists already, as it does during a rollback."""
+        """Let an INSERT omit the column if it already exists, as during a rollback."""
+        name = self.operation.name
         added = self.operation.field
-        field = relaxation.get_field(self.model, self.operation.name)
+        field = relaxation.get_field(self.model, name)
         if field is None or field.db_column != added.db_column:
             return {}
-        optional = with_default(
-            field if field.has_default() else added, relaxation.connection
-        )
-        relaxed = change(
-            field, null=field.null or optional.null, db_default=optional.db_default
-        )
-        return {(*self.model, self.operation.name): relaxed}
+        if field.has_default():
+            optional = with_default(field, relaxation.connection)
+        else:
+            optional = with_default(added, relaxation.connection)
+        is_nullable = field.null or optional.null
+        relaxed = change(field, null=is_nullable, db_default=optional.db_default)
+        return {field_key(self.model, name): relaxed}
 
     def expand(self, context: Context) -> list[Operation]:
         """Add the column with a temporary default."""
         field = self.operation.field
-        is_filled_later = self._find_conversion(context) or _needs_distinct_values(
-            field
-        )
-        if is_filled_later or self._is_added_as_null(context):
+        is_converted = self._find_conversion(context) is not None
+        is_backfilled = is_converted or needs_distinct_values(field)
+        if is_backfilled or self._is_added_as_null(context):
             return self.contract(context)
-        return [with_field(self.operation, with_default(field, context.connection))]
+        optional = with_default(field, context.connection)
+        return [with_field(self.operation, optional)]
 
     def contract(self, context: Context) -> list[Operation]:
         """Add the column as Django does, unless each row needs a value of its own."""
-        if conversion := self._find_conversion(context):
+        conversion = self._find_conversion(context)
+        if conversion is not None:
             return self._add_converted_field(context, conversion)
-        if _needs_distinct_values(self.operation.field):
+        if needs_distinct_values(self.operation.field):
             return self._add_unique_field(context)
         return [self.operation]
 
     def abort(self, context: Context) -> list[Operation]:
-        """Drop the column. A converted column is dropped once the old fields have its data."""
-        if conversion := self._find_conversion(context):
+        """Drop the column. If it is converted, the old fields get its data first."""
+        conversion = self._find_conversion(context)
+        if conversion is not None:
             return self._add_converted_field(context, conversion)
         return [self.operation]
 
@@ -124,12 +137,14 @@ class AddFieldChange(Change):
         field = self.operation.field
         if not field.null or field.is_relation:
             return False
-        editor: Any = context.connection.SchemaEditorClass(context.connection)
-        return bool(
-            editor.skip_default_on_alter(field) and not editor.skip_default(field)
-        )
+        connection = context.connection
+        editor = connection.SchemaEditorClass(connection)
+        if not editor.skip_default_on_alter(field):
+            return False
+        return not editor.skip_default(field)
 
     def _find_conversion(self, context: Context) -> ConvertFields | None:
+        """Return the conversion that computes the new field, if there is one."""
         for app_label, conversion in context.conversions:
             is_same_model = (app_label, conversion.model_name_lower) == self.model
             if is_same_model and self.operation.name in conversion.forwards:
@@ -142,43 +157,43 @@ class AddFieldChange(Change):
         # NULL tells the sync triggers that a release hasn't written the column.
         field = change(self.operation.field, db_default=NOT_PROVIDED)
         field = with_default(field, context.connection, empty=NULL)
-        end = RevertConversion(
-            conversion.model_name, conversion.forwards, conversion.backwards
+        addition = with_field(self.operation, field)
+        reversal = RevertConversion(
+            model_name=conversion.model_name,
+            forwards=conversion.forwards,
+            backwards=conversion.backwards,
         )
-        return [with_field(self.operation, field), end]
+        return [addition, reversal]
 
     def _add_unique_field(self, context: Context) -> list[Operation]:
-        """Add the column empty, as Django would give the same value to all rows."""
+        """Add the column empty, because Django would give all rows the same value."""
         operation = self.operation
-        empty = change(operation.field, null=True, default=NOT_PROVIDED)
-        is_required = has_own_values(operation.field)
-        optional = (
-            with_default(operation.field, context.connection)
-            if is_required
-            else operation.field
-        )
+        field = operation.field
+        empty = change(field, null=True, default=NOT_PROVIDED)
+        is_required = has_own_values(field)
+        if is_required:
+            field = with_default(field, context.connection)
         operations: list[Operation] = [
             with_field(operation, empty),
-            AlterField(operation.model_name, operation.name, optional),
+            AlterField(operation.model_name, operation.name, field),
         ]
         # A required field is backfilled by a later step, in short transactions, unless
         # a data migration needs it now. In a nullable field, that step couldn't tell
         # which NULLs a release has written.
-        is_needed = any(
-            get_effect(later, self.app_label) for later in flatten(context.following)
-        )
-        if is_needed or not is_required:
+        if self._precedes_custom_code(context) or not is_required:
             operations.append(RunPython(self._fill))
         return operations
 
+    def _precedes_custom_code(self, context: Context) -> bool:
+        """Return whether a later operation of the migration may read the rows."""
+        for operation in flatten(context.following):
+            effect = get_effect(operation, self.app_label)
+            if effect is not Effect.KNOWN:
+                return True
+        return False
+
     def _fill(self, apps: StateApps, editor: BaseDatabaseSchemaEditor) -> None:
-        model = apps.get_model(*self.model)
-        batches.fill_defaults(
-            editor.connection, model, self.operation.name, self.operation.field
-        )
-
-
-def _needs_distinct_values(field: Field) -> bool:
-    """Return whether a new field is unique, and has a function as its only default."""
-    has_function = field.has_default() and callable(field.default)
-    return bool(field.unique and has_function and not field.has_db_default())
+        """Give each existing row its own default value."""
+        operation = self.operation
+        model = apps.get_model(self.app_label, self.model_name)
+        batches.fill_defaults(editor.connection, model, operation.name, operation.field)

@@ -1,21 +1,22 @@
-"""The questions that each kind of change answers, and what it is told for that."""
+"""The base class of all changes, and the arguments of its methods."""
 
 from collections.abc import Collection, Iterable, Sequence
 from copy import copy
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import AddField, AlterField, Migration, RenameModel
 from django.db.migrations.operations.base import Operation
-from django.db.migrations.state import ProjectState
+from django.db.migrations.state import ModelState, ProjectState
+from django.db.models import Field
 
 from syzygy.constants import Stage
 from syzygy.operations import ConvertFields
 from syzygy.stages.fields import ModelKey
 from syzygy.stages.ordering import flatten
 from syzygy.stages.rules import ReleaseChanges, model_key
-from syzygy.transitional.parts import PartKey, Parts
+from syzygy.transitional.parts import PartKey, Parts, field_key
 from syzygy.transitional.schema import TransitionalSchema
 
 FieldDefinition = TypeVar("FieldDefinition", AddField, AlterField)
@@ -23,126 +24,166 @@ FieldDefinition = TypeVar("FieldDefinition", AddField, AlterField)
 
 @dataclass(frozen=True)
 class PlannedRollout:
-    """The migrations that go out together, or that are reverted together.
+    """The migrations that are deployed together, or that are reverted together."""
 
-    ``schema`` is the database before them. ``state`` has the models while both releases
-    run, and ``new`` what only the new release knows.
-    """
-
+    # The database before the migrations.
     schema: TransitionalSchema
     migrations: Sequence[Migration]
+    # The models while both releases run.
     state: ProjectState
+    # How the new release differs from the old release.
     new: ReleaseChanges
     is_backward: bool
 
-    def get_operations(self, model: ModelKey) -> list[Any]:
-        """Return the operations that are about a model."""
-        return [
-            operation
-            for migration in self.migrations
-            for operation in flatten(migration.operations)
-            if model_key(operation, migration.app_label) == model
-        ]
+    def get_operations(self, model: ModelKey) -> list[Operation]:
+        """Return the operations that change a model."""
+        operations = []
+        for migration in self.migrations:
+            for operation in flatten(migration.operations):
+                changed_model = model_key(operation, migration.app_label)
+                if changed_model == model:
+                    operations.append(operation)
+        return operations
 
 
 @dataclass(frozen=True)
 class Relaxation:
-    """The declared ``models``, and the ``parts`` that earlier postponed operations have relaxed."""
+    """The progress of relaxing the models for the postponed operations."""
 
     connection: BaseDatabaseWrapper
+    # The models as the applied migrations declare them.
     models: ProjectState
+    # The fields and constraints that earlier postponed operations have relaxed.
     parts: Parts = field(default_factory=dict)
 
-    def get_field(self, model: ModelKey, name: str) -> Any:
-        """Return a field as it is relaxed so far, or ``None`` if the model has no such field."""
-        declared = self.models.models[model].fields.get(name)
-        return self.parts.get((*model, name), declared) if declared else None
+    def get_declared_fields(self, model: ModelKey) -> dict[str, Field]:
+        """Return the fields of a model by name, without any relaxation."""
+        model_state: ModelState = self.models.models[model]
+        return model_state.fields
+
+    def get_field(self, model: ModelKey, name: str) -> Field | None:
+        """Return a field as relaxed so far, or ``None`` if the model has none."""
+        declared = self.get_declared_fields(model).get(name)
+        if declared is None:
+            return None
+        key = field_key(model, name)
+        relaxed: Field = self.parts.get(key, declared)
+        return relaxed
 
 
 @dataclass(frozen=True)
 class Context:
-    """The situation just before an operation, in the order in which migrations are applied.
+    """The situation just before an operation.
 
-    ``declared`` is the state as the files have it, and ``actual`` as the database has
-    it. ``following`` are the later operations of the same migration. ``conversions``
-    are those that have yet to end, each with the label of its app. ``dropped`` has the
-    constraints that the transitional schema omits when the migration is reverted.
+    "Before" refers to the order in which migrations are applied, even if the operation
+    is about to be reverted.
     """
 
     connection: BaseDatabaseWrapper
     stage: Stage
+    # The state according to the migration files.
     declared: ProjectState
+    # The state of the database, with its temporary changes.
     actual: ProjectState
+    # The conversions that haven't ended yet, each with the label of its app.
     conversions: Sequence[tuple[str, ConvertFields]]
+    # The later operations of the same migration.
     following: Sequence[Operation] = ()
+    # The constraints that the transitional schema omits when the migration is reverted.
     dropped: Collection[PartKey] = ()
 
 
 class Change:
-    """An operation on a model. As it is, this class lets the operation run as Django wrote it.
+    """An operation on a model. This base class lets the operation run unchanged.
 
     Django computes the SQL of an operation from the difference between two states.
     During a rollout the database is less strict than the models declare, so an
-    unchanged operation could undo what the transitional schema provides, or drop a
-    constraint that is already gone. :meth:`expand`, :meth:`contract` and :meth:`abort`
-    return the operations that run in its place. They change what the original changes,
-    and never modify the original.
+    unchanged operation could undo a temporary change, or drop a constraint that is
+    already dropped. :meth:`expand`, :meth:`contract` and :meth:`abort` return the
+    operations that run in its place. These have the same effect as the original
+    operation, which is never modified.
     """
 
-    def __init__(self, operation: Any, model: ModelKey) -> None:
+    def __init__(self, operation: Operation, model: ModelKey) -> None:
         self.operation = operation
         self.model = model
-        self.app_label = model[0]
+        self.app_label, self.model_name = model
 
     def validate(self, rollout: PlannedRollout) -> None:
-        """Raise ``CommandError`` if it can't be done while both releases run. Changes nothing."""
+        """Raise ``CommandError`` if the operation can't run during the rollout."""
 
     def relax(self, relaxation: Relaxation) -> Parts:
-        """Return the parts of the model as both releases need them while it is postponed."""
+        """Return the parts that both releases need while the operation is postponed."""
         return {}
 
     def expand(self, context: Context) -> list[Operation]:
-        """Return what is applied in its place before the rollout."""
+        """Return the operations to apply before the rollout."""
         return self.contract(context)
 
     def contract(self, context: Context) -> list[Operation]:
-        """Return what is applied in its place after the rollout."""
+        """Return the operations to apply after the rollout."""
         return [self.operation]
 
     def abort(self, context: Context) -> list[Operation]:
-        """Return what is reverted in its place if the release is rolled back."""
+        """Return the operations to revert if the release is rolled back."""
         return [self.operation]
 
     def destroys_data(self, context: Context, *, is_backward: bool) -> bool:
-        """Return whether applying it, or reverting it, loses values that the rows have."""
+        """Return whether applying or reverting the operation loses stored values."""
         return False
 
 
-def with_field(operation: FieldDefinition, field: Any) -> FieldDefinition:
+def with_field(operation: FieldDefinition, field: Field) -> FieldDefinition:
     """Return a copy of an operation that defines its field differently."""
     adapted = copy(operation)
     adapted.field = field
     return adapted
 
 
+@dataclass
+class LocatedOperation:
+    """A copy of an operation, and the model that it changes.
+
+    If the model is renamed, ``model`` may differ from the name in the operation.
+    """
+
+    model: ModelKey
+    operation: Operation
+
+
 def follow_renamed_models(
-    operations: Iterable[tuple[Migration, Operation]], models: ProjectState
-) -> list[tuple[ModelKey | None, Any]]:
-    """Return copies of operations, each with its model under the name that ``models`` has."""
-    copies: list[tuple[Any, Any]] = [
-        (model_key(operation, migration.app_label), copy(operation))
-        for migration, operation in operations
-    ]
-    renames = [
-        (model, (model[0], operation.new_name_lower))
-        for model, operation in copies
-        if isinstance(operation, RenameModel)
-    ]
-    renames += [(new, old) for old, new in reversed(renames)]
-    for name, other_name in renames:
-        if name not in models.models:
-            copies = [
-                (other_name if key == name else key, operation)
-                for key, operation in copies
-            ]
-    return copies
+    operations: Iterable[tuple[str, Operation]], models: ProjectState
+) -> list[LocatedOperation]:
+    """Return copies of operations, each with its model's name in the state ``models``.
+
+    Each item of ``operations`` is an app label and an operation. The state may be from
+    before or after a ``RenameModel`` among them. Operations that change no model of the
+    state are omitted.
+    """
+    copies = []
+    for app_label, operation in operations:
+        model = model_key(operation, app_label)
+        if model is not None:
+            copies.append(LocatedOperation(model, copy(operation)))
+
+    for name, other_name in _find_model_renames(copies):
+        if name in models.models:
+            continue
+        for located in copies:
+            if located.model == name:
+                located.model = other_name
+    return [located for located in copies if located.model in models.models]
+
+
+def _find_model_renames(
+    operations: Iterable[LocatedOperation],
+) -> list[tuple[ModelKey, ModelKey]]:
+    """Return the names before and after each rename: forwards, and then backwards."""
+    forwards = []
+    for located in operations:
+        if isinstance(located.operation, RenameModel):
+            app_label, _ = located.model
+            new_model = (app_label, located.operation.new_name_lower)
+            forwards.append((located.model, new_model))
+    backwards = [(new, old) for old, new in reversed(forwards)]
+    return forwards + backwards

@@ -1,14 +1,19 @@
-"""Changes to constraints. The transitional schema has a constraint if both releases declare it."""
+"""Changes to constraints.
 
-from collections.abc import Set
-from typing import Any
+The transitional schema only has the constraints that both releases declare.
+"""
 
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 
 from syzygy.changes.base import Change, Context, Relaxation
-from syzygy.stages.restrictions import get_unique_sets
-from syzygy.transitional.parts import Parts, get_part, get_together
+from syzygy.stages.restrictions import UniqueSets, get_unique_sets
+from syzygy.transitional.parts import (
+    Parts,
+    constraint_key,
+    get_part,
+    get_unique_together,
+)
 
 
 class AddConstraintChange(Change):
@@ -18,7 +23,8 @@ class AddConstraintChange(Change):
 
     def abort(self, context: Context) -> list[Operation]:
         """Drop the constraint, unless a temporary change has already dropped it."""
-        if (*self.model, (self.operation.constraint.name,)) in context.dropped:
+        key = constraint_key(self.model, self.operation.constraint.name)
+        if key in context.dropped:
             return [_in_state_only(self.operation)]
         return [self.operation]
 
@@ -30,22 +36,27 @@ class RemoveConstraintChange(Change):
 
     def relax(self, relaxation: Relaxation) -> Parts:
         """Drop the constraint."""
-        return {(*self.model, (self.operation.name,)): None}
+        key = constraint_key(self.model, self.operation.name)
+        return {key: None}
 
     def contract(self, context: Context) -> list[Operation]:
         """Drop the constraint, unless a temporary change has already dropped it."""
-        key = (*self.model, (self.operation.name,))
-        if get_part(context.declared, key) and not get_part(context.actual, key):
+        key = constraint_key(self.model, self.operation.name)
+        is_declared = get_part(context.declared, key) is not None
+        if is_declared and get_part(context.actual, key) is None:
             return [_in_state_only(self.operation)]
         return [self.operation]
 
     def abort(self, context: Context) -> list[Operation]:
-        """Don't restore a dropped constraint yet. It is restored last, if no row violates it."""
+        """Don't restore a dropped constraint yet.
+
+        It is restored last, if no row violates it.
+        """
         return self.contract(context)
 
 
 class AlterUniqueTogetherChange(Change):
-    """Drops the removed sets of fields before the rollout, and adds the new ones after it."""
+    """Drops removed sets of fields before the rollout, and adds new sets after it."""
 
     operation: ops.AlterUniqueTogether
 
@@ -56,26 +67,31 @@ class AlterUniqueTogetherChange(Change):
         removed it.
         """
         kept = self.operation.option_value or ()
-        return {
-            (*self.model, names): names if names in kept else None
-            for names in get_together(relaxation.models, self.model)
-        }
+        parts: Parts = {}
+        for names in get_unique_together(relaxation.models, self.model):
+            key = (self.app_label, self.model_name, names)
+            if names in kept:
+                parts[key] = names
+            else:
+                parts[key] = None
+        return parts
 
     def contract(self, context: Context) -> list[Operation]:
         """Alter the sets, except for those that a temporary change has dropped."""
-        declared = get_together(context.declared, self.model)
-        return [self._without(declared - get_together(context.actual, self.model))]
+        declared = get_unique_together(context.declared, self.model)
+        actual = get_unique_together(context.actual, self.model)
+        return [self._without(declared - actual)]
 
     def abort(self, context: Context) -> list[Operation]:
-        """Revert the operation, except for the sets that a temporary change has dropped."""
-        dropped = {
-            name
-            for app_label, model_name, name in context.dropped
-            if (app_label, model_name) == self.model
-        }
+        """Revert the sets, except for those that a temporary change has dropped."""
+        dropped = set()
+        for app_label, model_name, names in context.dropped:
+            if (app_label, model_name) == self.model:
+                dropped.add(names)
         return [self._without(dropped)]
 
-    def _without(self, dropped: Set[Any]) -> Operation:
+    def _without(self, dropped: UniqueSets) -> Operation:
+        """Return the operation without these sets of fields."""
         declared = get_unique_sets(self.operation.option_value)
         if declared.isdisjoint(dropped):
             return self.operation

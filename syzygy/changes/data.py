@@ -1,17 +1,19 @@
 """Data migrations: ``RunSQL`` and ``RunPython``. They run as they are written."""
 
 import re
+from collections.abc import Iterable
 from copy import copy
 
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
-from django.db.migrations.state import ProjectState
+from django.db.migrations.state import ProjectState, StateApps
 from django.db.models import NOT_PROVIDED
 
 from syzygy.changes.base import Change, Context
 from syzygy.journal import Kind
-from syzygy.sql import schema_changes, statements
+from syzygy.sql import ChangeKind, schema_changes, statements
 from syzygy.stages.fields import change, get_column
 from syzygy.transitional.differences import find_differences
 from syzygy.transitional.parts import copy_models
@@ -32,88 +34,114 @@ class RunSQLChange(Change):
     operation: ops.RunSQL
 
     def contract(self, context: Context) -> list[Operation]:
-        """Forget the temporary defaults that the SQL replaces, so that its own aren't dropped.
+        """Run the SQL, and forget the temporary defaults that it replaces.
 
-        The catalog can't tell: the SQL usually sets the very value that the column has
-        already.
+        Otherwise the defaults that the SQL sets would be dropped after the rollout. The
+        catalog can't show the replacement, because the SQL usually sets the same value
+        that the column already has.
         """
-        columns = self._find_columns_with_new_default()
-        forgotten: list[Operation] = []
-        for key, difference in find_differences(
-            context.declared, context.actual
-        ).items():
-            app_label, model_name = difference.model
-            is_default = (
-                key.kind is Kind.TEMPORARY_DEFAULT and app_label == self.app_label
-            )
-            if not is_default or (key.table.lower(), key.column.lower()) not in columns:
-                continue
-            for name, field in context.actual.models[difference.model].fields.items():
-                if get_column(name, field) == key.column:
-                    plain = change(field, db_default=NOT_PROVIDED)
-                    forgotten.append(ops.AlterField(model_name, name, plain))
-        if not forgotten:
+        state_operations = self._get_default_removals(context)
+        if not state_operations:
             return [self.operation]
         return [
-            ops.SeparateDatabaseAndState(state_operations=forgotten),
+            ops.SeparateDatabaseAndState(state_operations=state_operations),
             self.operation,
         ]
 
     def destroys_data(self, context: Context, *, is_backward: bool) -> bool:
         """Return whether the SQL drops a table or a column, or deletes rows."""
-        sql = (self.operation.reverse_sql if is_backward else self.operation.sql) or ""
-        kinds = (schema_change.kind for schema_change in schema_changes(sql))
-        if any(kind in {"drop_table", "drop_column"} for kind in kinds):
-            return True
-        return any(
-            text.upper().startswith(("DELETE", "TRUNCATE")) for text in statements(sql)
-        )
+        sql = self.operation.reverse_sql if is_backward else self.operation.sql
+        if not sql:
+            return False
+        for schema_change in schema_changes(sql):
+            if schema_change.kind in {ChangeKind.DROP_TABLE, ChangeKind.DROP_COLUMN}:
+                return True
+        for statement in statements(sql):
+            if statement.upper().startswith(("DELETE", "TRUNCATE")):
+                return True
+        return False
+
+    def _get_default_removals(self, context: Context) -> list[Operation]:
+        """Return an ``AlterField`` for each temporary default that the SQL replaces."""
+        columns = self._find_columns_with_new_default()
+        differences = find_differences(context.declared, context.actual)
+        removals: list[Operation] = []
+        for key, difference in differences.items():
+            if key.kind is not Kind.TEMPORARY_DEFAULT:
+                continue
+            app_label, model_name = difference.model
+            column = (key.table.lower(), key.column.lower())
+            if app_label != self.app_label or column not in columns:
+                continue
+            model_state = context.actual.models[difference.model]
+            for name, field in model_state.fields.items():
+                if get_column(name, field) == key.column:
+                    without_default = change(field, db_default=NOT_PROVIDED)
+                    removals.append(ops.AlterField(model_name, name, without_default))
+        return removals
 
     def _find_columns_with_new_default(self) -> set[tuple[str, str]]:
-        """Return the tables and columns in lower case."""
+        """Return each table and column whose default the SQL alters, in lower case."""
         sql = self.operation.sql
         parts = sql if isinstance(sql, (list, tuple)) else [sql]
         # A part is a statement, or a pair of a statement and its parameters.
         texts = [part if isinstance(part, str) else part[0] for part in parts]
         text = ";".join(texts)
-        return {
-            (table.lower(), column.lower())
-            for table, actions in _ALTER_TABLE.findall(text)
-            for column in _ALTER_DEFAULT.findall(actions)
-        }
+        columns = set()
+        for table, actions in _ALTER_TABLE.findall(text):
+            for column in _ALTER_DEFAULT.findall(actions):
+                columns.add((table.lower(), column.lower()))
+        return columns
 
 
 def with_historical_models(migration: Migration, state: ProjectState) -> Migration:
-    """Return a copy of a migration whose ``RunPython`` operations get the models of this state.
+    """Return a copy of a migration whose ``RunPython`` gets the models of a state.
 
-    ``state`` is the one that the migration follows in Django's order. With the state of
-    the database, code would see temporary defaults, and would cascade a deletion along
-    a foreign key whose removal is only postponed.
+    ``state`` is the state before the migration in Django's order. With the state of the
+    database, a data migration would see temporary defaults, and would cascade a
+    deletion along a foreign key whose removal is only postponed.
     """
-    state = copy_models(state)
     adapted = copy(migration)
-    adapted.operations = []
-    for operation in migration.operations:
-        adapted.operations.append(_with_models(operation, migration.app_label, state))
-        operation.state_forwards(migration.app_label, state)
+    app_label = migration.app_label
+    adapted.operations = _bind_operations(migration.operations, app_label, state)
     return adapted
 
 
-def _with_models(
+def _bind_operations(
+    operations: Iterable[Operation], app_label: str, state: ProjectState
+) -> list[Operation]:
+    """Return the operations, with each ``RunPython`` bound to the state before it."""
+    state = copy_models(state)
+    bound_operations = []
+    for operation in operations:
+        bound = _bind_operation(operation, app_label, state)
+        bound_operations.append(bound)
+        operation.state_forwards(app_label, state)
+    return bound_operations
+
+
+def _bind_operation(
     operation: Operation, app_label: str, state: ProjectState
 ) -> Operation:
     if isinstance(operation, ops.SeparateDatabaseAndState):
-        inner = Migration("database_operations", app_label)
-        inner.operations = operation.database_operations
-        operation = copy(operation)
-        operation.database_operations = with_historical_models(inner, state).operations
-    elif (
-        isinstance(operation, ops.RunPython)
-        and operation.code is not ops.RunPython.noop
-    ):
-        code, historical = operation.code, copy_models(state)
-        operation = copy(operation)
-        operation.code = lambda apps, schema_editor: code(
-            historical.apps, schema_editor
-        )
+        bound = copy(operation)
+        nested = operation.database_operations
+        bound.database_operations = _bind_operations(nested, app_label, state)
+        return bound
+    if isinstance(operation, ops.RunPython):
+        return _bind_run_python(operation, state)
     return operation
+
+
+def _bind_run_python(operation: ops.RunPython, state: ProjectState) -> ops.RunPython:
+    code = operation.code
+    if code is ops.RunPython.noop:
+        return operation
+    historical_state = copy_models(state)
+
+    def run(apps: StateApps, schema_editor: BaseDatabaseSchemaEditor) -> None:
+        code(historical_state.apps, schema_editor)
+
+    bound = copy(operation)
+    bound.code = run
+    return bound

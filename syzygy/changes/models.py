@@ -1,8 +1,8 @@
-"""``CreateModel`` and ``DeleteModel``. Only one of the two releases knows the table."""
+"""``CreateModel`` and ``DeleteModel``. Only one of the two releases uses the table."""
 
 from syzygy.changes.base import Change, Context, Relaxation
 from syzygy.changes.remove_field import make_optional
-from syzygy.transitional.parts import Parts
+from syzygy.transitional.parts import Parts, field_key
 
 
 class CreateModelChange(Change):
@@ -17,12 +17,17 @@ class DeleteModelChange(Change):
     """Drops a table after the rollout, as Django does."""
 
     def relax(self, relaxation: Relaxation) -> Parts:
-        """Drop its foreign keys. The new release deletes rows without looking at this table."""
-        return {
-            (*self.model, name): make_optional(field, relaxation.connection)
-            for name, field in relaxation.models.models[self.model].fields.items()
-            if field.remote_field
-        }
+        """Drop the model's foreign key constraints.
+
+        The new release deletes the referenced rows without querying this table.
+        """
+        fields = relaxation.get_declared_fields(self.model)
+        parts: Parts = {}
+        for name, field in fields.items():
+            if field.remote_field:
+                key = field_key(self.model, name)
+                parts[key] = make_optional(field, relaxation.connection)
+        return parts
 
     def destroys_data(self, context: Context, *, is_backward: bool) -> bool:
         """Return whether the table is dropped."""

@@ -1,5 +1,6 @@
 """Checks the temporary changes in the journal against the catalog of the database."""
 
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from django.core.management.commands import inspectdb
@@ -12,111 +13,131 @@ from syzygy.stages.fields import can_hold, get_kind
 from syzygy.transitional.defaults import (
     NULL,
     Purpose,
+    TemporaryDefault,
     TemporaryExpression,
     TemporaryValue,
 )
 from syzygy.transitional.differences import build_type
+from syzygy.transitional.parts import PartName, get_model_column, get_model_field
 
 
 def read_default(
     backend: Backend, temporary: TemporaryChange, field: Field
-) -> TemporaryValue | TemporaryExpression:
-    """Return the temporary default of a field. SQLite and MySQL have to repeat it."""
-    purpose = Purpose(temporary.definition["purpose"])
-    column = backend.read_default(temporary.key.table, temporary.key.column, field)
-    if column is None or column.default is None or temporary.definition["is_null"]:
+) -> TemporaryDefault:
+    """Read the temporary default of a field from the catalog.
+
+    SQLite and MySQL have to repeat the default whenever they alter the column.
+    """
+    key = temporary.key
+    definition = temporary.definition
+    purpose = Purpose(definition["purpose"])
+    column = backend.read_default(key.table, key.column, field)
+    if column is None or column.default is None or definition["is_null"]:
         return TemporaryValue(NULL, purpose)
     if column.is_sql:
-        expression = models.Func(template=column.default.replace("%", "%%%%"))
-        return TemporaryExpression(expression, purpose)
+        # A percent sign is escaped twice: for the template, and for the parameters.
+        template = column.default.replace("%", "%%%%")
+        return TemporaryExpression(models.Func(template=template), purpose)
     return TemporaryValue(column.default, purpose)
 
 
 def find_discrepancy(
-    backend: Backend, temporary: TemporaryChange, model: Any, part: Any
+    backend: Backend, temporary: TemporaryChange, model: type[Model], part: PartName
 ) -> str | None:
-    """Return what the catalog has in place of a temporary change, or ``None`` if they agree.
+    """Return how the catalog contradicts a temporary change, or ``None`` if it doesn't.
 
-    ``model`` is the declared model. ``part`` is the name of its field, or a tuple with
-    the name of its constraint or the fields of its unique set.
+    ``model`` is the declared model, and ``part`` names its changed field, constraint or
+    entry of ``unique_together``. The result is a clause for an error message.
     """
-    kind = temporary.key.kind
-    if kind is Kind.DROPPED_CONSTRAINT:
-        _, constraints = backend.read_table(model._meta.db_table)
-        return "the constraint exists" if temporary.key.column in constraints else None
-    if kind is Kind.DROPPED_UNIQUE_TOGETHER:
-        columns = [model._meta.get_field(name).column for name in part]
-        return "the constraint exists" if _is_unique(backend, model, columns) else None
-    field = model._meta.get_field(part)
+    key = temporary.key
+    if isinstance(part, tuple):
+        if key.kind is Kind.DROPPED_CONSTRAINT:
+            table = backend.read_table(model._meta.db_table)
+            exists = key.column in table.constraints
+        else:  # An entry of unique_together.
+            exists = _is_unique(backend, model, part)
+        return "the constraint exists" if exists else None
+
+    field = get_model_field(model, part)
     if field.many_to_many:
-        _, constraints = backend.read_table(field.remote_field.through._meta.db_table)
-        keys = [
-            constraint
-            for constraint in constraints.values()
-            if constraint["foreign_key"]
-        ]
-        return "the join table has both foreign keys" if len(keys) > 1 else None
-    column = backend.read_column(temporary.key.table, temporary.key.column)
+        if _count_join_table_keys(backend, field) > 1:
+            return "the join table has both foreign keys"
+        return None
+    column = backend.read_column(key.table, key.column)
     if column is None:
         return "the column doesn't exist"
     return _compare_column(backend, temporary, field, column)
 
 
 def _compare_column(
-    backend: Backend, temporary: TemporaryChange, field: Any, column: Column
+    backend: Backend, temporary: TemporaryChange, field: Field, column: Column
 ) -> str | None:
     kind = temporary.key.kind
+    definition = temporary.definition
     if kind is Kind.TEMPORARY_DEFAULT:
-        if column.default is None and not temporary.definition["is_null"]:
+        if column.default is None and not definition["is_null"]:
             return "the column has no default"
     elif kind is Kind.DROPPED_NOT_NULL and not column.is_nullable:
         return "the column is NOT NULL"
-    elif kind is Kind.DROPPED_UNIQUE and _is_unique(
-        backend, field.model, [field.column]
-    ):
+    elif kind is Kind.DROPPED_UNIQUE and _is_unique(backend, field.model, [field.name]):
         return "the column is unique"
     elif kind is Kind.DROPPED_FOREIGN_KEY and _has_foreign_key(backend, field):
         return "the column has a foreign key constraint"
-    elif kind is Kind.WIDENED_COLUMN and _is_narrower(
-        backend, field, temporary.definition
-    ):
+    elif kind is Kind.WIDENED_COLUMN and _is_narrower(backend, field, definition):
         return "the column has a smaller type"
     return None
 
 
-def _is_unique(backend: Backend, model: type[Model], columns: list[str]) -> bool:
-    """Return whether a constraint that the model's ``Meta`` doesn't name makes columns unique."""
-    _, constraints = backend.read_table(model._meta.db_table)
-    named = {constraint.name for constraint in model._meta.constraints}
-    return any(
-        constraint["unique"]
-        and constraint["columns"] == columns
-        and (backend.has_unique_constraints_as_indexes or not constraint["index"])
-        for name, constraint in constraints.items()
-        if name not in named and not name.startswith("syzygy_")
-    )
+def _is_unique(backend: Backend, model: type[Model], names: Iterable[str]) -> bool:
+    """Return whether the columns of these fields have a unique constraint.
+
+    The constraints in ``Meta.constraints``, and those of Syzygy, don't count.
+    """
+    columns = [get_model_column(model, name) for name in names]
+    table = backend.read_table(model._meta.db_table)
+    declared_names = {constraint.name for constraint in model._meta.constraints}
+    for name, constraint in table.constraints.items():
+        if name in declared_names or name.startswith("syzygy_"):
+            continue
+        if not constraint["unique"] or constraint["columns"] != columns:
+            continue
+        if backend.has_unique_constraints_as_indexes or not constraint["index"]:
+            return True
+    return False
 
 
 def _has_foreign_key(backend: Backend, field: Field) -> bool:
-    _, constraints = backend.read_table(field.model._meta.db_table)
-    return any(
-        constraint["foreign_key"] and constraint["columns"] == [field.column]
-        for constraint in constraints.values()
-    )
+    table = backend.read_table(field.model._meta.db_table)
+    for constraint in table.constraints.values():
+        if constraint["foreign_key"] and constraint["columns"] == [field.column]:
+            return True
+    return False
 
 
-def _is_narrower(backend: Backend, field: Field, definition: dict[str, Any]) -> bool:
+def _count_join_table_keys(backend: Backend, field: Field) -> int:
+    """Return the number of foreign keys in the join table of a many-to-many field."""
+    relation: Any = field.remote_field  # The stubs don't know the kind of relation.
+    table = backend.read_table(relation.through._meta.db_table)
+    constraints = table.constraints.values()
+    return sum(1 for constraint in constraints if constraint["foreign_key"])
+
+
+def _is_narrower(backend: Backend, field: Field, definition: Mapping[str, Any]) -> bool:
     """Return whether a column is known not to have the widened type."""
-    columns, _ = backend.read_table(field.model._meta.db_table)
-    is_array = "base_field" in definition  # inspectdb doesn't know these.
+    table = field.model._meta.db_table
+    columns = backend.read_table(table).columns
+    is_array = "base_field" in definition  # inspectdb doesn't recognize arrays.
     if not backend.has_sized_types or is_array or field.column not in columns:
         return False
-    table = field.model._meta.db_table
-    name, options, _ = inspectdb.Command().get_field_type(
-        backend.connection, table, columns[field.column]
-    )
+
+    command = inspectdb.Command()
+    column = columns[field.column]
+    class_name, options, _ = command.get_field_type(backend.connection, table, column)
     options.pop("db_collation", None)
-    actual = getattr(models, name)(**options)
+    actual_class = getattr(models, class_name)
+    actual = actual_class(**options)
+
     expected_class = getattr(models, definition["type"])
     expected = build_type(expected_class(), definition)
-    return get_kind(actual) == get_kind(expected) and not can_hold(actual, expected)
+    is_same_kind = get_kind(actual) == get_kind(expected)
+    return is_same_kind and not can_hold(actual, expected)

@@ -1,12 +1,14 @@
 """The defaults that a column has only while two releases use it.
 
-In the database they are plain defaults. In a ``ProjectState`` their class tells them
-from a declared ``db_default``, and the journal does so from one command to the next.
+In the database they are plain defaults. In a ``ProjectState``, their class
+distinguishes them from a declared ``db_default``. From one command to the next, the
+journal distinguishes them.
 """
 
 import datetime as dt
 import uuid
 from enum import Enum
+from typing import TypeAlias
 
 from django.conf import settings
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -16,7 +18,12 @@ from django.utils import timezone
 
 from syzygy import internals
 from syzygy.backends import get_backend
-from syzygy.stages.fields import change, has_computed_default
+from syzygy.stages.fields import (
+    change,
+    get_kind,
+    has_computed_default,
+    is_automatic_timestamp,
+)
 
 
 class Purpose(Enum):
@@ -25,23 +32,28 @@ class Purpose(Enum):
     NEW = "new"  # The old release doesn't know the column.
     LEAVING = "leaving"  # The new release doesn't know the column.
     EARLY = "early"  # A postponed migration declares this db_default.
-    COPY = "copy"  # The column is the other name of a renamed one.
+    COPY = "copy"  # It is the shadow column of a renamed column.
 
 
-# The value of a temporary default that tells a trigger or a backfill which rows lack a
-# value.
+# Stands for NULL as a temporary default, where None would mean "no default". NULL tells
+# a sync trigger or a backfill which rows have no value yet.
 NULL = object()
 
 
 class TemporaryValue(Value):
-    """A constant as a temporary default. With ``is_computed``, a function has returned it."""
+    """A constant as a temporary default."""
 
+    # Whether a function has returned the value, such as a field's callable default.
     is_computed = False
 
     def __init__(self, value: object, purpose: Purpose) -> None:
-        # MariaDB can't read the "_binary" again that Django writes before bytes.
-        output_field = Field() if isinstance(value, bytes) else None
-        super().__init__(None if value is NULL else value, output_field)
+        if value is NULL:
+            value = None
+        output_field: Field | None = None
+        if isinstance(value, bytes):
+            # MariaDB can't read back the "_binary" that Django writes before bytes.
+            output_field = Field()
+        super().__init__(value, output_field)
         self.purpose = purpose
 
 
@@ -51,15 +63,16 @@ class TemporaryExpression(Func):
     template = "%(expressions)s"
 
     def __init__(self, expression: Func, purpose: Purpose) -> None:
-        # With a decimal field as its output, SQLite would cast it once more on each
-        # copy.
+        # With a decimal field as the output, SQLite would add another cast each time
+        # that it copies the table.
         super().__init__(expression, output_field=Field())
         self.purpose = purpose
 
 
-# What a column holds in rows of a release that doesn't know it any more, by its kind of
-# values.
-EMPTY = {
+TemporaryDefault: TypeAlias = TemporaryValue | TemporaryExpression
+
+# The value of a removed column in the rows of the new release, by the column's kind.
+_EMPTY = {
     "integer": 0,
     "text": "",
     "decimal": 0,
@@ -77,6 +90,13 @@ EMPTY = {
 }
 
 
+def get_empty_value(field: Field) -> object:
+    """Return a neutral value for a field's column, or ``None`` if none is known."""
+    # The kind of an array continues with that of its items: "ArrayField of text".
+    kind, _, _ = get_kind(field).partition(" ")
+    return _EMPTY.get(kind)
+
+
 def get_purpose(field: Field) -> Purpose | None:
     """Return why a field has a temporary default, or ``None`` if it has none."""
     return getattr(field.db_default, "purpose", None)
@@ -84,17 +104,20 @@ def get_purpose(field: Field) -> Purpose | None:
 
 def is_null_default(field: Field) -> bool:
     """Return whether a field has NULL as its temporary default."""
-    return (
-        isinstance(field.db_default, TemporaryValue) and field.db_default.value is None
-    )
+    default = field.db_default
+    return isinstance(default, TemporaryValue) and default.value is None
+
+
+def needs_distinct_values(field: Field) -> bool:
+    """Return whether a new field is unique, and has a function as its only default."""
+    if not field.unique or field.has_db_default():
+        return False
+    return field.has_default() and callable(field.default)
 
 
 def has_own_values(field: Field) -> bool:
-    """Return whether each row needs a distinct value of a new field."""
-    has_function = field.has_default() and callable(field.default)
-    return (
-        has_function and field.unique and not field.null and not field.has_db_default()
-    )
+    """Return whether a new field is required, and each row needs a distinct value."""
+    return needs_distinct_values(field) and not field.null
 
 
 def with_default(
@@ -103,45 +126,52 @@ def with_default(
     purpose: Purpose = Purpose.NEW,
     empty: object = None,
 ) -> Field:
-    """Return the field with a temporary default: its own ``default``, or else the empty value.
+    """Return the field with a temporary default, so that an INSERT may omit it.
 
-    With ``NULL`` as the empty value, the field becomes nullable and gets that default
-    instead. A field for which no single default is valid in all rows is returned
-    unchanged.
+    The temporary default is the field's ``default``, or ``empty`` if it has none. If
+    ``empty`` is ``NULL``, the field always becomes nullable and gets NULL as its
+    default. The field is returned unchanged if it needs no temporary default, or if no
+    single default is valid in all rows.
     """
     if field.many_to_many or field.generated or field.has_db_default():
         return field
     if empty is NULL:
         return _make_nullable(field, TemporaryValue(NULL, purpose))
     if has_own_values(field):
-        return _make_nullable(field, _get_distinct_default(field, connection, purpose))
+        default = _get_distinct_default(field, connection, purpose)
+        return _make_nullable(field, default)
     if field.unique:
         return field
-    is_automatic = getattr(field, "auto_now", False) or getattr(
-        field, "auto_now_add", False
-    )
-    if is_automatic or field.default is timezone.now:
-        # With a name, Django would look for its model.
-        output_field = change(field, name=None)
-        current_time = Cast(Now(), output_field)
-        return change(field, db_default=TemporaryExpression(current_time, purpose))
+    if is_automatic_timestamp(field) or field.default is timezone.now:
+        return _with_current_time(field, purpose)
     return _with_constant_default(field, connection, purpose, empty)
 
 
 def _get_distinct_default(
     field: Field, connection: BaseDatabaseWrapper, purpose: Purpose
-) -> TemporaryValue | TemporaryExpression:
-    """Return a random value if the database can generate one, or NULL, which is backfilled."""
-    sql = get_backend(connection).sql_random_uuid.get(field.db_type(connection) or "")
+) -> TemporaryDefault:
+    """Return a random UUID if the server can generate one, otherwise NULL.
+
+    The NULLs are backfilled later.
+    """
+    backend = get_backend(connection)
+    column_type = field.db_type(connection) or ""
+    sql = backend.sql_random_uuid.get(column_type)
     if sql:
         return TemporaryExpression(Func(template=sql), purpose)
     return TemporaryValue(NULL, purpose)
 
 
-def _make_nullable(
-    field: Field, db_default: TemporaryValue | TemporaryExpression
-) -> Field:
+def _make_nullable(field: Field, db_default: TemporaryDefault) -> Field:
     return change(field, db_default=db_default, null=True, default=NOT_PROVIDED)
+
+
+def _with_current_time(field: Field, purpose: Purpose) -> Field:
+    # If the output field had a name, Django would look for its model.
+    output_field = change(field, name=None)
+    current_time = Cast(Now(), output_field)
+    default = TemporaryExpression(current_time, purpose)
+    return change(field, db_default=default)
 
 
 def _with_constant_default(
@@ -160,8 +190,10 @@ def _with_constant_default(
 
 
 def _get_default_value(field: Field, connection: BaseDatabaseWrapper) -> object:
-    """Return the value that Django gives to existing rows, as the database takes it."""
+    """Return the value that Django gives to existing rows, prepared for saving."""
     if field.remote_field:
         return Field.get_default(field)
     value = internals.get_effective_default(field)
-    return None if value is None else field.get_db_prep_save(value, connection)
+    if value is None:
+        return None
+    return field.get_db_prep_save(value, connection)

@@ -1,14 +1,14 @@
-"""Translates between the transitional schema as a ``ProjectState``, and the rows of the journal.
+"""Translates between the transitional ``ProjectState`` and the rows of the journal.
 
-:func:`find_differences` tells how the state of the database differs from the declared
-models. :func:`build_parts` does the reverse, from what the journal has recorded.
-Neither reads a database. Differences are named by table and column, so they outlive the
+:func:`find_differences` returns how the state of the database differs from the declared
+models. :func:`build_parts` does the reverse, from the rows of the journal. Neither
+reads a database. Differences are identified by table and column, so they outlast the
 renaming of a field.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from django.db import connection, models
 from django.db.backends.utils import truncate_name
@@ -19,16 +19,29 @@ from django.db.models import Field
 from syzygy.journal import ChangeKey, Kind, TemporaryChange
 from syzygy.stages.fields import ModelKey, can_hold, change, get_column, has_constraint
 from syzygy.stages.ordering import flatten
-from syzygy.stages.restrictions import get_unique_sets
+from syzygy.stages.restrictions import UniqueSets, get_unique_sets
 from syzygy.transitional.defaults import Purpose, get_purpose, is_null_default
-from syzygy.transitional.parts import PartKey, Parts, with_type
+from syzygy.transitional.parts import PartKey, PartName, Parts, field_key, with_type
 
+if TYPE_CHECKING:
+    from django.contrib.postgres.fields import ArrayField
+
+# The options of a field that set the size of its column.
 _SIZES = ("max_length", "max_digits", "decimal_places")
 
 
 @dataclass(frozen=True)
 class Difference:
-    """One way in which the table of a model differs. ``definition`` holds its parameters."""
+    """One way in which the table of a model differs from the declared model.
+
+    ``definition`` has the parameters that the journal stores as JSON. Only these kinds
+    of changes have any:
+
+    - a temporary default: its ``purpose``, and ``is_null`` if its value is NULL;
+    - a widened column: the internal ``type`` of the field, its sizes, and for an array
+      the same about its ``base_field``;
+    - a shadow column: the name of its ``field``, and the ``original`` column.
+    """
 
     model: ModelKey
     definition: dict[str, Any]
@@ -37,171 +50,204 @@ class Difference:
 Differences = dict[ChangeKey, Difference]
 
 
+class _TableDifference(NamedTuple):
+    """A difference within one table. ``column`` is as in ``ChangeKey``."""
+
+    kind: Kind
+    column: str
+    definition: dict[str, object]
+
+
 def get_table_name(model: ModelState) -> str:
     """Return the name of a model's table, as its ``_meta.db_table`` has it."""
+    db_table: str | None = model.options.get("db_table")
+    if db_table:
+        return db_table
     default = f"{model.app_label}_{model.name_lower}"
-    return model.options.get("db_table") or truncate_name(
-        default, connection.ops.max_name_length()
-    )
+    return truncate_name(default, connection.ops.max_name_length())
+
+
+# From states to the journal.
 
 
 def find_differences(declared: ProjectState, actual: ProjectState) -> Differences:
-    """Return the temporary changes that make ``actual`` out of ``declared``."""
+    """Return the temporary changes that turn the state ``declared`` into ``actual``."""
     differences = {}
-    for key, model in declared.models.items():
-        if key in actual.models:
-            for kind, column, definition in _compare_models(model, actual.models[key]):
-                change_key = ChangeKey(kind, get_table_name(model), column)
-                differences[change_key] = Difference(key, definition)
+    for model, declared_model in declared.models.items():
+        actual_model = actual.models.get(model)
+        if actual_model is None:
+            continue
+        for kind, column, definition in _compare_models(declared_model, actual_model):
+            table = get_table_name(declared_model)
+            key = ChangeKey(kind, table, column)
+            differences[key] = Difference(model, definition)
     return differences
 
 
 def _compare_models(
     declared: ModelState, actual: ModelState
-) -> Iterator[tuple[Kind, str, dict[str, Any]]]:
+) -> Iterator[_TableDifference]:
     for name, field in actual.fields.items():
-        if name in declared.fields:
-            if field is not declared.fields[name]:
-                for kind, definition in _compare_fields(declared.fields[name], field):
-                    yield kind, get_column(name, field), definition
-        elif get_purpose(field) is Purpose.COPY:
-            original = _find_original(name, field, actual)
-            yield (
-                Kind.SHADOW_COLUMN,
-                get_column(name, field),
-                {"field": name, "original": original},
-            )
+        declared_field = declared.fields.get(name)
+        if declared_field is None:
+            if get_purpose(field) is Purpose.COPY:
+                yield _describe_shadow_column(name, field, actual)
+        elif field is not declared_field:
+            yield from _compare_fields(name, declared_field, field)
+
     enforced = {constraint.name for constraint in actual.options["constraints"]}
     for constraint in declared.options["constraints"]:
         if constraint.name not in enforced:
-            yield Kind.DROPPED_CONSTRAINT, constraint.name, {}
-    unique_sets = get_unique_sets(declared.options.get("unique_together"))
-    for names in unique_sets - get_unique_sets(actual.options.get("unique_together")):
-        yield Kind.DROPPED_UNIQUE_TOGETHER, _join_columns(declared, names), {}
+            yield _TableDifference(Kind.DROPPED_CONSTRAINT, constraint.name, {})
+
+    for names in _get_unique_sets(declared) - _get_unique_sets(actual):
+        columns = _join_columns(declared, names)
+        yield _TableDifference(Kind.DROPPED_UNIQUE_TOGETHER, columns, {})
 
 
 def _compare_fields(
-    declared: Field, actual: Field
-) -> Iterator[tuple[Kind, dict[str, Any]]]:
+    name: str, declared: Field, actual: Field
+) -> Iterator[_TableDifference]:
+    column = get_column(name, actual)
     if actual.has_db_default() and not declared.has_db_default():
         purpose = get_purpose(actual) or Purpose.EARLY
-        yield (
-            Kind.TEMPORARY_DEFAULT,
-            {"purpose": purpose.value, "is_null": is_null_default(actual)},
-        )
+        definition: dict[str, object] = {
+            "purpose": purpose.value,
+            "is_null": is_null_default(actual),
+        }
+        yield _TableDifference(Kind.TEMPORARY_DEFAULT, column, definition)
     if actual.null and not declared.null:
-        yield Kind.DROPPED_NOT_NULL, {}
+        yield _TableDifference(Kind.DROPPED_NOT_NULL, column, {})
     if declared.unique and not actual.unique:
-        yield Kind.DROPPED_UNIQUE, {}
+        yield _TableDifference(Kind.DROPPED_UNIQUE, column, {})
     if has_constraint(declared) and not has_constraint(actual):
-        yield Kind.DROPPED_FOREIGN_KEY, {}
+        yield _TableDifference(Kind.DROPPED_FOREIGN_KEY, column, {})
     if not declared.is_relation and not can_hold(declared, actual):
-        yield Kind.WIDENED_COLUMN, _describe_type(actual)
+        yield _TableDifference(Kind.WIDENED_COLUMN, column, _describe_type(actual))
 
 
-def _find_original(copy_name: str, copy: Any, model: ModelState) -> str:
-    """Return the column that a copy stands in for. The copy has the field's two names."""
-    [name] = set(copy.both_names) - {copy_name}
-    if name in model.fields:
-        return get_column(name, model.fields[name])
-    # The field has since been renamed.
-    return get_column(name, change(copy, db_column=None))
+def _describe_shadow_column(
+    name: str, shadow: Field, model: ModelState
+) -> _TableDifference:
+    # make_shadow_field() has stored both names, because the fields may exchange them.
+    both_names = vars(shadow)["both_names"]
+    [original_name] = set(both_names) - {name}
+    original = model.fields.get(original_name)
+    if original is None:  # The field has since been renamed.
+        original = change(shadow, db_column=None)
+    return _TableDifference(
+        kind=Kind.SHADOW_COLUMN,
+        column=get_column(name, shadow),
+        definition={"field": name, "original": get_column(original_name, original)},
+    )
 
 
-def _join_columns(model: ModelState, names: Iterable[str]) -> str:
-    # Django's state keeps the name of a removed field in unique_together.
-    columns = []
-    for name in dict.fromkeys(names):
-        field = model.fields.get(name)
-        columns.append(get_column(name, field) if field else name)
-    return ", ".join(columns)
-
-
-def _describe_type(field: Field) -> dict[str, Any]:
-    definition: dict[str, Any] = {"type": field.get_internal_type()}
-    definition |= {
-        name: getattr(field, name) for name in _SIZES if hasattr(field, name)
-    }
+def _describe_type(field: Field) -> dict[str, object]:
+    """Return the definition of a widened column. :func:`build_type` reads it."""
+    definition: dict[str, object] = {"type": field.get_internal_type()}
+    for name in _SIZES:
+        if hasattr(field, name):
+            definition[name] = getattr(field, name)
     if hasattr(field, "base_field"):
         definition["base_field"] = _describe_type(field.base_field)
     return definition
 
 
-def build_type(declared: Any, definition: Mapping[str, Any]) -> Field:
-    """Return a field with the type that the journal has recorded for a widened column."""
-    sizes = {name: definition[name] for name in _SIZES if name in definition}
-    if "base_field" in definition:
-        return change(
-            declared,
-            base_field=build_type(declared.base_field, definition["base_field"]),
-        )
-    if definition["type"] == declared.get_internal_type():
-        return change(declared, **sizes)
-    return with_type(declared, getattr(models, definition["type"])(**sizes))
+def _get_unique_sets(model: ModelState) -> UniqueSets:
+    return get_unique_sets(model.options.get("unique_together"))
+
+
+def _join_columns(model: ModelState, names: Iterable[str]) -> str:
+    """Return the columns of a ``unique_together`` entry, as the journal has them."""
+    columns = []
+    for name in dict.fromkeys(names):
+        field = model.fields.get(name)
+        if field is None:
+            # Django's state keeps the name of a removed field in unique_together.
+            columns.append(name)
+        else:
+            columns.append(get_column(name, field))
+    return ", ".join(columns)
+
+
+# From the journal to states.
 
 
 def locate(declared: ProjectState, key: ChangeKey) -> PartKey | None:
-    """Return the field or constraint of a change, or ``None`` if no model declares it."""
-    for model_key, model in declared.models.items():
-        is_managed = model.options.get("managed", True) and not model.options.get(
-            "proxy"
-        )
-        if not is_managed or get_table_name(model) != key.table:
+    """Return the part that a change affects, or ``None`` if no model declares it."""
+    for (app_label, model_name), model in declared.models.items():
+        is_managed = model.options.get("managed", True)
+        if not is_managed or model.options.get("proxy"):
             continue
-        if (part := _locate_in_model(model, key)) is not None:
-            return *model_key, part
+        if get_table_name(model) != key.table:
+            continue
+        name = _locate_in_model(model, key)
+        if name is not None:
+            return app_label, model_name, name
     return None
+
+
+def _locate_in_model(model: ModelState, key: ChangeKey) -> PartName | None:
+    names_by_column: dict[str, PartName] = {}
+    if key.kind is Kind.DROPPED_CONSTRAINT:
+        for constraint in model.options["constraints"]:
+            names_by_column[constraint.name] = (constraint.name,)
+    elif key.kind is Kind.DROPPED_UNIQUE_TOGETHER:
+        for names in _get_unique_sets(model):
+            columns = _join_columns(model, names)
+            names_by_column[columns] = names
+    else:
+        for name, field in model.fields.items():
+            column = get_column(name, field)
+            names_by_column[column] = name
+    return names_by_column.get(key.column)
 
 
 def find_earlier_place(
     key: ChangeKey, migration: Migration, before: ProjectState, after: ProjectState
 ) -> ChangeKey:
-    """Return the key of a change with the names of its table and column before a migration."""
+    """Return the key of a change with its table and column from before a migration.
+
+    ``before`` and ``after`` are the states around the migration, and ``key`` has the
+    names in ``after``. It is returned unchanged if the model is new.
+    """
     part = locate(after, key)
-    if part is not None:
-        app_label, model_name, name = part
-    else:  # A shadow column has no field in the models.
-        owners = [
-            model_key
-            for model_key, model_state in after.models.items()
-            if get_table_name(model_state) == key.table
-        ]
-        app_label, model_name = owners[0]
-        name = ""
-    for operation in reversed(list(flatten(migration.operations))):
-        if app_label != migration.app_label:
-            break
-        if (
-            isinstance(operation, RenameModel)
-            and operation.new_name_lower == model_name
-        ):
-            model_name = operation.old_name_lower
-        elif (
-            isinstance(operation, RenameField)
-            and operation.model_name_lower == model_name
-        ):
-            name = operation.old_name if operation.new_name == name else name
+    if part is None:  # A shadow column has no field in the models.
+        part = field_key(_get_model_of_table(after, key.table), "")
+    _, _, name = part
+    app_label, model_name, earlier_name = _get_earlier_key(part, migration)
     model = before.models.get((app_label, model_name))
     if model is None:
         return key
-    is_renamed = part is not None and name != part[2] and name in model.fields
-    column = get_column(name, model.fields[name]) if is_renamed else key.column
+    column = key.column
+    if earlier_name != name and earlier_name in model.fields:
+        column = get_column(earlier_name, model.fields[earlier_name])
     return ChangeKey(key.kind, get_table_name(model), column)
 
 
-def _locate_in_model(model: ModelState, key: ChangeKey) -> Any:
-    parts: dict[str, Any]
-    if key.kind is Kind.DROPPED_CONSTRAINT:
-        parts = {
-            constraint.name: (constraint.name,)
-            for constraint in model.options["constraints"]
-        }
-    elif key.kind is Kind.DROPPED_UNIQUE_TOGETHER:
-        unique_sets = get_unique_sets(model.options.get("unique_together"))
-        parts = {_join_columns(model, names): names for names in unique_sets}
-    else:
-        parts = {get_column(name, field): name for name, field in model.fields.items()}
-    return parts.get(key.column)
+def _get_model_of_table(state: ProjectState, table: str) -> ModelKey:
+    owners: list[ModelKey] = []
+    for model, model_state in state.models.items():
+        if get_table_name(model_state) == table:
+            owners.append(model)
+    return owners[0]
+
+
+def _get_earlier_key(part: PartKey, migration: Migration) -> PartKey:
+    """Return the key that a part has before a migration renames its model or field."""
+    app_label, model_name, name = part
+    if app_label != migration.app_label:
+        return part
+    operations = list(flatten(migration.operations))
+    for operation in reversed(operations):
+        if isinstance(operation, RenameModel):
+            if operation.new_name_lower == model_name:
+                model_name = operation.old_name_lower
+        elif isinstance(operation, RenameField):
+            is_same_model = operation.model_name_lower == model_name
+            if is_same_model and operation.new_name == name:
+                name = operation.old_name
+    return app_label, model_name, name
 
 
 def build_parts(
@@ -209,10 +255,10 @@ def build_parts(
     changes: Iterable[tuple[PartKey, TemporaryChange]],
     get_default: Callable[[TemporaryChange, Field], object],
 ) -> Parts:
-    """Return the fields and constraints as these changes leave them. Each comes with its part.
+    """Return the declared fields and constraints with temporary changes applied.
 
-    ``get_default`` returns the expression of a temporary default, which the journal
-    doesn't store.
+    ``changes`` has each change with the key of its part. ``get_default`` returns the
+    expression of a temporary default, which the journal doesn't store.
     """
     parts: Parts = {}
     for key, temporary in changes:
@@ -221,10 +267,11 @@ def build_parts(
             parts[key] = None
             continue
         app_label, model_name, name = key
-        declared_field = declared.models[app_label, model_name].fields[name]
-        field = parts.get(key, declared_field)
+        model = declared.models[app_label, model_name]
+        field = parts.get(key, model.fields[name])
         if kind is Kind.TEMPORARY_DEFAULT and not field.has_db_default():
-            field = change(field, db_default=get_default(temporary, field))
+            default = get_default(temporary, field)
+            field = change(field, db_default=default)
         elif kind is Kind.DROPPED_NOT_NULL:
             field = change(field, null=True)
         elif kind is Kind.DROPPED_UNIQUE:
@@ -235,3 +282,16 @@ def build_parts(
             field = build_type(field, temporary.definition)
         parts[key] = field
     return parts
+
+
+def build_type(declared: Field, definition: Mapping[str, Any]) -> Field:
+    """Return a field with the type that the journal has recorded for its column."""
+    if "base_field" in definition:
+        array = cast("ArrayField[object, object]", declared)
+        base_field = build_type(array.base_field, definition["base_field"])
+        return change(declared, base_field=base_field)
+    sizes = {name: definition[name] for name in _SIZES if name in definition}
+    if definition["type"] == declared.get_internal_type():
+        return change(declared, **sizes)
+    field_class = getattr(models, definition["type"])
+    return with_type(declared, field_class(**sizes))

@@ -1,20 +1,22 @@
-"""The parts of a model that a temporary change can be about: its fields and its constraints."""
+"""The parts of a model that can have temporary changes: fields and constraints."""
 
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 from django.db.migrations.state import ProjectState
-from django.db.models import Field
+from django.db.models import Field, Model
 
 from syzygy.stages.fields import ModelKey, can_hold, change, has_constraint
 from syzygy.stages.restrictions import UniqueSets, get_unique_sets
 
-# The app label, the model's name in lower case, and one of:
+# Identifies a part within its model. It is one of:
 # - the name of a field;
 # - a tuple that only has the name of a constraint;
 # - a tuple of field names, for an entry of unique_together.
+PartName: TypeAlias = str | tuple[str, ...]
+# The app label, the model's name in lower case, and a PartName.
 PartKey: TypeAlias = tuple[str, str, Any]
-# The field, the constraint or the entry of unique_together for each key. None if it is
-# absent.
+# The field, the constraint or the entry of unique_together for each key. The value is
+# None for a part that is dropped.
 Parts: TypeAlias = dict[PartKey, Any]
 
 # The options of a field that affect its column, apart from the column's type.
@@ -31,8 +33,20 @@ _OPTIONS_BESIDE_TYPE = (
 )
 
 
+def field_key(model: ModelKey, name: str) -> PartKey:
+    """Return the key of a model's field."""
+    app_label, model_name = model
+    return app_label, model_name, name
+
+
+def constraint_key(model: ModelKey, name: str) -> PartKey:
+    """Return the key of a constraint in a model's ``Meta.constraints``."""
+    app_label, model_name = model
+    return app_label, model_name, (name,)
+
+
 def keep_relaxations(declared: Field, actual: Field, altered: Field) -> Field:
-    """Return the field of an ``AlterField``, with the temporary changes that have to outlast it.
+    """Return the field of an ``AlterField`` with the temporary changes that outlast it.
 
     ``declared`` is the field as the applied migrations declare it, ``actual`` is the
     field with its temporary changes, and ``altered`` is the field of the operation. A
@@ -40,18 +54,21 @@ def keep_relaxations(declared: Field, actual: Field, altered: Field) -> Field:
     column. The caller handles defaults.
     """
     field = altered
+
     is_widened = can_hold(actual, altered) and not can_hold(altered, actual)
     if is_widened and can_hold(altered, declared):
         field = with_type(altered, actual)
-    if actual.null and not declared.null and not altered.null:
+
+    is_not_null_dropped = actual.null and not declared.null
+    if is_not_null_dropped and not altered.null:
         field = change(field, null=True)
-    if declared.unique and altered.unique and not actual.unique:
+
+    is_unique_dropped = declared.unique and not actual.unique
+    if is_unique_dropped and altered.unique:
         field = change(field, unique=False)
-    if (
-        has_constraint(declared)
-        and has_constraint(altered)
-        and not has_constraint(actual)
-    ):
+
+    is_foreign_key_dropped = has_constraint(declared) and not has_constraint(actual)
+    if is_foreign_key_dropped and has_constraint(altered):
         field = change(field, db_constraint=False)
     return field
 
@@ -63,26 +80,46 @@ def with_type(field: Field, other: Field) -> Field:
 
 
 def get_part(state: ProjectState, key: PartKey) -> Any:
-    """Return the field, the constraint or the entry of ``unique_together``, or ``None``."""
+    """Return a field, a constraint or an entry of ``unique_together``.
+
+    Return ``None`` if the model has no such part. Raise ``KeyError`` if the state has
+    no such model.
+    """
     app_label, model_name, name = key
-    model_state = state.models[app_label, model_name]
+    model = (app_label, model_name)
+    model_state = state.models[model]
     if name in model_state.fields:
         return model_state.fields[name]
     for constraint in model_state.options["constraints"]:
         if name == (constraint.name,):
             return constraint
-    if name in get_together(state, (app_label, model_name)):
+    if name in get_unique_together(state, model):
         return name
     return None
 
 
-def get_together(state: ProjectState, model: ModelKey) -> UniqueSets:
+def get_unique_together(state: ProjectState, model: ModelKey) -> UniqueSets:
     """Return the tuples of field names in the ``unique_together`` of a model."""
     options = state.models[model].options
     return get_unique_sets(options.get("unique_together"))
 
 
+def get_model_field(model: type[Model], name: str) -> Field:
+    """Return a field of a model class. ``name`` must not be a reverse relation."""
+    return cast("Field", model._meta.get_field(name))
+
+
+def get_model_column(model: type[Model], name: str) -> str:
+    """Return the column of a concrete field of a model class."""
+    field = get_model_field(model, name)
+    return cast("str", field.column)
+
+
 def copy_models(state: ProjectState) -> ProjectState:
-    """Return a copy of a state without rendered models, so that operations needn't render any."""
+    """Return a copy of a state without its rendered models.
+
+    Operations change such a state quickly, because they don't have to render any model.
+    """
     models = {key: model.clone() for key, model in state.models.items()}
-    return type(state)(models, real_apps=state.real_apps)
+    state_class = type(state)
+    return state_class(models, real_apps=state.real_apps)

@@ -1,8 +1,8 @@
-"""Writes the temporary changes of one step to the journal, together with the step itself.
+"""Writes the temporary changes of a step to the journal, together with the step itself.
 
 If the step is one transaction, the rows commit with the change. Otherwise they are
-first written as *intended* or *ending*, and after an interruption the catalog tells how
-far the step has come.
+first written as *intended* or *ending*, and after an interruption the catalog shows
+whether the statements have run.
 """
 
 from collections.abc import Iterator, Sequence
@@ -15,7 +15,8 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 from syzygy.journal import ChangeStatus, Journal, MigrationKey, TemporaryChange
-from syzygy.transitional.differences import Differences
+from syzygy.stages.fields import ModelKey
+from syzygy.transitional.differences import Difference, Differences
 
 
 def select_local(
@@ -25,32 +26,44 @@ def select_local(
     return {
         key: difference
         for key, difference in differences.items()
-        # Only database operations know that model.
-        if difference.model not in state.models
-        or Operation().allow_migrate_model(
-            connection.alias, state.apps.get_model(*difference.model)
-        )
+        if _is_local(connection, difference.model, state)
     }
+
+
+def _is_local(
+    connection: BaseDatabaseWrapper, model: ModelKey, state: ProjectState
+) -> bool:
+    if model not in state.models:
+        # The model only exists in the database operations of SeparateDatabaseAndState.
+        return True
+    model_class = state.apps.get_model(*model)
+    return Operation().allow_migrate_model(connection.alias, model_class)
 
 
 def select_staying(differences: Differences, migration: Migration) -> Differences:
-    """Return the differences of those models that a migration doesn't delete from the state alone.
+    """Return the differences, except for models that a migration moves to another app.
 
-    That is how a model moves to another app. Its table keeps its temporary changes
-    meanwhile, and so the journal must keep their rows.
+    Such a migration deletes the model from the state alone. The table keeps its
+    temporary changes meanwhile, so the journal must keep their rows.
     """
-    moved = {
-        (migration.app_label, operation.name_lower)
-        for separate in migration.operations
-        if isinstance(separate, SeparateDatabaseAndState)
-        for operation in separate.state_operations
-        if isinstance(operation, DeleteModel)
-    }
+    moved = _find_moved_models(migration)
     return {
         key: difference
         for key, difference in differences.items()
         if difference.model not in moved
     }
+
+
+def _find_moved_models(migration: Migration) -> set[ModelKey]:
+    """Return the models that a migration deletes from the state alone."""
+    moved = set()
+    for operation in migration.operations:
+        if not isinstance(operation, SeparateDatabaseAndState):
+            continue
+        for state_operation in operation.state_operations:
+            if isinstance(state_operation, DeleteModel):
+                moved.add((migration.app_label, state_operation.name_lower))
+    return moved
 
 
 @contextmanager
@@ -63,53 +76,57 @@ def recorded(
 ) -> Iterator[None]:
     """Record a step that turns the differences ``before`` into those ``after``.
 
-    ``owner`` is the migration that the new ones are for. Without one, the step only
-    ends some. ``outcome`` is the status that the new ones have once the step has
-    succeeded.
+    The step runs in the ``with`` block. ``owner`` is the migration that needs the new
+    temporary changes. Without an owner, no row is added. ``outcome`` is the status of
+    the new and updated rows once the step has succeeded.
     """
     if before == after:
         yield
         return
+
     rows = {row.key: row for row in journal.get_changes()}
     ending_keys = before.keys() - after.keys()
     ending = [rows[key] for key in ending_keys if key in rows]
-    changed = []
+    unconfirmed = []
     for key, difference in after.items():
+        definition = difference.definition
         if key in rows:
             row = rows[key]
-            # No state tells whether "backfill" has made the change.
-            definition = {
-                name: value for name, value in row.definition.items() if name != "ahead"
-            }
-            if (
-                definition != difference.definition
-                or row.status is not ChangeStatus.DONE
-            ):
-                changed.append(
-                    replace(
-                        row, definition=difference.definition, owner=owner or row.owner
-                    )
-                )
+            if not _is_up_to_date(row, difference):
+                row = replace(row, definition=definition, owner=owner or row.owner)
+                unconfirmed.append(row)
         elif key not in before and owner:
-            row = TemporaryChange(
-                key, owner, difference.definition, ChangeStatus.INTENDED
-            )
-            changed.append(journal.add_change(_inherit(row, ending)))
+            row = TemporaryChange(key, owner, definition, ChangeStatus.INTENDED)
+            row = _inherit(row, ending)
+            saved_row = journal.add_change(row)
+            unconfirmed.append(saved_row)
     for row in ending:
         journal.save_change(replace(row, status=ChangeStatus.ENDING))
+
     yield
-    for row in changed:
+
+    for row in unconfirmed:
         journal.save_change(replace(row, status=outcome))
     for row in ending:
         journal.delete_change(row)
 
 
+def _is_up_to_date(row: TemporaryChange, difference: Difference) -> bool:
+    """Return whether a row of the journal already records a difference as done."""
+    if row.status is not ChangeStatus.DONE:
+        return False
+    definition = dict(row.definition)
+    # No state shows whether the "backfill" command has made the change.
+    definition.pop("ahead", None)
+    return definition == difference.definition
+
+
 def _inherit(
     row: TemporaryChange, ending: Sequence[TemporaryChange]
 ) -> TemporaryChange:
-    """Keep the owner and the age of a change if a step only renames its table."""
-    for old in ending:
-        moved_key = old.key._replace(table=row.key.table)
-        if moved_key == row.key and old.definition == row.definition:
-            return replace(row, owner=old.owner, since=old.since)
+    """Return a new row with its earlier owner and age, if only its table is renamed."""
+    for earlier in ending:
+        moved_key = earlier.key._replace(table=row.key.table)
+        if moved_key == row.key and earlier.definition == row.definition:
+            return replace(row, owner=earlier.owner, since=earlier.since)
     return row
