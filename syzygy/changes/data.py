@@ -13,7 +13,7 @@ from django.db.models import NOT_PROVIDED
 
 from syzygy.changes.base import Change, Context
 from syzygy.journal import Kind
-from syzygy.sql import ChangeKind, schema_changes, statements
+from syzygy.sql import ChangeKind, get_scripts, schema_changes, statements
 from syzygy.stages.fields import change, get_column
 from syzygy.transitional.differences import find_differences
 from syzygy.transitional.parts import copy_models
@@ -82,11 +82,8 @@ class RunSQLChange(Change):
 
     def _find_columns_with_new_default(self) -> set[tuple[str, str]]:
         """Return each table and column whose default the SQL alters, in lower case."""
-        sql = self.operation.sql
-        parts = sql if isinstance(sql, (list, tuple)) else [sql]
-        # A part is a statement, or a pair of a statement and its parameters.
-        texts = [part if isinstance(part, str) else part[0] for part in parts]
-        text = ";".join(texts)
+        scripts = get_scripts(self.operation.sql)
+        text = ";".join(scripts)
         columns = set()
         for table, actions in _ALTER_TABLE.findall(text):
             for column in _ALTER_DEFAULT.findall(actions):
