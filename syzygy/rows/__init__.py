@@ -1,1 +1,1 @@
-"""Reads and writes the rows of tables: backfills, conversions, and the checks around them."""
+"""Reads and writes the rows of tables: backfills, conversions and verifications."""

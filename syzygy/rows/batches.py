@@ -28,33 +28,38 @@ from syzygy.backends.errors import is_caused_by_rows
 from syzygy.backends.timeouts import get_lock_timeouts
 from syzygy.output import format_duration, show_progress
 from syzygy.replicas import get_pause
+from syzygy.rows.fields import get_column, get_field, get_key_columns
 from syzygy.rows.verification import format_key, require_visible_rows
 
 Rows: TypeAlias = "QuerySet[Any]"
 
 # The seconds that a batch should take. A client may have to wait that long for one of
-# its rows.
+# the rows in the batch.
 BATCH_SECONDS = 0.1
 SMALLEST_BATCH = 100
-# The most by which a batch exceeds the previous one, which may have been quick only by
-# chance.
+# The largest factor by which a batch exceeds the previous batch, which may have been
+# quick only by chance.
 GROWTH = 1.2
 # The most rows that one query searches for the next batch, so that no query is slow.
 STRETCH = 50_000
 
 
 class KeyRange(NamedTuple):
-    """A range of primary keys. It excludes ``after``, includes ``last``; ``None`` is no limit."""
+    """A range of primary keys, which excludes ``after`` and includes ``last``.
 
-    after: Any = None
-    last: Any = None
+    ``None`` means that the range has no limit on that side.
+    """
+
+    after: object = None
+    last: object = None
 
 
 ALL_KEYS = KeyRange()
 
 
-class _Assignment(NamedTuple):
-    """The primary key of a row, the value that it had, and the value that an UPDATE assigns."""
+@dataclass
+class _Assignment:
+    """What an UPDATE of one field is expected to do to the row with this key."""
 
     key: object
     old_value: object
@@ -71,13 +76,38 @@ class _BatchSize:
     def adapt(self, seconds: float) -> None:
         """Move toward ``BATCH_SECONDS``, given how long the last batch took."""
         factor = min(GROWTH, BATCH_SECONDS / seconds)
-        rows = max(self.minimum, round(self.rows * factor))
+        rows = round(self.rows * factor)
+        rows = max(rows, self.minimum)
         self.rows = min(rows, STRETCH)
 
     def bisect(self, rejected_rows: int) -> None:
-        """Halve a batch that the database has rejected, to narrow down the row at fault."""
+        """Halve a batch that the database has rejected, to find the row at fault."""
         self.rows = rejected_rows // 2
         self.minimum = 1
+
+
+@dataclass
+class _Progress:
+    """How many rows of a table are done. ``started`` is from ``time.monotonic()``."""
+
+    table: str
+    total: int
+    started: float
+    done: int = 0
+
+    def describe(self, pause: float) -> str:
+        """Return the progress line. ``pause`` is the wait for replicas, in seconds."""
+        text = f"{self.table}: {self.done:,} of {self.total:,} rows"
+        if self.done:
+            elapsed = time.monotonic() - self.started
+            remaining = elapsed * max(0, self.total / self.done - 1)
+            text += f", {format_duration(remaining)} left"
+        if pause:
+            text += f"; pausing for {pause:g} seconds"
+        return text
+
+
+# Dividing rows into batches.
 
 
 def fill(
@@ -92,34 +122,37 @@ def fill(
     A batch has as many rows as change in ``BATCH_SECONDS``. ``smallest`` is its minimum
     size; 0 means ``SMALLEST_BATCH``. If a client has locked one of its rows, the batch
     is rolled back and retried. ``on_commit`` is called with the number of rows in each
-    batch.
+    batch. Rows whose keys aren't ``within`` the range are skipped.
 
     Raises ``CommandError`` with the first row that the database rejects.
     """
-    rows = _between(rows, *within)
+    rows = _between(rows, within.after, within.last)
     total = rows.count()
     if not total:
         return
     connection = connections[rows.db]
     get_backend(connection).prepare_backfill()
-    all_rows = _between(rows.model._base_manager.using(rows.db), *within)
-    table = rows.model._meta.db_table.strip('"`')
-    minimum = smallest or SMALLEST_BATCH
-    size = _BatchSize(minimum, minimum)
+
+    model = rows.model
+    table = model._meta.db_table.strip('"`')
+    all_rows = model._base_manager.using(rows.db)
+    all_rows = _between(all_rows, within.after, within.last)
     # The end is fixed now. Otherwise the loop might never catch up with a release that
-    # inserts.
+    # inserts rows.
     last_key = _get_keys(all_rows).last()
     position = None  # All rows up to this key are done.
     stretch_end = None  # The search for the next batch stops at this key.
-    started = time.monotonic()
-    done = 0
+    minimum = smallest or SMALLEST_BATCH
+    size = _BatchSize(rows=minimum, minimum=minimum)
+    progress = _Progress(table, total, started=time.monotonic())
+
     while position != last_key:
         pause = get_pause(connection)
-        elapsed = time.monotonic() - started
-        show_progress(_describe_progress(table, done, total, elapsed, pause))
+        show_progress(progress.describe(pause))
         if pause:
             time.sleep(pause)
             continue
+
         if position == stretch_end:
             stretch_end = _find_stretch_end(all_rows, position, last_key)
         candidates = _between(rows, position, stretch_end)
@@ -128,56 +161,86 @@ def fill(
             position = stretch_end
             continue
         # A batch that isn't full has all remaining rows of the stretch.
-        batch_end = keys[-1] if len(keys) == size.rows else stretch_end
+        is_full = len(keys) == size.rows
+        batch_end = keys[-1] if is_full else stretch_end
+
         batch_started = time.perf_counter()
         try:
-            _run(change, _between(rows, position, batch_end))
+            batch = _between(rows, position, batch_end)
+            _change_batch(change, batch)
         except DatabaseError as error:
             if connection.needs_rollback or not is_caused_by_rows(error):
                 raise
             if len(keys) == 1:
                 key = format_key(keys[0])
-                raise CommandError(
-                    f"Row {key} of {table} can't be changed: {error}"
-                ) from error
+                message = f"Row {key} of {table} can't be changed: {error}"
+                raise CommandError(message) from error
             size.bisect(len(keys))
             continue
         on_commit(len(keys))
         position = batch_end
-        done += len(keys)
+        progress.done += len(keys)
         size.adapt(time.perf_counter() - batch_started)
 
 
+def _between(rows: Rows, after: object, last: object) -> Rows:
+    """Return the rows with keys above ``after``, up to and including ``last``.
+
+    ``None`` means no limit.
+    """
+    limits = {}
+    if after is not None:
+        limits["pk__gt"] = after
+    if last is not None:
+        limits["pk__lte"] = last
+    return rows.filter(**limits)
+
+
+def _get_keys(rows: Rows) -> QuerySet[Model, object]:
+    return rows.order_by("pk").values_list("pk", flat=True)
+
+
 def _find_stretch_end(all_rows: Rows, position: object, last_key: object) -> object:
-    """Return the key that is ``STRETCH`` rows after ``position``, but at most ``last_key``.
+    """Return the key ``STRETCH`` rows after ``position``, but at most ``last_key``.
 
     ``all_rows`` has no other conditions, so the query reads only the index of the
     primary key.
     """
-    keys = _get_keys(_between(all_rows, position, last_key))
-    return next(iter(keys[STRETCH - 1 : STRETCH]), last_key)
+    remaining_rows = _between(all_rows, position, last_key)
+    keys = list(_get_keys(remaining_rows)[STRETCH - 1 : STRETCH])
+    if not keys:
+        return last_key
+    return keys[0]
 
 
-def _describe_progress(
-    table: str, done: int, total: int, elapsed: float, pause: float
-) -> str:
-    text = f"{table}: {done:,} of {total:,} rows"
-    if done:
-        remaining_seconds = elapsed * max(0, total / done - 1)
-        text += f", {format_duration(remaining_seconds)} left"
-    if pause:
-        text += f"; pausing for {pause:g} seconds"
-    return text
+def _change_batch(change: Callable[[Rows], object], batch: Rows) -> None:
+    """Change a batch in a transaction. Time out and retry if a row is locked."""
+
+    def attempt() -> None:
+        with transaction.atomic(using=batch.db):
+            change(batch)
+
+    timeouts = get_lock_timeouts(connections[batch.db])
+    if timeouts is None:
+        attempt()
+        return
+    # After a lock timeout, the blocking session is found by the name of the table.
+    timeouts.statement = f'"{batch.model._meta.db_table}"'
+    timeouts.retry(partial(timeouts.limit, attempt))
+
+
+# Backfills of a model's field.
 
 
 def backfill(rows: Rows, name: str, value: object, within: KeyRange = ALL_KEYS) -> None:
     """Set the field ``name`` to a constant or an expression, in batches.
 
-    Raises ``CommandError`` if the session can't see all rows, or if a row stays as it
-    was.
+    Raises ``CommandError`` if the session can't see all rows, or if the database
+    rejects a row or leaves it unchanged.
     """
     _require_visible_rows(rows, name)
-    fill(rows, partial(_set_value, name=name, value=value), within=within)
+    change = partial(_set_value, name=name, value=value)
+    fill(rows, change, within=within)
 
 
 def backfill_each(
@@ -186,25 +249,168 @@ def backfill_each(
     compute: Callable[[Model], object],
     within: KeyRange = ALL_KEYS,
 ) -> None:
-    """Set the field ``name`` to what ``compute`` returns for each row, as :func:`backfill` does."""
+    """Set the field ``name`` to what ``compute`` returns for each row, in batches.
+
+    Raises the same errors as :func:`backfill`.
+    """
     _require_visible_rows(rows, name)
-    fill(rows, partial(_set_computed_values, name=name, compute=compute), within=within)
+    change = partial(_set_computed_values, name=name, compute=compute)
+    fill(rows, change, within=within)
 
 
 def fill_defaults(
     connection: BaseDatabaseWrapper, model: type[Model], name: str, field: Field
 ) -> None:
-    """Replace each NULL in the model's field ``name`` with a new default value of ``field``."""
-    if Operation().allow_migrate_model(connection.alias, model):
-        rows = model._base_manager.using(connection.alias).filter(
-            **{f"{name}__isnull": True}
-        )
-        backfill_each(rows, name, lambda row: field.get_default())
+    """Replace each NULL in the model's field ``name`` with the default of ``field``.
+
+    The default is evaluated for each row. Raises the same errors as :func:`backfill`.
+    """
+    if not Operation().allow_migrate_model(connection.alias, model):
+        return
+    rows = model._base_manager.using(connection.alias)
+    null_rows = rows.filter(**{f"{name}__isnull": True})
+    backfill_each(null_rows, name, lambda row: field.get_default())
+
+
+def _require_visible_rows(rows: Rows, name: str) -> None:
+    connection = connections[rows.db]
+    field = get_field(rows.model, name)
+    # With inheritance, the field may be in the table of a parent.
+    for model in {rows.model, field.model}:
+        require_visible_rows(connection, model._meta.db_table)
+
+
+def _select_for_update(batch: Rows, parent: str = "") -> Rows:
+    """Return a query that locks the rows of a batch as an UPDATE does.
+
+    On PostgreSQL, rows that refer to the locked rows can still be inserted. ``parent``
+    is the lookup path to a parent model whose rows are locked as well.
+    """
+    features = connections[batch.db].features
+    tables = []
+    if features.has_select_for_update_of:
+        tables.append("self")
+        if parent:
+            tables.append(parent)
+    return batch.select_for_update(
+        no_key=features.has_select_for_no_key_update, of=tuple(tables)
+    )
+
+
+def _set_value(batch: Rows, name: str, value: object) -> None:
+    locked_rows = _select_for_update(batch)
+    assignments = _read_assignments(locked_rows, name, value)
+    changed_count = update(batch, {name: value})
+    _require_changed(batch, name, changed_count, assignments)
+
+
+def _read_assignments(rows: Rows, name: str, value: Any) -> list[_Assignment]:
+    """Return what setting a field to a constant or an expression does to each row."""
+    # Both queries select the field before the key, because Django can't lock rows whose
+    # first column is a composite key.
+    assignments = []
+    if not hasattr(value, "resolve_expression"):
+        for old_value, key in rows.values_list(name, "pk"):
+            assignments.append(_Assignment(key, old_value, value))
+        return assignments
+
+    expression = ExpressionWrapper(value, output_field=Field())
+    is_random = any(isinstance(part, Random) for part in expression.flatten())
+    for old_value, key, new_value in rows.values_list(name, "pk", expression):
+        assignment = _Assignment(key, old_value, new_value)
+        if is_random:
+            # The UPDATE evaluates Random() again. Its result is unknown, so the value
+            # isn't required to change.
+            assignment.new_value = old_value
+        assignments.append(assignment)
+    return assignments
+
+
+def _set_computed_values(
+    batch: Rows, name: str, compute: Callable[[Model], object]
+) -> None:
+    field = get_field(batch.model, name)
+    # With inheritance, the field may be in the table of a parent.
+    links = batch.model._meta.get_path_to_parent(field.model)
+    parent = "__".join(link.join_field.name for link in links)
+    # The rows are locked, so that no write of a release is lost between the SELECT and
+    # the UPDATE.
+    rows = list(_select_for_update(batch, parent))
+    if not rows:
+        return
+    old_values = [getattr(row, field.attname) for row in rows]
+
+    first_row, *other_rows = rows
+    _assign(first_row, field, compute(first_row))
+    # The function probably follows the same relations from the other rows, so these
+    # relations are fetched for all rows at once.
+    relations = internals.get_fetched_relations(first_row)
+    models.prefetch_related_objects(other_rows, *relations)
+    for row in other_rows:
+        _assign(row, field, compute(row))
+
+    changed_count = _save_field(batch, name, rows)
+    assignments = []
+    for row, old_value in zip(rows, old_values, strict=True):
+        new_value = getattr(row, field.attname)
+        assignments.append(_Assignment(row.pk, old_value, new_value))
+    _require_changed(batch, name, changed_count, assignments)
+
+
+def _assign(row: Model, field: Field, value: object) -> None:
+    """Set a field of an instance. A foreign key accepts an instance or its key."""
+    if isinstance(value, Model):
+        setattr(row, field.name, value)
+    else:
+        setattr(row, field.attname, value)
+
+
+def _save_field(batch: Rows, name: str, rows: Sequence[Model]) -> int:
+    """Write one field of the rows of a batch. Return the count of changed rows.
+
+    This takes a tenth of the time of ``bulk_update()``.
+    """
+    connection = connections[batch.db]
+    quote = connection.ops.quote_name
+    field = get_field(batch.model, name)
+    model = field.model
+    param_fields = [field, *model._meta.pk_fields]
+    params = [_prepare_values(row, param_fields, connection) for row in rows]
+
+    column = get_column(field)
+    assignments = [f"{quote(column)} = %s"]
+    for timestamp in _find_timestamps(connection, model, assigned=[name]):
+        assignments.append(f"{quote(timestamp)} = {quote(timestamp)}")
+    conditions = [f"{quote(key)} = %s" for key in get_key_columns(model)]
+    table = quote(model._meta.db_table)
+    values = ", ".join(assignments)
+    where = " AND ".join(conditions)
+    with connection.cursor() as cursor:
+        cursor.executemany(f"UPDATE {table} SET {values} WHERE {where}", params)
+        return int(cursor.rowcount)
+
+
+def _prepare_values(
+    row: Model, fields: Sequence[Field], connection: BaseDatabaseWrapper
+) -> list[Any]:
+    """Return the values of some fields of an instance, as parameters of a statement."""
+    values = []
+    for field in fields:
+        value = getattr(row, field.attname)
+        values.append(field.get_db_prep_save(value, connection))
+    return values
+
+
+# MySQL's automatic timestamps.
 
 
 def update(batch: Rows, values: Mapping[str, object]) -> int:
-    """Do what ``batch.update(**values)`` does, but leave MySQL's automatic timestamps alone."""
-    timestamps = _find_timestamps(batch, batch.model, values)
+    """Run ``batch.update(**values)``, but leave MySQL's automatic timestamps unchanged.
+
+    Returns the server's count of changed rows.
+    """
+    connection = connections[batch.db]
+    timestamps = _find_timestamps(connection, batch.model, assigned=values)
     if not timestamps:
         return batch.update(**values)
     query: Any = batch.query.chain(UpdateQuery)
@@ -212,170 +418,98 @@ def update(batch: Rows, values: Mapping[str, object]) -> int:
     for column in timestamps:
         field: Field = Field()  # The model may have no field for this column.
         field.set_attributes_from_name(column)
-        itself = RawSQL(connections[batch.db].ops.quote_name(column), ())
-        query.add_update_fields([(field, None, itself)])
-    return int(query.get_compiler(batch.db).execute_sql(ROW_COUNT))
+        current_value = RawSQL(connection.ops.quote_name(column), ())
+        query.add_update_fields([(field, None, current_value)])
+    compiler = query.get_compiler(batch.db)
+    return int(compiler.execute_sql(ROW_COUNT))
 
 
-def _find_timestamps(batch: Rows, model: Any, assigned: Collection[str]) -> list[str]:
-    """Return the columns with ``ON UPDATE CURRENT_TIMESTAMP``, except for the assigned fields.
+def _find_timestamps(
+    connection: BaseDatabaseWrapper, model: type[Model], assigned: Collection[str]
+) -> list[str]:
+    """Return the columns with ``ON UPDATE CURRENT_TIMESTAMP``.
 
-    The server leaves such a column alone if the UPDATE assigns it to itself.
+    The columns of the ``assigned`` fields are left out. The server doesn't change such
+    a column if the UPDATE assigns the column to itself.
     """
-    columns = get_backend(connections[batch.db]).find_automatic_timestamps(
-        model._meta.db_table
-    )
+    backend = get_backend(connection)
+    columns = backend.find_automatic_timestamps(model._meta.db_table)
     if not columns:
         return []
-    assigned_columns = {model._meta.get_field(name).column for name in assigned}
+    assigned_columns = {get_field(model, name).column for name in assigned}
     return [column for column in columns if column not in assigned_columns]
 
 
-def _require_visible_rows(rows: Rows, name: str) -> None:
-    connection = connections[rows.db]
-    # With inheritance, the field may be in the table of a parent.
-    for model in {rows.model, rows.model._meta.get_field(name).model}:
-        require_visible_rows(connection, model._meta.db_table)
-
-
-def _lock(batch: Rows, *parents: str) -> Rows:
-    """Lock rows as an UPDATE does. On PostgreSQL, rows that refer to them can still be inserted."""
-    features = connections[batch.db].features
-    tables = ("self", *parents) if features.has_select_for_update_of else ()
-    return batch.select_for_update(
-        no_key=features.has_select_for_no_key_update, of=tables
-    )
-
-
-def _set_value(batch: Rows, name: str, value: Any) -> None:
-    locked = _lock(batch)
-    # The field comes first, as Django can't lock rows whose first column is a composite
-    # key.
-    if hasattr(value, "resolve_expression"):
-        expression = ExpressionWrapper(value, output_field=Field())
-        # The UPDATE evaluates Random() again, so its result is unknown and can't be
-        # verified.
-        is_random = any(isinstance(part, Random) for part in expression.flatten())
-        assignments = [
-            _Assignment(key, old_value, old_value if is_random else new_value)
-            for old_value, key, new_value in locked.values_list(name, "pk", expression)
-        ]
-    else:
-        assignments = [
-            _Assignment(key, old_value, value)
-            for old_value, key in locked.values_list(name, "pk")
-        ]
-    changed = update(batch, {name: value})
-    _require_changed(batch, name, changed, assignments)
-
-
-def _set_computed_values(
-    batch: Rows, name: str, compute: Callable[[Model], object]
-) -> None:
-    field = batch.model._meta.get_field(name)
-    # The rows are locked, so that no write of a release is lost between reading and
-    # updating.
-    links = batch.model._meta.get_path_to_parent(field.model)
-    parent = "__".join(link.join_field.name for link in links)
-    rows = list(_lock(batch, parent) if parent else _lock(batch))
-    if not rows:
-        return
-    old_values = [getattr(row, field.attname) for row in rows]
-    for row in rows:
-        value = compute(row)
-        attribute = field.name if isinstance(value, Model) else field.attname
-        setattr(row, attribute, value)
-        if row is rows[0]:
-            # Fetch the relations that the function has followed for all other rows at
-            # once.
-            models.prefetch_related_objects(
-                rows[1:], *internals.get_fetched_relations(row)
-            )
-    changed = _save_field(batch, name, rows)
-    assignments = [
-        _Assignment(row.pk, old_value, getattr(row, field.attname))
-        for row, old_value in zip(rows, old_values, strict=True)
-    ]
-    _require_changed(batch, name, changed, assignments)
-
-
-def _save_field(batch: Rows, name: str, rows: Sequence[Model]) -> int:
-    """Write one field of the rows of a batch. Return the server's count of changed rows.
-
-    This takes a tenth of the time of ``bulk_update()``.
-    """
-    connection = connections[batch.db]
-    quote = connection.ops.quote_name
-    field = batch.model._meta.get_field(name)
-    options = field.model._meta
-    params = [
-        [
-            parameter.get_db_prep_save(getattr(row, parameter.attname), connection)
-            for parameter in (field, *options.pk_fields)
-        ]
-        for row in rows
-    ]
-    clauses = [f"{quote(field.column)} = %s"]
-    timestamps = _find_timestamps(batch, field.model, [name])
-    clauses += [f"{column} = {column}" for column in map(quote, timestamps)]
-    table = quote(options.db_table)
-    key_columns = [quote(key.column) for key in options.pk_fields]
-    where = " AND ".join(f"{column} = %s" for column in key_columns)
-    with connection.cursor() as cursor:
-        cursor.executemany(
-            f"UPDATE {table} SET {', '.join(clauses)} WHERE {where}", params
-        )
-        return int(cursor.rowcount)
+# Verifying a batch.
 
 
 def _require_changed(
-    batch: Rows, name: str, changed: int, assignments: Sequence[_Assignment]
+    batch: Rows, name: str, changed_count: int, assignments: Sequence[_Assignment]
 ) -> None:
     """Raise ``CommandError`` if an UPDATE of a field has had no effect on a locked row.
 
-    ``changed`` is the server's count of changed rows.
+    ``changed_count`` is the server's count of changed rows.
     """
     table = batch.model._meta.db_table
-    field = batch.model._meta.get_field(name)
-    # Only of the rows whose value must have changed.
-    old_values = {
-        key: old_value
-        for key, old_value, new_value in assignments
-        if _is_different(field, old_value, new_value)
-    }
-    unchanged = []
-    if old_values:
-        # A row that hasn't changed still matches the conditions of the batch.
-        for key, value in batch.values_list("pk", name):
-            if key in old_values and value == old_values[key]:
-                unchanged.append(key)
-    count = len({assignment.key for assignment in assignments})
-    if unchanged:
-        problem = f"Row {format_key(unchanged[0])} of {table} is unchanged after the backfill."
-    elif changed < count:
-        problem = f"The backfill has changed only {changed} of {count} rows of {table} in a batch."
+    unchanged_keys = _find_unchanged_keys(batch, name, assignments)
+    locked_count = len({assignment.key for assignment in assignments})
+    if unchanged_keys:
+        key = format_key(unchanged_keys[0])
+        problem = f"Row {key} of {table} is unchanged after the backfill."
+    elif changed_count < locked_count:
+        problem = (
+            f"The backfill has changed only {changed_count} of {locked_count} rows "
+            f"of {table} in a batch."
+        )
     else:
         return
     raise CommandError(
-        f"{problem} A trigger or a rule prevents the UPDATE. Earlier batches stay as they are.\n"
+        f"{problem} A trigger or a rule prevents the UPDATE. "
+        "Earlier batches stay as they are.\n"
         "Disable the trigger or the rule, and run the command again."
     )
 
 
-def _is_different(field: Field, old: object, new: object) -> bool:
-    """Return whether storing a new value is certain to change the old one.
+def _find_unchanged_keys(
+    batch: Rows, name: str, assignments: Sequence[_Assignment]
+) -> list[object]:
+    """Return the keys of the rows that should have a new value, but have the old."""
+    field = get_field(batch.model, name)
+    old_values = {
+        assignment.key: assignment.old_value
+        for assignment in assignments
+        if _is_different(field, assignment.old_value, assignment.new_value)
+    }
+    if not old_values:
+        return []
+    unchanged_keys = []
+    # A row that hasn't changed still matches the conditions of the batch.
+    for key, value in batch.values_list("pk", name):
+        if key in old_values and value == old_values[key]:
+            unchanged_keys.append(key)
+    return unchanged_keys
 
-    A column may round other types than these, and a field may normalize what it stores.
-    """
+
+def _is_different(field: Field, old: object, new: object) -> bool:
+    """Return whether storing a new value is certain to change the old value."""
+    if new is None:
+        return False
     # Django reads both JSON's null and SQL's NULL as None.
-    if new is None or (isinstance(field, models.JSONField) and new == "null"):
+    if isinstance(field, models.JSONField) and new == "null":
         return False
     if old is None:
         # Some fields store an empty string as NULL.
         return new != "" or field.get_prep_value(new) is not None
-    if type(old) is not type(new) or not isinstance(new, (int, str, UUID)):
+    if type(old) is not type(new):
         return False
+    # A column may round values of other types.
+    if not isinstance(new, (int, str, UUID)):
+        return False
+    # A field may normalize the value that it stores.
     return old != new and old != field.get_prep_value(new)
+
+
+# Backfills without a model.
 
 
 def fill_table(
@@ -385,55 +519,44 @@ def fill_table(
     where: str,
     on_commit: Callable[[int], None] = lambda count: None,
 ) -> None:
-    """Run ``UPDATE table SET values WHERE where`` in batches. The last two are SQL.
+    """Run ``UPDATE table SET values WHERE where`` in batches, as :func:`fill` does.
 
-    The caller has to verify the result.
+    ``table`` is an unquoted name; ``values`` and ``where`` are SQL. The caller has to
+    verify the result.
     """
     backend = get_backend(connection)
-    model = _make_model(table, backend.find_key_columns(table))
-    change = f"UPDATE {backend.quote(table)} SET {values} WHERE ".replace("%", "%%")
+    key_columns = backend.find_key_columns(table)
+    model = _make_model(table, key_columns)
+    statement = escape_percent(f"UPDATE {backend.quote(table)} SET {values}")
 
     def update_batch(batch: Rows) -> None:
-        condition, params = batch.query.get_compiler(batch.db).compile(
-            batch.query.where
-        )
-        backend.execute(change + condition, *params)
+        compiler = batch.query.get_compiler(batch.db)
+        condition, params = compiler.compile(batch.query.where)
+        backend.execute(f"{statement} WHERE {condition}", *params)
 
     rows = model._base_manager.using(connection.alias)
-    rows = rows.extra(where=[where.replace("%", "%%")])  # noqa: S610
+    rows = rows.extra(where=[escape_percent(where)])  # noqa: S610
     fill(rows, update_batch, on_commit=on_commit)
+
+
+def escape_percent(sql: str) -> str:
+    """Return SQL in which the driver takes no percent sign for a placeholder."""
+    return sql.replace("%", "%%")
 
 
 def _make_model(table: str, key_columns: Sequence[str]) -> type[Model]:
     """Return a model that has only the primary key of a table."""
+
+    class Meta:
+        app_label = ""
+        apps = Apps()
+        db_table = table
+
     is_composite = len(key_columns) > 1
-    fields: dict[str, Field] = {
-        f"key{number}": Field(db_column=column, primary_key=not is_composite)
-        for number, column in enumerate(key_columns)
-    }
+    fields: dict[str, Field] = {}
+    for number, column in enumerate(key_columns):
+        fields[f"key{number}"] = Field(db_column=column, primary_key=not is_composite)
     if is_composite:
         fields["pk"] = models.CompositePrimaryKey(*fields)
-    meta = type("Meta", (), {"app_label": "", "apps": Apps(), "db_table": table})
-    return type("Row", (Model,), {**fields, "Meta": meta, "__module__": __name__})
-
-
-def _run(change: Callable[[Rows], object], batch: Rows) -> None:
-    """Change a batch in a transaction. If a client has locked a row, time out and retry."""
-    attempt = transaction.atomic(using=batch.db)(partial(change, batch))
-    if timeouts := get_lock_timeouts(connections[batch.db]):
-        timeouts.statement = f'"{batch.model._meta.db_table}"'
-        timeouts.retry(partial(timeouts.limit, attempt))
-    else:
-        attempt()
-
-
-def _get_keys(rows: Rows) -> QuerySet[Any, Any]:
-    return rows.order_by("pk").values_list("pk", flat=True)
-
-
-def _between(rows: Rows, after: object, end: object) -> Rows:
-    """Return those of the rows that come after one key, up to another; ``None`` is no limit."""
-    limits = {"pk__gt": after, "pk__lte": end}
-    return rows.filter(
-        **{limit: key for limit, key in limits.items() if key is not None}
-    )
+    attributes = {**fields, "Meta": Meta, "__module__": __name__}
+    return type("Row", (Model,), attributes)

@@ -5,7 +5,7 @@ compute whichever side a release doesn't write, from Django's expressions. A ren
 column and its shadow column are the simplest case.
 """
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeAlias
@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 from django.core.management import CommandError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import names_digest
-from django.db.models import BinaryField, BooleanField
+from django.db.models import BinaryField, BooleanField, Field, Model
 from django.db.models.functions import Cast
 from django.db.models.sql import Query
 
@@ -23,33 +23,24 @@ from syzygy.journal import ChangeStatus, Journal, Kind, TemporaryChange
 from syzygy.output import say
 from syzygy.rows import batches
 from syzygy.rows.batches import Rows
+from syzygy.rows.fields import get_column, get_field, get_key_columns
 from syzygy.rows.verification import find_unverified_row, require_visible_rows
 from syzygy.stages.fields import get_kind
 
-# Fields, each with the expression that computes it from the other side.
+# Maps the name of each field to the expression that computes it from the other side.
 Side: TypeAlias = Mapping[str, Any]
-
-_MISMATCH = (
-    "In row {key} of {table}, {kept} doesn't hold the data of {dropped}. Nothing was dropped.\n"
-    "A rule or a trigger may have prevented an UPDATE, or the sync triggers were disabled. Correct "
-    "each such row so that one side follows from the other, and run the command again."
-)
-_NULL = (
-    "In row {key} of {table}, the conversion gives NULL for {column}, which is required. Nothing "
-    "was dropped.\nCorrect each such row, or the expression, and run the command again."
-)
 
 
 @dataclass(frozen=True)
 class Conversion:
     """A conversion on one database. ``model`` has the fields of both sides.
 
-    ``forwards`` has an expression for each new field, ``backwards`` one for each old
-    field.
+    ``forwards`` has an expression for each new field, and ``backwards`` has an
+    expression for each old field. Each ``side`` argument is one of these two.
     """
 
     connection: BaseDatabaseWrapper
-    model: Any
+    model: type[Model]
     forwards: Side
     backwards: Side
 
@@ -60,34 +51,44 @@ class Conversion:
 
     @property
     def table(self) -> str:
-        """The name of the table."""
+        """The unquoted name of the table."""
         return str(self.model._meta.db_table)
 
+    def get_fields(self, names: Collection[str]) -> list[Field]:
+        """Return the model's fields with these names."""
+        return [get_field(self.model, name) for name in names]
+
     def get_columns(self, names: Collection[str]) -> list[str]:
-        """Return the columns of these fields."""
-        return [self.model._meta.get_field(name).column for name in names]
+        """Return the unquoted columns of the fields with these names."""
+        return [get_column(field) for field in self.get_fields(names)]
 
     def get_other_side(self, side: Side) -> Side:
         """Return ``backwards`` for ``forwards``, and the reverse."""
-        return self.backwards if side is self.forwards else self.forwards
+        if side is self.forwards:
+            return self.backwards
+        return self.forwards
 
     # The sync triggers.
 
     def find_trigger_name(self) -> str:
-        """Return the name of the sync triggers, which they keep if their table is renamed."""
-        columns = sorted(self.get_columns([*self.forwards, *self.backwards]))
-        prefix = f"syzygy_convert_{names_digest(*columns, length=12)}_"
-        name = f"{prefix}{names_digest(self.table, length=12)}"
-        for existing in self.backend.find_triggers(self.table):
-            if existing.startswith(prefix):
-                return existing[: len(name)]
+        """Return the name of the sync triggers, whether or not they exist."""
+        columns = self.get_columns([*self.forwards, *self.backwards])
+        columns_digest = names_digest(*sorted(columns), length=12)
+        table_digest = names_digest(self.table, length=12)
+        prefix = f"syzygy_convert_{columns_digest}_"
+        name = prefix + table_digest
+        # Existing triggers keep their name if their table is renamed.
+        for trigger in self.backend.find_triggers(self.table):
+            if trigger.startswith(prefix):
+                return trigger[: len(name)]  # Without a suffix such as "_0".
         return name
 
     def find_record(self, journal: Journal) -> TemporaryChange | None:
-        """Return the journal's entry for the sync triggers."""
+        """Return the journal's entry for the sync triggers, or ``None``."""
         name = self.find_trigger_name()
         for change in journal.get_changes():
-            if change.key.kind is Kind.SYNC_TRIGGER and change.key.column == name:
+            key = change.key
+            if key.kind is Kind.SYNC_TRIGGER and key.column == name:
                 return change
         return None
 
@@ -98,102 +99,115 @@ class Conversion:
 
     def has_triggers(self) -> bool:
         """Return whether the sync triggers exist."""
-        return self.find_trigger_name() in self.backend.find_triggers(self.table)
+        name = self.find_trigger_name()
+        return name in self.backend.find_triggers(self.table)
 
     def is_in_sync(self) -> bool:
         """Return whether the backfill is complete, and the sync triggers exist."""
-        return self.is_backfilled(Journal(self.connection)) and self.has_triggers()
+        journal = Journal(self.connection)
+        return self.is_backfilled(journal) and self.has_triggers()
 
     def get_create_triggers_sql(self) -> list[str]:
-        """Return the statements that create the sync triggers, again if some of them exist."""
+        """Return the statements that create the sync triggers, or replace them."""
         name = self.find_trigger_name()
-        old_is_missing = self._is_missing_sql(self.backwards)
-        new_is_missing = self._is_missing_sql(self.forwards)
-        if not all(self.model._meta.get_field(name).null for name in self.backwards):
-            # Then a row with nothing but NULL comes from the new release.
+        old_is_missing = self._get_all_null_sql(self.backwards, prefix="NEW.")
+        new_is_missing = self._get_all_null_sql(self.forwards, prefix="NEW.")
+        old_fields = self.get_fields(self.backwards)
+        if not all(field.null for field in old_fields):
+            # The old release has a required field, so a row with NULL on both sides
+            # comes from the new release.
             new_is_missing += f" AND NOT ({old_is_missing})"
         old = self._describe_side(self.backwards, old_is_missing)
         new = self._describe_side(self.forwards, new_is_missing)
         create = self.backend.get_create_triggers_sql(self.table, name, old, new)
-        return [*self.backend.get_drop_triggers_sql(name), *create]
-
-    def _quote_columns(self, side: Side, prefix: str = "") -> list[str]:
-        return [
-            prefix + self.backend.quote(column) for column in self.get_columns(side)
-        ]
-
-    def _is_missing_sql(self, side: Side) -> str:
-        return " AND ".join(
-            f"{value} IS NULL" for value in self._quote_columns(side, "NEW.")
-        )
+        drop = self.backend.get_drop_triggers_sql(name)
+        return [*drop, *create]
 
     def _describe_side(self, side: Side, is_missing: str) -> SyncedSide:
+        """Return the SQL by which a sync trigger reads and writes a side."""
         backend = self.backend
-        is_same = backend.sql_is_same.format
-        values = self._compile(side, "new")
-        assignments = map(backend.sql_assign.format, self._quote_columns(side), values)
-        new_values = self._quote_columns(side, "NEW.")
-        is_as_before = " AND ".join(
-            map(is_same, new_values, self._quote_columns(side, "OLD."))
-        )
-        # What follows from the other side was computed: by a trigger, or by the
-        # backfill.
-        computed_values = self._compile(as_stored(side, self.model), "new")
-        is_computed = " AND ".join(map(is_same, new_values, computed_values))
+        assignments = self._get_assignments(side, backend.sql_assign, alias="new")
+        new_values = self._quote_columns(side, prefix="NEW.")
+        old_values = self._quote_columns(side, prefix="OLD.")
+        is_unchanged = self._get_all_same_sql(new_values, old_values)
+        # A value that follows from the other side wasn't written by a release. A
+        # trigger or the backfill has computed it.
+        computed_values = self._compile_as_stored(side, alias="new")
+        is_computed = self._get_all_same_sql(new_values, computed_values)
         return SyncedSide(
             assignments=backend.sql_assignment_separator.join(assignments),
-            was_written=f"NOT (({is_as_before}) OR ({is_computed}))",
+            was_written=f"NOT (({is_unchanged}) OR ({is_computed}))",
             is_missing=is_missing,
         )
 
     # The rows.
 
     def try_rows(self, side: Side) -> None:
-        """Raise ``CommandError`` if a side can't be computed for a row. Changes nothing.
+        """Raise ``CommandError`` if a side can't be computed for a row.
 
-        The table needn't have the columns of that side yet.
+        Changes nothing. The table doesn't need to have the columns of that side yet.
         """
-        rows = self.model._base_manager.using(self.connection.alias)
+        rows = self._get_rows()
         warning = self.backend.conversion_warning
         if warning and rows.count() > batches.STRETCH:
             say(warning.format(table=self.table))
-        # The batches may be large, as they lock no row.
-        batches.fill(rows, partial(self._store_temporarily, side), batches.STRETCH)
+        try_batch = partial(self._store_temporarily, side)
+        # The batches may be large, because they lock no row.
+        batches.fill(rows, try_batch, smallest=batches.STRETCH)
 
     def require_visible_rows(self) -> None:
-        """Raise ``CommandError`` if row-level security may hide rows from this session."""
+        """Raise ``CommandError`` if row-level security may hide rows of the table."""
         require_visible_rows(self.connection, self.table)
 
-    def _store_temporarily(self, side: Side, batch: Rows) -> None:
-        connection, backend = self.connection, self.backend
-        editor = connection.SchemaEditorClass(connection)
-        columns = {}
-        for field in map(self.model._meta.get_field, side):
-            definition, _ = editor.column_sql(self.model, field)
-            if check := field.db_parameters(connection)["check"]:
-                definition = f"{definition} CHECK ({check})"
-            columns[backend.quote(field.column)] = str(definition)
-        values = ", ".join(self._compile(side, self.table))
-        where = batch.query.get_compiler(connection=connection).compile(
-            batch.query.where
-        )
-        rows = f"{backend.quote(self.table)} WHERE {backend.interpolate(*where)}"
-        backend.store_temporarily(columns, f"SELECT {values} FROM {rows}")
-
     def backfill(self, side: Side, *, only_empty: bool) -> None:
-        """Compute one side from the other: in all rows, or in those where all of it is NULL."""
-        rows = self.model._base_manager.using(self.connection.alias)
+        """Compute one side from the other, in batches.
+
+        With ``only_empty``, only the rows are updated in which all columns of the side
+        are NULL. Raises ``CommandError`` with the first row that the database rejects.
+        """
+        rows = self._get_rows()
         if only_empty:
-            rows = rows.filter(**{f"{name}__isnull": True for name in side})
-        batches.fill(rows, partial(batches.update, values=side))
+            is_empty = {f"{name}__isnull": True for name in side}
+            rows = rows.filter(**is_empty)
+        update_batch = partial(batches.update, values=side)
+        batches.fill(rows, update_batch)
 
     def get_backfill_sql(self, side: Side) -> str:
-        """Return the UPDATE of :meth:`backfill`, without the conditions that select a batch."""
-        values = self._compile(side, self.table)
-        assignments = ", ".join(
-            map("{} = {}".format, self._quote_columns(side), values)
-        )
-        return f"UPDATE {self.backend.quote(self.table)} SET {assignments}"
+        """Return the UPDATE of :meth:`backfill`, without the conditions of a batch."""
+        assignments = self._get_assignments(side, "{} = {}", alias=self.table)
+        table = self.backend.quote(self.table)
+        return f"UPDATE {table} SET {', '.join(assignments)}"
+
+    def _get_rows(self) -> Rows:
+        return self.model._base_manager.using(self.connection.alias)
+
+    def _store_temporarily(self, side: Side, batch: Rows) -> None:
+        """Compute a side for a batch, and insert the values into a temporary table."""
+        backend = self.backend
+        definitions = self._get_column_definitions(side)
+        values = ", ".join(self._compile(side, alias=self.table))
+        compiler = batch.query.get_compiler(connection=self.connection)
+        sql, params = compiler.compile(batch.query.where)
+        where = backend.interpolate(sql, params)
+        table = backend.quote(self.table)
+        query = f"SELECT {values} FROM {table} WHERE {where}"
+        backend.store_temporarily(definitions, query)
+
+    def _get_column_definitions(self, side: Side) -> dict[str, str]:
+        """Return the SQL that defines each column of a side, by its quoted name."""
+        connection = self.connection
+        editor = connection.SchemaEditorClass(connection)
+        definitions = {}
+        for field in self.get_fields(side):
+            definition, _ = editor.column_sql(self.model, field)
+            check = field.db_parameters(connection)["check"]
+            if check:
+                definition = f"{definition} CHECK ({check})"
+            column = self.backend.quote(get_column(field))
+            definitions[column] = str(definition)
+        return definitions
+
+    # The verification.
 
     def verify(self, dropped: Side, required: Collection[str] = ()) -> None:
         """Verify on the server that, in each row, one side follows from the other.
@@ -202,71 +216,128 @@ class Conversion:
         fields that must not be NULL. Raises ``CommandError`` with the key of a row in
         which the other side doesn't hold the data.
         """
+        self._verify_sides_match(dropped)
+        # A required column allows NULL until the conversion ends. Then its default
+        # would take the place of the data.
+        for column in self.get_columns(required):
+            self._verify_not_null(column)
+
+    def _verify_sides_match(self, dropped: Side) -> None:
+        # Each row has to meet one of these conditions.
         conditions = [
-            self._follows_sql(self.forwards),
-            self._follows_sql(self.backwards),
+            self._get_is_computed_sql(self.forwards),
+            self._get_is_computed_sql(self.backwards),
         ]
         if not self.is_in_sync():
-            # An interrupted run may not have backfilled the side. An empty side has no
-            # data.
-            is_empty = (f"{column} IS NULL" for column in self._quote_columns(dropped))
-            conditions.insert(0, " AND ".join(is_empty))
-        # Unlike OR, CASE evaluates no expression that it doesn't need, and which might
-        # fail.
+            # An interrupted run may not have backfilled the dropped side. An empty side
+            # has no data to lose.
+            is_empty = self._get_all_null_sql(dropped)
+            conditions.insert(0, is_empty)
+        # Unlike OR, CASE skips the expressions that it doesn't need, which might fail.
         cases = " ".join(f"WHEN {condition} THEN TRUE" for condition in conditions)
-        key = self._find_row_without(f"CASE {cases} END")
+        key = self._find_unverified_row(f"CASE {cases} END")
+        if key is None:
+            return
+        kept = self.get_other_side(dropped)
+        kept_columns = ", ".join(self.get_columns(kept))
+        dropped_columns = ", ".join(self.get_columns(dropped))
+        raise CommandError(
+            f"In row {key} of {self.table}, {kept_columns} doesn't hold the data of "
+            f"{dropped_columns}. Nothing was dropped.\n"
+            "A rule or a trigger may have prevented an UPDATE, or the sync triggers "
+            "were disabled. Correct each such row so that one side follows from the "
+            "other, and run the command again."
+        )
+
+    def _verify_not_null(self, column: str) -> None:
+        condition = f"{self.backend.quote(column)} IS NOT NULL"
+        key = self._find_unverified_row(condition)
         if key is not None:
-            names = {
-                "dropped": ", ".join(self.get_columns(dropped)),
-                "kept": ", ".join(self.get_columns(self.get_other_side(dropped))),
-            }
-            raise CommandError(_MISMATCH.format(key=key, table=self.table, **names))
-        # The column allows NULL until the end, and then its default would take the
-        # data's place.
-        for column in self.get_columns(required):
-            key = self._find_row_without(f"{self.backend.quote(column)} IS NOT NULL")
-            if key is not None:
-                raise CommandError(
-                    _NULL.format(key=key, table=self.table, column=column)
-                )
-
-    def _find_row_without(self, condition: str) -> str | None:
-        keys = [field.column for field in self.model._meta.pk_fields]
-        return find_unverified_row(self.connection, self.table, keys, condition)
-
-    def _follows_sql(self, side: Side) -> str:
-        """Return the condition that the columns of a side are what their expressions compute."""
-        values = self._compile(side, self.table)
-        casts = self._compile(as_stored(side, self.model), self.table)
-        conditions = []
-        for name, value, cast in zip(side, values, casts, strict=True):
-            field = self.model._meta.get_field(name)
-            column = self.backend.quote(field.column)
-            is_text = get_kind(field) == "text"
-            conditions.append(
-                self.backend.get_is_stored_sql(column, value, cast, is_text=is_text)
+            raise CommandError(
+                f"In row {key} of {self.table}, the conversion gives NULL for "
+                f"{column}, which is required. Nothing was dropped.\n"
+                "Correct each such row, or the expression, and run the command again."
             )
+
+    def _find_unverified_row(self, condition: str) -> str | None:
+        key_columns = get_key_columns(self.model)
+        return find_unverified_row(self.connection, self.table, key_columns, condition)
+
+    # Parts of statements.
+
+    def _quote_columns(self, side: Side, prefix: str = "") -> list[str]:
+        quote = self.backend.quote
+        return [prefix + quote(column) for column in self.get_columns(side)]
+
+    def _get_assignments(self, side: Side, template: str, alias: str) -> list[str]:
+        """Fill a template with each column of a side and the SQL that computes it."""
+        columns = self._quote_columns(side)
+        values = self._compile(side, alias)
+        return [
+            template.format(column, value)
+            for column, value in zip(columns, values, strict=True)
+        ]
+
+    def _get_all_null_sql(self, side: Side, prefix: str = "") -> str:
+        """Return the condition that all columns of a side are NULL."""
+        columns = self._quote_columns(side, prefix)
+        return " AND ".join(f"{column} IS NULL" for column in columns)
+
+    def _get_all_same_sql(self, values: list[str], other_values: list[str]) -> str:
+        """Return the condition that two lists of values are the same, pair by pair."""
+        template = self.backend.sql_is_same
+        return " AND ".join(
+            template.format(value, other_value)
+            for value, other_value in zip(values, other_values, strict=True)
+        )
+
+    def _get_is_computed_sql(self, side: Side) -> str:
+        """Return the condition that a side holds the results of its expressions."""
+        backend = self.backend
+        fields = self.get_fields(side)
+        values = self._compile(side, alias=self.table)
+        casts = self._compile_as_stored(side, alias=self.table)
+        conditions = []
+        for field, value, cast in zip(fields, values, casts, strict=True):
+            column = backend.quote(get_column(field))
+            is_text = get_kind(field) == "text"
+            is_stored = backend.get_is_stored_sql(column, value, cast, is_text=is_text)
+            conditions.append(is_stored)
         return " AND ".join(conditions)
 
-    def _compile(self, side: Side, alias: str) -> Iterator[str]:
-        """Yield the SQL of each expression, for the row or the table with this name."""
+    def _compile(self, side: Side, alias: str) -> list[str]:
+        """Return the SQL of each expression of a side.
+
+        ``alias`` qualifies the columns: the name of the table, or "new" in a trigger.
+        """
         query = Query(self.model)
-        if (table := query.get_initial_alias()) != alias:
+        table = query.get_initial_alias()
+        if table != alias:
             query.change_aliases({table: alias})
+        values = []
         for expression in side.values():
             resolved = expression.resolve_expression(
                 query, allow_joins=False, for_save=True
             )
-            compiled = query.get_compiler(connection=self.connection).compile(resolved)
-            yield f"({self.backend.interpolate(*compiled)})"
+            compiler = query.get_compiler(connection=self.connection)
+            sql, params = compiler.compile(resolved)
+            value = self.backend.interpolate(sql, params)
+            values.append(f"({value})")
+        return values
+
+    def _compile_as_stored(self, side: Side, alias: str) -> list[str]:
+        """Return the SQL of each expression of a side, cast to its column's type."""
+        return self._compile(as_stored(side, self.model), alias)
 
 
-def as_stored(side: Side, model: Any) -> Side:
+def as_stored(side: Side, model: type[Model]) -> Side:
     """Return expressions for the values that the columns keep, which may be rounded."""
     stored = {}
-    for name, value in side.items():
-        field = model._meta.get_field(name)
-        # MySQL has no cast for these.
-        is_exact = isinstance(field, (BinaryField, BooleanField))
-        stored[name] = value if is_exact else Cast(value, field)
+    for name, expression in side.items():
+        field = get_field(model, name)
+        if isinstance(field, (BinaryField, BooleanField)):
+            # These types aren't rounded, and MySQL has no cast for them.
+            stored[name] = expression
+        else:
+            stored[name] = Cast(expression, field)
     return stored

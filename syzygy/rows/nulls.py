@@ -1,99 +1,146 @@
 """Checks a backfill of NULLs before it runs outside of its migration's transaction.
 
 When a column of a large table becomes required, its NULLs are replaced in batches, and
-each batch commits. If a constraint rejected the result afterwards, nothing could bring
-the NULLs back. So the constraints are first evaluated on the rows as they are going to
-be.
+each batch commits. If a constraint rejected the result afterwards, nothing could
+restore the NULLs. So the constraints are first evaluated on the rows as the backfill
+would leave them.
 """
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, cast
 
 from django.db import IntegrityError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import (
+    BaseConstraint,
     CheckConstraint,
     Count,
     Exists,
     F,
+    Field,
+    ForeignKey,
+    GeneratedField,
     JSONField,
     Model,
     OrderBy,
     Q,
     UniqueConstraint,
 )
-from django.db.models.expressions import ExpressionList, RawSQL
+from django.db.models.expressions import Combinable, ExpressionList, RawSQL
 from django.db.models.functions import Coalesce
 
 from syzygy.backends import get_backend
-from syzygy.rows.batches import Rows
+from syzygy.rows.batches import Rows, escape_percent
+from syzygy.rows.fields import get_column
+from syzygy.rows.violations import Violation
 
 
 class CannotCheck(Exception):
-    """No query can tell whether a constraint accepts the rows. The argument is its name."""
+    """No query can tell whether a constraint accepts the rows.
+
+    The argument is the name of the constraint.
+    """
 
 
 def check_backfill(
     connection: BaseDatabaseWrapper,
-    model: Any,
-    values: Mapping[Any, str],
+    model: type[Model],
+    values: Mapping[Field, str],
     *,
     reads_rows: bool,
 ) -> None:
-    """Raise ``IntegrityError`` if replacing NULLs would violate a constraint. Changes nothing.
+    """Raise ``IntegrityError`` if replacing NULLs would violate a constraint.
 
     ``model`` is as the migration leaves it. ``values`` maps fields of the model to the
-    SQL that replaces their NULLs. Raises :class:`CannotCheck` for a constraint of an
-    unknown class. Without ``reads_rows``, it only finds out whether the server accepts
-    the queries.
+    SQL that replaces their NULLs. Without ``reads_rows``, the function only finds out
+    whether the server accepts the queries. It never changes a row.
+
+    Raises :class:`CannotCheck` for a constraint of an unknown class, or on a field
+    whose value after the backfill can't be simulated.
     """
-    table = model._base_manager.using(connection.alias).order_by()
+    current_rows = model._base_manager.using(connection.alias).order_by()
     if not reads_rows:
-        table = table.extra(where=["1 = 0"])
-    rows = table.all()
+        current_rows = current_rows.extra(where=["1 = 0"])
+    backfilled_rows = _simulate_backfill(current_rows, values)
+
+    opaque_names = _get_opaque_names(connection, model, values)
+    for violation in _get_violations(current_rows, opaque_names):
+        raise CannotCheck(violation.description)
+
+    for violation in _get_violations(backfilled_rows, _get_names(values)):
+        if violation.rows.exists():
+            raise _make_error(model, values, violation.description)
+
     for field, sql in values.items():
-        output_field = field.target_field if field.is_relation else field
+        constraint = _find_rejecting_constraint(connection, current_rows, field, sql)
+        if constraint:
+            raise _make_error(model, values, constraint)
+
+
+def _get_names(fields: Collection[Field]) -> set[str]:
+    """Return the names by which a constraint can refer to these fields."""
+    names = set()
+    for field in fields:
+        names.add(field.name)
+        names.add(field.attname)
+    return names
+
+
+def _simulate_backfill(current_rows: Rows, values: Mapping[Field, str]) -> Rows:
+    """Return a query in which the fields have their new values instead of NULL."""
+    rows = current_rows.all()
+    for field, sql in values.items():
+        output_field = field
+        if field.is_relation:
+            output_field = cast("ForeignKey", field).target_field
         column = field.get_col(rows.query.get_initial_alias())
         value = Coalesce(column, _as_expression(sql), output_field=output_field)
-        # Conditions and F() look for an annotation first, so it takes the place of the
-        # field.
-        for name in {field.name, field.attname}:
+        # Conditions and F() look for an annotation first, so the annotation takes the
+        # place of the field.
+        for name in _get_names([field]):
             rows.query.add_annotation(value, name, select=False)
-    names = {name for field in values for name in (field.name, field.attname)}
-    # Nothing takes the place of a generated field, and MySQL's COALESCE turns JSON into
-    # text.
-    opaque = {
-        field.name for field in model._meta.local_fields if _is_derived(field, names)
-    }
+    return rows
+
+
+def _get_opaque_names(
+    connection: BaseDatabaseWrapper, model: type[Model], backfilled: Collection[Field]
+) -> set[str]:
+    """Return the names of the fields whose new values the simulation can't provide."""
+    backfilled_names = _get_names(backfilled)
+    opaque_names = set()
+    # No annotation takes the place of a generated field.
+    for field in model._meta.local_fields:
+        if _is_generated_from(field, backfilled_names):
+            opaque_names.add(field.name)
+    # MySQL's COALESCE turns JSON into text.
     if get_backend(connection).coalesces_json_to_text:
-        opaque |= {field.name for field in values if isinstance(field, JSONField)}
-    for description, _ in _find_violations(table, opaque):
-        raise CannotCheck(description)
-    for description, violations in _find_violations(rows, names):
-        if violations.exists():
-            raise _violation(model, values, description)
-    for field, sql in values.items():
-        if constraint := _check_value(connection, table, field, sql):
-            raise _violation(model, values, constraint)
+        for field in backfilled:
+            if isinstance(field, JSONField):
+                opaque_names.add(field.name)
+    return opaque_names
 
 
-def _is_derived(field: Any, names: set[str]) -> bool:
+def _is_generated_from(field: Field, names: set[str]) -> bool:
     """Return whether a field is generated from one of the fields with these names."""
     if not field.generated:
         return False
-    return not names.isdisjoint(
-        Q(ExpressionList(field.expression)).referenced_base_fields
-    )
+    expression = cast("GeneratedField", field).expression
+    sources = Q(ExpressionList(expression)).referenced_base_fields
+    return not names.isdisjoint(sources)
 
 
-def _find_violations(rows: Rows, names: set[str]) -> Iterator[tuple[str, Rows]]:
-    """Yield each constraint that involves these fields, with the rows that violate it."""
+def _get_violations(rows: Rows, names: set[str]) -> Iterator[Violation]:
+    """Yield a query for the violating rows of each constraint on these fields."""
     options = rows.model._meta
     unique_sets = [(field.name,) for field in options.local_fields if field.unique]
-    for fields in [*unique_sets, *options.unique_together]:
-        if not names.isdisjoint(fields):
-            duplicates = _find_duplicates(rows, [F(name) for name in fields])
-            yield f"the uniqueness of {', '.join(fields)}", duplicates
+    unique_sets += options.unique_together
+    for field_names in unique_sets:
+        if names.isdisjoint(field_names):
+            continue
+        description = f"the uniqueness of {', '.join(field_names)}"
+        columns = [F(name) for name in field_names]
+        yield Violation(description, _get_duplicates(rows, columns))
+
     for constraint in options.constraints:
         condition = getattr(constraint, "condition", None) or Q()
         expressions = _get_expressions(constraint)
@@ -101,79 +148,102 @@ def _find_violations(rows: Rows, names: set[str]) -> Iterator[tuple[str, Rows]]:
         if names.isdisjoint(referenced):
             continue
         if isinstance(constraint, CheckConstraint):
-            yield (
-                constraint.name,
-                rows.alias(syzygy_holds=condition).filter(syzygy_holds=False),
-            )
+            checked_rows = rows.alias(syzygy_holds=condition)
+            violating_rows = checked_rows.filter(syzygy_holds=False)
         elif isinstance(constraint, UniqueConstraint):
+            covered_rows = rows.filter(condition)
             nulls_distinct = constraint.nulls_distinct is not False
-            yield (
-                constraint.name,
-                _find_duplicates(rows.filter(condition), expressions, nulls_distinct),
+            violating_rows = _get_duplicates(
+                covered_rows, expressions, nulls_distinct=nulls_distinct
             )
         else:
             raise CannotCheck(constraint.name)
+        yield Violation(constraint.name, violating_rows)
 
 
-def _get_expressions(constraint: Any) -> list[Any]:
-    """Return what a constraint compares between rows, without any ordering or operators."""
-    expressions = []
-    for part in (
-        *getattr(constraint, "fields", ()),
-        *getattr(constraint, "expressions", ()),
-    ):
-        expression = part[0] if isinstance(part, (list, tuple)) else part
-        # An ordering and an operator class wrap the expression, and are only valid in
-        # an index.
-        while isinstance(expression, OrderBy) or type(expression).__name__ == "OpClass":
-            expression = expression.get_source_expressions()[0]
-        expressions.append(F(expression) if isinstance(expression, str) else expression)
-    return expressions
+def _get_expressions(constraint: BaseConstraint) -> list[Combinable]:
+    """Return what a constraint compares between rows, without ordering or operators."""
+    fields = getattr(constraint, "fields", ())
+    expressions = getattr(constraint, "expressions", ())
+    return [_unwrap(part) for part in (*fields, *expressions)]
 
 
-def _find_duplicates(
-    rows: Rows, expressions: list[Any], nulls_distinct: bool = True
+def _unwrap(expression: Any) -> Any:
+    """Return the plain expression in a field name or an expression of a constraint."""
+    # An exclusion constraint pairs each expression with an operator.
+    if isinstance(expression, (list, tuple)):
+        expression = expression[0]
+    # An ordering and an operator class are valid only in an index.
+    while isinstance(expression, OrderBy) or type(expression).__name__ == "OpClass":
+        expression = expression.get_source_expressions()[0]
+    if isinstance(expression, str):
+        return F(expression)
+    return expression
+
+
+def _get_duplicates(
+    rows: Rows, expressions: Sequence[Combinable], *, nulls_distinct: bool = True
 ) -> Rows:
+    """Return a query for the groups of rows in which the expressions are equal."""
     keys = {
         f"syzygy_key_{number}": expression
         for number, expression in enumerate(expressions)
     }
     rows = rows.annotate(**keys)
     if nulls_distinct:
-        rows = rows.filter(**{f"{key}__isnull": False for key in keys})
-    groups: Any = rows.values(*keys).annotate(syzygy_count=Count("*"))
-    return groups.filter(syzygy_count__gt=1)  # type: ignore[no-any-return]
+        not_null = {f"{key}__isnull": False for key in keys}
+        rows = rows.filter(**not_null)
+    groups: Rows = rows.values(*keys).annotate(syzygy_count=Count("*"))
+    return groups.filter(syzygy_count__gt=1)
 
 
-def _check_value(
-    connection: BaseDatabaseWrapper, table: Rows, field: Any, sql: str
+def _find_rejecting_constraint(
+    connection: BaseDatabaseWrapper, rows: Rows, field: Field, sql: str
 ) -> str | None:
-    """Return the constraint of a field's own column that rejects its default, if one does."""
-    empty = table.filter(**{f"{field.attname}__isnull": True})
-    if field.is_relation and field.db_constraint:
-        parents = field.related_model._base_manager.using(connection.alias)
-        parent = parents.filter(**{field.target_field.attname: _as_expression(sql)})
-        if empty.filter(~Exists(parent)).exists():
+    """Return the foreign key or the check of a field's column that rejects a value.
+
+    ``sql`` is the value. Nothing rejects it if the column has no NULL to replace.
+    """
+    null_rows = rows.filter(**{f"{field.attname}__isnull": True})
+    if field.is_relation:
+        foreign_key = cast("ForeignKey", field)
+        if _violates_foreign_key(connection, null_rows, foreign_key, sql):
             return f"the foreign key {field.name}"
-    if check := field.db_parameters(connection)["check"]:
-        row = f"SELECT {sql} AS {connection.ops.quote_name(field.column)}"
-        if get_backend(connection).query_rows(
-            f"SELECT 1 FROM ({row}) AS filled WHERE NOT ({check})"
-        ):
-            return f"the check {check}" if empty.exists() else None
+
+    check = field.db_parameters(connection)["check"]
+    if check:
+        backend = get_backend(connection)
+        column = backend.quote(get_column(field))
+        fails_check = backend.query_rows(
+            f"SELECT 1 FROM (SELECT {sql} AS {column}) AS filled WHERE NOT ({check})"
+        )
+        if fails_check and null_rows.exists():
+            return f"the check {check}"
     return None
 
 
+def _violates_foreign_key(
+    connection: BaseDatabaseWrapper, null_rows: Rows, field: ForeignKey, sql: str
+) -> bool:
+    """Return whether a row would refer to a missing parent with the value ``sql``."""
+    if not field.db_constraint:
+        return False
+    parents = field.related_model._base_manager.using(connection.alias)
+    target = field.target_field.attname
+    parent = parents.filter(**{target: _as_expression(sql)})
+    return null_rows.filter(~Exists(parent)).exists()
+
+
 def _as_expression(sql: str) -> RawSQL:
-    return RawSQL(sql.replace("%", "%%"), ())
+    return RawSQL(escape_percent(sql), ())
 
 
-def _violation(
-    model: type[Model], values: Mapping[Any, str], constraint: str
+def _make_error(
+    model: type[Model], fields: Collection[Field], constraint: str
 ) -> IntegrityError:
     table = model._meta.db_table
-    columns = ", ".join(f"{table}.{field.column}" for field in values)
+    columns = ", ".join(f"{table}.{field.column}" for field in fields)
     return IntegrityError(
-        f"Replacing the NULLs in {columns} with the default would violate {constraint}. "
-        "The NULLs were left as they are."
+        f"Replacing the NULLs in {columns} with the default would violate "
+        f"{constraint}. The NULLs were left as they are."
     )

@@ -1,9 +1,10 @@
-"""A ``Backfill`` that is divided into ranges of keys for workers, and its entry in the journal."""
+"""Divides a ``Backfill`` into ranges of keys for workers, and records their status."""
 
 import json
 import math
 from dataclasses import dataclass
 from enum import Enum
+from itertools import pairwise
 from typing import Any, Self
 
 from django.core.management import CommandError
@@ -19,14 +20,15 @@ from syzygy.journal import (
 )
 from syzygy.rows import batches
 from syzygy.rows.batches import KeyRange, Rows
+from syzygy.rows.fields import get_column, get_field
 
-# Each range is a task, has a lock, and loads all migrations. More of them wouldn't be
+# Each range is a task, has a lock, and loads all migrations. More ranges wouldn't be
 # faster.
 MAX_RANGES = 200
 
 
 class RangeStatus(Enum):
-    """How far a range has come. One stays ``STARTED`` if its worker is killed."""
+    """The progress of a range. A range stays ``STARTED`` if its worker is killed."""
 
     QUEUED = "queued"
     STARTED = "started"
@@ -36,7 +38,7 @@ class RangeStatus(Enum):
 
 @dataclass(frozen=True)
 class EnqueuedBackfill:
-    """The entry of an enqueued ``Backfill``, as it was when it was read."""
+    """A snapshot of the journal's entry for an enqueued ``Backfill``."""
 
     row: TemporaryChange
 
@@ -50,23 +52,26 @@ class EnqueuedBackfill:
         rows: Rows,
         name: str,
     ) -> Self:
-        """Divide the ``rows`` for a backfill of the field ``name``, and record the ranges."""
+        """Divide the ``rows`` for a backfill of the field ``name``, and add the entry.
+
+        Raises ``CommandError`` if the primary keys can't be serialized as JSON.
+        """
         bounds = _find_bounds(rows)
+        range_count = len(bounds) + 1
         definition = {
             "position": position,
             "code": code,
             "bounds": bounds,
-            "ranges": [RangeStatus.QUEUED.value] * (len(bounds) + 1),
+            "ranges": [RangeStatus.QUEUED.value] * range_count,
         }
-        options = rows.model._meta
+        field = get_field(rows.model, name)
         key = ChangeKey(
-            Kind.ENQUEUED_BACKFILL, options.db_table, options.get_field(name).column
+            kind=Kind.ENQUEUED_BACKFILL,
+            table=rows.model._meta.db_table,
+            column=get_column(field),
         )
-        return cls(
-            journal.add_change(
-                TemporaryChange(key, owner, definition, ChangeStatus.DONE)
-            )
-        )
+        change = TemporaryChange(key, owner, definition, ChangeStatus.DONE)
+        return cls(journal.add_change(change))
 
     @property
     def position(self) -> int:
@@ -75,49 +80,56 @@ class EnqueuedBackfill:
 
     @property
     def code(self) -> str:
-        """The digest of the code that it was enqueued with."""
+        """The digest of the code with which the backfill was enqueued."""
         return str(self.row.definition["code"])
 
     @property
     def ranges(self) -> list[KeyRange]:
-        """The ranges in order. The first and the last are open, so that each key is in one."""
+        """The ranges in order. The first and the last are open, to cover every key."""
         bounds = self.row.definition["bounds"]
-        return list(map(KeyRange, [None, *bounds], [*bounds, None]))
+        limits = [None, *bounds, None]
+        return [KeyRange(after, last) for after, last in pairwise(limits)]
 
     @property
     def statuses(self) -> list[RangeStatus]:
         """The status of each range."""
-        return list(map(RangeStatus, self.row.definition["ranges"]))
+        return [RangeStatus(value) for value in self.row.definition["ranges"]]
 
     @property
     def unfinished(self) -> list[int]:
         """The indexes of the ranges that aren't done."""
         return [
-            n
-            for n, status in enumerate(self.statuses)
+            index
+            for index, status in enumerate(self.statuses)
             if status is not RangeStatus.DONE
         ]
 
     def count(self) -> dict[str, int]:
         """Return the number of ranges with each status."""
-        return {status.value: self.statuses.count(status) for status in RangeStatus}
+        statuses = self.statuses
+        return {status.value: statuses.count(status) for status in RangeStatus}
 
     def describe(self) -> str:
         """Return the progress, such as "3 of 8 ranges done, 1 failed"."""
-        counts = self.count()
-        progress = f"{counts['done']} of {len(self.statuses)} ranges done"
-        for status in ("started", "failed"):
-            if counts[status]:
-                progress += f", {counts[status]} {status}"
+        statuses = self.statuses
+        done = statuses.count(RangeStatus.DONE)
+        progress = f"{done} of {len(statuses)} ranges done"
+        for status in (RangeStatus.STARTED, RangeStatus.FAILED):
+            count = statuses.count(status)
+            if count:
+                progress += f", {count} {status.value}"
         return progress
 
     def get_lock_name(self, index: int) -> str:
         """Return the name of the work lock of a range."""
-        _, table, column = self.row.key
-        return f"range {index + 1} of {table}.{column}"
+        key = self.row.key
+        return f"range {index + 1} of {key.table}.{key.column}"
 
     def set_status(self, journal: Journal, index: int, status: RangeStatus) -> None:
-        """Record the status of a range, unless the entry was deleted. Other workers do the same."""
+        """Record the status of a range, unless the entry was deleted.
+
+        Other workers may record the status of their ranges at the same time.
+        """
 
         def change(definition: dict[str, Any]) -> None:
             definition["ranges"][index] = status.value
@@ -127,34 +139,46 @@ class EnqueuedBackfill:
 
 def find_enqueued(journal: Journal) -> list[EnqueuedBackfill]:
     """Return the entries of all enqueued backfills."""
-    rows = journal.get_changes()
     return [
-        EnqueuedBackfill(row) for row in rows if row.key.kind is Kind.ENQUEUED_BACKFILL
+        EnqueuedBackfill(change)
+        for change in journal.get_changes()
+        if change.key.kind is Kind.ENQUEUED_BACKFILL
     ]
 
 
 def find_entry(
     journal: Journal, owner: MigrationKey, position: int
 ) -> EnqueuedBackfill | None:
-    """Return the entry for the operation at a position in a migration, if it is enqueued."""
+    """Return the entry of a migration's operation, or ``None`` if it isn't enqueued.
+
+    ``position`` is the index of the operation in the migration ``owner``.
+    """
     for entry in find_enqueued(journal):
-        if (entry.row.owner, entry.position) == (owner, position):
+        if entry.row.owner == owner and entry.position == position:
             return entry
     return None
 
 
-def _find_bounds(rows: Rows) -> list[Any]:
-    """Return the last key of each range but the last one, as JSON has it."""
+def _find_bounds(rows: Rows) -> list[object]:
+    """Return the keys at which one range ends and the next begins, as JSON values."""
     total = rows.count()
-    size = max(batches.SMALLEST_BATCH, math.ceil(total / MAX_RANGES))
-    bounds: list[Any] = []
-    for _ in range(math.ceil(total / size) - 1):
-        remaining = rows.filter(pk__gt=bounds[-1]) if bounds else rows
-        bounds += remaining.order_by("pk").values_list("pk", flat=True)[size - 1 : size]
+    range_size = math.ceil(total / MAX_RANGES)
+    range_size = max(range_size, batches.SMALLEST_BATCH)
+    range_count = math.ceil(total / range_size)
+    bounds: list[object] = []
+    for _ in range(range_count - 1):
+        remaining_rows = rows
+        if bounds:
+            remaining_rows = rows.filter(pk__gt=bounds[-1])
+        keys = remaining_rows.order_by("pk").values_list("pk", flat=True)
+        # The slice is empty if clients have deleted rows since the count.
+        bounds.extend(keys[range_size - 1 : range_size])
     try:
-        return list(json.loads(json.dumps(bounds, cls=DjangoJSONEncoder)))
+        serialized = json.dumps(bounds, cls=DjangoJSONEncoder)
     except TypeError as error:
+        table = rows.model._meta.db_table
         raise CommandError(
-            f"A task can't carry the primary keys of {rows.model._meta.db_table}: {error}. "
+            f"A task can't carry the primary keys of {table}: {error}. "
             'Run "backfill" without --enqueue.'
         ) from error
+    return list(json.loads(serialized))

@@ -1,4 +1,4 @@
-"""Find the existing rows that violate a constraint which a pending migration adds."""
+"""Finds the rows that violate a constraint which a pending migration adds."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -25,6 +25,7 @@ from django.db.models.functions import Length, Round
 
 from syzygy.backends import get_backend
 from syzygy.backends.errors import STATEMENT_TIMEOUT, get_code, get_reason
+from syzygy.rows.fields import get_field
 from syzygy.stages.fields import can_hold, get_kind
 from syzygy.stages.ordering import flatten
 from syzygy.stages.rules import model_key
@@ -38,7 +39,7 @@ Rows: TypeAlias = QuerySet[Model, object]
 
 @dataclass(frozen=True)
 class Violation:
-    """A query for the rows, or the groups of duplicates, that would make a migration fail."""
+    """A query for the rows or groups of duplicates that would fail a migration."""
 
     description: str
     rows: Rows
@@ -50,9 +51,10 @@ def describe_violations(
     state: ProjectState,
     connection: BaseDatabaseWrapper,
 ) -> Iterator[str]:
-    """Yield a line for each new constraint that existing rows violate, with a count and a query.
+    """Yield a line for each new constraint that existing rows violate.
 
-    ``state`` describes the current schema of the database.
+    Each line has the number of these rows, and a query that finds them. ``state``
+    describes the current schema of the database.
     """
     for operation in flatten(operations):
         key = model_key(operation, app_label)
@@ -67,19 +69,24 @@ def describe_violations(
             # Another postponed operation adds the field, or gives it this name.
             yield f"Rows that would stop this migration can't be counted yet: {error}"
             continue
+        table = model._meta.db_table
         for violation in violations:
-            yield from _describe(violation, model._meta.db_table, connection)
+            line = _describe(violation, table, connection)
+            if line is not None:
+                yield line
 
 
 def find_rounded(old_field: Field, new_field: Field, rows: Rows) -> Rows | None:
-    """Return the rows that fewer decimal places would round. Databases do that without an error.
+    """Return a query for the rows that fewer decimal places would round.
 
-    Return ``None`` if the change doesn't reduce the decimal places.
+    Databases round these values without an error. Returns ``None`` if the change
+    doesn't reduce the decimal places.
     """
     if get_kind(old_field) != "decimal" or get_kind(new_field) != "decimal":
         return None
+    old_places = _get_decimal_places(old_field)
     new_places = _get_decimal_places(new_field)
-    if new_places >= _get_decimal_places(old_field):
+    if new_places >= old_places:
         return None
     name = old_field.name
     is_null = Q((name, None))
@@ -94,14 +101,13 @@ def _get_decimal_places(field: Field) -> int:
 def _get_violations(operation: Operation, model: type[Model]) -> Iterator[Violation]:
     rows = model._base_manager.all()
     if isinstance(operation, AlterField):
-        old_field = cast("Field", model._meta.get_field(operation.name))
+        old_field = get_field(model, operation.name)
         yield from _get_field_violations(old_field, operation.field, rows)
     elif isinstance(operation, AlterUniqueTogether):
         new_sets = set(operation.option_value or ())
         for names in new_sets.difference(model._meta.unique_together):
-            yield Violation(
-                f"Duplicates of {', '.join(names)}", _find_duplicates(rows, names)
-            )
+            duplicates = _get_duplicates(rows, names)
+            yield Violation(f"Duplicates of {', '.join(names)}", duplicates)
     elif isinstance(operation, AddConstraint):
         yield from _get_constraint_violations(operation.constraint, rows)
 
@@ -110,13 +116,13 @@ def _get_constraint_violations(
     constraint: BaseConstraint, rows: Rows
 ) -> Iterator[Violation]:
     if isinstance(constraint, CheckConstraint):
-        # A check passes if its condition is NULL, so exclude() would find too many
-        # rows.
-        failing_rows = rows.annotate(holds=constraint.condition).filter(holds=False)
+        # A check passes if its condition is NULL, so exclude() would find too much.
+        checked_rows = rows.annotate(holds=constraint.condition)
+        failing_rows = checked_rows.filter(holds=False)
         yield Violation(f"Rows violating {constraint.name}", failing_rows.values("pk"))
     elif isinstance(constraint, UniqueConstraint) and constraint.fields:
         covered_rows = rows.filter(constraint.condition or Q())
-        duplicates = _find_duplicates(covered_rows, constraint.fields)
+        duplicates = _get_duplicates(covered_rows, constraint.fields)
         yield Violation(f"Duplicates violating {constraint.name}", duplicates)
 
 
@@ -125,21 +131,26 @@ def _get_field_violations(
 ) -> Iterator[Violation]:
     name = old_field.name
     column = old_field.column
-    if old_field.null and not new_field.null and not _can_replace_nulls(new_field):
+
+    becomes_required = old_field.null and not new_field.null
+    if becomes_required and not _can_replace_nulls(new_field):
         null_rows = rows.filter(Q((f"{name}__isnull", True)))
         yield Violation(f"Rows with NULL for {column}", null_rows.values("pk"))
+
     if new_field.unique and not old_field.unique:
-        yield Violation(f"Duplicates of {column}", _find_duplicates(rows, [name]))
+        duplicates = _get_duplicates(rows, [name])
+        yield Violation(f"Duplicates of {column}", duplicates)
+
     rounded_rows = find_rounded(old_field, new_field, rows)
     if rounded_rows is not None:
         places = _get_decimal_places(new_field)
-        yield Violation(
-            f"Values of {column} with more than {places} decimal places", rounded_rows
-        )
-    if get_kind(new_field) == "text" and not can_hold(new_field, old_field):
-        long_rows = rows.annotate(length=Length(name)).filter(
-            length__gt=new_field.max_length
-        )
+        description = f"Values of {column} with more than {places} decimal places"
+        yield Violation(description, rounded_rows)
+
+    is_text = get_kind(new_field) == "text"
+    if is_text and not can_hold(new_field, old_field):
+        measured_rows = rows.annotate(length=Length(name))
+        long_rows = measured_rows.filter(length__gt=new_field.max_length)
         yield Violation(f"Values too long for {column}", long_rows.values("pk"))
 
 
@@ -150,7 +161,7 @@ def _can_replace_nulls(field: Field) -> bool:
     return field.has_default() and not field.unique
 
 
-def _find_duplicates(rows: Rows, names: Sequence[str]) -> Rows:
+def _get_duplicates(rows: Rows, names: Sequence[str]) -> Rows:
     # A unique constraint treats NULLs as distinct.
     not_null = {f"{name}__isnull": False for name in names}
     groups = rows.filter(**not_null).values(*names)
@@ -160,11 +171,12 @@ def _find_duplicates(rows: Rows, names: Sequence[str]) -> Rows:
 
 def _describe(
     violation: Violation, table: str, connection: BaseDatabaseWrapper
-) -> Iterator[str]:
-    """Count the rows of a violation. Yield a line unless there are none."""
+) -> str | None:
+    """Return the line for a violation, or ``None`` if its query finds no rows."""
     backend = get_backend(connection)
     rows = violation.rows.using(connection.alias).order_by()
-    sql, params = rows.query.get_compiler(connection=connection).as_sql()
+    compiler = rows.query.get_compiler(connection=connection)
+    sql, params = compiler.as_sql()
     query = backend.interpolate(sql, params)
     try:
         with transaction.atomic(using=connection.alias):
@@ -176,6 +188,7 @@ def _describe(
             result = f"not counted ({get_reason(error)})"
     else:
         if count == 0:
-            return
+            return None
         result = str(count)
-    yield f"{violation.description} in {table}: {result}. This query finds them: {query}"
+    description = violation.description
+    return f"{description} in {table}: {result}. This query finds them: {query}"

@@ -1,4 +1,4 @@
-"""PostgreSQL."""
+"""The backend for PostgreSQL."""
 
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
@@ -7,6 +7,7 @@ from typing import Any
 from django.db import DatabaseError, NotSupportedError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import split_identifier
+from django.db.models import Field, Model
 
 from syzygy.backends import errors
 from syzygy.backends.base import Backend, Column, LogPosition, Progress, SyncedSide
@@ -16,28 +17,40 @@ from syzygy.backends.postgresql import allowlist, locks, schemas, triggers
 from syzygy.backends.statements import Access, Statement, TableSize
 from syzygy.internals import Constraints
 
+_MAX_NAME_LENGTH = 63
+
+# The catalog.
+
 _FIND_COLUMN = """
-    SELECT NOT attnotnull, pg_get_expr(adbin, adrelid) FROM pg_attribute
+    SELECT NOT attnotnull, pg_get_expr(adbin, adrelid)
+    FROM pg_attribute
     LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
     WHERE attrelid = to_regclass(%s) AND attname = (parse_ident(%s))[1]::name
 """
 _FIND_KEY_COLUMNS = """
-    SELECT attname FROM pg_constraint
+    SELECT attname
+    FROM pg_constraint
     JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY(conkey)
-    WHERE conrelid = to_regclass(%s) AND contype = 'p' ORDER BY array_position(conkey, attnum)
+    WHERE conrelid = to_regclass(%s) AND contype = 'p'
+    ORDER BY array_position(conkey, attnum)
 """
 _FIND_DERIVED_CONSTRAINTS = """
-    SELECT derived.conname FROM pg_constraint derived
-    JOIN pg_constraint own ON (own.oid, own.conrelid) = (derived.conparentid, derived.conrelid)
+    SELECT derived.conname
+    FROM pg_constraint derived
+    JOIN pg_constraint own
+        ON (own.oid, own.conrelid) = (derived.conparentid, derived.conrelid)
     WHERE own.conrelid = to_regclass(%s)
 """
-# reltuples is as old as the last ANALYZE, and the count of live rows as the last
-# statistics reset.
+# Either estimate of the rows may be too low: reltuples is as old as the last ANALYZE,
+# and the count of live rows starts again when the statistics are reset.
 _FIND_SIZE = """
-    SELECT sum(greatest(reltuples, pg_stat_get_live_tuples(oid)))::bigint,
-        sum(pg_relation_size(oid))::bigint, sum(pg_total_relation_size(oid))::bigint
+    SELECT
+        sum(greatest(reltuples, pg_stat_get_live_tuples(oid)))::bigint,
+        sum(pg_relation_size(oid))::bigint,
+        sum(pg_total_relation_size(oid))::bigint
     FROM pg_class, to_regclass(%s) AS target
-    WHERE relkind = 'r' AND (oid = target OR oid IN (SELECT relid FROM pg_partition_tree(target)))
+    WHERE relkind = 'r'
+        AND (oid = target OR oid IN (SELECT relid FROM pg_partition_tree(target)))
 """
 _FIND_LARGEST_SIZE = """
     SELECT sum(pg_relation_size(oid)) FROM pg_class
@@ -47,26 +60,38 @@ _FIND_LARGEST_SIZE = """
 _FIND_VIEWS = """
     SELECT DISTINCT rule.ev_class::regclass::text
     FROM pg_depend dep
-    JOIN pg_rewrite rule ON (dep.classid, dep.objid) = ('pg_rewrite'::regclass, rule.oid)
-    LEFT JOIN pg_attribute att ON (att.attrelid, att.attnum) = (dep.refobjid, dep.refobjsubid)
+    JOIN pg_rewrite rule
+        ON (dep.classid, dep.objid) = ('pg_rewrite'::regclass, rule.oid)
+    LEFT JOIN pg_attribute att
+        ON (att.attrelid, att.attnum) = (dep.refobjid, dep.refobjsubid)
     WHERE (dep.refclassid, dep.refobjid) = ('pg_class'::regclass, to_regclass(%s))
-    AND rule.ev_type = '1' AND (%s::text IS NULL OR att.attname = %s::name)
+        AND rule.ev_type = '1'
+        AND (%s::text IS NULL OR att.attname = %s::name)
 """
 # The privileges on django_migrations and its sequence. Grantee 0 is PUBLIC.
 _FIND_HISTORY_GRANTS = """
-    SELECT kind, privilege_type, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
+    SELECT
+        kind,
+        privilege_type,
+        CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
     FROM (VALUES
         ('TABLE', 'django_migrations'),
-        ('SEQUENCE', pg_get_serial_sequence(to_regclass('django_migrations')::text, 'id'))
+        ('SEQUENCE',
+         pg_get_serial_sequence(to_regclass('django_migrations')::text, 'id'))
     ) AS sources (kind, name)
     JOIN pg_class ON oid = to_regclass(name), aclexplode(relacl)
 """
 # A table without any pages has no rows to hide. That is the case in a new database.
 _FIND_RESTRICTED_ROLE = """
-    SELECT current_user FROM pg_class
-    WHERE oid = to_regclass(%s) AND row_security_active(oid)
-    AND (relhassubclass OR pg_relation_size(oid) > 0)
+    SELECT current_user
+    FROM pg_class
+    WHERE oid = to_regclass(%s)
+        AND row_security_active(oid)
+        AND (relhassubclass OR pg_relation_size(oid) > 0)
 """
+
+# Other sessions and slow statements.
+
 # The oldest transaction that has a lock on a table of a statement, and that table. The
 # server shows the age and the query only to some roles.
 _FIND_BLOCKER = """
@@ -75,15 +100,18 @@ _FIND_BLOCKER = """
         ' for ' || round(extract(epoch FROM now() - xact_start)) || ' seconds',
         ': ', left(query, 60)
     ), relation::regclass
-    FROM pg_locks JOIN pg_stat_activity USING (pid) JOIN pg_class c ON c.oid = relation
+    FROM pg_locks
+    JOIN pg_stat_activity USING (pid)
+    JOIN pg_class c ON c.oid = relation
     WHERE datname = current_database() AND pid <> pg_backend_pid() AND granted
-    AND relkind IN ('r', 'p') AND strpos(%s, format('"%%s"', relname)) > 0
+        AND relkind IN ('r', 'p') AND strpos(%s, format('"%%s"', relname)) > 0
     ORDER BY xact_start LIMIT 1
 """
-# By the table and not by the process, which differs from statement to statement behind
-# a pooler.
+# The index build is found by its table, because behind a pooler the process differs
+# from statement to statement.
 _FIND_PROGRESS = """
-    SELECT phase,
+    SELECT
+        phase,
         coalesce(tuples_done::float / nullif(tuples_total, 0),
             blocks_done::float / nullif(blocks_total, 0)),
         nullif(current_locker_pid, 0),
@@ -100,41 +128,54 @@ _FIND_TIME_LIMITS = """
     SELECT name, setting FROM pg_settings WHERE name = ANY(%s) AND setting <> '0'
 """
 _FIND_QUERIES = """
-    SELECT query, sum(calls) FROM pg_stat_statements JOIN pg_database d ON d.oid = dbid
-    WHERE datname = current_database() AND query ~* %s GROUP BY query
+    SELECT query, sum(calls)
+    FROM pg_stat_statements
+    JOIN pg_database d ON d.oid = dbid
+    WHERE datname = current_database() AND query ~* %s
+    GROUP BY query
 """
-# pg_stat_statements isn't installed, or isn't loaded.
+# The error codes if pg_stat_statements isn't installed, or isn't loaded.
 _NO_STATISTICS = {*errors.UNDEFINED_TABLE, "55000"}
+
+# The migration lock and the work locks.
 
 # Keeps the server from ending a connection that does nothing but hold a lock.
 _DISABLE_IDLE_TIMEOUTS = """
     SELECT set_config(name, '0', true) FROM pg_settings
     WHERE name IN ('idle_in_transaction_session_timeout', 'transaction_timeout')
 """
+_FIND_SCHEMA_HASH = "SELECT hashtext(coalesce(current_schema(), ''))"
 _TRY_LOCKS = """
     SELECT bool_and(pg_try_advisory_xact_lock(hashtext(name), {schema}))
     FROM unnest(ARRAY[{names}]) AS name
 """
-# A read by the ORM, and what django-tenants sends before each statement, need no lock.
+# How the statements begin that need no lock: a read by the ORM, and the statement that
+# django-tenants sends before each other statement.
 _HARMLESS = ('SELECT "', "SET search_path")
 _FIND_MIGRATION_LOCK_HOLDER = """
-    SELECT concat('held by process ', pid, ' of the role ' || usename, ' from ' || client_addr)
-    FROM pg_locks JOIN pg_stat_activity USING (pid)
+    SELECT concat('held by process ', pid,
+        ' of the role ' || usename,
+        ' from ' || client_addr)
+    FROM pg_locks
+    JOIN pg_stat_activity USING (pid)
     WHERE locktype = 'advisory' AND granted AND datname = current_database()
-    AND classid = hashtext('syzygy migrate')::oid
-    AND objid = hashtext(coalesce(current_schema(), ''))::oid
+        AND classid = hashtext('syzygy migrate')::oid
+        AND objid = hashtext(coalesce(current_schema(), ''))::oid
 """
 
-# Standbys receive only what is flushed. An asynchronous commit is flushed a moment
-# later.
+# Replicas.
+
+_FIND_START_TIME = "SELECT extract(epoch FROM pg_postmaster_start_time())"
+# Standbys receive only the part of the log that is flushed. An asynchronous commit is
+# flushed a moment later.
 _FIND_LOG_POSITION = """
     SELECT CASE current_setting('synchronous_commit')
         WHEN 'off' THEN pg_current_wal_insert_lsn() ELSE pg_current_wal_flush_lsn()
     END::text
 """
-_HAS_REPLAYED = (
-    "SELECT pg_last_wal_replay_lsn() >= %s::pg_lsn WHERE pg_is_in_recovery()"
-)
+_HAS_REPLAYED = """
+    SELECT pg_last_wal_replay_lsn() >= %s::pg_lsn WHERE pg_is_in_recovery()
+"""
 
 
 class PostgreSQLEditor(Editor):
@@ -144,22 +185,27 @@ class PostgreSQLEditor(Editor):
         """Return whether ADD COLUMN leaves out the keyword UNIQUE."""
         return self.syzygy_options.separates_constraints
 
-    def add_field(self, model: Any, field: Any) -> None:
+    def add_field(self, model: type[Model], field: Field) -> None:
         """Add a column, and then its unique constraint."""
         super().add_field(model, field)
-        if not (self.omits_inline_unique() and field.unique and field.column):
-            return
+        if self.omits_inline_unique() and field.unique and field.column:
+            self._add_unique_constraint(model, field)
+
+    def _add_unique_constraint(self, model: type[Model], field: Field) -> None:
+        table = model._meta.db_table
         # PostgreSQL gives this name to the constraint of a new column, if it is free.
-        _, table = split_identifier(model._meta.db_table)
-        name = f"{table}_{field.column}_key"
+        _, unqualified_table = split_identifier(table)
+        name = f"{unqualified_table}_{field.column}_key"
         backend = PostgreSQLBackend(self.connection)
         is_taken = backend.query_value("SELECT to_regclass(%s)", self.quote_name(name))
-        if is_taken and self.syzygy_options.forecast.changes(model._meta.db_table):
-            self.syzygy_options.forecast.add_caveat(
-                f"the name {name} may be free by then"
-            )
-        options = {} if is_taken or len(name) > 63 else {"name": name}
-        self.execute(self.get_unique_statement(field, **options), None)
+        forecast = self.syzygy_options.forecast
+        if is_taken and forecast.changes(table):
+            forecast.add_caveat(f"the name {name} may be free by then")
+        if is_taken or len(name) > _MAX_NAME_LENGTH:
+            statement = self.get_unique_statement(field)  # Django chooses a name.
+        else:
+            statement = self.get_unique_statement(field, name=name)
+        self.execute(statement, None)
 
 
 class PostgreSQLBackend(Backend):
@@ -193,13 +239,14 @@ class PostgreSQLBackend(Backend):
     sql_assignment_separator = "; "
     sql_random_uuid = {"uuid": "gen_random_uuid()"}
 
-    def interpolate(self, sql: str, params: Sequence[Any]) -> str:
+    def interpolate(self, sql: str, params: Sequence[object]) -> str:
         operations: Any = self.connection.ops
         return str(operations.compose_sql(sql, params))
 
     def count_rows(self, query: str, timeout: float) -> int:
+        milliseconds = round(timeout * 1000)
         with transaction.atomic(self.connection.alias):
-            self.execute(f"SET LOCAL statement_timeout = {round(timeout * 1000)}")
+            self.execute(f"SET LOCAL statement_timeout = {milliseconds}")
             return super().count_rows(query, timeout)
 
     def migration_transaction(self) -> AbstractContextManager[object]:
@@ -213,40 +260,43 @@ class PostgreSQLBackend(Backend):
         ]
 
     def read_column(self, table: str, name: str) -> Column | None:
-        for is_nullable, default in self.query_rows(
-            _FIND_COLUMN, *map(self.quote, (table, name))
-        ):
-            return Column(
-                is_nullable, None if default == "NULL" else default, is_sql=True
-            )
-        return None
+        rows = self.query_rows(_FIND_COLUMN, self.quote(table), self.quote(name))
+        if not rows:
+            return None
+        is_nullable, default = rows[0]
+        if default == "NULL":
+            default = None
+        return Column(is_nullable, default, is_sql=True)
 
     def select_constraints(
         self, read: Callable[[], Constraints], table: str
     ) -> Constraints:
         constraints = super().select_constraints(read, table)
-        # A foreign key has another constraint for each partition that it refers to.
-        # They are dropped with it, so that Django would fail to drop them.
-        if (
-            sum(bool(constraint["foreign_key"]) for constraint in constraints.values())
-            > 1
-        ):
-            for (name,) in self.query_rows(
-                _FIND_DERIVED_CONSTRAINTS, self.quote(table)
-            ):
+        foreign_keys = [
+            constraint
+            for constraint in constraints.values()
+            if constraint["foreign_key"]
+        ]
+        # A foreign key has a derived constraint for each partition that it refers to.
+        # These are dropped with the foreign key, so Django would fail to drop them.
+        if len(foreign_keys) > 1:
+            derived = self.query_rows(_FIND_DERIVED_CONSTRAINTS, self.quote(table))
+            for (name,) in derived:
                 constraints.pop(name, None)
         return constraints
 
     def has_table(self, table: str) -> bool:
-        if schema := schemas.get_tenant_schema(self):
+        schema = schemas.get_tenant_schema(self)
+        if schema:
             return schemas.has_table(self, schema, table)
         return super().has_table(table)
 
     def read_size(self, table: str) -> TableSize | None:
-        [(rows, data_bytes, total_bytes)] = self.query_rows(
-            _FIND_SIZE, self.quote(table)
-        )
-        return None if data_bytes is None else TableSize(rows, data_bytes, total_bytes)
+        [size] = self.query_rows(_FIND_SIZE, self.quote(table))
+        rows, data_bytes, total_bytes = size
+        if data_bytes is None:
+            return None
+        return TableSize(rows, data_bytes, total_bytes)
 
     def read_largest_size(self) -> int:
         if schemas.is_tenant(self):
@@ -254,10 +304,9 @@ class PostgreSQLBackend(Backend):
         return int(self.query_value(_FIND_LARGEST_SIZE) or 0)
 
     def find_key_columns(self, table: str) -> list[str]:
-        # Django finds no table outside of the search path.
-        return [
-            name for (name,) in self.query_rows(_FIND_KEY_COLUMNS, self.quote(table))
-        ]
+        # Django's introspection finds no table outside of the search path.
+        rows = self.query_rows(_FIND_KEY_COLUMNS, self.quote(table))
+        return [name for (name,) in rows]
 
     def find_views(self, table: str, column: str | None) -> list[str]:
         rows = self.query_rows(_FIND_VIEWS, self.quote(table), column, column)
@@ -265,7 +314,7 @@ class PostgreSQLBackend(Backend):
 
     def find_obstacle_to_shadow_column(self, table: str, column: str) -> str | None:
         return allowlist.find_obstacle_to_copy(
-            self, self.quote(table), self.quote(column)
+            self, table=self.quote(table), column=self.quote(column)
         )
 
     def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
@@ -284,7 +333,7 @@ class PostgreSQLBackend(Backend):
                     self.execute(f"SET LOCAL {name} = 0")
                 yield
             return
-        # The setting could reach another client instead.
+        # Behind a pooler, a setting of the session could reach another client instead.
         if limits and self._is_pooled():
             limits = []
         for name, _ in limits:
@@ -297,34 +346,36 @@ class PostgreSQLBackend(Backend):
                     self.execute(f"SET SESSION {name} = {milliseconds}")
 
     def _is_pooled(self) -> bool:
-        """Return whether a pooler such as PgBouncer is in between. It makes up the process id."""
-        process_id = self.query_value("SELECT pg_backend_pid()")
-        return bool(process_id != self.connection.connection.info.backend_pid)
+        """Return whether the connection leads through a pooler such as PgBouncer."""
+        actual_pid = self.query_value("SELECT pg_backend_pid()")
+        # A pooler makes up the process ID that it reports to the driver.
+        reported_pid = self.connection.connection.info.backend_pid
+        return bool(actual_pid != reported_pid)
 
     def copy_connection(self) -> BaseDatabaseWrapper:
         connection = self.connection.copy()
+        options = connection.settings_dict["OPTIONS"]
+        options.pop("pool", None)
         # A prepared SELECT keeps its snapshot.
-        for name in ("pool", "prepare_threshold"):
-            connection.settings_dict["OPTIONS"].pop(name, None)
+        options.pop("prepare_threshold", None)
         return connection
 
     def find_work_id(self, table: str) -> int | None:
-        oid: int | None = self.query_value(
-            "SELECT to_regclass(%s)::oid", self.quote(table)
-        )
+        sql = "SELECT to_regclass(%s)::oid"
+        oid: int | None = self.query_value(sql, self.quote(table))
         return oid
 
     def read_progress(self, work_id: int | None) -> Progress:
-        # PostgreSQL reports nothing about VALIDATE CONSTRAINT, or about the rewrite of
-        # a table.
-        for phase, fraction, blocker_id, blocker in self.query_rows(
-            _FIND_PROGRESS, work_id
-        ):
-            # The other columns keep their last values.
-            if not phase.startswith("waiting"):
-                return Progress(phase, fraction)
-            return Progress(phase, None, blocker_id, " ".join(blocker.split()))
-        return Progress()
+        rows = self.query_rows(_FIND_PROGRESS, work_id)
+        if not rows:
+            # PostgreSQL reports nothing about VALIDATE CONSTRAINT or a table rewrite.
+            return Progress()
+        phase, fraction, blocker_id, blocker = rows[0]
+        # The columns that don't apply to the current phase keep their last values.
+        if phase.startswith("waiting"):
+            blocker = " ".join(blocker.split())
+            return Progress(phase, blocker_id=blocker_id, blocker=blocker)
+        return Progress(phase, fraction)
 
     def get_analyze_sql(self, table: str) -> list[str]:
         return [f"ANALYZE {self.quote(table)}"]
@@ -334,9 +385,8 @@ class PostgreSQLBackend(Backend):
         return role
 
     def find_triggers(self, table: str) -> list[str]:
-        return [
-            name for (name,) in self.query_rows(triggers.FIND_NAMES, self.quote(table))
-        ]
+        rows = self.query_rows(triggers.FIND_NAMES, self.quote(table))
+        return [name for (name,) in rows]
 
     def has_sync_triggers(self, name: str) -> bool:
         return bool(self.query_rows(triggers.FIND_ANYWHERE, name))
@@ -344,11 +394,16 @@ class PostgreSQLBackend(Backend):
     def get_create_triggers_sql(
         self, table: str, name: str, old: SyncedSide, new: SyncedSide
     ) -> list[str]:
+        computes_new = (
+            f"CASE TG_OP WHEN 'INSERT' THEN {new.is_missing} ELSE {old.was_written} END"
+        )
+        computes_old = (
+            f"CASE TG_OP WHEN 'INSERT' THEN {old.is_missing} ELSE {new.was_written} END"
+        )
         code = (
-            f"IF (CASE TG_OP WHEN 'INSERT' THEN {new.is_missing} ELSE {old.was_written} END) "
-            f"THEN {new.assignments}; "
-            f"ELSIF (CASE TG_OP WHEN 'INSERT' THEN {old.is_missing} ELSE {new.was_written} END) "
-            f"THEN {old.assignments}; END IF"
+            f"IF ({computes_new}) THEN {new.assignments}; "
+            f"ELSIF ({computes_old}) THEN {old.assignments}; "
+            "END IF"
         )
         return triggers.get_create_sql(self.quote(table), name, code)
 
@@ -360,33 +415,37 @@ class PostgreSQLBackend(Backend):
 
     @contextmanager
     def limiting_lock_waits(self, seconds: float, statement: str) -> Iterator[None]:
-        # Not for the session, as a pooler may give that to another client.
-        self.execute(f"SET LOCAL lock_timeout = {max(1, round(seconds * 1000))}")
+        milliseconds = max(1, round(seconds * 1000))  # 0 would disable the timeout.
+        # The setting is local, because a pooler may give the session to another client.
+        self.execute(f"SET LOCAL lock_timeout = {milliseconds}")
         yield
-        # After an error, the rollback does so.
+        # After an error, the rollback resets the timeout.
         self.execute("SET LOCAL lock_timeout = DEFAULT")
 
     def describe_blocker(self, statement: str) -> str | None:
         with transaction.atomic(self.connection.alias):
             blockers = self.query_rows(_FIND_BLOCKER, statement)
-        for description, table in blockers:
-            self._cancel_autovacuum(table)
-            return str(description)
-        return None
+        if not blockers:
+            return None
+        description, table = blockers[0]
+        self._cancel_autovacuum(table)
+        return str(description)
 
     def _cancel_autovacuum(self, table: str) -> None:
-        """Ask for a lock that blocks no query. After a second, autovacuum releases its own."""
+        """Make autovacuum release its lock on a table.
+
+        Autovacuum does so once another session has waited for a second. The lock that
+        this method waits for blocks no query.
+        """
         try:
             with transaction.atomic(self.connection.alias):
                 self.execute("SET LOCAL lock_timeout = '5s'")
                 self.execute(f"LOCK TABLE {table} IN SHARE UPDATE EXCLUSIVE MODE")
         except DatabaseError as error:
-            # The caller waits for the same lock, and reports who has it. A table that a
-            # foreign key refers to may belong to another role.
-            if (
-                errors.get_code(error)
-                not in errors.LOCK_NOT_GRANTED | errors.ACCESS_DENIED
-            ):
+            # The caller waits for the same lock, and reports which session has it. A
+            # table that a foreign key refers to may belong to another role.
+            expected_codes = errors.LOCK_NOT_GRANTED | errors.ACCESS_DENIED
+            if errors.get_code(error) not in expected_codes:
                 raise
 
     def read_query_statistics(
@@ -411,29 +470,34 @@ class PostgreSQLBackend(Backend):
         # through PgBouncer. No process waits inside a transaction or keeps a snapshot,
         # because CREATE INDEX CONCURRENTLY would wait for that.
 
-        def check_and_execute(execute: Callable[..., Any], sql: Any, *args: Any) -> Any:
-            # Without the lock, nothing else would stop work that is in no transaction.
-            if not (self.connection.in_atomic_block or str(sql).startswith(_HARMLESS)):
+        def check_and_execute(
+            execute: Callable[..., object], sql: object, *args: object
+        ) -> object:
+            # If the lock is lost, nothing else would stop work outside a transaction.
+            in_transaction = self.connection.in_atomic_block
+            if not in_transaction and not str(sql).startswith(_HARMLESS):
                 check()
             return execute(sql, *args)
 
-        # The copy of the connection may have another schema.
-        schema = self.query_value("SELECT hashtext(coalesce(current_schema(), ''))")
+        # This connection is asked for the schema, because its copy may have another.
+        schema_hash = self.query_value(_FIND_SCHEMA_HASH)
         literals = ", ".join(f"'syzygy {name}'" for name in names)
+        try_locks = _TRY_LOCKS.format(schema=schema_hash, names=literals)
         holder = self.copy_connection()
         with closing(holder), holder.cursor() as cursor:
             while True:
                 cursor.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
                 cursor.execute(_DISABLE_IDLE_TIMEOUTS)
-                cursor.execute(_TRY_LOCKS.format(schema=schema, names=literals))
-                if cursor.fetchone()[0]:
+                cursor.execute(try_locks)
+                has_locks = cursor.fetchone()[0]
+                if has_locks:
                     break
                 cursor.execute("ROLLBACK")
                 yield False
             with self.connection.execute_wrapper(check_and_execute):
                 while True:
                     yield True
-                    cursor.execute("SELECT 1")
+                    cursor.execute("SELECT 1")  # It fails if the locks are lost.
 
     def describe_migration_lock_holder(self) -> str | None:
         description: str | None = self.query_value(_FIND_MIGRATION_LOCK_HOLDER)
@@ -444,18 +508,15 @@ class PostgreSQLBackend(Backend):
             self.execute('LOCK TABLE "django_migrations" IN SHARE ROW EXCLUSIVE MODE')
 
     def find_imitation(self) -> str | None:
-        return (
-            "CockroachDB"
-            if "CockroachDB" in self.query_value("SELECT version()")
-            else None
-        )
+        version = self.query_value("SELECT version()")
+        if "CockroachDB" in version:
+            return "CockroachDB"
+        return None
 
     def read_server_id(self) -> str:
-        # A standby has the system identifier of its primary, but not its microsecond of
-        # starting.
-        return str(
-            self.query_value("SELECT extract(epoch FROM pg_postmaster_start_time())")
-        )
+        # A standby has the same system identifier as its primary, but it hasn't started
+        # in the same microsecond.
+        return str(self.query_value(_FIND_START_TIME))
 
     def read_log_position(self) -> LogPosition:
         return str(self.query_value(_FIND_LOG_POSITION))

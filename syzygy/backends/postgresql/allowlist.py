@@ -27,8 +27,7 @@ _UNAFFECTED = {
     "temporary",
     "view",
 }
-# The kinds of objects on the replaced column that are created again for its shadow
-# column.
+# The kinds of objects on a replaced column that are recreated for its shadow column.
 _CARRIED_OVER = {
     "check",
     "default",
@@ -43,8 +42,10 @@ _CARRIED_OVER = {
 _FIND_DEPENDENTS = """
     SELECT
         CASE
-            WHEN coalesce(con.conname, tg.tgname, rel.relname) ~ '^~?syzygy_' THEN 'temporary'
-            WHEN dep.classid = 'pg_type'::regclass AND dep.deptype = 'i' THEN 'internal'
+            WHEN coalesce(con.conname, tg.tgname, rel.relname) ~ '^~?syzygy_'
+                THEN 'temporary'
+            WHEN dep.classid = 'pg_type'::regclass AND dep.deptype = 'i'
+                THEN 'internal'
             WHEN rel.relkind = 't' OR tg.tgisinternal THEN 'internal'
             WHEN rel.relkind = 'i' THEN 'index'
             WHEN rel.relkind = 'S' THEN 'sequence'
@@ -69,12 +70,18 @@ _FIND_DEPENDENTS = """
     FROM pg_class t
     JOIN pg_depend dep ON (dep.refclassid, dep.refobjid)
         IN (('pg_class'::regclass, t.oid), ('pg_type'::regclass, t.reltype))
-    LEFT JOIN pg_attribute att ON (att.attrelid, att.attnum) = (dep.refobjid, dep.refobjsubid)
-    LEFT JOIN pg_class rel ON (dep.classid, dep.objid) = ('pg_class'::regclass, rel.oid)
-    LEFT JOIN pg_attrdef def ON (dep.classid, dep.objid) = ('pg_attrdef'::regclass, def.oid)
-    LEFT JOIN pg_constraint con ON (dep.classid, dep.objid) = ('pg_constraint'::regclass, con.oid)
-    LEFT JOIN pg_trigger tg ON (dep.classid, dep.objid) = ('pg_trigger'::regclass, tg.oid)
-    LEFT JOIN pg_rewrite rule ON (dep.classid, dep.objid) = ('pg_rewrite'::regclass, rule.oid)
+    LEFT JOIN pg_attribute att
+        ON (att.attrelid, att.attnum) = (dep.refobjid, dep.refobjsubid)
+    LEFT JOIN pg_class rel
+        ON (dep.classid, dep.objid) = ('pg_class'::regclass, rel.oid)
+    LEFT JOIN pg_attrdef def
+        ON (dep.classid, dep.objid) = ('pg_attrdef'::regclass, def.oid)
+    LEFT JOIN pg_constraint con
+        ON (dep.classid, dep.objid) = ('pg_constraint'::regclass, con.oid)
+    LEFT JOIN pg_trigger tg
+        ON (dep.classid, dep.objid) = ('pg_trigger'::regclass, tg.oid)
+    LEFT JOIN pg_rewrite rule
+        ON (dep.classid, dep.objid) = ('pg_rewrite'::regclass, rule.oid)
     WHERE t.oid = to_regclass(%s)
     ORDER BY 2
 """
@@ -83,9 +90,11 @@ _FIND_DEPENDENTS = """
 _FIND_TABLE_PROPERTIES = """
     SELECT reason
     FROM pg_class t
-    LEFT JOIN pg_attribute att ON att.attrelid = t.oid AND att.attname = (parse_ident(%s))[1]::name,
+    LEFT JOIN pg_attribute att
+        ON att.attrelid = t.oid AND att.attname = (parse_ident(%s))[1]::name,
     LATERAL (VALUES
-        (t.relkind <> 'r' OR EXISTS (SELECT FROM pg_inherits WHERE t.oid IN (inhrelid, inhparent)),
+        (t.relkind <> 'r'
+         OR EXISTS (SELECT FROM pg_inherits WHERE t.oid IN (inhrelid, inhparent)),
          'it has partitions or inherits'),
         (t.reloftype <> 0, 'it is a typed table'),
         (t.relrowsecurity, 'it has row-level security'),
@@ -98,21 +107,23 @@ _FIND_TABLE_PROPERTIES = """
         (att.attgenerated <> '', att.attname || ' is a generated column'),
         (att.attacl IS NOT NULL, 'privileges are granted on ' || att.attname),
         (EXISTS (SELECT FROM pg_seclabel
-                 WHERE (classoid, objoid, objsubid) = ('pg_class'::regclass, t.oid, att.attnum)),
+                 WHERE (classoid, objoid, objsubid)
+                     = ('pg_class'::regclass, t.oid, att.attnum)),
          att.attname || ' has a security label')
     ) AS property (is_set, reason)
     WHERE t.oid = to_regclass(%s) AND is_set
 """
 
-# The properties that a column, its indexes, constraints and sequence lose if it is
-# replaced.
+# The properties that are lost if a column is replaced: those of the column itself, and
+# those of its indexes, constraints and sequence.
 _FIND_COLUMN_PROPERTIES = """
     WITH att AS (
         SELECT * FROM pg_attribute
         WHERE attname = (parse_ident(%s))[1]::name AND attrelid = to_regclass(%s)
     ), part AS (
         SELECT classid, objid, deptype FROM att JOIN pg_depend
-        ON (refclassid, refobjid, refobjsubid) = ('pg_class'::regclass, attrelid, attnum)
+        ON (refclassid, refobjid, refobjsubid)
+            = ('pg_class'::regclass, attrelid, attnum)
         UNION
         SELECT 'pg_class'::regclass, indexrelid, 'a' FROM att JOIN pg_index
         ON indrelid = attrelid AND attnum = ANY(indkey)
@@ -122,9 +133,10 @@ _FIND_COLUMN_PROPERTIES = """
     UNION ALL
     SELECT concat(pg_describe_object(part.classid, part.objid, 0), ' ', reason)
     FROM part
-    LEFT JOIN pg_class rel ON (part.classid, part.objid) = ('pg_class'::regclass, rel.oid)
+    LEFT JOIN pg_class rel
+        ON (part.classid, part.objid) = ('pg_class'::regclass, rel.oid)
     LEFT JOIN pg_index ix ON ix.indexrelid = rel.oid
-    -- Unlike the sequence of a serial column, that of an identity column is created again.
+    -- The sequence of an identity column is recreated, unlike that of a serial column.
     LEFT JOIN pg_sequence seq ON seq.seqrelid = rel.oid AND part.deptype = 'i',
     LATERAL (VALUES
         (EXISTS (SELECT FROM pg_description
@@ -136,7 +148,8 @@ _FIND_COLUMN_PROPERTIES = """
         (ix.indisclustered, 'clusters the table'),
         (rel.relkind = 'i' AND rel.reltablespace <> 0, 'has its own tablespace'),
         (seq.seqcycle OR seq.seqmin <> 1
-         OR seq.seqmax NOT IN (32767, 2147483647, 9223372036854775807), 'has its own limits'),
+         OR seq.seqmax NOT IN (32767, 2147483647, 9223372036854775807),
+         'has its own limits'),
         (EXISTS (SELECT FROM pg_depend
                  WHERE (refclassid, refobjid) = ('pg_class'::regclass, seq.seqrelid)),
          'is used by another object')
@@ -149,13 +162,18 @@ _FIND_COLUMN_PROPERTIES = """
 _FIND_FUNCTIONS = r"""
     SELECT p.oid::regprocedure::text FROM pg_proc p, pg_class t
     WHERE t.oid = to_regclass(%s) AND proname !~ '^syzygy_'
-    AND pronamespace NOT IN ('pg_catalog'::regnamespace, 'information_schema'::regnamespace)
+    AND pronamespace
+        NOT IN ('pg_catalog'::regnamespace, 'information_schema'::regnamespace)
     AND prosrc ~* ('\m' || regexp_replace(relname, '\W', '.', 'g') || '\M')
 """
 
 
 class _Dependent(NamedTuple):
-    """An object that depends on a table. ``constraint`` is its name if it is a constraint."""
+    """An object that depends on a table.
+
+    ``constraint`` is the name of the object if it is a constraint. ``uses_column`` is
+    ``None`` if the object depends on the table as a whole.
+    """
 
     kind: str
     description: str
@@ -169,7 +187,8 @@ def find_obstacle_to_copy(backend: Backend, table: str, column: str) -> str | No
     ``table`` and ``column`` are quoted names. The reason is a clause about the table,
     such as "it has row-level security".
     """
-    for (reason,) in backend.query_rows(_FIND_TABLE_PROPERTIES, column, table):
+    reason = backend.query_value(_FIND_TABLE_PROPERTIES, column, table)
+    if reason is not None:
         return str(reason)
     for dependent in _find_dependents(backend, table, column):
         if dependent.kind not in _UNAFFECTED:
@@ -185,20 +204,23 @@ def find_obstacle_to_replacement(
     ``dropped`` has the names of the constraints that the migration drops before it
     changes the column. Django drops and recreates the foreign keys itself.
     """
-    if obstacle := find_obstacle_to_copy(backend, table, column):
+    obstacle = find_obstacle_to_copy(backend, table, column)
+    if obstacle:
         return obstacle
     for dependent in _find_dependents(backend, table, column):
-        is_handled = dependent.kind in _CARRIED_OVER or dependent.constraint in dropped
-        if dependent.uses_column and not is_handled:
+        is_carried_over = dependent.kind in _CARRIED_OVER
+        is_dropped = dependent.constraint in dropped
+        if dependent.uses_column and not (is_carried_over or is_dropped):
             return f"{dependent.description} uses {column}"
-    for (function,) in backend.query_rows(_FIND_FUNCTIONS, table):
+    function = backend.query_value(_FIND_FUNCTIONS, table)
+    if function is not None:
         return f"the function {function} may rely on the order of its columns"
-    for (reason,) in backend.query_rows(_FIND_COLUMN_PROPERTIES, column, table):
+    reason = backend.query_value(_FIND_COLUMN_PROPERTIES, column, table)
+    if reason is not None:
         return str(reason)
     return None
 
 
 def _find_dependents(backend: Backend, table: str, column: str) -> list[_Dependent]:
-    return [
-        _Dependent(*row) for row in backend.query_rows(_FIND_DEPENDENTS, column, table)
-    ]
+    rows = backend.query_rows(_FIND_DEPENDENTS, column, table)
+    return [_Dependent(*row) for row in rows]

@@ -1,18 +1,19 @@
 """The SQL that builds indexes and constraints of large tables without a long lock.
 
-Each is built before its migration, under a temporary name that stands for Django's
-statement. The migration only gives it its own name. To support another statement, add
-it to :func:`get_recipe`.
+Each index or constraint is built before its migration, under a temporary name that is
+derived from Django's statement. The migration only gives the object its final name. To
+support another statement, add it to :func:`_choose_recipe`.
 
 The names of tables and columns in this module are quoted.
 """
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import sha256
-from typing import Any, NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias
 
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.backends.utils import split_identifier
 
 from syzygy.backends.base import PREBUILT_PREFIX, Backend
@@ -22,27 +23,35 @@ from syzygy.backends.statements import unquote
 # The names of the shadow columns that take the place of columns, by table and column.
 ShadowColumns: TypeAlias = Mapping[tuple[str, str], str]
 
-# The parameters are a temporary name and a table. A table that was renamed since is
-# still found.
+# The parameters are a temporary name and a table. An object is still found if its table
+# was renamed since.
 _FIND_OBJECTS = """
     SELECT drop_sql, is_valid FROM (
         SELECT conname, conrelid::regclass,
-            format('ALTER TABLE %%s DROP CONSTRAINT %%I', conrelid::regclass, conname), convalidated
+            format('ALTER TABLE %%s DROP CONSTRAINT %%I', conrelid::regclass, conname),
+            convalidated
         FROM pg_constraint WHERE coninhcount = 0
         UNION ALL
         SELECT proname, tgrelid::regclass,
-            format('DROP FUNCTION %%s CASCADE', tgfoid::regproc), tgenabled = 'A'
+            format('DROP FUNCTION %%s CASCADE', tgfoid::regproc),
+            tgenabled = 'A'
         FROM pg_proc p JOIN pg_trigger ON tgfoid = p.oid
         UNION ALL
         SELECT attname, attrelid::regclass,
-            format('ALTER TABLE %%s DROP COLUMN %%I', attrelid::regclass, attname), true
+            format('ALTER TABLE %%s DROP COLUMN %%I', attrelid::regclass, attname),
+            true
         FROM pg_attribute JOIN pg_class c ON c.oid = attrelid AND relkind = 'r'
         UNION ALL
         SELECT relname, indrelid::regclass,
-            format('DROP INDEX CONCURRENTLY IF EXISTS %%s', oid::regclass), indisvalid
+            format('DROP INDEX CONCURRENTLY IF EXISTS %%s', oid::regclass),
+            indisvalid
         FROM pg_class JOIN pg_index ON indexrelid = oid
     ) AS found (name, owner, drop_sql, is_valid)
     WHERE name = %s::name AND (owner = to_regclass(%s) OR pg_table_is_visible(owner))
+"""
+_FIND_COLUMN_NUMBER = """
+    SELECT attnum FROM pg_attribute
+    WHERE attrelid = to_regclass(%s) AND attname = (parse_ident(%s))[1]::name
 """
 _SET_NOT_NULL = re.compile(".*ALTER COLUMN (.+) SET NOT NULL")
 
@@ -60,12 +69,12 @@ class CatalogObject(NamedTuple):
 
 @dataclass(frozen=True)
 class Build:
-    """An index or a constraint to build. ``name`` is what it is called in the end.
+    """An index or a constraint to build. ``name`` is its final name.
 
-    ``validation`` is the statement that reads the rows. A constraint is first added
-    without that, by its ``preparation``. ``not_null_column`` is the column for whose
-    NOT NULL a check stands. The ``partitions`` inherit the constraint, and are
-    validated first.
+    ``validation`` is the statement that reads the rows. A constraint is first added as
+    NOT VALID, by the statement ``preparation``. If the constraint is a check that
+    stands in for NOT NULL, ``not_null_column`` is the column. The ``partitions``
+    inherit the constraint, and are validated first.
     """
 
     table: str
@@ -78,51 +87,84 @@ class Build:
 
     @property
     def is_index(self) -> bool:
-        """Whether it is an index."""
+        """Whether the object is an index."""
         return self.preparation is None
 
     @property
     def can_reject_writes(self) -> bool:
-        """Whether it restricts the rows of its table."""
+        """Whether the object restricts the rows of its table."""
         return not self.validation.startswith("CREATE INDEX")
 
 
 class Recipe(NamedTuple):
-    """What to build in place of a statement, and the SQL that the migration runs to ``finish``."""
+    """What to build in place of one of Django's statements.
+
+    ``finish`` has the SQL that the migration then runs instead of the statement.
+    """
 
     builds: list[Build]
     finish: list[str]
 
 
+@dataclass(frozen=True)
+class _Original:
+    """The statement of Django's that a recipe replaces."""
+
+    template: str
+    parts: Mapping[str, str]
+
+    @property
+    def sql(self) -> str:
+        return self.template % self.parts
+
+    @property
+    def table(self) -> str:
+        return self.parts["table"]
+
+    @property
+    def name(self) -> str:
+        return self.parts.get("name", "")
+
+    @property
+    def temporary_name(self) -> str:
+        return get_temporary_name(self.sql)
+
+    @property
+    def temporary_parts(self) -> dict[str, str]:
+        """The parts that create the same object under its temporary name."""
+        return {**self.parts, "name": self.temporary_name}
+
+
 def get_temporary_name(sql: str) -> str:
     """Return the name that stands for a statement until its migration runs."""
-    return PREBUILT_PREFIX + sha256(sql.encode()).hexdigest()[:20]
+    digest = sha256(sql.encode()).hexdigest()
+    return PREBUILT_PREFIX + digest[:20]
 
 
 def find_objects(
     backend: Backend, table: str, temporary_name: str
 ) -> list[CatalogObject]:
-    """Return the objects that have a temporary name, in the order in which they can be dropped."""
-    return [
-        CatalogObject(*row)
-        for row in backend.query_rows(_FIND_OBJECTS, temporary_name, table)
-    ]
+    """Return the objects with a temporary name, in the order in which to drop them."""
+    rows = backend.query_rows(_FIND_OBJECTS, temporary_name, table)
+    return [CatalogObject(drop_sql, is_valid) for drop_sql, is_valid in rows]
 
 
 def exists(backend: Backend, forecast: Forecast, table: str) -> bool:
-    """Return whether the catalog has a table, perhaps under the name that the plan changes."""
-    current = backend.quote(forecast.get_current_name(unquote(table)))
-    return backend.query_value("SELECT to_regclass(%s)", current) is not None
+    """Return whether the catalog has a table, even if the plan renames the table."""
+    current_name = forecast.get_current_name(unquote(table))
+    relation = backend.query_value(
+        "SELECT to_regclass(%s)", backend.quote(current_name)
+    )
+    return relation is not None
 
 
 def find_column_number(backend: Backend, table: str, column: str) -> int | None:
-    """Return the ``attnum`` of a column, or ``None`` if there is none. The names are unquoted."""
-    sql = """
-        SELECT attnum FROM pg_attribute
-        WHERE attrelid = to_regclass(%s) AND attname = (parse_ident(%s))[1]::name
+    """Return the ``attnum`` of a column, or ``None`` if the column doesn't exist.
+
+    Unlike elsewhere in this module, ``table`` and ``column`` are unquoted.
     """
     number: int | None = backend.query_value(
-        sql, backend.quote(table), backend.quote(column)
+        _FIND_COLUMN_NUMBER, backend.quote(table), backend.quote(column)
     )
     return number
 
@@ -148,52 +190,108 @@ def get_validation_sql(table: str, constraint: str) -> str:
 
 
 def get_recipe(
-    editor: Any, template: str, parts: Mapping[str, str], shadow_columns: ShadowColumns
+    editor: BaseDatabaseSchemaEditor,
+    template: str,
+    parts: Mapping[str, str],
+    shadow_columns: ShadowColumns,
 ) -> Recipe | None:
-    """Return how to build what a statement of Django's creates, or ``None`` if it takes no time.
+    """Return how to build the index or the constraint of one of Django's statements.
 
-    ``editor`` has Django's templates.
+    The statement is ``template % parts``, and ``editor`` has Django's templates. The
+    object is built on the ``shadow_columns`` instead of their originals. Returns
+    ``None`` if the statement has nothing to build.
     """
     parts = _use_shadow_columns(parts, shadow_columns)
-    sql = template % parts
-    table = parts["table"]
-    name = parts.get("name", "")
-    temporary_name = get_temporary_name(sql)
-    renamed = {**parts, "name": temporary_name}
-    alter = f"ALTER TABLE {table}"
-    validation = get_validation_sql(table, temporary_name)
-    preparation = column = None
-    if (
-        template.startswith("CREATE ")
-        and " INDEX " in template
-        and "CONCURRENTLY" not in template
-    ):
-        validation = _concurrently(template % renamed)
-        finish = [f"ALTER INDEX {_qualify(table, temporary_name)} RENAME TO {name}"]
-    elif template == editor.sql_create_unique:
-        validation = _concurrently(editor.sql_create_unique_index % renamed)
-        using_index = f"UNIQUE USING INDEX {temporary_name}{parts['deferrable']}"
-        finish = [f"{alter} ADD CONSTRAINT {name} {using_index}"]
-    elif template in {editor.sql_create_fk, editor.sql_create_check}:
-        preparation = f"{template % renamed} NOT VALID"
-        finish = [f"{alter} RENAME CONSTRAINT {temporary_name} TO {name}"]
-    elif match := _SET_NOT_NULL.fullmatch(parts.get("changes", "")):
-        # With a valid check to this effect, SET NOT NULL doesn't read the table.
-        column = match[1]
-        name = f"{column} IS NOT NULL"
-        preparation = (
-            f"{editor.sql_create_check % {**renamed, 'check': name}} NOT VALID"
-        )
-        finish = [sql, f"{alter} DROP CONSTRAINT {temporary_name}"]
-    else:
+    recipe = _choose_recipe(editor, template, parts)
+    if recipe is None:
         return None
-    # It has the column's name by then.
-    for (_, original), shadow in shadow_columns.items():
-        name = name.replace(shadow, original)
-        finish = [statement.replace(shadow, original) for statement in finish]
-    return Recipe(
-        [Build(table, temporary_name, name, validation, preparation, column)], finish
+    # When the recipe is finished, each shadow column has the name of its original.
+    [build] = recipe.builds
+    name = _use_original_columns(build.name, shadow_columns)
+    finish = [_use_original_columns(sql, shadow_columns) for sql in recipe.finish]
+    return Recipe([replace(build, name=name)], finish)
+
+
+def _choose_recipe(
+    editor: BaseDatabaseSchemaEditor, template: str, parts: Mapping[str, str]
+) -> Recipe | None:
+    original = _Original(template, parts)
+    creates_index = template.startswith("CREATE ") and " INDEX " in template
+    if creates_index and "CONCURRENTLY" not in template:
+        return _get_index_recipe(original)
+    if template == editor.sql_create_unique:
+        return _get_unique_recipe(editor, original)
+    if template in {editor.sql_create_fk, editor.sql_create_check}:
+        return _get_constraint_recipe(original)
+    match = _SET_NOT_NULL.fullmatch(parts.get("changes", ""))
+    if match:
+        return _get_not_null_recipe(editor, original, column=match[1])
+    return None
+
+
+def _get_index_recipe(original: _Original) -> Recipe:
+    """Build the index concurrently, and rename it."""
+    build = Build(
+        table=original.table,
+        temporary_name=original.temporary_name,
+        name=original.name,
+        validation=_concurrently(original.template % original.temporary_parts),
     )
+    index = _qualify(build.table, build.temporary_name)
+    return Recipe([build], [f"ALTER INDEX {index} RENAME TO {build.name}"])
+
+
+def _get_unique_recipe(editor: BaseDatabaseSchemaEditor, original: _Original) -> Recipe:
+    """Build a unique index concurrently, and turn it into the constraint."""
+    create_index = editor.sql_create_unique_index % original.temporary_parts
+    build = Build(
+        table=original.table,
+        temporary_name=original.temporary_name,
+        name=original.name,
+        validation=_concurrently(create_index),
+    )
+    deferrable = original.parts["deferrable"]
+    add_constraint = (
+        f"ALTER TABLE {build.table} ADD CONSTRAINT {build.name} "
+        f"UNIQUE USING INDEX {build.temporary_name}{deferrable}"
+    )
+    return Recipe([build], [add_constraint])
+
+
+def _get_constraint_recipe(original: _Original) -> Recipe:
+    """Add the foreign key or the check as NOT VALID, validate it, and rename it."""
+    table = original.table
+    temporary_name = original.temporary_name
+    add_constraint = original.template % original.temporary_parts
+    build = Build(
+        table=table,
+        temporary_name=temporary_name,
+        name=original.name,
+        preparation=f"{add_constraint} NOT VALID",
+        validation=get_validation_sql(table, temporary_name),
+    )
+    rename = f"ALTER TABLE {table} RENAME CONSTRAINT {temporary_name} TO {build.name}"
+    return Recipe([build], [rename])
+
+
+def _get_not_null_recipe(
+    editor: BaseDatabaseSchemaEditor, original: _Original, column: str
+) -> Recipe:
+    """Validate an equivalent check, so that SET NOT NULL doesn't read the table."""
+    table = original.table
+    temporary_name = original.temporary_name
+    check = f"{column} IS NOT NULL"
+    add_check = editor.sql_create_check % {**original.temporary_parts, "check": check}
+    build = Build(
+        table=table,
+        temporary_name=temporary_name,
+        name=check,
+        preparation=f"{add_check} NOT VALID",
+        validation=get_validation_sql(table, temporary_name),
+        not_null_column=column,
+    )
+    drop_check = f"ALTER TABLE {table} DROP CONSTRAINT {temporary_name}"
+    return Recipe([build], [original.sql, drop_check])
 
 
 def _concurrently(create_index: str) -> str:
@@ -203,17 +301,30 @@ def _concurrently(create_index: str) -> str:
 def _qualify(table: str, index: str) -> str:
     """Return the name of an index with the schema of its table."""
     schema, _ = split_identifier(table)
-    return f'"{schema}".{index}' if schema else index
+    if schema:
+        return f'"{schema}".{index}'
+    return index
 
 
 def _use_shadow_columns(
     parts: Mapping[str, str], shadow_columns: ShadowColumns
 ) -> dict[str, str]:
-    """Return the parts of a statement, with shadow columns in place of their columns."""
-    parts = dict(parts)
-    for (table, column), shadow in shadow_columns.items():
-        for name in parts.keys() - {"table", "to_table", "name"}:
-            owner = parts.get("to_table" if name == "to_column" else "table")
-            if owner == table:
-                parts[name] = parts[name].replace(column, shadow)
-    return parts
+    """Return the parts of a statement, with shadow columns instead of the originals."""
+    new_parts = {}
+    for key, sql in parts.items():
+        new_parts[key] = sql
+        if key in {"table", "to_table", "name"}:
+            continue
+        # The target of a foreign key is a column of the referenced table.
+        owner = parts.get("to_table" if key == "to_column" else "table")
+        for (table, column), shadow in shadow_columns.items():
+            if table == owner:
+                new_parts[key] = new_parts[key].replace(column, shadow)
+    return new_parts
+
+
+def _use_original_columns(sql: str, shadow_columns: ShadowColumns) -> str:
+    """Return SQL with the original columns in place of their shadow columns."""
+    for (_, column), shadow in shadow_columns.items():
+        sql = sql.replace(shadow, column)
+    return sql

@@ -1,8 +1,12 @@
-"""Tries statements on an empty, temporary copy of a table, in a transaction that is rolled back."""
+"""Tries statements on an empty, temporary copy of a table.
+
+The copy exists only in a transaction that is rolled back.
+"""
 
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import NamedTuple
 
 from django.db import DatabaseError, transaction
 
@@ -13,15 +17,16 @@ from syzygy.backends.statements import TABLE_NAME, Statement, Work
 
 COPY = f"pg_temp.{PROBE_TABLE}"
 
-# The indexes and checks of a table: the words that create one, its name, and its
-# definition.
 _FIND_INDEXES_AND_CHECKS = """
-    SELECT CASE WHEN indisunique THEN 'CREATE UNIQUE INDEX' ELSE 'CREATE INDEX' END, relname,
+    SELECT
+        CASE WHEN indisunique THEN 'CREATE UNIQUE INDEX' ELSE 'CREATE INDEX' END,
+        relname,
         substring(pg_get_indexdef(indexrelid) FROM ' USING (.*)')
     FROM pg_index JOIN pg_class c ON c.oid = indexrelid
     WHERE indrelid = to_regclass(%s) AND indislive AND relname !~ '^syzygy_'
     UNION ALL
-    SELECT '', conname, pg_get_expr(conbin, conrelid) FROM pg_constraint
+    SELECT '', conname, pg_get_expr(conbin, conrelid)
+    FROM pg_constraint
     WHERE conrelid = to_regclass(%s) AND contype = 'c' AND conname !~ '^syzygy_'
 """
 _ALTERED_TABLE = re.compile(
@@ -33,80 +38,107 @@ _CHANGES_COLUMNS = (
 
 
 class CannotProbe(Exception):
-    """The role may not create temporary tables, or a statement needs more than the copy has."""
+    """A statement can't be tried on a copy of its table.
+
+    The role may not create temporary tables, or the statement needs more than the copy.
+    """
 
 
-def find_indexes_and_checks(backend: Backend, table: str) -> list[tuple[str, str, str]]:
-    """Return those of a quoted table: "CREATE INDEX" or "" for a check, the name and the SQL."""
-    return backend.query_rows(_FIND_INDEXES_AND_CHECKS, table, table)
+class IndexOrCheck(NamedTuple):
+    """An index or a check constraint, as the catalog has it. ``name`` is unquoted.
+
+    ``create_index`` is "CREATE INDEX" or "CREATE UNIQUE INDEX", or "" for a check.
+    ``definition`` is the SQL after USING, or the condition of the check.
+    """
+
+    create_index: str
+    name: str
+    definition: str
+
+
+def find_indexes_and_checks(backend: Backend, table: str) -> list[IndexOrCheck]:
+    """Return the indexes and checks of a quoted table, except for Syzygy's own."""
+    rows = backend.query_rows(_FIND_INDEXES_AND_CHECKS, table, table)
+    return [IndexOrCheck(*row) for row in rows]
 
 
 @contextmanager
 def empty_copy(backend: Backend, table: str, forecast: Forecast) -> Iterator[None]:
-    """Provide ``COPY``: a table and its indexes, with the columns that it is going to have.
+    """Provide ``COPY``, an empty copy of an unquoted table with its indexes.
 
-    Raises :class:`CannotProbe` if the server refuses that, or a statement in the block.
+    The copy has the columns that the table has after the statements in ``forecast``.
+    Raises :class:`CannotProbe` if the server refuses to create the copy, or to run a
+    statement in the block.
     """
-    alias = backend.connection.alias
+    connection = backend.connection
     original = backend.quote(forecast.get_current_name(table))
     try:
-        with transaction.atomic(alias):
-            backend.execute(
-                f"CREATE TEMP TABLE {COPY} (LIKE {original} "
-                "INCLUDING CONSTRAINTS INCLUDING DEFAULTS INCLUDING GENERATED)"
-            )
-            for create_index, name, definition in find_indexes_and_checks(
-                backend, original
-            ):
-                if create_index:
-                    backend.execute(
-                        f'{create_index} "{name}" ON {COPY} USING {definition}'
-                    )
-            _replay(backend, forecast.statements.get(table, []))
+        with transaction.atomic(connection.alias):
+            _create_copy(backend, original)
+            for statement in forecast.statements.get(table, []):
+                if _is_replayed(statement):
+                    backend.execute(_redirect(statement))
             yield
-            transaction.set_rollback(True, alias)
+            transaction.set_rollback(True, connection.alias)
     except DatabaseError as error:
-        if not backend.connection.needs_rollback and not backend.connection.is_usable():
+        is_disconnected = not connection.needs_rollback and not connection.is_usable()
+        if is_disconnected:
             raise
         raise CannotProbe(errors.get_reason(error)) from error
 
 
-def _replay(backend: Backend, planned: list[Statement]) -> None:
-    for statement in planned:
-        is_replayed = statement.matches(_CHANGES_COLUMNS) and not statement.matches(
-            r"\bIDENTITY\b"
-        )
-        if is_replayed and ";" not in statement.sql:
-            backend.execute(_redirect(statement))
+def _create_copy(backend: Backend, original: str) -> None:
+    backend.execute(
+        f"CREATE TEMP TABLE {COPY} (LIKE {original} "
+        "INCLUDING CONSTRAINTS INCLUDING DEFAULTS INCLUDING GENERATED)"
+    )
+    for create_index, name, definition in find_indexes_and_checks(backend, original):
+        if create_index:
+            backend.execute(f'{create_index} "{name}" ON {COPY} USING {definition}')
+
+
+def _is_replayed(statement: Statement) -> bool:
+    """Return whether a planned statement changes columns, and can run on the copy."""
+    return (
+        statement.matches(_CHANGES_COLUMNS)
+        and not statement.matches(r"\bIDENTITY\b")
+        and ";" not in statement.sql
+    )
 
 
 def is_rewritten_by(backend: Backend, statement: Statement) -> bool:
-    """Run an ALTER TABLE on the copy, and return whether PostgreSQL has rewritten the table."""
+    """Run an ALTER TABLE on the copy, and return whether the copy was rewritten."""
     find_file = f"SELECT pg_relation_filenode('{COPY}')"
-    before = backend.query_value(find_file)
+    file_before = backend.query_value(find_file)
     backend.execute(_redirect(statement))
-    return bool(backend.query_value(find_file) != before)
+    file_after = backend.query_value(find_file)
+    return bool(file_after != file_before)
 
 
 def measure_work(backend: Backend, statement: Statement) -> Work:
-    """Run an ALTER TABLE on the copy, and return how much of the table PostgreSQL goes through.
+    """Run an ALTER TABLE on the copy, and return whether it scans or rewrites the copy.
 
-    Without a rewrite, a new type may still have it validate checks, and build indexes
-    again.
+    Even without a rewrite, a new type may make PostgreSQL validate checks and rebuild
+    indexes.
     """
     count_scans = f"SELECT pg_stat_get_xact_numscans('{COPY}'::regclass)"
-    before = backend.query_value(count_scans)
+    scans_before = backend.query_value(count_scans)
     if is_rewritten_by(backend, statement):
         return Work.REWRITE
-    return Work.SCAN if backend.query_value(count_scans) > before else Work.NONE
+    scans_after = backend.query_value(count_scans)
+    if scans_after > scans_before:
+        return Work.SCAN
+    return Work.NONE
 
 
 def _redirect(statement: Statement) -> str:
-    # Even one that seems to be in a string. What follows it would run on the real
-    # table.
+    """Return the SQL of an ALTER TABLE, with the copy in place of its table."""
+    # A second statement would run on the real table. So any semicolon is refused, even
+    # one that seems to be in a string.
     if ";" in statement.sql:
         raise CannotProbe("the SQL may have several statements")
-    sql, count = _ALTERED_TABLE.subn(f"ALTER TABLE {COPY}", statement.sql)
-    if not count or not sql.startswith(f"ALTER TABLE {COPY} "):
+    alter_copy = f"ALTER TABLE {COPY}"
+    sql, count = _ALTERED_TABLE.subn(alter_copy, statement.sql)
+    if not count or not sql.startswith(f"{alter_copy} "):
         raise CannotProbe("the table of the statement isn't recognized")
     return sql

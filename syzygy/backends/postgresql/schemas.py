@@ -4,18 +4,16 @@ None of them reads the catalog of all tenants, as Django's introspection does to
 one table. The names of the journal's tables and columns are those of ``journal.py``.
 """
 
-from collections import defaultdict
 from typing import NamedTuple
 
 from django.conf import settings
 
 from syzygy.backends.base import Backend
 
-_HISTORY, _ROLLOUTS, _CHANGES = (
-    "django_migrations",
-    "syzygy_rollout",
-    "syzygy_temporary_change",
-)
+_HISTORY = "django_migrations"
+_ROLLOUTS = "syzygy_rollout"
+_CHANGES = "syzygy_temporary_change"
+
 _FIND_TABLES = """
     SELECT nspname, relname FROM pg_namespace
     LEFT JOIN pg_class ON relnamespace = pg_namespace.oid AND relname IN (%s, %s, %s)
@@ -23,17 +21,19 @@ _FIND_TABLES = """
 _SUBQUERIES = {
     _HISTORY: "SELECT json_agg(ARRAY[app, name] ORDER BY id) FROM {table}",
     _ROLLOUTS: """
-        SELECT json_agg(json_build_array(status, began, migrations) ORDER BY id) FROM {table}
+        SELECT json_agg(json_build_array(status, began, migrations) ORDER BY id)
+        FROM {table}
         WHERE ended IS NULL OR id = (SELECT max(id) FROM {table})
     """,
     _CHANGES: """
-        SELECT json_agg(ARRAY[kind, table_name, column_name, app, migration]) FROM {table}
+        SELECT json_agg(ARRAY[kind, table_name, column_name, app, migration])
+        FROM {table}
     """,
 }
 _FIND_TABLE = """
     SELECT 1 FROM pg_class
-    WHERE relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = %s) AND relname = %s
-    AND relkind IN ('r', 'p', 'f')
+    WHERE relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = %s)
+        AND relname = %s AND relkind IN ('r', 'p', 'f')
 """
 # pg_class has no index by schema, but pg_depend has.
 _FIND_LARGEST_SIZE = """
@@ -49,7 +49,8 @@ _FIND_LARGEST_SIZE = """
 """
 # The same lock as in PostgreSQLBackend.attempt_migration_lock().
 _TRY_LOCK = """
-    SELECT pg_try_advisory_xact_lock(hashtext('syzygy migrate'), hashtext(current_schema()))
+    SELECT pg_try_advisory_xact_lock(hashtext('syzygy migrate'),
+        hashtext(current_schema()))
 """
 
 
@@ -62,7 +63,10 @@ class RolloutRow(NamedTuple):
 
 
 class Rows(NamedTuple):
-    """The records of a schema, the oldest first. ``rollouts`` has the open ones and the last."""
+    """The records of a schema, the oldest first.
+
+    ``rollouts`` has only the open rollouts and the last rollout.
+    """
 
     migrations: list[list[str]]
     rollouts: list[RolloutRow]
@@ -70,7 +74,7 @@ class Rows(NamedTuple):
 
 
 def get_tenant_schema(backend: Backend) -> str | None:
-    """Return the schema that django-tenants has selected, or ``None`` without django-tenants."""
+    """Return the schema that django-tenants has selected, or ``None`` without it."""
     return getattr(backend.connection, "schema_name", None)
 
 
@@ -91,26 +95,40 @@ def read_largest_size(backend: Backend) -> int:
 
 
 def find_record_tables(backend: Backend) -> dict[str, set[str]]:
-    """Return all schemas, each with the tables in which it records migrations and rollouts."""
-    tables: dict[str, set[str]] = defaultdict(set)
-    for schema, table in backend.query_rows(_FIND_TABLES, *_SUBQUERIES):
-        tables[schema].update([table] if table else [])
-    return dict(tables)
+    """Return all schemas, each with its tables of migration history and journal."""
+    tables: dict[str, set[str]] = {}
+    rows = backend.query_rows(_FIND_TABLES, _HISTORY, _ROLLOUTS, _CHANGES)
+    for schema, table in rows:
+        schema_tables = tables.setdefault(schema, set())
+        if table:
+            schema_tables.add(table)
+    return tables
 
 
 def read_rows(backend: Backend, schema: str, tables: set[str]) -> Rows:
-    """Return the records of a schema that has these tables. One query gives a consistent view."""
+    """Return the records of a schema. ``tables`` is from :func:`find_record_tables`.
+
+    A single query reads all tables, so that the records are consistent.
+    """
     columns = []
     for table, subquery in _SUBQUERIES.items():
-        sql = subquery.format(table=f"{backend.quote(schema)}.{table}")
-        columns.append(f"({sql})" if table in tables else "NULL")
-    [(migrations, rollouts, changes)] = backend.query_rows(
-        f"SELECT {', '.join(columns)}"
+        if table in tables:
+            sql = subquery.format(table=f"{backend.quote(schema)}.{table}")
+            columns.append(f"({sql})")
+        else:
+            columns.append("NULL")
+    [row] = backend.query_rows(f"SELECT {', '.join(columns)}")
+    migrations, rollouts, changes = row
+    return Rows(
+        migrations=migrations or [],
+        rollouts=[RolloutRow(*rollout) for rollout in rollouts or []],
+        changes=changes or [],
     )
-    rollout_rows = [RolloutRow(*row) for row in rollouts or []]
-    return Rows(migrations or [], rollout_rows, changes or [])
 
 
 def try_migration_lock(backend: Backend) -> bool:
-    """Take the current schema's migration lock until the transaction ends, if it is free."""
+    """Try to take the current schema's migration lock, and return whether it was free.
+
+    The lock is held until the transaction ends.
+    """
     return bool(backend.query_value(_TRY_LOCK))

@@ -17,38 +17,46 @@ The names of tables and columns in this module are quoted.
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 from django.db import DataError, ProgrammingError
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 
 from syzygy.backends.base import Backend
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import allowlist, online, probe, triggers
 from syzygy.backends.postgresql.online import Recipe
+from syzygy.backends.postgresql.probe import IndexOrCheck
 from syzygy.backends.statements import Statement, unquote
 
-# The changes of type that every value survives. The sync trigger of another one may
-# reject a write.
+# The changes of type that preserve every value. For any other change, the sync trigger
+# may reject a write.
 _LOSSLESS = {("smallint", "integer"), ("smallint", "bigint"), ("integer", "bigint")}
 # The privileges on a sequence, apart from those of its owner.
 _FIND_GRANTS = """
-    SELECT privilege_type, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END,
+    SELECT
+        privilege_type,
+        CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END,
         is_grantable
-    FROM pg_class, aclexplode(relacl) WHERE oid = to_regclass(%s) AND grantee <> relowner
+    FROM pg_class, aclexplode(relacl)
+    WHERE oid = to_regclass(%s) AND grantee <> relowner
 """
-# The privileges that ALTER DEFAULT PRIVILEGES gives to a new sequence in the schema of
-# this one.
+# The roles to which ALTER DEFAULT PRIVILEGES grants privileges on a new sequence in the
+# schema of the given sequence.
 _FIND_DEFAULT_GRANTEES = """
     SELECT DISTINCT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
     FROM pg_class c, pg_default_acl, aclexplode(defaclacl)
     WHERE c.oid = to_regclass(%s) AND defaclobjtype = 'S' AND defaclrole = relowner
     AND defaclnamespace IN (0, relnamespace) AND grantee <> relowner
 """
-# The constraint that an index belongs to, as it is created from another index.
+# The definition of a primary key or a unique constraint, in which the first parameter
+# replaces the list of columns.
 _FIND_CONSTRAINT = r"""
-    SELECT regexp_replace(pg_get_constraintdef(oid), '( NULLS NOT DISTINCT)? \(.*\)', %s)
-    FROM pg_constraint WHERE conrelid = to_regclass(%s) AND conname = %s AND contype IN ('p', 'u')
+    SELECT
+        regexp_replace(pg_get_constraintdef(oid), '( NULLS NOT DISTINCT)? \(.*\)', %s)
+    FROM pg_constraint
+    WHERE conrelid = to_regclass(%s) AND conname = %s AND contype IN ('p', 'u')
 """
+# The columns are the fields of _Definition.
 _FIND_COLUMN = """
     SELECT
         concat(
@@ -61,26 +69,33 @@ _FIND_COLUMN = """
         quote_literal(col_description(attrelid, attnum)),
         seqrelid::regclass::text,
         CASE WHEN attidentity <> '' THEN format(
-            'ADD GENERATED %%s AS IDENTITY (SEQUENCE NAME %%s INCREMENT %%s START %%s CACHE %%s)',
+            'ADD GENERATED %%s AS IDENTITY '
+            '(SEQUENCE NAME %%s INCREMENT %%s START %%s CACHE %%s)',
             CASE attidentity WHEN 'a' THEN 'ALWAYS' ELSE 'BY DEFAULT' END,
             seqrelid::regclass, seqincrement, seqstart, seqcache
         ) END
     FROM pg_attribute
     JOIN pg_type t ON t.oid = atttypid
     LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
-    LEFT JOIN pg_sequence
-        ON seqrelid = to_regclass(pg_get_serial_sequence(attrelid::regclass::text, attname))
+    LEFT JOIN pg_sequence ON seqrelid
+        = to_regclass(pg_get_serial_sequence(attrelid::regclass::text, attname))
     WHERE attrelid = to_regclass(%s) AND attname = (parse_ident(%s)::name[])[1]
 """
 
 
 class CannotReplace(Exception):
-    """The allow-list rules out a shadow column. The argument is a clause about the table."""
+    """The allow-list rules out a shadow column.
+
+    The argument is a clause about the table, such as "it has row-level security".
+    """
 
 
 @dataclass(frozen=True)
 class _Definition:
-    """A column as the catalog has it. All texts are SQL."""
+    """A column as the catalog has it. All texts are SQL.
+
+    ``add_identity`` is the clause that makes a column the same kind of identity column.
+    """
 
     type: str = ""
     is_required: bool = False
@@ -92,9 +107,10 @@ class _Definition:
 
 @dataclass(frozen=True)
 class ShadowColumn:
-    """A column called ``name`` that is going to replace ``column``. Its trigger has that name too.
+    """A column called ``name`` that is going to replace ``column``.
 
-    ``key`` is that of Django's statement which changes the type.
+    The sync trigger has the same name. ``key`` is the key of Django's statement that
+    changes the type. ``cast`` is the explicit cast in that statement, or "".
     """
 
     key: str
@@ -121,84 +137,97 @@ class ShadowColumn:
 
     @property
     def is_equal_sql(self) -> str:
-        """The condition that it holds the column's value. Not every type has an "=" operator."""
+        """The condition that the shadow column holds the value of its original."""
+        # The values are compared as text, because not every type has an "=" operator.
         expected = f'({self.column}::{self.new.type})::text COLLATE "C"'
         return f'{self.name}::text COLLATE "C" IS NOT DISTINCT FROM {expected}'
 
 
 @dataclass
 class TypeChange:
-    """The shadow columns of one table, and the indexes and checks that the table has with them.
+    """The shadow columns of one table.
 
-    ``late_drops`` are the statements that drop a constraint which has gone with its
-    column by then.
+    ``indexes_and_checks`` are those of the table after the migration, with the shadow
+    columns in place of their originals. ``late_drops`` are the statements that drop a
+    constraint after a change of type. By then, the constraint may have been dropped
+    with its column.
     """
 
     table: str
     columns: list[ShadowColumn] = field(default_factory=list)
-    indexes_and_checks: list[tuple[str, str, str]] = field(default_factory=list)
+    indexes_and_checks: list[IndexOrCheck] = field(default_factory=list)
     late_drops: list[Statement] = field(default_factory=list)
 
 
 def find_retyped_column(statement: Statement) -> str | None:
-    """Return the column that gets another type by a statement, if one does."""
+    """Return the column whose type a statement changes, or ``None``."""
     match = re.match("ALTER COLUMN (.+?) TYPE ", statement.get("changes"))
     return match[1] if match else None
 
 
 def is_lossless(backend: Backend, statement: Statement) -> bool:
-    """Return whether a statement gives a column a type that holds each of its possible values."""
+    """Return whether a statement gives a column a type that holds any of its values."""
     match = re.match(r"ALTER COLUMN (.+?) TYPE (\w+)", statement.get("changes"))
     if match is None:
         return False
     column, new_type = match.groups()
-    old_type = _read_definition(backend, statement.get("table"), column).type
-    return (old_type, new_type) in _LOSSLESS
+    old = _read_definition(backend, statement.get("table"), column)
+    return (old.type, new_type) in _LOSSLESS
 
 
 def plan_type_change(
     backend: Backend, statements: Sequence[Statement], table: str, forecast: Forecast
 ) -> TypeChange:
-    """Return the shadow columns that spare a table the rewrite by a migration's statements.
+    """Return the shadow columns with which a migration doesn't rewrite a table.
 
-    Changes nothing. Raises :class:`CannotReplace` and ``CannotProbe``.
+    ``statements`` are those of the migration, and ``forecast`` has the statements that
+    are planned before them. Changes nothing. Raises :class:`CannotReplace` and
+    ``CannotProbe``.
     """
     change = TypeChange(table)
-    current = backend.quote(forecast.get_current_name(unquote(table)))
-    existing = {name for _, name, _ in probe.find_indexes_and_checks(backend, current)}
-    dropped = [
-        unquote(statement.get("name"))
-        for planned in forecast.statements.values()
-        for statement in planned
-        if _drops_by_name(statement)
-    ]
+    current_name = forecast.get_current_name(unquote(table))
+    current_table = backend.quote(current_name)
+    existing = probe.find_indexes_and_checks(backend, current_table)
+    existing_names = {index_or_check.name for index_or_check in existing}
+    dropped_names = _get_dropped_names(forecast)
+
     with probe.empty_copy(backend, unquote(table), forecast):
-        for name in dropped:
+        for name in dropped_names:
             _drop_from_copy(backend, name)
         for statement in statements:
-            is_own = statement.get("table") == table
+            is_on_table = statement.get("table") == table
             if _drops_by_name(statement):
                 name = unquote(statement.get("name"))
-                dropped.append(name)
-                if is_own:
-                    _drop_from_copy(backend, name)
+                dropped_names.append(name)
+                if not is_on_table:
+                    continue
+                _drop_from_copy(backend, name)
                 is_constraint = "DROP CONSTRAINT" in statement.template
-                if is_own and change.columns and is_constraint and name in existing:
+                if change.columns and is_constraint and name in existing_names:
                     change.late_drops.append(statement)
-            elif is_own and (
-                shadow := _try_statement(backend, statement, current, dropped)
-            ):
-                change.columns.append(shadow)
+            elif is_on_table:
+                shadow = _try_statement(
+                    backend, statement, current_table, dropped_names
+                )
+                if shadow is not None:
+                    change.columns.append(shadow)
+        # After the renaming, the catalog defines each index and check in terms of the
+        # shadow columns.
         for shadow in change.columns:
-            # An interrupted run may have added it.
-            backend.execute(
-                f"ALTER TABLE {probe.COPY} DROP COLUMN IF EXISTS {shadow.name}"
-            )
-            backend.execute(
-                f"ALTER TABLE {probe.COPY} RENAME {shadow.column} TO {shadow.name}"
-            )
+            _rename_in_copy(backend, shadow)
         change.indexes_and_checks = probe.find_indexes_and_checks(backend, probe.COPY)
     return change
+
+
+def _get_dropped_names(forecast: Forecast) -> list[str]:
+    """Return the names of the indexes and constraints that planned statements drop."""
+    names = []
+    for statements in forecast.statements.values():
+        for statement in statements:
+            if _drops_by_name(statement):
+                name = statement.get("name")
+                names.append(unquote(name))
+    return names
 
 
 def _drops_by_name(statement: Statement) -> bool:
@@ -210,127 +239,170 @@ def _drop_from_copy(backend: Backend, name: str) -> None:
     backend.execute(f'DROP INDEX IF EXISTS pg_temp."{name}"')
 
 
+def _rename_in_copy(backend: Backend, shadow: ShadowColumn) -> None:
+    """Give a column of the copy the name of its shadow column."""
+    alter = f"ALTER TABLE {probe.COPY}"
+    # An interrupted run may have added the shadow column to the real table.
+    backend.execute(f"{alter} DROP COLUMN IF EXISTS {shadow.name}")
+    backend.execute(f"{alter} RENAME {shadow.column} TO {shadow.name}")
+
+
 def _try_statement(
     backend: Backend, statement: Statement, current_table: str, dropped: list[str]
 ) -> ShadowColumn | None:
-    """Run a type change on the copy. Return its shadow column if it rewrites the table."""
+    """Run a type change on the copy. Return a shadow column if it causes a rewrite."""
     column = find_retyped_column(statement)
     if column is None:
         return None
     old = _read_definition(backend, probe.COPY, column)
     if not probe.is_rewritten_by(backend, statement):
         return None
-    if obstacle := allowlist.find_obstacle_to_replacement(
+    obstacle = allowlist.find_obstacle_to_replacement(
         backend, current_table, column, dropped
-    ):
+    )
+    if obstacle:
         raise CannotReplace(obstacle)
     new = _read_definition(backend, probe.COPY, column)
-    has_cast = f" USING {column}::" in statement.sql
-    cast = f"::{new.type}" if has_cast else ""
-    if statement.matches(r"\bUSING\b") and not cast:  # Such as ST_Force3D() of PostGIS.
+    if f" USING {column}::" in statement.sql:
+        cast = f"::{new.type}"
+    elif statement.matches(r"\bUSING\b"):
+        # PostGIS uses ST_Force3D(), for example.
         raise CannotReplace(
             f"the database backend converts {column} with an expression of its own"
         )
-    name = online.get_temporary_name(statement.key)
+    else:
+        cast = ""
     return ShadowColumn(
-        statement.key, statement.get("table"), column, name, old.type, new, cast
+        key=statement.key,
+        table=statement.get("table"),
+        column=column,
+        name=online.get_temporary_name(statement.key),
+        old_type=old.type,
+        new=new,
+        cast=cast,
     )
 
 
 def _read_definition(backend: Backend, table: str, column: str) -> _Definition:
+    """Return the definition of a column. It is empty if the column doesn't exist."""
     rows = backend.query_rows(_FIND_COLUMN, table, column)
-    return _Definition(*rows[0]) if rows else _Definition()
+    if not rows:
+        return _Definition()
+    return _Definition(*rows[0])
 
 
 def fits_current_type(
     backend: Backend, backfill: Statement, value: str, new_type: str
 ) -> bool:
-    """Return whether a column can store a value unchanged before it gets its new type."""
-    old_type = _read_definition(
-        backend, backfill.get("table"), backfill.get("column")
-    ).type
-    stored = f"(({value})::{old_type})::{new_type}::text"
+    """Return whether a column can store a value unchanged before its type changes.
+
+    ``backfill`` is Django's statement that replaces the column's NULLs. ``value`` and
+    ``new_type`` are SQL.
+    """
+    table = backfill.get("table")
+    column = backfill.get("column")
+    old = _read_definition(backend, table, column)
+    stored = f"(({value})::{old.type})::{new_type}::text"
     expected = f"({value})::{new_type}::text"
     try:
         return bool(backend.query_value(f"SELECT {stored} = {expected}"))
     except (DataError, ProgrammingError):
-        # It is out of range, or there is no such cast.
+        # The value is out of range, or there is no such cast.
         return False
 
 
 def is_in_sync(backend: Backend, shadow: ShadowColumn) -> bool:
     """Return whether a shadow column exists, and its trigger is enabled."""
     trigger_and_column = online.find_objects(backend, shadow.table, shadow.name)
-    return len(trigger_and_column) == 2 and all(
-        part.is_valid for part in trigger_and_column
-    )
+    if len(trigger_and_column) != 2:
+        return False
+    return all(part.is_valid for part in trigger_and_column)
 
 
 def get_backfill_sql(change: TypeChange) -> tuple[str, str]:
-    """Return the assignments that backfill the shadow columns, and the condition for the rows."""
-    assignments = [
-        f"{shadow.name} = {shadow.column}{shadow.cast}" for shadow in change.columns
-    ]
-    is_empty = [
-        f"{shadow.name} IS NULL AND {shadow.column} IS NOT NULL"
-        for shadow in change.columns
-    ]
-    return ", ".join(assignments), " OR ".join(is_empty)
+    """Return the SET and WHERE clauses that backfill the shadow columns."""
+    assignments = []
+    conditions = []
+    for shadow in change.columns:
+        assignments.append(f"{shadow.name} = {shadow.column}{shadow.cast}")
+        conditions.append(f"{shadow.name} IS NULL AND {shadow.column} IS NOT NULL")
+    return ", ".join(assignments), " OR ".join(conditions)
 
 
 def get_recipes(
     backend: Backend,
-    editor: Any,
+    editor: BaseDatabaseSchemaEditor,
     change: TypeChange,
     shadow_columns: online.ShadowColumns,
 ) -> Iterator[tuple[ShadowColumn, Recipe]]:
-    """Yield how to build for each shadow column what its column has.
+    """Yield a recipe for each NOT NULL, index and check that a shadow column needs.
 
-    An index over several of them is finished with the first.
+    An index or a check on several shadow columns is finished with the first of them.
     """
     table = change.table
     remaining = list(change.indexes_and_checks)
     for shadow in change.columns:
         if shadow.new.is_required:
-            parts = {
-                "table": table,
-                "changes": f"ALTER COLUMN {shadow.name} SET NOT NULL",
-            }
-            if recipe := online.get_recipe(
-                editor, editor.sql_alter_column, parts, shadow_columns
-            ):
-                finish = [
-                    sql.replace(shadow.name, shadow.column) for sql in recipe.finish
-                ]
-                builds = [
-                    replace(recipe.builds[0], name=f"{shadow.column} IS NOT NULL")
-                ]
-                yield shadow, Recipe(builds, finish)
-        for create_index, name, definition in list(remaining):
-            if shadow.name not in definition:
+            recipe = _get_not_null_recipe(editor, table, shadow, shadow_columns)
+            if recipe is not None:
+                yield shadow, recipe
+        for original in list(remaining):
+            if shadow.name not in original.definition:
                 continue
-            remaining.remove((create_index, name, definition))
-            template = editor.sql_create_check
-            if create_index:
-                template = f"{create_index} %(name)s ON %(table)s USING %(check)s"
-            parts = {"table": table, "name": f'"{name}"', "check": definition}
-            if recipe := online.get_recipe(editor, template, parts, shadow_columns):
-                yield shadow, _restore_constraint(backend, recipe, name)
+            remaining.remove(original)
+            recipe = _get_copy_recipe(editor, table, original, shadow_columns)
+            if recipe is not None:
+                yield shadow, _restore_constraint(backend, recipe, original.name)
+
+
+def _get_not_null_recipe(
+    editor: BaseDatabaseSchemaEditor,
+    table: str,
+    shadow: ShadowColumn,
+    shadow_columns: online.ShadowColumns,
+) -> Recipe | None:
+    parts = {"table": table, "changes": f"ALTER COLUMN {shadow.name} SET NOT NULL"}
+    recipe = online.get_recipe(editor, editor.sql_alter_column, parts, shadow_columns)
+    if recipe is None:
+        return None
+    # When the recipe is finished, the shadow column has the name of its original.
+    build = replace(recipe.builds[0], name=f"{shadow.column} IS NOT NULL")
+    finish = [sql.replace(shadow.name, shadow.column) for sql in recipe.finish]
+    return Recipe([build], finish)
+
+
+def _get_copy_recipe(
+    editor: BaseDatabaseSchemaEditor,
+    table: str,
+    original: IndexOrCheck,
+    shadow_columns: online.ShadowColumns,
+) -> Recipe | None:
+    """Return how to build the copy of an index or a check."""
+    if original.create_index:
+        template = f"{original.create_index} %(name)s ON %(table)s USING %(check)s"
+    else:
+        template = editor.sql_create_check
+    parts = {
+        "table": table,
+        "name": f'"{original.name}"',
+        "check": original.definition,
+    }
+    return online.get_recipe(editor, template, parts, shadow_columns)
 
 
 def _restore_constraint(backend: Backend, recipe: Recipe, name: str) -> Recipe:
-    """Turn an index into a primary key or a unique constraint, if the original is one."""
+    """Return a recipe that ends in a constraint, if the original index has one."""
     [build] = recipe.builds
     using_index = f" USING INDEX {build.temporary_name}"
     constraint = backend.query_value(_FIND_CONSTRAINT, using_index, build.table, name)
     if constraint is None:
         return recipe
-    addition = f'ALTER TABLE {build.table} ADD CONSTRAINT "{name}" {constraint}'
-    return Recipe([build], [addition])
+    add_constraint = f'ALTER TABLE {build.table} ADD CONSTRAINT "{name}" {constraint}'
+    return Recipe([build], finish=[add_constraint])
 
 
 def get_late_drop_sql(statement: Statement) -> str:
-    """Return one of the ``late_drops`` such that it succeeds if its constraint was dropped."""
+    """Return the SQL of one of the ``late_drops``, with IF EXISTS."""
     return statement.sql.replace(" DROP CONSTRAINT ", " DROP CONSTRAINT IF EXISTS ", 1)
 
 
@@ -339,46 +411,56 @@ def get_swap_sql(
 ) -> list[str]:
     """Return the statements by which a shadow column replaces its column.
 
-    ``finish`` are those of its indexes and constraints. The table has to be locked when
-    they run.
+    ``finish`` has the statements that finish its indexes and constraints. The table has
+    to be locked when the returned statements run.
     """
-    table, column, name = shadow.table, shadow.column, shadow.name
+    table = shadow.table
+    column = shadow.column
     old = _read_definition(backend, table, column)
     alter = f"ALTER TABLE {table}"
     statements = []
-    if old.sequence and not old.add_identity:
-        statements.append(f"ALTER SEQUENCE {old.sequence} OWNED BY {table}.{name}")
+    is_serial = old.sequence and not old.add_identity
+    if is_serial:
+        # Otherwise the sequence would be dropped with the old column.
+        owner = f"{table}.{shadow.name}"
+        statements.append(f"ALTER SEQUENCE {old.sequence} OWNED BY {owner}")
     statements += [
-        f"DROP FUNCTION {name} CASCADE",
+        f"DROP FUNCTION {shadow.name} CASCADE",
         f"{alter} DROP COLUMN {column}",
-        # Before NOT NULL, which PostgreSQL 18 names after its column.
-        f"{alter} RENAME COLUMN {name} TO {column}",
+        # This comes before SET NOT NULL, because PostgreSQL 18 names that constraint
+        # after its column.
+        f"{alter} RENAME COLUMN {shadow.name} TO {column}",
         *finish,
     ]
     if old.comment:
         statements.append(f"COMMENT ON COLUMN {table}.{column} IS {old.comment}")
+    alter_column = f"{alter} ALTER COLUMN {column}"
     if shadow.new.default:
-        statements.append(
-            f"{alter} ALTER COLUMN {column} SET DEFAULT {shadow.new.default}"
-        )
+        statements.append(f"{alter_column} SET DEFAULT {shadow.new.default}")
     if old.sequence and old.add_identity:
-        statements.append(f"{alter} ALTER COLUMN {column} {old.add_identity}")
+        statements.append(f"{alter_column} {old.add_identity}")
         statements += _get_sequence_sql(backend, old.sequence)
     return statements
 
 
 def _get_sequence_sql(backend: Backend, sequence: str) -> list[str]:
-    """Return the statements that give a new sequence the value and the privileges of the old."""
-    position = "its last value"  # A role that only plans may not be allowed to read it.
-    if backend.query_value("SELECT has_sequence_privilege(%s, 'SELECT')", sequence):
-        sql = f"SELECT concat_ws(', ', last_value, is_called::text) FROM {sequence}"
-        position = backend.query_value(sql)
+    """Return the statements that restore a sequence's position and privileges."""
+    position = _read_position(backend, sequence)
     statements = [f"SELECT setval('{sequence}', {position})"]
-    statements += [
-        f"REVOKE ALL ON SEQUENCE {sequence} FROM {role}"
-        for (role,) in backend.query_rows(_FIND_DEFAULT_GRANTEES, sequence)
-    ]
+    for (role,) in backend.query_rows(_FIND_DEFAULT_GRANTEES, sequence):
+        statements.append(f"REVOKE ALL ON SEQUENCE {sequence} FROM {role}")
     for privilege, role, is_grantable in backend.query_rows(_FIND_GRANTS, sequence):
-        option = " WITH GRANT OPTION" if is_grantable else ""
-        statements.append(f"GRANT {privilege} ON SEQUENCE {sequence} TO {role}{option}")
+        grant = f"GRANT {privilege} ON SEQUENCE {sequence} TO {role}"
+        if is_grantable:
+            grant += " WITH GRANT OPTION"
+        statements.append(grant)
     return statements
+
+
+def _read_position(backend: Backend, sequence: str) -> str:
+    """Return the arguments of ``setval()`` that restore the position of a sequence."""
+    if not backend.query_value("SELECT has_sequence_privilege(%s, 'SELECT')", sequence):
+        # A role that only plans may not be allowed to read the sequence.
+        return "its last value"
+    sql = f"SELECT concat_ws(', ', last_value, is_called::text) FROM {sequence}"
+    return str(backend.query_value(sql))

@@ -1,24 +1,29 @@
-"""PostgreSQL's sync triggers. Each has a function of its name, without the tilde."""
+"""PostgreSQL's sync triggers.
+
+The trigger "~name" calls the function "name".
+"""
 
 FIND_NAMES = "SELECT ltrim(tgname, '~') FROM pg_trigger WHERE tgrelid = to_regclass(%s)"
 FIND_ANYWHERE = """
     SELECT 1 FROM pg_proc p JOIN pg_trigger ON tgfoid = p.oid
     WHERE proname = %s AND pg_function_is_visible(p.oid)
 """
-# An open connection expects the old types of columns in a function until the function
-# is altered.
+# Alters each trigger function without changing it. Until a function is altered, an open
+# connection expects the old types of the columns that the function uses.
 REFRESH = (
     "DO $$ DECLARE name regproc; BEGIN FOR name IN "
-    "SELECT oid FROM pg_proc WHERE proname ~ '^syzygy_' AND pg_function_is_visible(oid) "
+    "SELECT oid FROM pg_proc "
+    "WHERE proname ~ '^syzygy_' AND pg_function_is_visible(oid) "
     "LOOP EXECUTE 'ALTER FUNCTION ' || name || ' COST 100'; END LOOP; END $$"
 )
 
 
 def get_create_sql(table: str, name: str, code: str) -> list[str]:
-    """Return the statements that run PL/pgSQL code for each row that is written to a quoted table.
+    """Return the statements that create a trigger on a quoted table.
 
-    Triggers fire in the order of their names, so the tilde puts it after the project's
-    own. It also fires for the writes of logical replication.
+    The trigger runs the PL/pgSQL ``code`` before each row is inserted or updated, even
+    by logical replication. Triggers fire in the order of their names, so the tilde puts
+    this trigger after those of the project.
     """
     return [
         f"CREATE FUNCTION {name}() RETURNS trigger LANGUAGE plpgsql AS "
