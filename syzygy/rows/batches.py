@@ -97,14 +97,20 @@ class _Progress:
 
     def describe(self, pause: float) -> str:
         """Return the progress line. ``pause`` is the wait for replicas, in seconds."""
-        text = f"{self.table}: {self.done:,} of {self.total:,} rows"
+        rows = f"{self.done:,} of {self.total:,} rows"
+        text = f"{self.table}: {rows}"
         if self.done:
-            elapsed = time.monotonic() - self.started
-            remaining = elapsed * max(0, self.total / self.done - 1)
-            text += f", {format_duration(remaining)} left"
+            seconds = self._estimate_remaining_seconds()
+            text += f", {format_duration(seconds)} left"
         if pause:
             text += f"; pausing for {pause:g} seconds"
         return text
+
+    def _estimate_remaining_seconds(self) -> float:
+        elapsed = time.monotonic() - self.started
+        # More rows than were counted may be done, if clients have written meanwhile.
+        remaining_per_done = max(0, self.total / self.done - 1)
+        return elapsed * remaining_per_done
 
 
 # Dividing rows into batches.
@@ -155,8 +161,9 @@ def fill(
 
         if position == stretch_end:
             stretch_end = _find_stretch_end(all_rows, position, last_key)
-        candidates = _between(rows, position, stretch_end)
-        keys = list(_get_keys(candidates)[: size.rows])
+        stretch = _between(rows, position, stretch_end)
+        candidates = _get_keys(stretch)
+        keys = list(candidates[: size.rows])
         if not keys:
             position = stretch_end
             continue
@@ -200,6 +207,17 @@ def _get_keys(rows: Rows) -> QuerySet[Model, object]:
     return rows.order_by("pk").values_list("pk", flat=True)
 
 
+def find_nth_key(rows: Rows, number: int) -> object:
+    """Return the primary key of a row, or ``None`` if there are fewer rows.
+
+    ``number`` counts the rows from 1, in the order of their primary keys.
+    """
+    keys = _get_keys(rows)
+    for key in keys[number - 1 : number]:
+        return key
+    return None
+
+
 def _find_stretch_end(all_rows: Rows, position: object, last_key: object) -> object:
     """Return the key ``STRETCH`` rows after ``position``, but at most ``last_key``.
 
@@ -207,10 +225,10 @@ def _find_stretch_end(all_rows: Rows, position: object, last_key: object) -> obj
     primary key.
     """
     remaining_rows = _between(all_rows, position, last_key)
-    keys = list(_get_keys(remaining_rows)[STRETCH - 1 : STRETCH])
-    if not keys:
+    key = find_nth_key(remaining_rows, STRETCH)
+    if key is None:
         return last_key
-    return keys[0]
+    return key
 
 
 def _change_batch(change: Callable[[Rows], object], batch: Rows) -> None:
@@ -225,8 +243,10 @@ def _change_batch(change: Callable[[Rows], object], batch: Rows) -> None:
         attempt()
         return
     # After a lock timeout, the blocking session is found by the name of the table.
-    timeouts.statement = f'"{batch.model._meta.db_table}"'
-    timeouts.retry(partial(timeouts.limit, attempt))
+    table = batch.model._meta.db_table
+    timeouts.statement = f'"{table}"'
+    attempt_with_timeout = partial(timeouts.limit, attempt)
+    timeouts.retry(attempt_with_timeout)
 
 
 # Backfills of a model's field.
@@ -315,8 +335,10 @@ def _read_assignments(rows: Rows, name: str, value: Any) -> list[_Assignment]:
         return assignments
 
     expression = ExpressionWrapper(value, output_field=Field())
-    is_random = any(isinstance(part, Random) for part in expression.flatten())
-    for old_value, key, new_value in rows.values_list(name, "pk", expression):
+    subexpressions = expression.flatten()
+    is_random = any(isinstance(part, Random) for part in subexpressions)
+    results = rows.values_list(name, "pk", expression)
+    for old_value, key, new_value in results:
         assignment = _Assignment(key, old_value, new_value)
         if is_random:
             # The UPDATE evaluates Random() again. Its result is unknown, so the value
@@ -371,23 +393,33 @@ def _save_field(batch: Rows, name: str, rows: Sequence[Model]) -> int:
     This takes a tenth of the time of ``bulk_update()``.
     """
     connection = connections[batch.db]
-    quote = connection.ops.quote_name
     field = get_field(batch.model, name)
-    model = field.model
-    param_fields = [field, *model._meta.pk_fields]
+    param_fields = [field, *field.model._meta.pk_fields]
     params = [_prepare_values(row, param_fields, connection) for row in rows]
-
-    column = get_column(field)
-    assignments = [f"{quote(column)} = %s"]
-    for timestamp in _find_timestamps(connection, model, assigned=[name]):
-        assignments.append(f"{quote(timestamp)} = {quote(timestamp)}")
-    conditions = [f"{quote(key)} = %s" for key in get_key_columns(model)]
-    table = quote(model._meta.db_table)
-    values = ", ".join(assignments)
-    where = " AND ".join(conditions)
+    timestamps = _find_timestamps(connection, field.model, assigned=[name])
+    sql = _get_update_row_sql(connection, field, timestamps)
     with connection.cursor() as cursor:
-        cursor.executemany(f"UPDATE {table} SET {values} WHERE {where}", params)
+        cursor.executemany(sql, params)
         return int(cursor.rowcount)
+
+
+def _get_update_row_sql(
+    connection: BaseDatabaseWrapper, field: Field, timestamps: Sequence[str]
+) -> str:
+    """Return the UPDATE of one field in one row, which keeps the ``timestamps``.
+
+    Its parameters are the value of the field, and then the values of the primary key.
+    """
+    quote = connection.ops.quote_name
+    table = quote(field.model._meta.db_table)
+    column = quote(get_column(field))
+    values = f"{column} = %s"
+    for timestamp in timestamps:
+        quoted = quote(timestamp)
+        values += f", {quoted} = {quoted}"
+    key_columns = get_key_columns(field.model)
+    where = " AND ".join(f"{quote(key)} = %s" for key in key_columns)
+    return f"UPDATE {table} SET {values} WHERE {where}"
 
 
 def _prepare_values(
@@ -527,7 +559,8 @@ def fill_table(
     backend = get_backend(connection)
     key_columns = backend.find_key_columns(table)
     model = _make_model(table, key_columns)
-    statement = escape_percent(f"UPDATE {backend.quote(table)} SET {values}")
+    quoted_table = backend.quote(table)
+    statement = escape_percent(f"UPDATE {quoted_table} SET {values}")
 
     def update_batch(batch: Rows) -> None:
         compiler = batch.query.get_compiler(batch.db)

@@ -16,6 +16,7 @@ from django.db.models import (
     CheckConstraint,
     Count,
     Exists,
+    Expression,
     F,
     Field,
     ForeignKey,
@@ -26,7 +27,7 @@ from django.db.models import (
     Q,
     UniqueConstraint,
 )
-from django.db.models.expressions import Combinable, ExpressionList, RawSQL
+from django.db.models.expressions import ExpressionList, RawSQL
 from django.db.models.functions import Coalesce
 
 from syzygy.backends import get_backend
@@ -132,9 +133,9 @@ def _is_generated_from(field: Field, names: set[str]) -> bool:
 def _get_violations(rows: Rows, names: set[str]) -> Iterator[Violation]:
     """Yield a query for the violating rows of each constraint on these fields."""
     options = rows.model._meta
-    unique_sets = [(field.name,) for field in options.local_fields if field.unique]
-    unique_sets += options.unique_together
-    for field_names in unique_sets:
+    unique_fields = [field for field in options.local_fields if field.unique]
+    unique_sets = [(field.name,) for field in unique_fields]
+    for field_names in [*unique_sets, *options.unique_together]:
         if names.isdisjoint(field_names):
             continue
         description = f"the uniqueness of {', '.join(field_names)}"
@@ -161,7 +162,7 @@ def _get_violations(rows: Rows, names: set[str]) -> Iterator[Violation]:
         yield Violation(constraint.name, violating_rows)
 
 
-def _get_expressions(constraint: BaseConstraint) -> list[Combinable]:
+def _get_expressions(constraint: BaseConstraint) -> list[Expression | F]:
     """Return what a constraint compares between rows, without ordering or operators."""
     fields = getattr(constraint, "fields", ())
     expressions = getattr(constraint, "expressions", ())
@@ -173,16 +174,25 @@ def _unwrap(expression: Any) -> Any:
     # An exclusion constraint pairs each expression with an operator.
     if isinstance(expression, (list, tuple)):
         expression = expression[0]
-    # An ordering and an operator class are valid only in an index.
-    while isinstance(expression, OrderBy) or type(expression).__name__ == "OpClass":
+    while _is_index_wrapper(expression):
         expression = expression.get_source_expressions()[0]
     if isinstance(expression, str):
         return F(expression)
     return expression
 
 
+def _is_index_wrapper(expression: object) -> bool:
+    """Return whether an expression is an ordering or an operator class.
+
+    These wrap another expression, and are valid only in an index.
+    """
+    if isinstance(expression, OrderBy):
+        return True
+    return type(expression).__name__ == "OpClass"
+
+
 def _get_duplicates(
-    rows: Rows, expressions: Sequence[Combinable], *, nulls_distinct: bool = True
+    rows: Rows, expressions: Sequence[Expression | F], *, nulls_distinct: bool = True
 ) -> Rows:
     """Return a query for the groups of rows in which the expressions are equal."""
     keys = {
@@ -193,8 +203,9 @@ def _get_duplicates(
     if nulls_distinct:
         not_null = {f"{key}__isnull": False for key in keys}
         rows = rows.filter(**not_null)
-    groups: Rows = rows.values(*keys).annotate(syzygy_count=Count("*"))
-    return groups.filter(syzygy_count__gt=1)
+    groups = rows.values(*keys)
+    counted_groups: Rows = groups.annotate(syzygy_count=Count("*"))
+    return counted_groups.filter(syzygy_count__gt=1)
 
 
 def _find_rejecting_constraint(
@@ -226,7 +237,7 @@ def _violates_foreign_key(
     connection: BaseDatabaseWrapper, null_rows: Rows, field: ForeignKey, sql: str
 ) -> bool:
     """Return whether a row would refer to a missing parent with the value ``sql``."""
-    if not field.db_constraint:
+    if not field.db_constraint:  # type: ignore[attr-defined]
         return False
     parents = field.related_model._base_manager.using(connection.alias)
     target = field.target_field.attname

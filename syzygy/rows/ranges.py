@@ -170,9 +170,10 @@ def _find_bounds(rows: Rows) -> list[object]:
         remaining_rows = rows
         if bounds:
             remaining_rows = rows.filter(pk__gt=bounds[-1])
-        keys = remaining_rows.order_by("pk").values_list("pk", flat=True)
-        # The slice is empty if clients have deleted rows since the count.
-        bounds.extend(keys[range_size - 1 : range_size])
+        bound = batches.find_nth_key(remaining_rows, range_size)
+        # Clients may have deleted rows since the count.
+        if bound is not None:
+            bounds.append(bound)
     try:
         serialized = json.dumps(bounds, cls=DjangoJSONEncoder)
     except TypeError as error:

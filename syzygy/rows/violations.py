@@ -91,7 +91,8 @@ def find_rounded(old_field: Field, new_field: Field, rows: Rows) -> Rows | None:
     name = old_field.name
     is_null = Q((name, None))
     is_exact = Q((name, Round(name, precision=new_places)))
-    return rows.exclude(is_null).exclude(is_exact).values("pk")
+    rounded_rows = rows.exclude(is_null).exclude(is_exact)
+    return rounded_rows.values("pk")
 
 
 def _get_decimal_places(field: Field) -> int:
@@ -165,7 +166,8 @@ def _get_duplicates(rows: Rows, names: Sequence[str]) -> Rows:
     # A unique constraint treats NULLs as distinct.
     not_null = {f"{name}__isnull": False for name in names}
     groups = rows.filter(**not_null).values(*names)
-    duplicates: Rows = groups.annotate(count=Count("pk")).filter(count__gt=1)
+    counted_groups = groups.annotate(count=Count("pk"))
+    duplicates: Rows = counted_groups.filter(count__gt=1)
     return duplicates
 
 

@@ -310,13 +310,13 @@ def _use_shadow_columns(
     parts: Mapping[str, str], shadow_columns: ShadowColumns
 ) -> dict[str, str]:
     """Return the parts of a statement, with shadow columns instead of the originals."""
-    new_parts = {}
-    for key, sql in parts.items():
-        new_parts[key] = sql
+    new_parts = dict(parts)
+    for key in parts:
         if key in {"table", "to_table", "name"}:
             continue
         # The target of a foreign key is a column of the referenced table.
-        owner = parts.get("to_table" if key == "to_column" else "table")
+        owner_key = "to_table" if key == "to_column" else "table"
+        owner = parts.get(owner_key)
         for (table, column), shadow in shadow_columns.items():
             if table == owner:
                 new_parts[key] = new_parts[key].replace(column, shadow)

@@ -70,7 +70,7 @@ _FIND_COLUMN = """
         seqrelid::regclass::text,
         CASE WHEN attidentity <> '' THEN format(
             'ADD GENERATED %%s AS IDENTITY '
-            '(SEQUENCE NAME %%s INCREMENT %%s START %%s CACHE %%s)',
+            || '(SEQUENCE NAME %%s INCREMENT %%s START %%s CACHE %%s)',
             CASE attidentity WHEN 'a' THEN 'ALWAYS' ELSE 'BY DEFAULT' END,
             seqrelid::regclass, seqincrement, seqstart, seqcache
         ) END
@@ -134,6 +134,16 @@ class ShadowColumn:
             f"ALTER TABLE {self.table} ADD COLUMN {self.name} {self.new.type}",
             *triggers.get_create_sql(self.table, self.name, code),
         ]
+
+    @property
+    def assignment_sql(self) -> str:
+        """The assignment that copies the original's value to the shadow column."""
+        return f"{self.name} = {self.column}{self.cast}"
+
+    @property
+    def needs_backfill_sql(self) -> str:
+        """The condition that the original's value hasn't been copied yet."""
+        return f"{self.name} IS NULL AND {self.column} IS NOT NULL"
 
     @property
     def is_equal_sql(self) -> str:
@@ -321,11 +331,8 @@ def is_in_sync(backend: Backend, shadow: ShadowColumn) -> bool:
 
 def get_backfill_sql(change: TypeChange) -> tuple[str, str]:
     """Return the SET and WHERE clauses that backfill the shadow columns."""
-    assignments = []
-    conditions = []
-    for shadow in change.columns:
-        assignments.append(f"{shadow.name} = {shadow.column}{shadow.cast}")
-        conditions.append(f"{shadow.name} IS NULL AND {shadow.column} IS NOT NULL")
+    assignments = [shadow.assignment_sql for shadow in change.columns]
+    conditions = [shadow.needs_backfill_sql for shadow in change.columns]
     return ", ".join(assignments), " OR ".join(conditions)
 
 
