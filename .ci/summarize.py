@@ -1,4 +1,4 @@
-"""Print the totals of the JUnit reports in a directory: python summarize.py DIRECTORY."""
+"""Print the totals of JUnit reports: python summarize.py DIRECTORY."""
 
 import sys
 from pathlib import Path

@@ -129,7 +129,7 @@ def show_progress(message: str) -> None:
         say(message)
 
 
-def name_database(alias: str) -> str:
+def format_database_options(alias: str) -> str:
     """Return the options to append to a suggested command, so that it uses ``alias``.
 
     The result begins with a space, or is empty if the command needs no options.

@@ -282,7 +282,7 @@ class _Throttle:
 _throttles: dict[str, _Throttle] = {}
 
 
-def get_pause(connection: BaseDatabaseWrapper) -> float:
+def poll_pause(connection: BaseDatabaseWrapper) -> float:
     """Return the seconds that a backfill has to sleep before it asks again.
 
     0 means that the backfill may run a batch. ``MIGRATION_BACKFILL_PAUSE`` decides if

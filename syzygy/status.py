@@ -15,7 +15,7 @@ from django.utils import timezone
 from syzygy.backends import get_backend
 from syzygy.constants import Stage
 from syzygy.journal import Journal, Kind, MigrationKey, Rollout, Status, TemporaryChange
-from syzygy.output import format_time, name_database
+from syzygy.output import format_database_options, format_time
 from syzygy.planning import holds
 from syzygy.planning.usage import format_name
 from syzygy.rows.ranges import EnqueuedBackfill, find_enqueued
@@ -58,7 +58,7 @@ class Report:
     @property
     def next_step(self) -> str:
         """What to do next, as a sentence with the command."""
-        option = name_database(self.alias)
+        option = format_database_options(self.alias)
         if self.lock_holder:
             return "Wait for the process that is migrating."
         undoing = self._find_rollout_to_undo()

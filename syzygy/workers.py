@@ -84,7 +84,7 @@ def enqueue(
     entry = find_entry(journal, owner, position)
     # If the source has changed, start again: the new version may backfill rows that the
     # earlier version skipped.
-    if entry and entry.code != digest:
+    if entry and entry.digest != digest:
         journal.delete_change(entry.row)
         entry = None
     if entry is None:
@@ -166,7 +166,7 @@ class _Worker:
         if self.key not in self.journal.get_postponed_by_deployed():
             return None
         entry = find_entry(self.journal, self.key, self.position)
-        if entry is None or entry.code != self.digest:
+        if entry is None or entry.digest != self.digest:
             return None
         return entry
 

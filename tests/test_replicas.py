@@ -261,9 +261,9 @@ def test_pauses_alternate_with_batches_until_the_replica_has_caught_up(
     site.replication.pause()
     site.on_primary("INSERT INTO shop_book (code) VALUES ('a')")
     program = (
-        "from django.db import connection; from syzygy.replicas import get_pause\n"
-        "print([get_pause(connection) for _ in range(4)], flush=True)\n"
-        "while get_pause(connection) or get_pause(connection): pass"
+        "from django.db import connection; from syzygy.replicas import poll_pause\n"
+        "print([poll_pause(connection) for _ in range(4)], flush=True)\n"
+        "while poll_pause(connection) or poll_pause(connection): pass"
     )
     process = site.start("shell", "--command", program)
     wait_until(lambda: "]" in site.log.read_text() or process.is_over())

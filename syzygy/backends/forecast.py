@@ -50,7 +50,7 @@ class Forecast:
         table = statement.table
         self.statements[table].append(statement)
 
-        new_table = unquote(statement.get("new_table"))
+        new_table = unquote(statement.get_part("new_table"))
         # SQLite rewrites a table by copying it to "new__<table>" and renaming the copy.
         # That doesn't count as renaming the table.
         if new_table and table != f"new__{new_table}":

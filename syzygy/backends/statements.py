@@ -55,14 +55,16 @@ class Statement:
     # Whether earlier steps have read the rows, so that the statement takes no time.
     is_prepared: bool = False
 
-    def get(self, name: str) -> str:
+    def get_part(self, name: str) -> str:
         """Return the SQL of a part, such as "table", or "" if there is no such part."""
         return str(self.parts.get(name, ""))
 
     @property
     def table(self) -> str:
         """The statement's table in the form of ``db_table``, or "" if it is unknown."""
-        quoted_name = self.get("table") or self.get("old_table") or self.target
+        quoted_name = (
+            self.get_part("table") or self.get_part("old_table") or self.target
+        )
         return unquote(quoted_name)
 
     @property

@@ -74,7 +74,7 @@ class RenameFieldChange(Change):
         fields = state.models[self.model].fields
         for name in (self.operation.old_name, self.operation.new_name):
             field = fields.get(name)
-            if field and get_purpose(field) is Purpose.COPY:
+            if field and get_purpose(field) is Purpose.SHADOW:
                 return True
         return False
 

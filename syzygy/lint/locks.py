@@ -122,11 +122,9 @@ def _find_position(judged: JudgedMigration, table: str) -> int | None:
 def describe_planned_locks(steps: Sequence[PlannedStep]) -> list[str]:
     """Return a line for each effect of a migration's steps on an existing table."""
     lines = []
-    caveats: list[str] = []
     for planned in steps:
         lines += [describe_effect(effect) for effect in planned.effects if effect.size]
-        caveats += planned.caveats
-    if any("Python" in caveat for caveat in caveats):
+    if any(planned.step.runs_python for planned in steps):
         lines.append(UNKNOWN_LOCKS)
     return _without_duplicates(lines)
 

@@ -14,7 +14,7 @@ from django.db.migrations.state import ProjectState
 from django.db.migrations.utils import resolve_relation
 
 from syzygy import changes
-from syzygy.output import name_database
+from syzygy.output import format_database_options
 from syzygy.planning.usage import find_names
 from syzygy.stages.fields import ModelKey, find_field, get_table
 from syzygy.stages.schedule import Plan, Schedule
@@ -111,7 +111,8 @@ def _is_relaxed(
 
 
 def _make_refusal(migration: Migration, table: str, alias: str) -> CommandError:
-    command = f"migrate {migration.app_label} {migration.name}{name_database(alias)}"
+    options = format_database_options(alias)
+    command = f"migrate {migration.app_label} {migration.name}{options}"
     return CommandError(
         f"Reverting {migration} removes the model of {table} before the constraints "
         "and defaults of that table are restored. Nothing was undone. Run "

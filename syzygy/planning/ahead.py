@@ -393,12 +393,12 @@ class _Selection:
 
     def consider(self, statement: Statement) -> None:
         """Select the migration's next statement, or leave it for ``migrate``."""
-        table = statement.get("table")
+        table = statement.get_part("table")
         if statement.template == self.editor.sql_create_column:
             if not self._is_empty_column(statement):
                 self.earlier.append(statement)
                 return
-            self._empty_columns.add((table, statement.get("column")))
+            self._empty_columns.add((table, statement.get_part("column")))
         elif self._is_slow(statement):
             obstacle = self._find_obstacle(statement)
             if obstacle:
@@ -440,22 +440,22 @@ class _Selection:
         if self._is_harmless(statement):
             return ""
         # The new release is written for the last of the pending migrations.
-        is_dropped = self._is_dropped_later(statement.get("name"))
+        is_dropped = self._is_dropped_later(statement.get_part("name"))
         if is_dropped or self._is_invalidated(statement, self.later):
             return "a later migration changes the same column or constraint"
         return self.obstacle
 
     def _is_dropped_later(self, constraint: str) -> bool:
         return any(
-            conflicts.drops_constraint(other) and other.get("name") == constraint
+            conflicts.drops_constraint(other) and other.get_part("name") == constraint
             for other in self.later
         )
 
     def _is_harmless(self, statement: Statement) -> bool:
         """Return whether a statement's objects accept every write that is valid now."""
         if statement.template == self.editor.sql_create_unique:
-            columns = statement.get("table"), statement.get("columns")
-            rejects_second_null = statement.get("nulls_distinct")
+            columns = statement.get_part("table"), statement.get_part("columns")
+            rejects_second_null = statement.get_part("nulls_distinct")
             return columns in self._empty_columns and not rejects_second_null
         if statement.template == self.editor.sql_create_fk:
             return self._is_harmless_foreign_key(statement)
@@ -466,8 +466,8 @@ class _Selection:
         return statement.sql.startswith("CREATE INDEX ")
 
     def _is_harmless_foreign_key(self, statement: Statement) -> bool:
-        column = statement.get("table"), statement.get("column")
-        target = statement.get("to_table"), statement.get("to_column")
+        column = statement.get_part("table"), statement.get_part("column")
+        target = statement.get_part("to_table"), statement.get_part("to_column")
         if column in self._empty_columns:
             return True
         # Django drops a foreign key and creates it again when a column's type changes.
@@ -477,9 +477,9 @@ class _Selection:
 
     def _has_foreign_key(self, statement: Statement) -> bool:
         """Return whether the foreign key that a statement adds already exists."""
-        column = unquote(statement.get("column"))
-        to_table = unquote(statement.get("to_table"))
-        to_column = unquote(statement.get("to_column"))
+        column = unquote(statement.get_part("column"))
+        to_table = unquote(statement.get_part("to_table"))
+        to_column = unquote(statement.get_part("to_column"))
         table = self.backend.read_table(statement.table)
         for constraint in table.constraints.values():
             if constraint["columns"] != [column]:

@@ -77,7 +77,7 @@ class Alteration:
         self.state.apps  # noqa: B018
         yield from forget_adopted_columns(database, self._is_declared)
         obstacle = self._find_obstacle()
-        has_large_table = database.is_in_use and backend.has_large_table()
+        has_large_table = database.is_in_use and database.has_large_table()
         is_online = has_large_table and backend.backfills_online and obstacle is None
         options = self._get_editor_options(is_online=is_online)
         # Collecting the SQL takes as long as running it on small tables.

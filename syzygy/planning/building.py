@@ -188,8 +188,8 @@ class Builder:
         digest = online.get_temporary_name(addition.key)
         return self.prebuilt.make_entry(
             kind=Kind.PREBUILT_COLUMN,
-            table=unquote(addition.get("table")),
-            name=unquote(addition.get("column")),
+            table=unquote(addition.get_part("table")),
+            name=unquote(addition.get_part("column")),
             definition={"statement": digest},
         )
 

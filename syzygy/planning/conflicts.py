@@ -25,14 +25,14 @@ def find_changed_columns(
 ) -> set[str]:
     """Return the columns that a statement adds, drops, alters or backfills."""
     if statement.template == editor.sql_alter_column:
-        return find_names(statement.get("changes"))
+        return find_names(statement.get_part("changes"))
     templates = {
         editor.sql_create_column,
         editor.sql_delete_column,
         editor.sql_update_with_default,
     }
     if statement.template in templates:
-        return find_names(statement.get("column"))
+        return find_names(statement.get_part("column"))
     return set()
 
 
@@ -56,7 +56,7 @@ def redefines_table(
     }
     if statement.template not in templates:
         return False
-    new_table = unquote(statement.get("new_table"))
+    new_table = unquote(statement.get_part("new_table"))
     return table in {statement.table, new_table}
 
 
@@ -64,8 +64,8 @@ def invalidates_statement(
     editor: type[BaseDatabaseSchemaEditor], statement: Statement, other: Statement
 ) -> bool:
     """Return whether a statement changes a table or a column that ``other`` names."""
-    referenced_table = unquote(other.get("to_table"))
-    referenced_column = unquote(other.get("to_column"))
+    referenced_table = unquote(other.get_part("to_table"))
+    referenced_column = unquote(other.get_part("to_column"))
     for table in (other.table, referenced_table):
         if table and redefines_table(editor, statement, table):
             return True
@@ -114,9 +114,9 @@ def _conflicts_with_column(
     if statement.template == editor.sql_rename_table:
         return True
     if statement.template == editor.sql_create_column:
-        new_name = statement.get("column")
+        new_name = statement.get_part("column")
     else:
-        new_name = statement.get("new_column")
+        new_name = statement.get_part("new_column")
     return unquote(new_name) == row.key.column
 
 
@@ -129,7 +129,7 @@ def _may_drop_original(statement: Statement, row: TemporaryChange) -> bool:
     if not statement.template:
         return original in statement.sql and statement.matches(r"\bDROP\b")
     if row.key.kind is Kind.PREBUILT_INDEX:
-        name = unquote(statement.get("name"))
+        name = unquote(statement.get_part("name"))
         return drops_constraint(statement) and name == original
     # The copy of a foreign key has another name than the original.
     is_same_table = statement.table == row.key.table

@@ -174,7 +174,7 @@ class Synchronizer:
             if not change.has_old_release_both_sides(rollout):
                 self._selected.add(operation)
 
-    def try_rows(self) -> Steps:
+    def check_rows(self) -> Steps:
         """Yield the steps that fail if a row can't be converted. They change nothing.
 
         If a data migration runs first, it may correct the rows. In that case there are
@@ -218,7 +218,7 @@ class Synchronizer:
             return
         columns = ", ".join(source_columns)
         description = f"Check that {table}.{columns} can be converted"
-        run = partial(conversion.try_rows, added_side)
+        run = partial(conversion.check_rows, added_side)
         yield make_check_step(description, run, owner, table)
 
     def begin(self) -> Steps:
@@ -257,7 +257,7 @@ class Synchronizer:
             ends_when_reverted = isinstance(operation, RevertConversion)
             if ends_when_reverted != self.schedule.is_backward:
                 continue
-            operation.is_unused = self._adds_new_fields(app_label, operation)
+            operation.adds_new_fields = self._adds_new_fields(app_label, operation)
             conversion = operation.bind(database.connection, app_label, state)
             if conversion is None or not is_in_sync(database, conversion):
                 continue

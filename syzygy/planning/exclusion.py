@@ -134,13 +134,13 @@ def _find_range_locks(
 
 
 def _find_all_table_locks(planner: Planner, state: ProjectState) -> set[str]:
-    backend = planner.database.backend
+    database = planner.database
     obsolete = planner.find_obsolete_prebuilt()
     names = {name_table_lock(row.key.table) for row in obsolete}
     if planner.is_last_release or planner.schedule.planned:
         names.update(_find_shadow_locks(planner, state))
     affected = list(_find_affected(planner))
-    if affected and backend.backfills_online and backend.has_large_table():
+    if affected and database.backend.backfills_online and database.has_large_table():
         for migration in affected:
             names.update(find_table_locks(migration, state))
     return names

@@ -34,7 +34,7 @@ from syzygy.constants import Stage
 from syzygy.journal import ChangeKey, ChangeStatus, Journal, Kind, TemporaryChange
 from syzygy.loader import Loader
 from syzygy.operations import find_conversions
-from syzygy.output import format_time, name_database
+from syzygy.output import format_database_options, format_time
 from syzygy.planning import usage
 from syzygy.planning.steps import Database, Step, StepKind, Steps
 from syzygy.planning.usage import Name, Names, format_name, format_names
@@ -222,7 +222,7 @@ def advise_drop_now(loader: Loader, held: Key) -> str:
         goal += f", and to apply {pending_names} before it"
     command = f"migrate --drop-now {name}"
     if loader.connection:
-        command += name_database(loader.connection.alias)
+        command += format_database_options(loader.connection.alias)
     return (
         f"MIGRATION_DROP_DELAY holds back {name}. To {goal}, run this first:\n{command}"
     )

@@ -86,7 +86,7 @@ def describe_postponed_locks(pre_deploy: Planner) -> Iterator[str]:
     """
     database = pre_deploy.database
     postponed = pre_deploy.schedule.postponed
-    if not postponed or not database.backend.has_large_table():
+    if not postponed or not database.has_large_table():
         return
     # A held migration also takes its lock, only later.
     request = replace(pre_deploy.request, ignores_drop_delay=True)

@@ -33,9 +33,7 @@ from syzygy.planning.building import Builder
 from syzygy.planning.collecting import CollectedSQL
 from syzygy.planning.prebuilt import (
     PrebuiltObjects,
-    clean_up,
     drop_prebuilt,
-    forget_adopted_columns,
 )
 from syzygy.planning.steps import (
     Database,
@@ -47,8 +45,6 @@ from syzygy.planning.steps import (
 from syzygy.rows import nulls
 from syzygy.rows.batches import fill_table
 from syzygy.rows.verification import find_unverified_row
-
-__all__ = ["Preparation", "clean_up", "drop_prebuilt", "forget_adopted_columns"]
 
 _ColumnKey: TypeAlias = tuple[str, str]  # The table and the column.
 
@@ -157,7 +153,7 @@ class Preparation:
             if replacement is None:
                 yield statement
                 continue
-            table = statement.get("table")
+            table = statement.get_part("table")
             for sql in replacement.planned:
                 yield Statement(sql, parts={"table": table}, is_prepared=True)
 
@@ -173,9 +169,9 @@ class Preparation:
         referenced = set()
         altered = set(self._locked_first)
         for statement in statements:
-            referenced.add(statement.get("to_table"))
-            if statement.get("table"):
-                altered.add(statement.get("table"))
+            referenced.add(statement.get_part("to_table"))
+            if statement.get_part("table"):
+                altered.add(statement.get_part("table"))
         existing = [table for table in altered if not self._is_created(table)]
         existing.sort(key=lambda table: (table not in referenced, table))
         return [online.get_lock_sql(existing)]
@@ -213,8 +209,8 @@ class Preparation:
         """
         dropped_columns = set()
         for statement in self._statements:
-            table = statement.get("table")
-            column = statement.get("column")
+            table = statement.get_part("table")
+            column = statement.get_part("column")
             is_added = statement.template == self.editor.sql_create_column
             if statement.template == self.editor.sql_delete_column:
                 dropped_columns.add((table, column))
@@ -262,7 +258,7 @@ class Preparation:
     def _find_retyped_tables(self) -> list[str]:
         tables = []
         for statement in self._statements:
-            table = statement.get("table")
+            table = statement.get_part("table")
             if shadow_columns.find_retyped_column(statement) and table not in tables:
                 tables.append(table)
         return tables
@@ -369,7 +365,7 @@ class Preparation:
         """Select the backfills that run ahead, after checking the constraints."""
         backfills_by_table = defaultdict(list)
         for statement in self._statements:
-            table = statement.get("table")
+            table = statement.get_part("table")
             is_backfill = statement.template == self.editor.sql_update_with_default
             if is_backfill and self._is_online(table):
                 backfills_by_table[table].append(statement)
@@ -386,7 +382,7 @@ class Preparation:
                 yield from self._check_constraints(table, values)
             if table not in self._blocked:
                 for backfill in backfills:
-                    column = backfill.get("column")
+                    column = backfill.get_part("column")
                     self._backfills[table, column] = backfill
 
     def _find_backfill_values(
@@ -399,7 +395,7 @@ class Preparation:
         fields = self._get_fields_by_column(table, state)
         values = {}
         for backfill in backfills:
-            field = fields.get(backfill.get("column"))
+            field = fields.get(backfill.get_part("column"))
             if field is None or field in values:
                 return None
             if self._needs_earlier_statement(backfill, field):
@@ -424,20 +420,20 @@ class Preparation:
 
         It may need a new column, a new type, or fewer constraints.
         """
-        table = backfill.get("table")
-        column = backfill.get("column")
+        table = backfill.get_part("table")
+        column = backfill.get_part("column")
         constraint_drops = {self.editor.sql_delete_check, self.editor.sql_delete_unique}
         position = self._statements.index(backfill)
         for earlier in self._statements[:position]:
-            if earlier.get("table") != table:
+            if earlier.get_part("table") != table:
                 continue
             if earlier.template in constraint_drops:
                 return True
             adds_column = earlier.template == self.editor.sql_create_column
-            if adds_column and earlier.get("column") == column:
+            if adds_column and earlier.get_part("column") == column:
                 return True
             # MySQL and MariaDB redefine a column with MODIFY.
-            if f"MODIFY {column} " in earlier.get("changes"):
+            if f"MODIFY {column} " in earlier.get_part("changes"):
                 return True
             changes_type = shadow_columns.find_retyped_column(earlier) == column
             if changes_type and not self._fits_current_type(backfill, field):
@@ -490,8 +486,8 @@ class Preparation:
         )
 
     def _make_backfill_step(self, backfill: Statement) -> Step:
-        table = unquote(backfill.get("table"))
-        column = backfill.get("column")
+        table = unquote(backfill.get_part("table"))
+        column = backfill.get_part("column")
         assignment = f"{column} = {_get_backfill_value(backfill)}"
         where = f"{column} IS NULL"
         on_commit = partial(self._add_to_count, backfill)
@@ -509,8 +505,8 @@ class Preparation:
 
         Clients can write NULLs until the NOT NULL check is added.
         """
-        table = unquote(backfill.get("table"))
-        column = unquote(backfill.get("column"))
+        table = unquote(backfill.get_part("table"))
+        column = unquote(backfill.get_part("column"))
 
         def attempt() -> None:
             count = self.backend.execute(backfill.sql)
@@ -526,16 +522,16 @@ class Preparation:
         )
 
     def _add_to_count(self, backfill: Statement, count: int) -> None:
-        table = backfill.get("table")
-        column = backfill.get("column")
+        table = backfill.get_part("table")
+        column = backfill.get_part("column")
         self._backfilled_rows[table, column] += count
 
     # Indexes and constraints.
 
     def _prepare(self, statement: Statement) -> Steps:
         """Do the slow work of one statement, if it has any that can be done ahead."""
-        table = statement.get("table")
-        column = statement.get("column")
+        table = statement.get_part("table")
+        column = statement.get_part("column")
         if statement.template == self.editor.sql_create_column:
             self._new_columns[table, column] = statement
             return
@@ -546,7 +542,7 @@ class Preparation:
             return
         if not (self.backend.builds_online and self._is_online(table)):
             return
-        referenced = statement.get("to_table")
+        referenced = statement.get_part("to_table")
         if referenced and self._is_created(referenced):
             name = unquote(referenced)
             self.obstacle = f"its migration also creates {name}, which it refers to"
@@ -565,7 +561,7 @@ class Preparation:
         if recipe is None:
             return
         yield from self._add_needed_columns(statement)
-        table = statement.get("table")
+        table = statement.get_part("table")
         if self._is_partitioned(table):
             current_name = self._get_current_name(table)
             leaves = partitions.find_partitions(self.backend, current_name)
@@ -582,7 +578,7 @@ class Preparation:
             yield from self.builder.build(build, last_backfill)
 
         confirm = partial(self._finish, recipe)
-        referenced = statement.get("to_table")
+        referenced = statement.get_part("to_table")
         if referenced and self._is_partitioned(referenced):
             caveat = "the constraints for the referenced partitions are looked up later"
             self.caveats.append(caveat)
@@ -626,8 +622,8 @@ class Preparation:
 
         Django's statement then only attaches these objects to the partitioned table.
         """
-        table = statement.get("table")
-        referenced = statement.get("to_table")
+        table = statement.get_part("table")
+        referenced = statement.get_part("to_table")
         recipes = [
             partitions.get_recipe(self.editor, statement, leaf) for leaf in leaves
         ]
@@ -660,7 +656,7 @@ class Preparation:
             if recipe.finish:
                 yield from self._finish(recipe) or ()
         yield statement.sql
-        table = statement.get("table")
+        table = statement.get_part("table")
         yield from partitions.get_rename_indexes_sql(self.backend, table)
 
     # New columns.
@@ -678,19 +674,20 @@ class Preparation:
         self.prebuilt.add(row.key, can_reject_writes=False)
         self._replacements[addition.key] = _Replacement.fixed([])
         earlier = self.database.journal.find_change(row.key)
-        if earlier:
-            if self.builder.can_reuse_column(earlier, row):
-                return
-            yield from drop_prebuilt(self.database, [earlier])
+        if earlier and self.builder.can_reuse_column(earlier, row):
+            return
         try:
+            if earlier:
+                yield from drop_prebuilt(self.database, [earlier])
             yield self.builder.make_column_step(addition, row)
         except ProgrammingError:
+            # Django's statement runs after all, so it can't adopt a stale column.
             del self._replacements[addition.key]
             raise
 
 
 def _names_column(statement: Statement, table: str, column: str) -> bool:
-    return statement.get("table") == table and column in statement.sql
+    return statement.get_part("table") == table and column in statement.sql
 
 
 def _may_need_migration(error: DatabaseError) -> bool:
@@ -706,7 +703,7 @@ def _may_need_migration(error: DatabaseError) -> bool:
 
 def _get_backfill_value(backfill: Statement) -> str:
     """Return the value in Django's ``UPDATE table SET column = value WHERE ...``."""
-    column = backfill.get("column")
+    column = backfill.get_part("column")
     before_value = f" SET {column} = "
     after_value = f" WHERE {column} IS NULL"
     _, _, remainder = backfill.sql.partition(before_value)

@@ -27,8 +27,8 @@ from syzygy.operations import find_conversions
 from syzygy.planning import (
     adopted_tables,
     holds,
-    online,
     ownership,
+    prebuilt,
     relaxing,
     renames,
     resume,
@@ -413,7 +413,7 @@ class Planner:
 
     def _check(self, schema: TransitionalSchema) -> Steps:
         """Yield the steps that only read, and that come before the first change."""
-        yield from self.synchronizer.try_rows()
+        yield from self.synchronizer.check_rows()
         if not self.request.wait:
             return
         losses = self.find_losses(schema)
@@ -533,7 +533,7 @@ class Planner:
             has_owner = all(change.owner)
             return owned.owns(change) or not has_owner
 
-        yield from online.clean_up(self.database, schema.models, is_abandoned)
+        yield from prebuilt.clean_up(self.database, schema.models, is_abandoned)
 
     def withdraws(self, key: Key) -> bool:
         """Return whether the command reverts a migration, or abandons a pending one."""
@@ -642,7 +642,7 @@ class Planner:
         if not schema.changes:
             return {}
         owned = self._get_ownership()
-        parts = schema.without(owned.owns)
+        parts = schema.get_restored_parts(owned.owns)
         # The release relies on these as they are, whichever migration has relaxed them.
         held = changes.relax(self.find_held(), schema.models, self.connection)
         return {key: part for key, part in parts.items() if key not in held}
@@ -762,7 +762,7 @@ class Planner:
         def is_adopted(change: TemporaryChange) -> bool:
             return change.owner == key
 
-        yield from online.forget_adopted_columns(self.database, is_adopted)
+        yield from prebuilt.forget_adopted_columns(self.database, is_adopted)
         yield self._make_fake_step(migration, is_backward=False)
 
     def _make_fake_step(self, migration: Migration, *, is_backward: bool) -> Step:

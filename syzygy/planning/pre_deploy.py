@@ -14,8 +14,8 @@ from syzygy.changes.base import PlannedRollout
 from syzygy.constants import Stage
 from syzygy.exceptions import StageError
 from syzygy.journal import Kind, Status, TemporaryChange
-from syzygy.output import name_database
-from syzygy.planning import holds, online, relaxing, renames, temporary
+from syzygy.output import format_database_options
+from syzygy.planning import holds, prebuilt, relaxing, renames, temporary
 from syzygy.planning.planner import Planner, StepsToState
 from syzygy.planning.steps import Step, StepKind, Steps
 from syzygy.planning.undo import check_columns
@@ -104,7 +104,7 @@ class PreDeployPlanner(Planner):
         if self.schedule.is_backward:
             return
         planned = self._get_planned_keys()
-        option = name_database(self.connection.alias)
+        option = format_database_options(self.connection.alias)
         for rollout in self.database.journal.get_open():
             is_this_release = planned.issubset(rollout.migrations)
             if rollout.status is Status.EXPANDED and not is_this_release:
@@ -174,7 +174,7 @@ class PreDeployPlanner(Planner):
         if self._has_rollout():
             rollout = self._get_rollout(schema, self.schedule.planned)
             self.synchronizer.select(rollout)
-        yield from self.synchronizer.try_rows()
+        yield from self.synchronizer.check_rows()
 
     def find_obsolete_prebuilt(self) -> list[TemporaryChange]:
         """Return the prebuilt objects that the next release may violate.
@@ -182,22 +182,22 @@ class PreDeployPlanner(Planner):
         ``backfill --post-deploy`` has built these. The objects of one migration are
         obsolete together.
         """
-        prebuilt = [
+        built = [
             change
             for change in self.database.journal.get_changes()
             if change.ahead is Stage.POST_DEPLOY
             and change.key.kind is not Kind.PREBUILT_COLUMN
         ]
-        if not prebuilt:
+        if not built:
             return []
         known = self.loader.get_known()
         altered_tables = self._find_altered_tables()
         owners = set()
-        for change in prebuilt:
+        for change in built:
             is_abandoned = change.owner not in known or self.withdraws(change.owner)
             if is_abandoned or change.key.table in altered_tables:
                 owners.add(change.owner)
-        return [change for change in prebuilt if change.owner in owners]
+        return [change for change in built if change.owner in owners]
 
     def _find_altered_tables(self) -> set[str]:
         """Return the tables in which the next release does more than add something."""
@@ -218,7 +218,7 @@ class PreDeployPlanner(Planner):
     def _prepare(self, schema: TransitionalSchema) -> Steps:
         schedule = self.schedule
         obsolete = self.find_obsolete_prebuilt()
-        yield from online.drop_prebuilt(self.database, obsolete)
+        yield from prebuilt.drop_prebuilt(self.database, obsolete)
         if schedule.judged:
             earlier = None
             if schedule.is_backward:
@@ -265,7 +265,7 @@ class PreDeployPlanner(Planner):
         if not database.backend.builds_online:
             return state
         parts = find_early_defaults(migration, state)
-        if not parts or not database.backend.has_large_table():
+        if not parts or not database.has_large_table():
             return state
         schema = TransitionalSchema(database.journal, self._declared, {})
         schema.state = state

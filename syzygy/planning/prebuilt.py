@@ -18,7 +18,7 @@ from syzygy.backends.postgresql import online
 from syzygy.backends.statements import Statement
 from syzygy.constants import Stage
 from syzygy.journal import ChangeKey, ChangeStatus, Kind, MigrationKey, TemporaryChange
-from syzygy.output import name_database, say
+from syzygy.output import format_database_options, say
 from syzygy.planning import conflicts
 from syzygy.planning.steps import Database, Record, Steps
 from syzygy.transitional.differences import locate
@@ -223,7 +223,7 @@ def clean_up(
     yield from drop_prebuilt(database, abandoned)
     if interrupted_tables and not database.is_preview:
         tables = ", ".join(sorted(interrupted_tables))
-        option = name_database(database.connection.alias)
+        option = format_database_options(database.connection.alias)
         say(
             f"An interrupted migration has left temporary objects on {tables}. "
             "To finish the migration, run it again. To abandon it, run "

@@ -21,7 +21,7 @@ from django.utils import timezone
 from syzygy.backends import get_backend
 from syzygy.journal import Entry, Journal, Kind, Rollout, Status
 from syzygy.loader import Loader
-from syzygy.output import format_time, name_database
+from syzygy.output import format_database_options, format_time
 from syzygy.stages.ordering import Key, may_overtake
 from syzygy.stages.schedule import Plan
 from syzygy.stages.split import get_key, get_whole_key
@@ -173,7 +173,7 @@ def _find_replacement(
         if key not in squashed.replaces:
             continue
         if any(replaced not in entries for replaced in squashed.replaces):
-            database_option = name_database(_get_connection(loader).alias)
+            database_option = format_database_options(_get_connection(loader).alias)
             raise CommandError(
                 f"{squashed} is a squashed migration. Reverting it would also revert "
                 "migrations of earlier rollouts. Nothing was undone. Revert each app "

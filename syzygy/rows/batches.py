@@ -27,7 +27,7 @@ from syzygy.backends import get_backend
 from syzygy.backends.errors import is_caused_by_rows
 from syzygy.backends.timeouts import get_lock_timeouts
 from syzygy.output import format_duration, show_progress
-from syzygy.replicas import get_pause
+from syzygy.replicas import poll_pause
 from syzygy.rows.fields import get_column, get_field, get_key_columns
 from syzygy.rows.verification import format_key, require_visible_rows
 
@@ -153,7 +153,7 @@ def fill(
     progress = _Progress(table, total, started=time.monotonic())
 
     while position != last_key:
-        pause = get_pause(connection)
+        pause = poll_pause(connection)
         show_progress(progress.describe(pause))
         if pause:
             time.sleep(pause)

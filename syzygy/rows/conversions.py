@@ -142,7 +142,7 @@ class Conversion:
 
     # The rows.
 
-    def try_rows(self, side: Side) -> None:
+    def check_rows(self, side: Side) -> None:
         """Raise ``CommandError`` if a side can't be computed for a row.
 
         Changes nothing. The table doesn't need to have the columns of that side yet.

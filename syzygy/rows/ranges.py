@@ -48,7 +48,7 @@ class EnqueuedBackfill:
         journal: Journal,
         owner: MigrationKey,
         position: int,
-        code: str,
+        digest: str,
         rows: Rows,
         name: str,
     ) -> Self:
@@ -60,7 +60,7 @@ class EnqueuedBackfill:
         range_count = len(bounds) + 1
         definition = {
             "position": position,
-            "code": code,
+            "code": digest,
             "bounds": bounds,
             "ranges": [RangeStatus.QUEUED.value] * range_count,
         }
@@ -79,7 +79,7 @@ class EnqueuedBackfill:
         return int(self.row.definition["position"])
 
     @property
-    def code(self) -> str:
+    def digest(self) -> str:
         """The digest of the code with which the backfill was enqueued."""
         return str(self.row.definition["code"])
 

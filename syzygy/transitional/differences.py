@@ -90,7 +90,7 @@ def _compare_models(
     for name, field in actual.fields.items():
         declared_field = declared.fields.get(name)
         if declared_field is None:
-            if get_purpose(field) is Purpose.COPY:
+            if get_purpose(field) is Purpose.SHADOW:
                 yield _describe_shadow_column(name, field, actual)
         elif field is not declared_field:
             yield from _compare_fields(name, declared_field, field)

@@ -297,7 +297,7 @@ class TransitionalSchema:
         keys = [key for key, _ in self.changes]
         return list(dict.fromkeys(keys))
 
-    def without(self, is_ending: Callable[[TemporaryChange], bool]) -> Parts:
+    def get_restored_parts(self, is_ending: Callable[[TemporaryChange], bool]) -> Parts:
         """Return the parts that have ending changes, as they are after those end."""
         ending_keys = set()
         staying = []
@@ -402,7 +402,7 @@ def make_shadow_field(
         related_name="+",
         unique=False,
     )
-    return with_default(shadow, connection, Purpose.COPY, NULL)
+    return with_default(shadow, connection, Purpose.SHADOW, NULL)
 
 
 def move_index(index: Index, names: Mapping[str, str]) -> Index:

@@ -21,7 +21,7 @@ from syzygy.backends.postgresql import PostgreSQLBackend
 from syzygy.lint import catalog
 from syzygy.lint.catalog import CHECKS
 from syzygy.stages import rules
-from syzygy.stages.decision import FORBIDS
+from syzygy.stages.decision import RESTRICTION_CODES
 from syzygy.stages.rules import CONVERT
 from tests.support.plugin import require_program
 from tests.support.project import Project
@@ -437,7 +437,7 @@ def test_codes_that_are_compared_belong_to_a_rule() -> None:
     known = {*re.findall(r'"([a-z-]+)"', inspect.getsource(rules)), CONVERT.code}
     own = {"code", "compute", "exclude", "set-not-null"}  # Those of the checks.
     blocking = PostgreSQLBackend.blocking_changes | MySQLBackend.blocking_changes
-    assert known | own >= catalog.ALWAYS_BREAKING_RULES | blocking | FORBIDS
+    assert known | own >= catalog.ALWAYS_BREAKING_RULES | blocking | RESTRICTION_CODES
 
 
 def test_migrations_in_an_unsafe_order_are_reported(shop: Project) -> None:

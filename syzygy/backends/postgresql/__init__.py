@@ -1,7 +1,7 @@
 """The backend for PostgreSQL."""
 
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 from django.db import DatabaseError, NotSupportedError, transaction
@@ -14,6 +14,7 @@ from syzygy.backends.base import Backend, Column, LogPosition, Progress, SyncedS
 from syzygy.backends.editor import Editor
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import allowlist, locks, schemas, triggers
+from syzygy.backends.postgresql.lock_connections import lock_cursor
 from syzygy.backends.statements import Access, Statement, TableSize
 from syzygy.internals import Constraints
 
@@ -483,8 +484,7 @@ class PostgreSQLBackend(Backend):
         schema_hash = self.query_value(_FIND_SCHEMA_HASH)
         literals = ", ".join(f"'syzygy {name}'" for name in names)
         try_locks = _TRY_LOCKS.format(schema=schema_hash, names=literals)
-        holder = self.copy_connection()
-        with closing(holder), holder.cursor() as cursor:
+        with lock_cursor(self) as cursor:
             while True:
                 cursor.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
                 cursor.execute(_DISABLE_IDLE_TIMEOUTS)

@@ -171,17 +171,17 @@ class TypeChange:
 
 def find_retyped_column(statement: Statement) -> str | None:
     """Return the column whose type a statement changes, or ``None``."""
-    match = re.match("ALTER COLUMN (.+?) TYPE ", statement.get("changes"))
+    match = re.match("ALTER COLUMN (.+?) TYPE ", statement.get_part("changes"))
     return match[1] if match else None
 
 
 def is_lossless(backend: Backend, statement: Statement) -> bool:
     """Return whether a statement gives a column a type that holds any of its values."""
-    match = re.match(r"ALTER COLUMN (.+?) TYPE (\w+)", statement.get("changes"))
+    match = re.match(r"ALTER COLUMN (.+?) TYPE (\w+)", statement.get_part("changes"))
     if match is None:
         return False
     column, new_type = match.groups()
-    old = _read_definition(backend, statement.get("table"), column)
+    old = _read_definition(backend, statement.get_part("table"), column)
     return (old.type, new_type) in _LOSSLESS
 
 
@@ -205,9 +205,9 @@ def plan_type_change(
         for name in dropped_names:
             _drop_from_copy(backend, name)
         for statement in statements:
-            is_on_table = statement.get("table") == table
+            is_on_table = statement.get_part("table") == table
             if _drops_by_name(statement):
-                name = unquote(statement.get("name"))
+                name = unquote(statement.get_part("name"))
                 dropped_names.append(name)
                 if not is_on_table:
                     continue
@@ -235,7 +235,7 @@ def _get_dropped_names(forecast: Forecast) -> list[str]:
     for statements in forecast.statements.values():
         for statement in statements:
             if _drops_by_name(statement):
-                name = statement.get("name")
+                name = statement.get_part("name")
                 names.append(unquote(name))
     return names
 
@@ -284,7 +284,7 @@ def _try_statement(
         cast = ""
     return ShadowColumn(
         key=statement.key,
-        table=statement.get("table"),
+        table=statement.get_part("table"),
         column=column,
         name=online.get_temporary_name(statement.key),
         old_type=old.type,
@@ -309,8 +309,8 @@ def fits_current_type(
     ``backfill`` is Django's statement that replaces the column's NULLs. ``value`` and
     ``new_type`` are SQL.
     """
-    table = backfill.get("table")
-    column = backfill.get("column")
+    table = backfill.get_part("table")
+    column = backfill.get_part("column")
     old = _read_definition(backend, table, column)
     stored = f"(({value})::{old.type})::{new_type}::text"
     expected = f"({value})::{new_type}::text"
@@ -338,7 +338,7 @@ def get_backfill_sql(change: TypeChange) -> tuple[str, str]:
 
 def get_recipes(
     backend: Backend,
-    editor: BaseDatabaseSchemaEditor,
+    editor: type[BaseDatabaseSchemaEditor],
     change: TypeChange,
     shadow_columns: online.ShadowColumns,
 ) -> Iterator[tuple[ShadowColumn, Recipe]]:
@@ -363,7 +363,7 @@ def get_recipes(
 
 
 def _get_not_null_recipe(
-    editor: BaseDatabaseSchemaEditor,
+    editor: type[BaseDatabaseSchemaEditor],
     table: str,
     shadow: ShadowColumn,
     shadow_columns: online.ShadowColumns,
@@ -379,7 +379,7 @@ def _get_not_null_recipe(
 
 
 def _get_copy_recipe(
-    editor: BaseDatabaseSchemaEditor,
+    editor: type[BaseDatabaseSchemaEditor],
     table: str,
     original: IndexOrCheck,
     shadow_columns: online.ShadowColumns,

@@ -17,7 +17,7 @@ from syzygy.journal import Journal
 from syzygy.lint.reporters import pluralize
 from syzygy.management import Interruptible
 from syzygy.operations import Backfill
-from syzygy.output import name_database, printing_to
+from syzygy.output import format_database_options, printing_to
 from syzygy.planning import exclusion
 from syzygy.planning.ahead import AheadPlanner, Job
 
@@ -160,7 +160,7 @@ class Command(Interruptible):
             return
         tasks = pluralize(count, "task")
         self.stdout.write(f"  {description}: enqueued {tasks}.")
-        option = name_database(self.connection.alias)
+        option = format_database_options(self.connection.alias)
         self.stdout.write(
             f'"migrate --status{option}" shows the progress. Run this command again '
             "for the ranges that fail, and for what follows."
