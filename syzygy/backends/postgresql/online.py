@@ -190,7 +190,7 @@ def get_validation_sql(table: str, constraint: str) -> str:
 
 
 def get_recipe(
-    editor: BaseDatabaseSchemaEditor,
+    editor: type[BaseDatabaseSchemaEditor],
     template: str,
     parts: Mapping[str, str],
     shadow_columns: ShadowColumns,
@@ -213,7 +213,7 @@ def get_recipe(
 
 
 def _choose_recipe(
-    editor: BaseDatabaseSchemaEditor, template: str, parts: Mapping[str, str]
+    editor: type[BaseDatabaseSchemaEditor], template: str, parts: Mapping[str, str]
 ) -> Recipe | None:
     original = _Original(template, parts)
     creates_index = template.startswith("CREATE ") and " INDEX " in template
@@ -241,7 +241,9 @@ def _get_index_recipe(original: _Original) -> Recipe:
     return Recipe([build], [f"ALTER INDEX {index} RENAME TO {build.name}"])
 
 
-def _get_unique_recipe(editor: BaseDatabaseSchemaEditor, original: _Original) -> Recipe:
+def _get_unique_recipe(
+    editor: type[BaseDatabaseSchemaEditor], original: _Original
+) -> Recipe:
     """Build a unique index concurrently, and turn it into the constraint."""
     create_index = editor.sql_create_unique_index % original.temporary_parts
     build = Build(
@@ -275,7 +277,7 @@ def _get_constraint_recipe(original: _Original) -> Recipe:
 
 
 def _get_not_null_recipe(
-    editor: BaseDatabaseSchemaEditor, original: _Original, column: str
+    editor: type[BaseDatabaseSchemaEditor], original: _Original, column: str
 ) -> Recipe:
     """Validate an equivalent check, so that SET NOT NULL doesn't read the table."""
     table = original.table

@@ -78,7 +78,7 @@ def validate_one_by_one(recipe: Recipe, partitions: Sequence[str]) -> Recipe:
     return Recipe(builds, recipe.finish)
 
 
-def is_inherited(editor: BaseDatabaseSchemaEditor, statement: Statement) -> bool:
+def is_inherited(editor: type[BaseDatabaseSchemaEditor], statement: Statement) -> bool:
     """Return whether a statement adds a check or NOT NULL, which partitions inherit.
 
     An index or a foreign key has to be built on each partition instead.
@@ -87,7 +87,7 @@ def is_inherited(editor: BaseDatabaseSchemaEditor, statement: Statement) -> bool
 
 
 def get_recipe(
-    editor: BaseDatabaseSchemaEditor, statement: Statement, partition: str
+    editor: type[BaseDatabaseSchemaEditor], statement: Statement, partition: str
 ) -> Recipe:
     """Return what to build on a partition, so that Django's statement can attach it.
 

@@ -338,7 +338,7 @@ def get_backfill_sql(change: TypeChange) -> tuple[str, str]:
 
 def get_recipes(
     backend: Backend,
-    editor: BaseDatabaseSchemaEditor,
+    editor: type[BaseDatabaseSchemaEditor],
     change: TypeChange,
     shadow_columns: online.ShadowColumns,
 ) -> Iterator[tuple[ShadowColumn, Recipe]]:
@@ -363,7 +363,7 @@ def get_recipes(
 
 
 def _get_not_null_recipe(
-    editor: BaseDatabaseSchemaEditor,
+    editor: type[BaseDatabaseSchemaEditor],
     table: str,
     shadow: ShadowColumn,
     shadow_columns: online.ShadowColumns,
@@ -379,7 +379,7 @@ def _get_not_null_recipe(
 
 
 def _get_copy_recipe(
-    editor: BaseDatabaseSchemaEditor,
+    editor: type[BaseDatabaseSchemaEditor],
     table: str,
     original: IndexOrCheck,
     shadow_columns: online.ShadowColumns,
