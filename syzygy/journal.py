@@ -6,14 +6,14 @@ tables. The journal holds names and parameters. The only SQL in it is what an
 interrupted operation on MySQL has left to run.
 """
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from copy import deepcopy
 from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime
-from enum import Enum
+from enum import Enum, auto
 from functools import cache
-from typing import Any, NamedTuple, TypeAlias, TypedDict
+from typing import Any, NamedTuple, TypeAlias, TypedDict, TypeVar, cast
 
 from django.apps.registry import Apps
 from django.db import models, transaction
@@ -24,6 +24,8 @@ from django.utils import timezone
 
 from syzygy.backends import get_backend
 from syzygy.constants import Stage
+
+T = TypeVar("T")
 
 ROLLOUTS_TABLE = "syzygy_rollout"
 CHANGES_TABLE = "syzygy_temporary_change"
@@ -186,12 +188,13 @@ class TemporaryChange:
         return f"{place}: {kind.value}"
 
 
-@dataclass
-class _Cache:
-    """What a journal has read since its last write. ``rows`` is by name of a query."""
+class _Query(Enum):
+    """The queries whose results may be cached."""
 
-    are_tables_missing: bool = False
-    rows: dict[str, list[_Row]] = field(default_factory=dict)
+    EXISTS = auto()
+    OPEN_ROLLOUTS = auto()
+    LAST_ROLLOUT = auto()
+    CHANGES = auto()
 
 
 class Journal:
@@ -203,66 +206,58 @@ class Journal:
         self.connection = connection
         self._has_tables = False
         self._is_caching = False
-        self._cache = _Cache()
+        self._cache: dict[_Query, object] = {}
 
     # Caching.
 
     def caching(self) -> AbstractContextManager[None]:
-        """Read each table only once during the block, and again after each write.
+        """Repeat no query during the block, until this object writes to its table.
 
-        The planner asks dozens of questions between two steps, which adds up with many
-        tenants. The cache doesn't notice the writes of other processes, nor a
-        rollback. So use :meth:`not_caching` for anything that waits, or that runs in a
-        transaction of its own.
+        A command asks dozens of questions, which adds up with many tenants. The cache
+        doesn't notice the writes of other processes. So use :meth:`not_caching` while
+        waiting for another process, and while the project's own code runs.
         """
         return self._switching_cache(is_caching=True)
 
     def not_caching(self) -> AbstractContextManager[None]:
-        """Suspend :meth:`caching` during the block, and discard the cached rows."""
+        """Suspend :meth:`caching` during the block, and discard what was cached."""
         return self._switching_cache(is_caching=False)
 
     @contextmanager
     def _switching_cache(self, *, is_caching: bool) -> Iterator[None]:
         was_caching = self._is_caching
         self._is_caching = is_caching
-        self._discard_cache()
+        self._cache.clear()
         try:
             yield
         finally:
             self._is_caching = was_caching
-            self._discard_cache()
+            self._cache.clear()
 
-    def _discard_cache(self) -> None:
-        self._cache = _Cache()
+    def _recall(self, query: _Query, read: Callable[[], T]) -> T:
+        if query in self._cache:
+            return cast("T", self._cache[query])
+        result = read()
+        # What a transaction has read may be rolled back.
+        if self._is_caching and not self.connection.in_atomic_block:
+            self._cache[query] = result
+        return result
 
-    def _read_cached(
-        self, name: str, select: Callable[[], QuerySet[Model]]
-    ) -> list[_Row]:
-        if name in self._cache.rows:
-            return self._cache.rows[name]
-        rows = self._read(select)
-        if self._is_caching:
-            self._cache.rows[name] = rows
-        return rows
-
-    def _read(self, select: Callable[[], QuerySet[Model]]) -> list[_Row]:
-        if not self.exists():
-            return []
-        return list(select().values())
+    def _invalidate(self, *queries: _Query) -> None:
+        for query in queries:
+            self._cache.pop(query, None)
 
     # The tables.
 
     def exists(self) -> bool:
         """Return whether the database has the journal's tables."""
-        if self._has_tables:
-            return True
-        if self._cache.are_tables_missing:
-            return False
-        backend = get_backend(self.connection)
-        self._has_tables = backend.has_table(ROLLOUTS_TABLE)
-        if self._is_caching:
-            self._cache.are_tables_missing = not self._has_tables
+        if not self._has_tables:
+            self._has_tables = self._recall(_Query.EXISTS, self._find_tables)
         return self._has_tables
+
+    def _find_tables(self) -> bool:
+        backend = get_backend(self.connection)
+        return backend.has_table(ROLLOUTS_TABLE)
 
     def get_create_sql(self) -> list[str]:
         """Return the statements that create the missing tables.
@@ -284,9 +279,13 @@ class Journal:
     def ensure_tables(self) -> None:
         """Create the tables if they are missing."""
         if not self.exists():
-            backend = get_backend(self.connection)
-            backend.execute_all(self.get_create_sql())
-            self._discard_cache()
+            self.create_tables(self.get_create_sql())
+
+    def create_tables(self, statements: Sequence[str]) -> None:
+        """Run the statements that :meth:`get_create_sql` has returned."""
+        self._cache.clear()
+        backend = get_backend(self.connection)
+        backend.execute_all(statements)
 
     def get_drop_sql(self) -> list[str]:
         """Return the statements that drop the tables."""
@@ -298,6 +297,7 @@ class Journal:
             return
         if self._rollouts().exists() or self._changes().exists():
             return
+        self._cache.clear()
         backend = get_backend(self.connection)
         backend.execute_all(self.get_drop_sql())
         self._has_tables = False
@@ -308,11 +308,20 @@ class Journal:
     def _changes(self) -> QuerySet[Model]:
         return QuerySet(_get_change_model(), using=self.connection.alias)
 
+    def _read(self, rows: QuerySet[Model]) -> list[_Row]:
+        if not self.exists():
+            return []
+        return list(rows.values())
+
     # Rollouts.
 
     def get_open(self) -> list[Rollout]:
         """Return the rollouts that are neither complete nor undone, oldest first."""
-        rows = self._read_cached("open", lambda: self._rollouts().filter(ended=None))
+
+        def read() -> list[_Row]:
+            return self._read(self._rollouts().filter(ended=None))
+
+        rows = self._recall(_Query.OPEN_ROLLOUTS, read)
         return [_to_rollout(row) for row in rows]
 
     def get_since(self, start: int | datetime) -> list[Rollout]:
@@ -321,19 +330,21 @@ class Journal:
             rollouts = self._rollouts().filter(began__gte=start)
         else:
             rollouts = self._rollouts().filter(id__gte=start)
-        return [_to_rollout(row) for row in self._read(rollouts.all)]
+        return [_to_rollout(row) for row in self._read(rollouts)]
 
     def get_last(self, before: int | None = None) -> Rollout | None:
         """Return the newest rollout, or the newest one before an id, if any."""
-        if not self.exists():
+
+        def read() -> list[_Row]:
+            newest_first = self._rollouts().reverse()
+            if before is not None:
+                newest_first = newest_first.filter(id__lt=before)
+            return self._read(newest_first[:1])
+
+        rows = self._recall(_Query.LAST_ROLLOUT, read) if before is None else read()
+        if not rows:
             return None
-        rollouts = self._rollouts()
-        if before is not None:
-            rollouts = rollouts.filter(id__lt=before)
-        row = rollouts.values().last()
-        if row is None:
-            return None
-        return _to_rollout(row)
+        return _to_rollout(rows[0])
 
     def get_open_migrations(self) -> set[MigrationKey]:
         """Return the migrations of all open rollouts."""
@@ -380,7 +391,7 @@ class Journal:
     def add(self, status: Status, migrations: Mapping[MigrationKey, Entry]) -> Rollout:
         """Record a rollout that begins now, and return it."""
         self.ensure_tables()
-        self._discard_cache()
+        self._invalidate(_Query.OPEN_ROLLOUTS, _Query.LAST_ROLLOUT)
         began = timezone.now()
         row = self._rollouts().create(
             status=status.value,
@@ -392,7 +403,7 @@ class Journal:
 
     def save(self, rollout: Rollout) -> None:
         """Write a changed rollout. Its end is set or cleared to match its status."""
-        self._discard_cache()
+        self._invalidate(_Query.OPEN_ROLLOUTS, _Query.LAST_ROLLOUT)
         if rollout.status.is_closed:
             rollout.ended = timezone.now()
         else:
@@ -491,7 +502,7 @@ class Journal:
 
     def get_changes(self) -> list[TemporaryChange]:
         """Return the temporary changes, the oldest first."""
-        rows = self._read_cached("changes", self._changes)
+        rows = self._recall(_Query.CHANGES, lambda: self._read(self._changes()))
         return [_to_change(row) for row in rows]
 
     def find_change(self, key: ChangeKey) -> TemporaryChange | None:
@@ -504,6 +515,7 @@ class Journal:
     def add_change(self, change: TemporaryChange) -> TemporaryChange:
         """Record a temporary change, and return it with its id."""
         self.ensure_tables()
+        self._invalidate(_Query.CHANGES)
         row = self._changes().create(
             kind=change.key.kind.value,
             table_name=change.key.table,
@@ -511,14 +523,13 @@ class Journal:
             since=change.since,
             **self._get_details(change),
         )
-        self._discard_cache()
         return replace(change, id=row.pk)
 
     def save_change(self, change: TemporaryChange) -> None:
         """Write the owner, the definition and the status of a recorded change."""
+        self._invalidate(_Query.CHANGES)
         details = self._get_details(change)
         self._changes().filter(id=change.id).update(**details)
-        self._discard_cache()
 
     def update_definition(
         self, change: TemporaryChange, update: Callable[[Definition], None]
@@ -527,7 +538,7 @@ class Journal:
 
         Several processes may do this at once.
         """
-        self._discard_cache()
+        self._invalidate(_Query.CHANGES)
         rows = self._changes().filter(id=change.id)
         with transaction.atomic(self.connection.alias):
             # Unlike select_for_update(), this also takes a lock on SQLite.
@@ -547,7 +558,7 @@ class Journal:
 
     def delete_change(self, change: TemporaryChange) -> None:
         """Forget a temporary change that has ended."""
-        self._discard_cache()
+        self._invalidate(_Query.CHANGES)
         self._changes().filter(id=change.id).delete()
 
     def _get_details(self, change: TemporaryChange) -> dict[str, object]:

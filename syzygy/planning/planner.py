@@ -446,7 +446,8 @@ class Planner:
             )
         if self._needs_journal() and not journal.exists():
             sql = journal.get_create_sql()
-            yield _make_journal_step("Create the journal", journal.ensure_tables, sql)
+            create = partial(journal.create_tables, sql)
+            yield _make_journal_step("Create the journal", create, sql)
         yield Begin()
 
     def _needs_journal(self) -> bool:

@@ -153,7 +153,7 @@ class Database:
         return self._has_large_table
 
     def forget_sizes(self) -> None:
-        """Make :meth:`has_large_table` ask again, after a step that may add rows."""
+        """Make :meth:`has_large_table` ask again, because tables may have grown."""
         self._has_large_table = None
 
     def is_large(self, table: str) -> bool:

@@ -238,8 +238,10 @@ def check_columns(loader: Loader, models: ProjectState) -> None:
 
 def _find_newer_migrations(loader: Loader) -> dict[str, str]:
     """Return the last applied migration of each app, if its file is missing."""
-    records = MigrationRecorder(_get_connection(loader)).applied_migrations()
     known = loader.graph.nodes.keys() | loader.disk_migrations.keys()
+    if known.issuperset(loader.applied_migrations):
+        return {}
+    records = MigrationRecorder(_get_connection(loader)).applied_migrations()
     in_applied_order = sorted(records, key=lambda key: records[key].pk)
     # The keys are pairs of app label and name, so the last name of each app wins.
     last_names = dict(in_applied_order)

@@ -2,6 +2,7 @@
 
 import traceback
 from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 from django.core.management import CommandError
@@ -11,7 +12,10 @@ from django.db.migrations import Migration
 from django.db.migrations.autodetector import MigrationAutodetector
 from django_tenants.utils import get_public_schema_name
 
+from syzygy import memo
 from syzygy.backends.errors import get_reason
+from syzygy.backends.postgresql import PostgreSQLBackend
+from syzygy.backends.postgresql.schemas import SearchPathFilter
 from syzygy.diagnosis import explained
 from syzygy.journal import Status
 from syzygy.management.commands import migrate
@@ -72,7 +76,19 @@ class Command(migrate.Command):
         may_revert = planner.undo or planner.request.migration_name
         if not may_revert and can_share_models(planner.loader):
             planner.loader.state_class = SharedState
+            self._limit_set_calls(connection)
         return planner
+
+    def _limit_set_calls(self, connection: BaseDatabaseWrapper) -> None:
+        """Halve the number of queries, for migrations without custom code or SQL."""
+        backend = PostgreSQLBackend(connection)
+        if not memo.recall(("pooled", connection.alias), backend.is_pooled, size=1):
+            wrapper = connection.execute_wrapper(SearchPathFilter(connection))
+            self._cleanup.enter_context(wrapper)
+
+    def _run_django(self, options: migrate.Options) -> None:
+        with ExitStack() as self._cleanup:
+            super()._run_django(options)
 
     def _migrate(self, options: migrate.Options) -> None:
         try:

@@ -142,8 +142,10 @@ _NO_STATISTICS = {*errors.UNDEFINED_TABLE, "55000"}
 
 # Keeps the server from ending a connection that does nothing but hold a lock.
 _DISABLE_IDLE_TIMEOUTS = """
-    SELECT set_config(name, '0', true) FROM pg_settings
-    WHERE name IN ('idle_in_transaction_session_timeout', 'transaction_timeout')
+    SELECT set_config(name, '0', true)
+    FROM (VALUES ('idle_in_transaction_session_timeout'), ('transaction_timeout'))
+        AS timeouts (name)
+    WHERE current_setting(name, true) IS NOT NULL
 """
 _FIND_SCHEMA_HASH = "SELECT hashtext(coalesce(current_schema(), ''))"
 _TRY_LOCKS = """
@@ -335,7 +337,7 @@ class PostgreSQLBackend(Backend):
                 yield
             return
         # Behind a pooler, a setting of the session could reach another client instead.
-        if limits and self._is_pooled():
+        if limits and self.is_pooled():
             limits = []
         for name, _ in limits:
             self.execute(f"SET SESSION {name} = 0")
@@ -346,7 +348,7 @@ class PostgreSQLBackend(Backend):
                 for name, milliseconds in limits:
                     self.execute(f"SET SESSION {name} = {milliseconds}")
 
-    def _is_pooled(self) -> bool:
+    def is_pooled(self) -> bool:
         """Return whether the connection leads through a pooler such as PgBouncer."""
         actual_pid = self.query_value("SELECT pg_backend_pid()")
         # A pooler makes up the process ID that it reports to the driver.

@@ -4,9 +4,12 @@ None of them reads the catalog of all tenants, as Django's introspection does to
 one table. The names of the journal's tables and columns are those of ``journal.py``.
 """
 
+import re
+from collections.abc import Callable
 from typing import NamedTuple
 
 from django.conf import settings
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from syzygy.backends.base import Backend
 
@@ -52,6 +55,9 @@ _TRY_LOCK = """
     SELECT pg_try_advisory_xact_lock(hashtext('syzygy migrate'),
         hashtext(current_schema()))
 """
+_MAY_SET_PATH = re.compile(
+    r"search_path|^\s*(SET SCHEMA|RESET|DISCARD)\b", re.IGNORECASE
+)
 
 
 class RolloutRow(NamedTuple):
@@ -132,3 +138,35 @@ def try_migration_lock(backend: Backend) -> bool:
     The lock is held until the transaction ends.
     """
     return bool(backend.query_value(_TRY_LOCK))
+
+
+class SearchPathFilter:
+    """An execute wrapper that omits a ``SET search_path`` which changes nothing.
+
+    django-tenants sends that statement before each query, unless the project has
+    ``TENANT_LIMIT_SET_CALLS``. Omitting it is safe only if the connection keeps its
+    session, which it doesn't through a pooler, and if no other SQL sets the path.
+    """
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        self.connection = connection
+        self._last_set: str | None = None
+
+    def __call__(
+        self, execute: Callable[..., object], sql: object, *args: object
+    ) -> object:
+        """Run a statement of the connection, or omit it."""
+        text = str(sql)
+        if text == self._last_set and self._is_path_kept():
+            return None
+        if _MAY_SET_PATH.search(text):
+            self._last_set = None
+        result = execute(sql, *args)
+        # A rollback would revert the statement.
+        if text.startswith("SET search_path") and not self.connection.in_atomic_block:
+            self._last_set = text
+        return result
+
+    def _is_path_kept(self) -> bool:
+        # django-tenants clears this attribute when the connection is closed.
+        return bool(getattr(self.connection, "search_path_set_schemas", None))
