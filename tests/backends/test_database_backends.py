@@ -197,6 +197,9 @@ def test_conversion_of_the_backend_is_not_replaced_by_a_cast(site: Site) -> None
     execute("UPDATE shop_book SET place = 'SRID=4326;POINT(1 2)' WHERE id = 1")
     field = "PointField(null=True, spatial_index=False, dim=3)"
     site.add(f'migrations.AlterField("Book", "place", {field})')
+    # The old release's points would be rejected.
+    assert site.start("--pre-deploy").end() == 1
+    assert "Alter field place" in site.log.read_text()
     assert "with an expression of its own" in site.migrate()
     assert query("SELECT ST_AsText(place) FROM shop_book WHERE id = 1") == [
         ("POINT Z (1 2 0)",)
