@@ -1,12 +1,13 @@
 """Hands tenants to an executor of django-tenants, and continues if one fails."""
 
-import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import StrEnum
+from multiprocessing.pool import Pool
 from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir
+from traceback import walk_tb
 
 from django.dispatch import Signal
 from django_tenants import signals, utils
@@ -103,9 +104,6 @@ def run_tenants(
                 raise
             if not isinstance(error, (SchemaFailed, SystemExit)):
                 say(f"{type(error).__name__}: {error}")
-            # The frames hold the executor's pool, which only ends its workers when it
-            # is released.
-            traceback.clear_frames(error.__traceback__)
             failed += culprits
             remaining = [tenant for tenant in remaining if tenant.name not in started]
             _reconnect(executor.options["database"])
@@ -115,12 +113,24 @@ def run_tenants(
 
 
 def _execute(executor: MigrationExecutor, tenants: Sequence[Schema]) -> None:
-    if utils.has_multi_type_tenants():
-        names_and_types = [(tenant.name, tenant.tenant_type) for tenant in tenants]
-        executor.run_multi_type_migrations(tenants=names_and_types)
-    else:
-        names = [tenant.name for tenant in tenants]
-        executor.run_migrations(tenants=names)
+    try:
+        if utils.has_multi_type_tenants():
+            names_and_types = [(tenant.name, tenant.tenant_type) for tenant in tenants]
+            executor.run_multi_type_migrations(tenants=names_and_types)
+        else:
+            names = [tenant.name for tenant in tenants]
+            executor.run_migrations(tenants=names)
+    except BaseException as error:
+        _terminate_pools(error)
+        raise
+
+
+def _terminate_pools(error: BaseException) -> None:
+    """End the workers of the executor, which keeps its pool in a local variable."""
+    for frame, _ in walk_tb(error.__traceback__):
+        for value in frame.f_locals.values():
+            if isinstance(value, Pool):
+                value.terminate()
 
 
 def _reconnect(alias: str) -> None:

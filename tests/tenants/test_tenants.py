@@ -92,6 +92,29 @@ def end_idle_connections(schema_name, **arguments):
 
 schema_migrated.connect(end_idle_connections)
 """
+PRESS_CTRL_C = """
+import os
+import signal
+
+def press_ctrl_c(**arguments):
+    if connection.schema_name == "acme" and not Path("pressed").exists():
+        Path("pressed").touch()
+        os.kill(os.getpid(), signal.SIGINT)
+        os.kill(os.getppid(), signal.SIGINT)
+        signal.pause()
+
+models.signals.post_migrate.connect(press_ctrl_c)
+"""
+CHANGE_SEARCH_PATH = """
+def change_search_path(app_config, **arguments):
+    if app_config.label == "shop":
+        connection.cursor().execute("SELECT set_config('search_path', 'acme', false)")
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT current_schema()")
+            print("The next query is in", *cursor.fetchone())
+
+models.signals.post_migrate.connect(change_search_path)
+"""
 ADD_EMAIL = (
     'migrations.AddField("customer", "email", '
     'models.CharField(default="", max_length=9))'
@@ -416,4 +439,19 @@ def test_connection_of_the_lock_may_be_lost_between_two_tenants(shop: Shop) -> N
         "[('idle', False)]",
         "[('idle', False)]",
     ]
+    assert not find_tenants("name, phone")
+
+
+def test_search_path_is_set_again_after_other_sql_has_changed_it(shop: Shop) -> None:
+    shop.write("tenants/models.py", CHANGE_SEARCH_PATH)
+    output = succeed(shop, "migrate --pre-deploy")
+    assert re.findall(r"The next query is in (\w+)", output) == ["public", *TENANTS]
+
+
+def test_interrupted_pool_ends_without_a_traceback(shop: Shop) -> None:
+    shop.write("tenants/models.py", PRESS_CTRL_C)
+    output = fail(shop, "migrate --executor=multiprocessing")
+    assert output.endswith("Interrupted. You can run the command again.")
+    assert "Traceback" not in output
+    succeed(shop, "migrate")
     assert not find_tenants("name, phone")

@@ -8,7 +8,6 @@ from argparse import SUPPRESS
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from io import StringIO
 from operator import attrgetter
 from pathlib import Path
@@ -90,9 +89,8 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
         return {**arguments, "databases": [options["database"]]}
 
     def run_from_argv(self, argv: list[str]) -> None:
-        """Run the command. A pool can still end its workers silently, by SIGTERM."""
-        restore_sigterm = partial(signal.signal, signal.SIGTERM, signal.SIG_DFL)
-        os.register_at_fork(after_in_child=restore_sigterm)
+        """Run the command. Only this process handles an interruption."""
+        os.register_at_fork(after_in_child=_leave_signals_to_parent)
         super().run_from_argv(argv)
 
     @explained()
@@ -438,6 +436,12 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
     def _say(self, message: str) -> None:
         self.stdout.write(message)
         self.stdout.flush()
+
+
+def _leave_signals_to_parent() -> None:
+    """Let a worker ignore Ctrl+C, and end silently when its pool sends SIGTERM."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 def _check_settings() -> None:
