@@ -66,7 +66,8 @@ class AddFieldChange(Change):
     def _refuse_name_of_shadow_column(self, rollout: PlannedRollout) -> None:
         operation = self.operation
         schema = rollout.schema
-        model_state = schema.models.models.get(self.model)
+        declared = schema.models
+        model_state = declared.models.get(self.model)
         if model_state is None:
             return
         table = get_table_name(model_state)
@@ -90,10 +91,12 @@ class AddFieldChange(Change):
         field = relaxation.get_field(self.model, name)
         if field is None or field.db_column != added.db_column:
             return {}
+        connection = relaxation.connection
         if field.has_default():
-            optional = with_default(field, relaxation.connection)
+            optional = with_default(field, connection)
         else:
-            optional = with_default(added, relaxation.connection)
+            # With preserve_default=False, only the operation's field has the default.
+            optional = with_default(added, connection)
         is_nullable = field.null or optional.null
         relaxed = change(field, null=is_nullable, db_default=optional.db_default)
         return {field_key(self.model, name): relaxed}
@@ -145,9 +148,10 @@ class AddFieldChange(Change):
 
     def _find_conversion(self, context: Context) -> ConvertFields | None:
         """Return the conversion that computes the new field, if there is one."""
-        for app_label, conversion in context.conversions:
-            is_same_model = (app_label, conversion.model_name_lower) == self.model
-            if is_same_model and self.operation.name in conversion.forwards:
+        name = self.operation.name
+        for located in context.conversions:
+            conversion = located.operation
+            if located.model == self.model and name in conversion.forwards:
                 return conversion
         return None
 
@@ -194,6 +198,7 @@ class AddFieldChange(Change):
 
     def _fill(self, apps: StateApps, editor: BaseDatabaseSchemaEditor) -> None:
         """Give each existing row its own default value."""
-        operation = self.operation
-        model = apps.get_model(self.app_label, self.model_name)
-        batches.fill_defaults(editor.connection, model, operation.name, operation.field)
+        model = apps.get_model(*self.model)
+        name = self.operation.name
+        field = self.operation.field
+        batches.fill_defaults(editor.connection, model, name, field)

@@ -49,7 +49,7 @@ class AlterFieldChange(Change):
 
         A shorter column loses no data: the server rejects values that are too long.
         """
-        old = self._find_field(context.actual)
+        old = self.find_field(context.actual, self.operation.name)
         new = self.operation.field
         if old is None or old.is_relation:
             return False
@@ -59,17 +59,14 @@ class AlterFieldChange(Change):
             return _loses_values(new, old)
         return _loses_values(old, new)
 
-    def _find_field(self, state: ProjectState) -> Field | None:
-        return find_field(state, self.app_label, self.model_name, self.operation.name)
-
     def _alter(self, context: Context, *, may_be_omitted: bool) -> list[Operation]:
         """Return the operations that alter the column.
 
         With ``may_be_omitted``, an INSERT without the column has to keep working.
         """
         operation = self.operation
-        declared = self._find_field(context.declared)
-        actual = self._find_field(context.actual)
+        declared = self.find_field(context.declared, operation.name)
+        actual = self.find_field(context.actual, operation.name)
         if declared is None or actual is None:
             return [operation]
 
@@ -126,15 +123,14 @@ def find_early_defaults(migration: Migration, actual: ProjectState) -> Parts:
     for operation in migration.operations:
         if not isinstance(operation, AlterField):
             continue
-        app_label = migration.app_label
-        model_name = operation.model_name_lower
-        old = find_field(actual, app_label, model_name, operation.name)
+        model = (migration.app_label, operation.model_name_lower)
+        old = find_field(actual, *model, operation.name)
         if old is None:
             continue
         new = operation.field
         becomes_required = old.null and not new.null
         gets_default = new.has_db_default() and not old.has_db_default()
         if becomes_required and gets_default:
-            key = (app_label, model_name, operation.name)
+            key = field_key(model, operation.name)
             parts[key] = change(old, db_default=new.db_default)
     return parts

@@ -12,11 +12,11 @@ from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import Field
 
 from syzygy.constants import Stage
-from syzygy.operations import ConvertFields
-from syzygy.stages.fields import ModelKey
+from syzygy.operations import LocatedConversion
+from syzygy.stages.fields import ModelKey, find_field
 from syzygy.stages.ordering import flatten
 from syzygy.stages.rules import ReleaseChanges, model_key
-from syzygy.transitional.parts import PartKey, Parts, field_key
+from syzygy.transitional.parts import PartKey, Parts, field_key, get_relaxed_field
 from syzygy.transitional.schema import TransitionalSchema
 
 FieldDefinition = TypeVar("FieldDefinition", AddField, AlterField)
@@ -67,8 +67,7 @@ class Relaxation:
         if declared is None:
             return None
         key = field_key(model, name)
-        relaxed: Field = self.parts.get(key, declared)
-        return relaxed
+        return get_relaxed_field(self.parts, key, declared)
 
 
 @dataclass(frozen=True)
@@ -85,8 +84,8 @@ class Context:
     declared: ProjectState
     # The state of the database, with its temporary changes.
     actual: ProjectState
-    # The conversions that haven't ended yet, each with the label of its app.
-    conversions: Sequence[tuple[str, ConvertFields]]
+    # The conversions that haven't ended yet.
+    conversions: Sequence[LocatedConversion]
     # The later operations of the same migration.
     following: Sequence[Operation] = ()
     # The constraints that the transitional schema omits when the migration is reverted.
@@ -108,6 +107,10 @@ class Change:
         self.operation = operation
         self.model = model
         self.app_label, self.model_name = model
+
+    def find_field(self, state: ProjectState, name: str) -> Field | None:
+        """Return a field of the model, or ``None`` if a state doesn't have it."""
+        return find_field(state, self.app_label, self.model_name, name)
 
     def validate(self, rollout: PlannedRollout) -> None:
         """Raise ``CommandError`` if the operation can't run during the rollout."""
@@ -152,9 +155,9 @@ class LocatedOperation:
 
 
 def follow_renamed_models(
-    operations: Iterable[tuple[str, Operation]], models: ProjectState
+    operations: Iterable[tuple[str, Operation]], state: ProjectState
 ) -> list[LocatedOperation]:
-    """Return copies of operations, each with its model's name in the state ``models``.
+    """Return copies of operations, each with the name that its model has in a state.
 
     Each item of ``operations`` is an app label and an operation. The state may be from
     before or after a ``RenameModel`` among them. Operations that change no model of the
@@ -164,15 +167,16 @@ def follow_renamed_models(
     for app_label, operation in operations:
         model = model_key(operation, app_label)
         if model is not None:
-            copies.append(LocatedOperation(model, copy(operation)))
+            located = LocatedOperation(model, copy(operation))
+            copies.append(located)
 
     for name, other_name in _find_model_renames(copies):
-        if name in models.models:
+        if name in state.models:
             continue
         for located in copies:
             if located.model == name:
                 located.model = other_name
-    return [located for located in copies if located.model in models.models]
+    return [located for located in copies if located.model in state.models]
 
 
 def _find_model_renames(

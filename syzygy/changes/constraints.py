@@ -13,6 +13,7 @@ from syzygy.transitional.parts import (
     constraint_key,
     get_part,
     get_unique_together,
+    unique_together_key,
 )
 
 
@@ -23,7 +24,8 @@ class AddConstraintChange(Change):
 
     def abort(self, context: Context) -> list[Operation]:
         """Drop the constraint, unless a temporary change has already dropped it."""
-        key = constraint_key(self.model, self.operation.constraint.name)
+        constraint = self.operation.constraint
+        key = constraint_key(self.model, constraint.name)
         if key in context.dropped:
             return [_in_state_only(self.operation)]
         return [self.operation]
@@ -42,8 +44,10 @@ class RemoveConstraintChange(Change):
     def contract(self, context: Context) -> list[Operation]:
         """Drop the constraint, unless a temporary change has already dropped it."""
         key = constraint_key(self.model, self.operation.name)
-        is_declared = get_part(context.declared, key) is not None
-        if is_declared and get_part(context.actual, key) is None:
+        if get_part(context.declared, key) is None:
+            return [self.operation]
+        is_already_dropped = get_part(context.actual, key) is None
+        if is_already_dropped:
             return [_in_state_only(self.operation)]
         return [self.operation]
 
@@ -69,7 +73,7 @@ class AlterUniqueTogetherChange(Change):
         kept = self.operation.option_value or ()
         parts: Parts = {}
         for names in get_unique_together(relaxation.models, self.model):
-            key = (self.app_label, self.model_name, names)
+            key = unique_together_key(self.model, names)
             if names in kept:
                 parts[key] = names
             else:
@@ -80,22 +84,25 @@ class AlterUniqueTogetherChange(Change):
         """Alter the sets, except for those that a temporary change has dropped."""
         declared = get_unique_together(context.declared, self.model)
         actual = get_unique_together(context.actual, self.model)
-        return [self._without(declared - actual)]
+        dropped = declared - actual
+        return [self._without(dropped)]
 
     def abort(self, context: Context) -> list[Operation]:
         """Revert the sets, except for those that a temporary change has dropped."""
         dropped = set()
-        for app_label, model_name, names in context.dropped:
-            if (app_label, model_name) == self.model:
-                dropped.add(names)
+        for key in context.dropped:
+            if key.model == self.model and isinstance(key.name, tuple):
+                dropped.add(key.name)
         return [self._without(dropped)]
 
     def _without(self, dropped: UniqueSets) -> Operation:
         """Return the operation without these sets of fields."""
-        declared = get_unique_sets(self.operation.option_value)
+        operation = self.operation
+        declared = get_unique_sets(operation.option_value)
         if declared.isdisjoint(dropped):
-            return self.operation
-        return ops.AlterUniqueTogether(self.operation.name, declared - dropped)
+            return operation
+        remaining = declared - dropped
+        return ops.AlterUniqueTogether(operation.name, remaining)
 
 
 def _in_state_only(operation: Operation) -> Operation:

@@ -7,7 +7,7 @@ the old fields, and drops the new fields. :mod:`syzygy.planning.conversions` has
 surrounding steps.
 """
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from copy import copy
 
 from django.core.management import CommandError
@@ -18,7 +18,6 @@ from django.db.migrations.state import ProjectState
 from syzygy.changes.base import Change, Context, PlannedRollout, Relaxation
 from syzygy.constants import Stage
 from syzygy.operations import ConvertFields
-from syzygy.stages.fields import find_field
 from syzygy.transitional.defaults import NULL, Purpose, with_default
 from syzygy.transitional.parts import Parts, field_key, get_model_column
 from syzygy.transitional.schema import TransitionalSchema
@@ -33,37 +32,41 @@ class ConvertFieldsChange(Change):
         """Refuse the conversion if the old release already has the new fields."""
         if not self.has_old_release_both_sides(rollout):
             return
+        description = self.operation.describe()
         names = ", ".join(self.operation.forwards)
         raise CommandError(
-            f"{self.operation.describe()}: the old release also has {names}, so a sync "
-            "trigger can't tell which side a release means to write. Nothing was "
-            "applied.\n"
+            f"{description}: the old release also has {names}, so a sync trigger "
+            "can't tell which side a release means to write. Nothing was applied.\n"
             "Convert to a field that the same rollout adds. Or stop the old release, "
             'and run "migrate" without --pre-deploy.'
         )
 
     def relax(self, relaxation: Relaxation) -> Parts:
         """Default both sides to NULL, which tells a trigger the side to compute."""
+        fields = relaxation.get_declared_fields(self.model)
+        purposes = self._get_purposes(fields)
+        connection = relaxation.connection
+        parts: Parts = {}
+        for name, purpose in purposes.items():
+            field = fields.get(name)
+            if field is not None:
+                key = field_key(self.model, name)
+                parts[key] = with_default(field, connection, purpose, empty=NULL)
+        return parts
+
+    def _get_purposes(self, existing_names: Container[str]) -> dict[str, Purpose]:
+        """Return why each converted field gets a temporary default, by its name."""
         old_names = self.operation.backwards
         new_names = self.operation.forwards
-        fields = relaxation.get_declared_fields(self.model)
         purposes = dict.fromkeys(old_names, Purpose.LEAVING)
-        # Before it is renamed, the old field may have the name of the new field.
-        has_old_fields = all(name in fields for name in old_names)
+        has_old_fields = all(name in existing_names for name in old_names)
         for name in new_names:
             if has_old_fields:
                 purposes[name] = Purpose.NEW
             else:
+                # Until it is renamed, the old field may have the new field's name.
                 purposes[name] = Purpose.LEAVING
-
-        connection = relaxation.connection
-        parts: Parts = {}
-        for name, purpose in purposes.items():
-            if name in fields:
-                field = with_default(fields[name], connection, purpose, empty=NULL)
-                key = field_key(self.model, name)
-                parts[key] = field
-        return parts
+        return purposes
 
     def contract(self, context: Context) -> list[Operation]:
         """End the conversion, once the new fields hold the data."""
@@ -78,7 +81,7 @@ class ConvertFieldsChange(Change):
         """Return the names of the new fields that are NOT NULL in a state."""
         required = []
         for name in self.operation.forwards:
-            field = find_field(state, self.app_label, self.model_name, name)
+            field = self.find_field(state, name)
             if field is not None and not field.null:
                 required.append(name)
         return required
@@ -103,7 +106,8 @@ class ConvertFieldsChange(Change):
         model = self.operation.find_model(self.app_label, rollout.state)
         if model is None:
             return False
-        older_columns = _read_older_columns(rollout.schema, model._meta.db_table)
+        table = model._meta.db_table
+        older_columns = _read_older_columns(rollout.schema, table)
         for name in self.operation.forwards:
             if get_model_column(model, name) in older_columns:
                 return True

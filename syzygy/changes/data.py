@@ -18,11 +18,14 @@ from syzygy.stages.fields import change, get_column
 from syzygy.transitional.differences import find_differences
 from syzygy.transitional.parts import copy_models
 
+# A name, with or without quotes.
 _NAME = r"""["`]?(\w+)["`]?"""
+# The groups are the table, and the actions of the statement.
 _ALTER_TABLE = re.compile(
     rf"ALTER\s+TABLE\s+(?:IF\s+EXISTS\s+)?(?:ONLY\s+)?(?:\S+\.)?{_NAME}([^;]*)",
     re.IGNORECASE,
 )
+# The group is the column.
 _ALTER_DEFAULT = re.compile(
     rf"ALTER\s+(?:COLUMN\s+)?{_NAME}\s+(?:SET|DROP)\s+DEFAULT", re.IGNORECASE
 )
@@ -50,7 +53,8 @@ class RunSQLChange(Change):
 
     def destroys_data(self, context: Context, *, is_backward: bool) -> bool:
         """Return whether the SQL drops a table or a column, or deletes rows."""
-        sql = self.operation.reverse_sql if is_backward else self.operation.sql
+        operation = self.operation
+        sql = operation.reverse_sql if is_backward else operation.sql
         if not sql:
             return False
         for schema_change in schema_changes(sql):
@@ -70,14 +74,15 @@ class RunSQLChange(Change):
             if key.kind is not Kind.TEMPORARY_DEFAULT:
                 continue
             app_label, model_name = difference.model
-            column = (key.table.lower(), key.column.lower())
+            column = _to_lower_case(key.table, key.column)
             if app_label != self.app_label or column not in columns:
                 continue
             model_state = context.actual.models[difference.model]
             for name, field in model_state.fields.items():
                 if get_column(name, field) == key.column:
                     without_default = change(field, db_default=NOT_PROVIDED)
-                    removals.append(ops.AlterField(model_name, name, without_default))
+                    removal = ops.AlterField(model_name, name, without_default)
+                    removals.append(removal)
         return removals
 
     def _find_columns_with_new_default(self) -> set[tuple[str, str]]:
@@ -87,8 +92,13 @@ class RunSQLChange(Change):
         columns = set()
         for table, actions in _ALTER_TABLE.findall(text):
             for column in _ALTER_DEFAULT.findall(actions):
-                columns.add((table.lower(), column.lower()))
+                columns.add(_to_lower_case(table, column))
         return columns
+
+
+def _to_lower_case(table: str, column: str) -> tuple[str, str]:
+    """Return the names of a column for comparison, because SQL may ignore case."""
+    return table.lower(), column.lower()
 
 
 def with_historical_models(migration: Migration, state: ProjectState) -> Migration:

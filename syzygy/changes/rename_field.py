@@ -7,6 +7,7 @@ these steps.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, cast
 
 from django.core.management import CommandError
@@ -82,7 +83,8 @@ class RenameFieldChange(Change):
 def select_renamed(rollout: PlannedRollout) -> list[Renamed]:
     """Return the fields whose columns need two names during a rollout."""
     selected = []
-    for renamed in _find_renamed(rollout.migrations, rollout.schema.models):
+    declared = rollout.schema.models
+    for renamed in _find_renamed(rollout.migrations, declared):
         if _needs_two_names(renamed, rollout.new) and renamed not in selected:
             selected.append(renamed)
     return selected
@@ -90,31 +92,31 @@ def select_renamed(rollout: PlannedRollout) -> list[Renamed]:
 
 def _needs_two_names(renamed: Renamed, new: ReleaseChanges) -> bool:
     """Return whether the old release uses the column, and no new field takes a name."""
-    app_label, model_name = renamed.model
     for name in renamed.names:
-        if (app_label, model_name, name) in new.fields:
+        key = (*renamed.model, name)
+        if key in new.fields:
             return False
     # The name of the model isn't compared, because the model may also be renamed.
-    for other_app_label, _, name in new.renamed:
-        if other_app_label == app_label and name in renamed.names:
+    for app_label, _, name in new.renamed:
+        if app_label == renamed.app_label and name in renamed.names:
             return True
     return False
 
 
 def _find_renamed(
-    migrations: Iterable[Migration], models: ProjectState
+    migrations: Iterable[Migration], state: ProjectState
 ) -> Iterator[Renamed]:
-    """Yield the fields of the models whose columns these migrations rename."""
+    """Yield the fields of a state whose columns these migrations rename."""
     # A RenameField that is only in the state belongs to SQL that renames the column
     # itself.
     operations = _get_database_operations(migrations)
-    for located in follow_renamed_models(operations, models):
+    for located in follow_renamed_models(operations, state):
         operation = located.operation
         if not isinstance(operation, ops.RenameField):
             continue
         if getattr(operation, "stage", None) is Stage.POST_DEPLOY:
             continue
-        fields = models.models[located.model].fields
+        fields = state.models[located.model].fields
         name = operation.old_name
         other_name = operation.new_name
         if name not in fields:  # The migration is applied, and about to be reverted.
@@ -138,9 +140,9 @@ def _get_database_operations(
 
 
 def follow_renamed_fields(
-    operations: Sequence[LocatedOperation], models: ProjectState
+    operations: Sequence[LocatedOperation], state: ProjectState
 ) -> None:
-    """Make operations refer to each renamed field by its name in the state ``models``.
+    """Make operations refer to each renamed field by the name that it has in a state.
 
     The operations are modified in place.
     """
@@ -148,7 +150,7 @@ def follow_renamed_fields(
         rename = located.operation
         if not isinstance(rename, ops.RenameField):
             continue
-        fields = models.models[located.model].fields
+        fields = state.models[located.model].fields
         replacements = {}
         if rename.old_name not in fields:
             replacements[rename.old_name] = rename.new_name
@@ -176,9 +178,10 @@ def check_shadow_column(rollout: PlannedRollout, renamed: Renamed) -> None:
         or _find_obstacle_in_table(rollout, renamed, field)
     )
     if obstacle:
+        table = model._meta.db_table
         raise CommandError(
-            f"{model._meta.db_table}.{field.column} can't have two names during the "
-            f"rollout: {obstacle}.\n"
+            f"{table}.{field.column} can't have two names during the rollout: "
+            f"{obstacle}.\n"
             'Stop the old release, and run "migrate" without --pre-deploy.'
         )
 
@@ -191,7 +194,8 @@ def _find_earlier_shadow_column(
     if renamed in shadows:
         return None
     for earlier in shadows:
-        if earlier.model == renamed.model and earlier.name == renamed.name:
+        is_same_model = earlier.model == renamed.model
+        if is_same_model and earlier.name == renamed.name:
             return f"it still has the shadow column {earlier.shadow_name}"
     return None
 
@@ -203,15 +207,17 @@ def _find_obstacle_in_operations(
     operations = rollout.get_operations(renamed.model)
     alterations = []
     is_removed = False
+    gets_default = False
     for operation in operations:
         if getattr(operation, "name", None) not in renamed.names:
             continue
         if isinstance(operation, ops.AlterField):
             alterations.append(operation)
+            if operation.field.has_db_default():
+                gets_default = True
         if isinstance(operation, ops.RemoveField):
             is_removed = True
 
-    gets_default = any(alteration.field.has_db_default() for alteration in alterations)
     if is_removed or gets_default:
         # The sync triggers would mistake the default for a value that a release has
         # written.
@@ -219,15 +225,20 @@ def _find_obstacle_in_operations(
     if _is_name_passed_on(renamed, operations):
         return "it is renamed twice, or another column gets its name"
 
-    stays_nullable = True
-    for alteration in alterations:  # The last alteration decides.
-        if alteration.name == renamed.name:
-            stays_nullable = alteration.field.null
-    becomes_required = field.null and not stays_nullable
-    can_be_altered = rollout.schema.backend.has_before_triggers
-    if becomes_required or (alterations and not can_be_altered):
+    backend = rollout.schema.backend
+    if alterations and not backend.has_before_triggers:
+        return "it is altered, too"
+    if field.null and _ends_not_null(renamed.name, alterations):
         return "it is altered, too"
     return None
+
+
+def _ends_not_null(name: str, alterations: Sequence[ops.AlterField]) -> bool:
+    """Return whether the last alteration of a field declares it NOT NULL."""
+    for alteration in reversed(alterations):
+        if alteration.name == name:
+            return not alteration.field.null
+    return False
 
 
 def _is_name_passed_on(renamed: Renamed, operations: Iterable[Operation]) -> bool:
@@ -239,7 +250,7 @@ def _is_name_passed_on(renamed: Renamed, operations: Iterable[Operation]) -> boo
             old_names.add(operation.old_name)
             new_names.add(operation.new_name)
     passed_on = old_names & new_names
-    return any(name in passed_on for name in renamed.names)
+    return not passed_on.isdisjoint(renamed.names)
 
 
 def _find_obstacle_in_table(
@@ -316,7 +327,8 @@ def get_shadow_indexes(
         if moved.fields == index.fields:
             continue
         class_name = type(index).__name__
-        digest = names_digest(options.db_table, class_name, *moved.fields, length=12)
+        identity = [options.db_table, class_name, *moved.fields]
+        digest = names_digest(*identity, length=12)
         moved.name = f"{SHADOW_INDEX_PREFIX}{digest}"
         yield moved
 
@@ -358,11 +370,12 @@ class ExchangeNames(ops.RenameField):
 
     def state_forwards(self, app_label: str, state: ProjectState) -> None:
         """Exchange the names of both fields."""
-        model_name = self.model_name_lower
-        state.rename_field(app_label, model_name, self.new_name, _SPARE_NAME)
-        state.rename_field(app_label, model_name, self.old_name, self.new_name)
-        state.rename_field(app_label, model_name, _SPARE_NAME, self.old_name)
-        move_indexes(state, (app_label, model_name), self.old_name, self.new_name)
+        model = (app_label, self.model_name_lower)
+        rename = partial(state.rename_field, *model)
+        rename(self.new_name, _SPARE_NAME)
+        rename(self.old_name, self.new_name)
+        rename(_SPARE_NAME, self.old_name)
+        move_indexes(state, model, self.old_name, self.new_name)
 
     def database_forwards(
         self,
@@ -379,11 +392,12 @@ class ExchangeNames(ops.RenameField):
         if not self.allow_migrate_model(connection.alias, model):
             return
         quote = schema_editor.quote_name
-        statements = get_backend(connection).get_exchange_sql(
+        backend = get_backend(connection)
+        statements = backend.get_exchange_sql(
             schema_editor,
-            quote(model._meta.db_table),
-            quote(column),
-            quote(shadow_column),
+            table=quote(model._meta.db_table),
+            column=quote(column),
+            other=quote(shadow_column),
         )
         for statement in statements:
             schema_editor.execute(statement, None)
@@ -396,7 +410,9 @@ class ExchangeNames(ops.RenameField):
         to_state: ProjectState,
     ) -> None:
         """Exchange the names again."""
-        reverse = ExchangeNames(self.model_name, self.new_name, self.old_name)
+        reverse = ExchangeNames(
+            model_name=self.model_name, old_name=self.new_name, new_name=self.old_name
+        )
         reverse.database_forwards(app_label, schema_editor, from_state, to_state)
 
 

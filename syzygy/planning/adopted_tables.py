@@ -101,11 +101,11 @@ def _is_relaxed(
     """
     for _, row in schema.changes:
         key = locate(state, row.key)
-        if key is not None and key[:2] == model:
+        if key is not None and key.model == model:
             return True
     # Reverting a migration leaves the temporary changes that postponing it makes.
     parts = changes.relax(reverted[::-1], state, schema.connection)
-    model_parts = {key: part for key, part in parts.items() if key[:2] == model}
+    model_parts = {key: part for key, part in parts.items() if key.model == model}
     strict_schema = TransitionalSchema(schema.journal, state, known_defaults={})
     return any(strict_schema.compare(model_parts))
 

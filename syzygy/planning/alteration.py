@@ -22,11 +22,12 @@ from syzygy.planning.online import Preparation
 from syzygy.planning.prebuilt import forget_adopted_columns, has_leftovers
 from syzygy.planning.resume import resumed, skip_done
 from syzygy.planning.steps import Database, MigrationRun, Source, Step, StepKind, Steps
-from syzygy.stages.fields import get_field, get_table
+from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import flatten, is_schema_only
 from syzygy.stages.rules import model_key
 from syzygy.transitional.defaults import get_purpose
 from syzygy.transitional.differences import Differences, locate
+from syzygy.transitional.parts import get_state_field
 from syzygy.transitional.recording import recorded
 
 
@@ -298,8 +299,7 @@ class Alteration:
             location = locate(state, key)
             if location is None:
                 continue
-            app_label, model_name, field_name = location
-            model_field = get_field(state, app_label, model_name, field_name)
+            model_field = get_state_field(state, location)
             default = model_field.db_default
             if get_purpose(model_field) and isinstance(default, Expression):
                 defaults[column] = default

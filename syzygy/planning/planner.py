@@ -20,7 +20,7 @@ from syzygy.changes.base import Context
 from syzygy.changes.data import with_historical_models
 from syzygy.constants import Stage
 from syzygy.exceptions import StageError
-from syzygy.journal import ROLLOUTS_TABLE, DraftJournal, Kind, TemporaryChange
+from syzygy.journal import ROLLOUTS_TABLE, DraftJournal, Journal, Kind, TemporaryChange
 from syzygy.loader import History, Loader
 from syzygy.lock import claim
 from syzygy.operations import find_conversions
@@ -56,11 +56,11 @@ from syzygy.stages.schedule import Plan, Schedule, make_schedule
 from syzygy.stages.split import get_first_part_key, get_key
 from syzygy.transitional.defaults import has_own_values
 from syzygy.transitional.differences import find_differences
-from syzygy.transitional.parts import Parts, copy_models
+from syzygy.transitional.parts import PartKey, Parts, copy_models, field_key
 from syzygy.transitional.recording import select_local, select_staying
 from syzygy.transitional.schema import Renamed, TransitionalSchema
 
-# Steps, and the state that the database has after them.
+# Steps, and the state or the schema that the database has after them.
 StepsToState = Generator[Step | Record | Begin, None, ProjectState]
 StepsToSchema = Generator[Step | Record | Begin, None, TransitionalSchema]
 
@@ -94,6 +94,12 @@ class Planner:
 
     stage = Stage.POST_DEPLOY
 
+    # Plans the conversions. steps() creates it.
+    synchronizer: Synchronizer
+    # The models as the applied migrations declare them. It follows each migration that
+    # _run_migrations() applies to a database in use.
+    _declared: ProjectState
+
     def __init__(self, connection: BaseDatabaseWrapper, request: Request) -> None:
         self.connection = connection
         self.request = request
@@ -113,13 +119,13 @@ class Planner:
         # With --undo or a named migration, no newer release is coming.
         self.is_last_release = bool(self.undo or request.migration_name)
         # The losses for which --wait has waited already, for all tenants together.
-        self.awaited = usage.Losses(set(), set())
+        self.awaited = usage.Losses(dropped=set(), defaults=set())
 
         # select() sets these.
         self.targets: list[Any] = []
         # The planned migrations, in the order of applying them.
         self.order: list[Migration] = []
-        self.schedule = Schedule([], [], {}, is_backward=False)
+        self.schedule = Schedule(plan=[], postponed=[], verdicts={}, is_backward=False)
         # The migrations that MIGRATION_DROP_DELAY leaves pending.
         self.holds: list[holds.Hold] = []
 
@@ -128,6 +134,11 @@ class Planner:
         self.state = ProjectState()
         # The restrictions that can't be restored, because existing rows violate them.
         self.violated: Sequence[temporary.Alter] = ()
+
+    @property
+    def journal(self) -> Journal:
+        """The journal of the database. In a preview, it is a draft."""
+        return self.database.journal
 
     def for_preview(self) -> Self:
         """Return a copy whose steps can be listed without running them."""
@@ -158,12 +169,7 @@ class Planner:
         if self.request.drop_now:
             self.targets = [self.request.drop_now]
         plan = self._make_plan()
-        directions = {is_reverted for _, is_reverted in plan}
-        if len(directions) > 1:
-            raise InvalidMigrationPlan(
-                "One command can't both apply and revert migrations."
-            )
-        is_backward = True in directions
+        is_backward = _is_backward(plan)
         self.order = [migration for migration, _ in plan]
         if is_backward:
             self.order.reverse()
@@ -216,7 +222,8 @@ class Planner:
             return []
         if not holds.may_drop(self.order):
             return []
-        policy = holds.HoldPolicy(self.database, self.loader, self.get_state())
+        state = self.get_state()
+        policy = holds.HoldPolicy(self.database, self.loader, state)
         return policy.select(self.order)
 
     def _find_overtaken(self) -> list[Key]:
@@ -233,7 +240,7 @@ class Planner:
             for key in graph.forwards_plan(leaf):
                 if key in pending:
                     overtaken.append(key)
-                    # Django would take a repeated target for one to migrate back to.
+                    # List each key once. Django would migrate back to a repeated one.
                     pending.remove(key)
         return overtaken
 
@@ -244,13 +251,13 @@ class Planner:
             state = self._get_state_without_planned()
             return list(judge_migrations(self.order, state))
 
-        key = (
+        cache_key = (
             "verdicts",
             memo.identify(self.order),
             memo.identify(self.loader.get_unapplied()),
             memo.identify(self.loader.get_nodes()),
         )
-        judged = memo.recall(key, judge)
+        judged = memo.recall(cache_key, judge)
         is_backward = self.schedule.is_backward
         return make_schedule(self.loader.graph, judged, is_backward=is_backward)
 
@@ -273,12 +280,17 @@ class Planner:
         for key, verdict in verdicts.items():
             operations = planner.loader.get_node(key).operations
             if operations:
-                explanations[id(operations[-1])] = verdict
+                last_operation = operations[-1]
+                explanations[id(last_operation)] = verdict
         return explanations
 
     def get_state(self, plan: Iterable[tuple[Migration, bool]] = ()) -> ProjectState:
-        """Return the state after the applied migrations, and after this plan."""
-        is_omitted = dict.fromkeys(self.loader.get_unapplied(), True)
+        """Return the state after the applied migrations, and after this plan.
+
+        As in Django, ``plan`` has each migration with whether it is reverted.
+        """
+        pending = self.loader.get_unapplied()
+        is_omitted = dict.fromkeys(pending, True)
         for migration, is_reverted in plan:
             is_omitted[migration] = is_reverted
         if not is_omitted:
@@ -291,8 +303,8 @@ class Planner:
         return self.loader.replay(migrations)
 
     def _get_state_without_planned(self) -> ProjectState:
-        reverting = [(migration, True) for migration in self.order]
-        return self.get_state(reverting)
+        plan = _plan_reverting(self.order)
+        return self.get_state(plan)
 
     def _get_planned_keys(self) -> set[Key]:
         return {get_key(migration) for migration in self.order}
@@ -312,14 +324,15 @@ class Planner:
         self.synchronizer = Synchronizer(
             database, self.loader, self.schedule, self.get_state
         )
-        yield from resume.complete_interrupted(database, self.loader.applied_migrations)
+        applied = self.loader.applied_migrations
+        yield from resume.complete_interrupted(database, applied)
         only_records = self.request.is_fake and not self.undo
         if database.is_in_use and not only_records:
             yield from self._roll_out(state, validates=validates)
         else:
             self._refuse_irreversible()
             yield from self._begin()
-            self.state = yield from self._run_migrations(state, state)
+            self.state = yield from self._run_migrations(declared=state, actual=state)
         if not had_journal or not database.is_in_use:
             # The journal may exist only for this run.
             yield from self._drop_unused_journal()
@@ -335,7 +348,7 @@ class Planner:
         schema = yield from self._drop_obsolete_shadows(schema)
         yield from self._prepare(schema)
         if self.schedule.plan:
-            yield from self._run_migrations(state, schema.state)
+            yield from self._run_migrations(declared=state, actual=schema.state)
             state = self.get_state()
         schema = self.database.read_schema(state)
         yield from self._finish(schema)
@@ -350,25 +363,30 @@ class Planner:
         """
         self._refuse_squash_of_unfinished()
         self._refuse_held_target()
-        renames.refuse_stale_shadows(schema, self.order, self.loader.applied_migrations)
+        applied = self.loader.applied_migrations
+        renames.refuse_stale_shadows(schema, self.order, applied)
         schema.check_journal()
         self._refuse_irreversible()
         adopted_tables.refuse_lost_changes(schema, self.schedule, self.get_state)
 
     def _refuse_squash_of_unfinished(self) -> None:
-        squashed = self.loader.get_known() - self.loader.graph.nodes.keys()
+        """Refuse a squash of a migration that is partially applied, or held."""
+        known = self.loader.get_known()
+        graph = self.loader.graph
+        squashed = known - graph.nodes.keys()
         if not squashed:
             return
-        journal = self.database.journal
-        for key in squashed.intersection(journal.get_first_parts()):
-            name = ".".join(key)
+        partially_applied = squashed.intersection(self.journal.get_first_parts())
+        if partially_applied:
+            name = ".".join(min(partially_applied))
             raise CommandError(
                 f"{name} is partially applied, and this release has squashed it. "
                 'Nothing was applied. Run "migrate" with a release from before the '
                 "squash first."
             )
-        for key in squashed.intersection(journal.get_held_migrations()):
-            name = ".".join(key)
+        held = squashed.intersection(self.journal.get_held_migrations())
+        if held:
+            name = ".".join(min(held))
             raise CommandError(
                 f"MIGRATION_DROP_DELAY holds back {name}, and this release has "
                 "squashed it. Nothing was applied. Leave it out of the squash, or drop "
@@ -402,7 +420,8 @@ class Planner:
             for operation in migration.operations:
                 if operation.reversible or self._was_faked(migration):
                     continue
-                lines.append(f"{migration}: {operation.describe()} is irreversible.")
+                description = operation.describe()
+                lines.append(f"{migration}: {description} is irreversible.")
         if not lines:
             return
         outcome = "Nothing was undone."
@@ -427,9 +446,10 @@ class Planner:
         """Return the columns that the command drops, and those that lose a default."""
         parts = self._find_strict_parts(schema)
         plan = self.schedule.plan
-        changes_schema = plan or schema.shadows or any(schema.compare(parts))
+        restorations = schema.compare(parts)
+        changes_schema = plan or schema.shadows or any(restorations)
         if not changes_schema:
-            return usage.Losses(set(), set())
+            return usage.Losses(dropped=set(), defaults=set())
         final_state = self.get_state(plan)
         return usage.find_losses(schema, parts, final_state)
 
@@ -438,7 +458,7 @@ class Planner:
     def _begin(self) -> Steps:
         """Create the tables in which the command records what it does."""
         recorder = self.history.recorder
-        journal = self.database.journal
+        journal = self.journal
         if self.schedule.plan and not recorder.has_table():
             sql = self.database.backend.get_create_table_sql(recorder.Migration)
             yield _make_journal_step(
@@ -469,16 +489,18 @@ class Planner:
             return
         if self._is_rollout() and not self.schedule.is_backward:
             return
-        journal = self.database.journal
+        journal = self.journal
         forecast = self.database.forecast
-        if not (journal.exists() or forecast.creates(ROLLOUTS_TABLE)):
+        # In a preview, the step that creates the journal hasn't run.
+        has_journal = journal.exists() or forecast.creates(ROLLOUTS_TABLE)
+        if not has_journal:
             return
         if journal.get_changes() or journal.get_last():
             return
         yield _make_journal_step(
-            "Drop the journal, which is empty",
-            journal.drop_tables_if_empty,
-            journal.get_drop_sql(),
+            description="Drop the journal, which is empty",
+            run=journal.drop_tables_if_empty,
+            sql=journal.get_drop_sql(),
         )
 
     # Before and after the migrations.
@@ -499,13 +521,18 @@ class Planner:
             database, schema, schema.changed_keys, is_optional=False
         )
         # Data migrations may overtake a held migration, and then omit its columns.
-        yield from relaxing.relax(database, schema, self.schedule.postponed)
+        yield from self._relax_for_held(schema)
+
+    def _relax_for_held(self, schema: TransitionalSchema) -> Steps:
+        """Yield the temporary changes that let the release omit the held columns."""
+        held = self.schedule.postponed
+        yield from relaxing.relax(self.database, schema, held)
 
     def _finish(self, schema: TransitionalSchema) -> Steps:
         """Yield the steps that end the temporary changes, as far as the rows allow."""
         database = self.database
         owned = self._get_ownership()
-        yield from relaxing.relax(database, schema, self.schedule.postponed)
+        yield from self._relax_for_held(schema)
         yield from self._drop_withdrawn_triggers(owned)
         parts = self._find_strict_parts(schema)
         yield from temporary.fill_unique_fields(
@@ -517,13 +544,15 @@ class Planner:
         yield from renames.drop_shadow_columns(
             database, schema, shadows, is_contract=False
         )
-        yield Record(partial(schema.forget_ended, owned.owns))
+        forget_ended = partial(schema.forget_ended, is_own=owned.owns)
+        yield Record(forget_ended)
         yield from self._drop_abandoned_prebuilt(schema, owned)
         yield from holds.begin(database, self.holds)
 
     def _drop_abandoned_prebuilt(
         self, schema: TransitionalSchema, owned: Ownership
     ) -> Steps:
+        """Yield the steps that drop the prebuilt objects that no migration will use."""
         obsolete = self.find_obsolete_prebuilt()
 
         def is_abandoned(change: TemporaryChange) -> bool:
@@ -531,7 +560,7 @@ class Planner:
                 return change in obsolete
             if not self.is_last_release:
                 return False
-            has_owner = all(change.owner)
+            has_owner = all(change.owner)  # Without an owner, the key has empty names.
             return owned.owns(change) or not has_owner
 
         yield from prebuilt.clean_up(self.database, schema.models, is_abandoned)
@@ -555,11 +584,12 @@ class Planner:
         known = self.loader.get_known()
         applied = known.intersection(self.loader.applied_migrations)
         obsolete = []
-        for change in self.database.journal.get_changes():
+        for change in self.journal.get_changes():
             if not change.ahead:
                 continue
-            # An applied owner was faked, or it would have adopted the object.
-            if change.owner in applied or self.withdraws(change.owner):
+            # If the owner had really run, it would have adopted the object.
+            is_owner_faked = change.owner in applied
+            if is_owner_faked or self.withdraws(change.owner):
                 obsolete.append(change)
         return obsolete
 
@@ -573,17 +603,18 @@ class Planner:
             return []
         in_use = self._get_planned_keys()
         in_use.update(self.loader.applied_migrations)
-        in_use.update(self.database.journal.get_open_migrations())
+        in_use.update(self.journal.get_open_migrations())
+        is_backward = self.schedule.is_backward
         obsolete = []
         for renamed, change in schema.shadows.items():
             if not change.ahead or change.owner in in_use:
                 continue
-            if self.schedule.is_backward or renames.is_changed_by(self.order, renamed):
+            if is_backward or renames.is_changed_by(self.order, renamed):
                 obsolete.append(renamed)
         return obsolete
 
     def _drop_obsolete_shadows(self, schema: TransitionalSchema) -> StepsToSchema:
-        """Yield the steps that drop these columns. Return the schema without them."""
+        """Yield the steps that drop obsolete shadow columns. Return the new schema."""
         obsolete = self.find_obsolete_shadows(schema)
         if not obsolete:
             return schema
@@ -598,35 +629,43 @@ class Planner:
         The old fields of these conversions have all the data.
         """
         database = self.database
-        recorded = database.journal.get_changes()
-        # The triggers of a rename are dropped with its shadow column.
-        renaming = {
+        backend = database.backend
+        recorded = self.journal.get_changes()
+        renaming_migrations = {
             change.owner for change in recorded if change.key.kind is Kind.SHADOW_COLUMN
         }
         for change in recorded:
-            kind, table, name = change.key
-            if kind is not Kind.SYNC_TRIGGER:
+            kind, table, trigger_name = change.key
+            if kind is not Kind.SYNC_TRIGGER or not owned.owns(change):
                 continue
-            if not owned.owns(change) or change.owner in renaming:
+            if change.owner in renaming_migrations:
+                # The triggers of a rename are dropped with its shadow column.
                 continue
             # In a preview, an earlier step may have dropped the triggers.
-            may_exist = database.forecast.triggers.get(name, True)
-            if may_exist and database.backend.has_sync_triggers(name):
-                sql = database.backend.get_drop_triggers_sql(name)
-                description = f"Drop the sync triggers of {table}"
-                yield database.make_sql_step(description, sql, change.owner, table)
+            may_exist = database.forecast.triggers.get(trigger_name, True)
+            if may_exist and backend.has_sync_triggers(trigger_name):
+                yield database.make_sql_step(
+                    description=f"Drop the sync triggers of {table}",
+                    statements=backend.get_drop_triggers_sql(trigger_name),
+                    owner=change.owner,
+                    table=table,
+                )
 
     # Which temporary changes the command ends.
 
     def _get_ownership(self) -> Ownership:
         """Return which temporary changes end. Those of a held migration stay."""
         owned = self._get_ownership_of_targets()
-        held = {get_key(migration) for migration in self.schedule.postponed}
-        return replace(owned, kept=held.union(owned.kept))
+        kept = self._get_postponed_keys()
+        kept.update(owned.kept)
+        return replace(owned, kept=kept)
+
+    def _get_postponed_keys(self) -> set[Key]:
+        return {get_key(migration) for migration in self.schedule.postponed}
 
     def _get_ownership_of_targets(self) -> Ownership:
         if self.undo:
-            return ownership.for_undo(self.undo, self.database.journal)
+            return ownership.for_undo(self.undo, self.journal)
         if self.request.migration_name:
             return ownership.for_target(
                 self.loader,
@@ -644,14 +683,16 @@ class Planner:
             return {}
         owned = self._get_ownership()
         parts = schema.get_restored_parts(owned.owns)
-        # The release relies on these as they are, whichever migration has relaxed them.
-        held = changes.relax(self.find_held(), schema.models, self.connection)
-        return {key: part for key, part in parts.items() if key not in held}
+        # The release relies on the parts that held migrations relax. They stay as they
+        # are, whichever migration owns their temporary changes.
+        held = self.find_held()
+        held_parts = changes.relax(held, schema.models, self.connection)
+        return {key: part for key, part in parts.items() if key not in held_parts}
 
     def find_held(self) -> list[Migration]:
         """Return the migrations that stay held, even if the targets leave them out."""
-        held = self.database.journal.get_held_migrations()
-        held.update(get_key(migration) for migration in self.schedule.postponed)
+        held = self.journal.get_held_migrations()
+        held.update(self._get_postponed_keys())
         if not held:
             return []
         owned = self._get_ownership()
@@ -724,7 +765,7 @@ class Planner:
         return state
 
     def _note_applied(self, migration: Migration) -> None:
-        key = migration.app_label, migration.name
+        key = _get_graph_key(migration)
         self.loader.applied_migrations[key] = migration
 
     def _make_alteration(
@@ -732,7 +773,8 @@ class Planner:
     ) -> Alteration:
         history = self.history
         key = get_key(migration)
-        summary = "; ".join(operation.describe() for operation in migration.operations)
+        descriptions = [operation.describe() for operation in migration.operations]
+        summary = "; ".join(descriptions)
         run_and_record: Callable[..., ProjectState]
         if is_backward:
             description = f"Revert: {summary}"
@@ -746,11 +788,11 @@ class Planner:
             allows_long_locks=key in self.database.accepting_migrations,
         )
         return Alteration(
-            self.database,
-            description,
-            migration,
-            state,
-            key,
+            database=self.database,
+            description=description,
+            migration=migration,
+            state=state,
+            owner=key,
             migration_run=migration_run,
             claim=partial(claim, history.recorder, migration, is_applied=is_backward),
             run_and_record=run_and_record,
@@ -791,30 +833,34 @@ class Planner:
         This modifies the alteration, and yields the steps that have to precede it.
         """
         original = alteration.migration
-        migration = self._give_historical_models(original, alteration.state)
+        historical = self._give_historical_models(original, alteration.state)
+        pending = self.loader.get_unapplied()
         context = Context(
             connection=self.connection,
             stage=self.stage,
             declared=self._declared,
             actual=alteration.state,
-            conversions=find_conversions(self.loader.get_unapplied()),
+            conversions=find_conversions(pending),
         )
         adapter = Adapter(context, is_backward=False)
-        migration = adapter.adapt(migration)
-        alteration.migration = migration
+        adapted = adapter.adapt(historical)
+        alteration.migration = adapted
         alteration.is_destructive = adapter.destroys_data
-        state = yield from self._precede_migration(migration, alteration.state)
+
+        state = yield from self._precede_migration(adapted, alteration.state)
         alteration.state = state
+
         differences = find_differences(self._declared, state)
-        alteration.before = select_staying(differences, original)
-        alteration.after = adapter.differences
-        new_keys = alteration.after.keys() - alteration.before.keys()
+        before = select_staying(differences, original)
+        after = adapter.differences
+        alteration.before = before
+        alteration.after = after
+        new_keys = after.keys() - before.keys()
         if new_keys:
+            # A router may exclude the models of the new changes from this database.
             resulting_state = alteration.get_resulting_state()
-            alteration.after = select_local(
-                self.connection, alteration.after, resulting_state
-            )
-        yield from self.synchronizer.verify(migration, alteration.state)
+            alteration.after = select_local(self.connection, after, resulting_state)
+        yield from self.synchronizer.verify(adapted, state)
 
     def _give_historical_models(
         self, migration: Migration, state: ProjectState
@@ -831,12 +877,15 @@ class Planner:
     def _get_historical_state(self, migration: Migration) -> ProjectState:
         """Return the state before a migration, as if none had overtaken another."""
         graph = self.loader.graph
-        key = migration.app_label, migration.name
-        get_node = self.loader.get_node
-        applying = [(get_node(other), False) for other in graph.forwards_plan(key)]
-        # These include the migration itself.
-        reverting = [(get_node(other), True) for other in graph.backwards_plan(key)]
-        return self.get_state(applying + reverting)
+        key = _get_graph_key(migration)
+        # Both lists include the migration itself, so it ends up reverted.
+        ancestors = self._get_nodes(graph.forwards_plan(key))
+        descendants = self._get_nodes(graph.backwards_plan(key))
+        plan = _plan_applying(ancestors) + _plan_reverting(descendants)
+        return self.get_state(plan)
+
+    def _get_nodes(self, keys: Iterable[Key]) -> list[Migration]:
+        return [self.loader.get_node(key) for key in keys]
 
     def _precede_migration(
         self, migration: Migration, state: ProjectState
@@ -858,23 +907,23 @@ class Planner:
                 continue
             if not has_own_values(operation.field) or self._is_converted(operation):
                 continue
-            app_label = migration.app_label
-            model_name = operation.model_name_lower
+            model = (migration.app_label, operation.model_name_lower)
             # A later operation may have removed the field.
-            if find_field(state, app_label, model_name, operation.name):
+            if find_field(state, *model, operation.name):
                 yield from temporary.fill_unique_field(
                     self.database,
-                    state.apps.get_model(app_label, model_name),
-                    operation.name,
-                    operation.field,
-                    get_key(migration),
+                    model=state.apps.get_model(*model),
+                    name=operation.name,
+                    field=operation.field,
+                    owner=get_key(migration),
                 )
 
     def _is_converted(self, addition: AddField) -> bool:
         """Return whether a planned conversion gives a new field its values."""
-        conversions = find_conversions(self.order)
-        name = addition.name
-        return any(name in conversion.forwards for _, conversion in conversions)
+        for conversion in find_conversions(self.order):
+            if addition.name in conversion.operation.forwards:
+                return True
+        return False
 
     # Reverting migrations.
 
@@ -884,12 +933,13 @@ class Planner:
         applied = self.loader.applied_migrations
         recorder = self.history.recorder
         for migration in self.schedule.running:
-            key = migration.app_label, migration.name
+            key = _get_graph_key(migration)
             first_part = get_first_part_key(key)
             if first_part in applied and not self.database.is_preview:
                 # The first part stays applied.
-                yield Record(partial(recorder.record_applied, *first_part))
-            if self._is_only_unrecorded(migration):
+                record_first_part = partial(recorder.record_applied, *first_part)
+                yield Record(record_first_part)
+            if self._fakes_reverting(migration):
                 yield self._make_fake_step(migration, is_backward=True)
             else:
                 yield from self._revert(migration, states[migration])
@@ -908,7 +958,7 @@ class Planner:
             state = migration.mutate_state(state)
         return states
 
-    def _is_only_unrecorded(self, migration: Migration) -> bool:
+    def _fakes_reverting(self, migration: Migration) -> bool:
         """Return whether reverting a migration does nothing but delete its record."""
         if not self.undo:
             return self.request.is_fake
@@ -919,7 +969,9 @@ class Planner:
 
     def _was_faked(self, migration: Migration) -> bool:
         """Return whether the rollout that is being undone only recorded a migration."""
-        return self.undo is not None and self.undo.is_faked(migration)
+        if self.undo is None:
+            return False
+        return self.undo.is_faked(migration)
 
     def _revert(self, migration: Migration, state: ProjectState) -> Steps:
         """Revert a migration. ``state`` is the declared state before the migration.
@@ -927,12 +979,18 @@ class Planner:
         Its columns stay relaxed. They only get stricter at the end of the command.
         """
         database = self.database
+        # The schemas with the migration, and without it.
         current = database.read_schema(migration.mutate_state(state))
         earlier = current.carry_back(migration, state)
         yield from self._drop_orphaned_shadows(current, earlier)
+
+        # Reverting the migration leaves the same schema as postponing it.
         models = earlier.get_state_without_shadows()
-        earlier.assume(changes.relax([migration], models, self.connection))
-        earlier.assume(self._relax_returning_fields(migration, state))
+        relaxed_parts = changes.relax([migration], models, self.connection)
+        earlier.assume(relaxed_parts)
+        returning_fields = self._relax_returning_fields(migration, state)
+        earlier.assume(returning_fields)
+
         adapter = self._make_reverting_adapter(state, current, earlier)
         adapted = adapter.adapt(migration)
         if find_conversions([adapted]):
@@ -970,32 +1028,65 @@ class Planner:
         earlier: TransitionalSchema,
     ) -> Adapter:
         migrations = self.loader.get_unapplied() + self.order
-        # The key of a field ends with its name, and that of a constraint with a tuple.
-        dropped = [key for key in current.changed_keys if isinstance(key[-1], tuple)]
+        dropped_constraints = [key for key in current.changed_keys if not key.is_field]
         context = Context(
             connection=self.connection,
             stage=self.stage,
             declared=declared,
             actual=earlier.state,
             conversions=find_conversions(migrations),
-            dropped=dropped,
+            dropped=dropped_constraints,
         )
         return Adapter(context, is_backward=True)
 
     def _relax_returning_fields(
         self, migration: Migration, state: ProjectState
     ) -> Parts:
-        """Return the fields that come back, and that an earlier migration converts."""
-        removed = {
-            (migration.app_label, operation.model_name_lower, operation.name)
-            for operation in migration.operations
-            if isinstance(operation, RemoveField)
-        }
+        """Return the converted fields that reverting a migration restores, relaxed.
+
+        The migration has removed these fields, and an earlier migration converts them.
+        """
+        removed = _find_removed_fields(migration)
         position = self.order.index(migration)
         earlier = self.order[:position]
         converting = [other for other in earlier if find_conversions([other])]
         relaxed = changes.relax(converting, state, self.connection)
         return {key: field for key, field in relaxed.items() if key in removed}
+
+
+def _is_backward(plan: Plan) -> bool:
+    """Return whether a plan reverts. Raise ``InvalidMigrationPlan`` if it is mixed."""
+    directions = {is_reverted for _, is_reverted in plan}
+    if len(directions) > 1:
+        raise InvalidMigrationPlan(
+            "One command can't both apply and revert migrations."
+        )
+    return any(directions)
+
+
+def _plan_applying(migrations: Iterable[Migration]) -> Plan:
+    return [(migration, False) for migration in migrations]
+
+
+def _plan_reverting(migrations: Iterable[Migration]) -> Plan:
+    return [(migration, True) for migration in migrations]
+
+
+def _get_graph_key(migration: Migration) -> Key:
+    """Return a migration's key in the graph, where a first part has its own key.
+
+    In the journal, both parts of a split migration have the key of ``get_key()``.
+    """
+    return migration.app_label, migration.name
+
+
+def _find_removed_fields(migration: Migration) -> set[PartKey]:
+    removed = set()
+    for operation in migration.operations:
+        if isinstance(operation, RemoveField):
+            model = (migration.app_label, operation.model_name_lower)
+            removed.add(field_key(model, operation.name))
+    return removed
 
 
 def _find_accepting_long_locks(loader: Loader) -> set[Key]:

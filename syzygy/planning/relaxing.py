@@ -13,7 +13,7 @@ from syzygy.stages.fields import change
 from syzygy.stages.ordering import Key
 from syzygy.stages.split import get_key
 from syzygy.transitional.defaults import get_purpose
-from syzygy.transitional.parts import PartKey, Parts, get_part, keep_relaxations
+from syzygy.transitional.parts import PartKey, Parts, get_state_field, keep_relaxations
 from syzygy.transitional.schema import TransitionalSchema
 
 
@@ -43,9 +43,8 @@ def _find_owner(
 
     ``needed_parts`` has the part as all postponed migrations together need it.
     """
-    app_label, _, _ = key
     app_migrations = [
-        migration for migration in postponed if migration.app_label == app_label
+        migration for migration in postponed if migration.app_label == key.app_label
     ]
     final_schema = TransitionalSchema(database.journal, models, known_defaults={})
     final_schema.assume({key: needed_parts[key]})
@@ -64,10 +63,9 @@ def _with_current_relaxations(schema: TransitionalSchema, needed_parts: Parts) -
     """Return the needed parts, with the temporary changes that they have already."""
     parts: Parts = {}
     for key, needed in needed_parts.items():
-        _, _, name = key
-        if isinstance(name, str):  # The part is a field.
-            declared = get_part(schema.models, key)
-            actual = get_part(schema.state, key)
+        if isinstance(needed, Field):
+            declared = get_state_field(schema.models, key)
+            actual = get_state_field(schema.state, key)
             parts[key] = _combine_relaxations(declared, actual, needed)
         elif needed is None:  # The part is a constraint that has to be dropped.
             parts[key] = None

@@ -28,6 +28,7 @@ from syzygy.stages.ordering import Effect, flatten, get_effect
 from syzygy.stages.rules import model_key
 from syzygy.stages.split import get_first_part_key, get_key
 from syzygy.transitional.defaults import NULL, Purpose, get_purpose, with_default
+from syzygy.transitional.parts import field_key
 from syzygy.transitional.schema import Renamed, TransitionalSchema, make_shadow_field
 
 
@@ -293,7 +294,7 @@ def _rename_foreign_key(
     name = renamed.name
     field = _get_field(schema, renamed)
     different_field = change(field, null=not field.null)
-    schema.assume({(app_label, model_name, name): different_field})
+    schema.assume({field_key(renamed.model, name): different_field})
     alteration = app_label, ops.AlterField(model_name, name, field)
     yield from alter(
         database,

@@ -25,10 +25,10 @@ from syzygy.planning.steps import (
 )
 from syzygy.rows import batches
 from syzygy.rows.violations import find_rounded
-from syzygy.stages.fields import change, find_field, get_field
+from syzygy.stages.fields import change, find_field
 from syzygy.transitional.defaults import has_own_values
 from syzygy.transitional.differences import Differences, find_differences
-from syzygy.transitional.parts import PartKey, Parts
+from syzygy.transitional.parts import Part, PartKey, Parts, get_state_field
 from syzygy.transitional.schema import TransitionalSchema
 
 # An operation that alters the transitional schema, with the label of its app.
@@ -155,11 +155,11 @@ def _restore_partially(
     owner: MigrationKey | None,
 ) -> Steps:
     """Restore a field except for NOT NULL. If that fails, restore only its default."""
-    current = get_field(schema.state, *key)
+    current = get_state_field(schema.state, key)
     except_not_null = change(field, null=current.null)
     rejected = yield from _try_to_restore(database, schema, key, except_not_null, owner)
     if rejected:
-        current = get_field(schema.state, *key)
+        current = get_state_field(schema.state, key)
         only_default = change(current, db_default=field.db_default)
         yield from _try_to_restore(database, schema, key, only_default, owner)
 
@@ -168,7 +168,7 @@ def _try_to_restore(
     database: Database,
     schema: TransitionalSchema,
     key: PartKey,
-    part: object,
+    part: Part | None,
     owner: MigrationKey | None,
 ) -> _StepsToRejected:
     """Yield the steps that alter one part. Return the operations that rows violate."""
@@ -246,11 +246,13 @@ def fill_unique_fields(
     """
     owners = _get_owners(schema)
     for key in keys:
-        app_label, model_name, name = key
-        field = find_field(schema.models, app_label, model_name, name)
+        if not key.is_field:
+            continue
+        name = key.field_name
+        field = find_field(schema.models, *key.model, name)
         if not field or not has_own_values(field):
             continue
-        model = schema.state.apps.get_model(app_label, model_name)
+        model = schema.state.apps.get_model(*key.model)
         owner = owners.get(key)
         for step in fill_unique_field(database, model, name, field, owner):
             yield replace(step, is_optional=is_optional)

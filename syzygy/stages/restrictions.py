@@ -9,7 +9,7 @@ refuses the rollout otherwise.
 from collections import defaultdict
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
@@ -60,6 +60,13 @@ def get_unique_sets(unique_together: UniqueSets | None) -> UniqueSets:
     return set(normalize_together(unique_together or ()))
 
 
+class _Member(NamedTuple):
+    """Identifies a field or a constraint."""
+
+    model: ModelKey
+    name: str
+
+
 # The operations that have altered a field, and the restrictions that each has added.
 _FieldHistory: TypeAlias = dict[ops.AlterField, set[Restriction]]
 # The operations that have altered a unique_together, and the entries that each added.
@@ -86,11 +93,10 @@ class RestrictionLog:
 
     def __init__(self) -> None:
         self.reversals: dict[Operation, Reversal] = {}
-        # By the model and the name of the field.
-        self._fields: dict[tuple[ModelKey, str], _FieldHistory] = defaultdict(dict)
+        self._fields: dict[_Member, _FieldHistory] = defaultdict(dict)
         self._unique_sets: dict[ModelKey, _UniqueHistory] = defaultdict(dict)
-        # The operation that has added each constraint, by the model and its name.
-        self._constraints: dict[tuple[ModelKey, str], Operation] = {}
+        # The operation that has added each constraint.
+        self._constraints: dict[_Member, Operation] = {}
 
     def record(
         self, operation: Operation, model: ModelKey, state: ProjectState
@@ -122,12 +128,15 @@ class RestrictionLog:
         self, operation: ops.AlterField, model: ModelKey, state: ProjectState
     ) -> None:
         new_field = operation.field
-        history = self._fields[model, operation.name]
+        key = _Member(model, operation.name)
+        history = self._fields[key]
         for earlier, added in history.items():
-            absent = find_restrictions(new_field, earlier.field)
+            # The restrictions that the earlier field has, and the new field doesn't.
+            absent = find_restrictions(old=new_field, new=earlier.field)
             lifted = added & absent
             if lifted:
-                self._record_reversal(earlier, operation, is_complete=lifted == added)
+                is_complete = lifted == added
+                self._record_reversal(earlier, operation, is_complete=is_complete)
             else:
                 # The new release has the restriction, even if another operation had
                 # lifted it.
@@ -138,12 +147,13 @@ class RestrictionLog:
             history[operation] = find_restrictions(old_field, new_field)
 
     def _rename_field(self, operation: ops.RenameField, model: ModelKey) -> None:
-        old_key = (model, operation.old_name)
-        new_key = (model, operation.new_name)
-        self._fields[new_key] = self._fields.pop(old_key, {})
+        old_key = _Member(model, operation.old_name)
+        new_key = _Member(model, operation.new_name)
+        history = self._fields.pop(old_key, {})
+        self._fields[new_key] = history
 
     def _remove_field(self, operation: ops.RemoveField, model: ModelKey) -> None:
-        key = (model, operation.name)
+        key = _Member(model, operation.name)
         history = self._fields.pop(key, {})
         for earlier, added in history.items():
             # The new release omits the column, and its default fits into any type.
@@ -155,8 +165,7 @@ class RestrictionLog:
         # The new release doesn't write to the table, but it deletes rows that the table
         # refers to.
         for key in list(self._fields):
-            owner, _ = key
-            if owner != model:
+            if key.model != model:
                 continue
             history = self._fields.pop(key)
             for earlier, added in history.items():
@@ -179,13 +188,13 @@ class RestrictionLog:
         history[operation] = new_sets - old_sets
 
     def _add_constraint(self, operation: ops.AddConstraint, model: ModelKey) -> None:
-        key = (model, operation.constraint.name)
+        key = _Member(model, operation.constraint.name)
         self._constraints[key] = operation
 
     def _remove_constraint(
         self, operation: ops.RemoveConstraint, model: ModelKey
     ) -> None:
-        key = (model, operation.name)
+        key = _Member(model, operation.name)
         addition = self._constraints.pop(key, None)
         if addition:
             self.reversals[addition] = Reversal(operation, is_complete=True)

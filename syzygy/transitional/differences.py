@@ -6,9 +6,9 @@ reads a database. Differences are identified by table and column, so they outlas
 renaming of a field.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from django.db import connection, models
 from django.db.backends.utils import truncate_name
@@ -16,12 +16,25 @@ from django.db.migrations import Migration, RenameField, RenameModel
 from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import Field
 
-from syzygy.journal import ChangeKey, Kind, TemporaryChange
-from syzygy.stages.fields import ModelKey, can_hold, change, get_column, has_constraint
+from syzygy.journal import ChangeKey, Definition, Kind, TemporaryChange
+from syzygy.stages.fields import ModelKey, change, get_column
 from syzygy.stages.ordering import flatten
-from syzygy.stages.restrictions import UniqueSets, get_unique_sets
+from syzygy.stages.restrictions import (
+    Restriction,
+    UniqueSets,
+    find_restrictions,
+    get_unique_sets,
+)
 from syzygy.transitional.defaults import Purpose, get_purpose, is_null_default
-from syzygy.transitional.parts import PartKey, PartName, Parts, field_key, with_type
+from syzygy.transitional.parts import (
+    PartKey,
+    PartName,
+    Parts,
+    field_key,
+    get_relaxed_field,
+    get_state_field,
+    with_type,
+)
 
 if TYPE_CHECKING:
     from django.contrib.postgres.fields import ArrayField
@@ -44,7 +57,7 @@ class Difference:
     """
 
     model: ModelKey
-    definition: dict[str, Any]
+    definition: Definition
 
 
 Differences = dict[ChangeKey, Difference]
@@ -55,7 +68,7 @@ class _TableDifference(NamedTuple):
 
     kind: Kind
     column: str
-    definition: dict[str, object]
+    definition: Definition
 
 
 def get_table_name(model: ModelState) -> str:
@@ -100,7 +113,8 @@ def _compare_models(
         if constraint.name not in enforced:
             yield _TableDifference(Kind.DROPPED_CONSTRAINT, constraint.name, {})
 
-    for names in _get_unique_sets(declared) - _get_unique_sets(actual):
+    dropped_sets = _get_unique_sets(declared) - _get_unique_sets(actual)
+    for names in dropped_sets:
         columns = _join_columns(declared, names)
         yield _TableDifference(Kind.DROPPED_UNIQUE_TOGETHER, columns, {})
 
@@ -108,22 +122,27 @@ def _compare_models(
 def _compare_fields(
     name: str, declared: Field, actual: Field
 ) -> Iterator[_TableDifference]:
+    """Yield a difference for each declared restriction that a column doesn't have."""
     column = get_column(name, actual)
-    if actual.has_db_default() and not declared.has_db_default():
-        purpose = get_purpose(actual) or Purpose.EARLY
-        definition: dict[str, object] = {
-            "purpose": purpose.value,
-            "is_null": is_null_default(actual),
-        }
+    lifted = find_restrictions(old=actual, new=declared)
+    if Restriction.NO_DEFAULT in lifted:
+        definition = _describe_default(actual)
         yield _TableDifference(Kind.TEMPORARY_DEFAULT, column, definition)
-    if actual.null and not declared.null:
+    if Restriction.NOT_NULL in lifted:
         yield _TableDifference(Kind.DROPPED_NOT_NULL, column, {})
-    if declared.unique and not actual.unique:
+    if Restriction.UNIQUE in lifted:
         yield _TableDifference(Kind.DROPPED_UNIQUE, column, {})
-    if has_constraint(declared) and not has_constraint(actual):
+    if Restriction.FOREIGN_KEY in lifted:
         yield _TableDifference(Kind.DROPPED_FOREIGN_KEY, column, {})
-    if not declared.is_relation and not can_hold(declared, actual):
-        yield _TableDifference(Kind.WIDENED_COLUMN, column, _describe_type(actual))
+    if Restriction.SMALLER_TYPE in lifted:
+        definition = _describe_type(actual)
+        yield _TableDifference(Kind.WIDENED_COLUMN, column, definition)
+
+
+def _describe_default(field: Field) -> Definition:
+    """Return the definition of a temporary default."""
+    purpose = get_purpose(field) or Purpose.EARLY
+    return {"purpose": purpose.value, "is_null": is_null_default(field)}
 
 
 def _describe_shadow_column(
@@ -135,16 +154,17 @@ def _describe_shadow_column(
     original = model.fields.get(original_name)
     if original is None:  # The field has since been renamed.
         original = change(shadow, db_column=None)
+    original_column = get_column(original_name, original)
     return _TableDifference(
         kind=Kind.SHADOW_COLUMN,
         column=get_column(name, shadow),
-        definition={"field": name, "original": get_column(original_name, original)},
+        definition={"field": name, "original": original_column},
     )
 
 
-def _describe_type(field: Field) -> dict[str, object]:
+def _describe_type(field: Field) -> Definition:
     """Return the definition of a widened column. :func:`build_type` reads it."""
-    definition: dict[str, object] = {"type": field.get_internal_type()}
+    definition: Definition = {"type": field.get_internal_type()}
     for name in _SIZES:
         if hasattr(field, name):
             definition[name] = getattr(field, name)
@@ -160,7 +180,8 @@ def _get_unique_sets(model: ModelState) -> UniqueSets:
 def _join_columns(model: ModelState, names: Iterable[str]) -> str:
     """Return the columns of a ``unique_together`` entry, as the journal has them."""
     columns = []
-    for name in dict.fromkeys(names):
+    distinct_names = dict.fromkeys(names)
+    for name in distinct_names:
         field = model.fields.get(name)
         if field is None:
             # Django's state keeps the name of a removed field in unique_together.
@@ -175,19 +196,27 @@ def _join_columns(model: ModelState, names: Iterable[str]) -> str:
 
 def locate(declared: ProjectState, key: ChangeKey) -> PartKey | None:
     """Return the part that a change affects, or ``None`` if no model declares it."""
-    for (app_label, model_name), model in declared.models.items():
-        is_managed = model.options.get("managed", True)
-        if not is_managed or model.options.get("proxy"):
+    for model, model_state in declared.models.items():
+        if not _manages_table(model_state, key.table):
             continue
-        if get_table_name(model) != key.table:
-            continue
-        name = _locate_in_model(model, key)
+        name = _locate_in_model(model_state, key)
         if name is not None:
-            return app_label, model_name, name
+            app_label, model_name = model
+            return PartKey(app_label, model_name, name)
     return None
 
 
+def _manages_table(model: ModelState, table: str) -> bool:
+    """Return whether the migrations of a model create and alter a table."""
+    options = model.options
+    is_managed = options.get("managed", True)
+    if not is_managed or options.get("proxy"):
+        return False
+    return get_table_name(model) == table
+
+
 def _locate_in_model(model: ModelState, key: ChangeKey) -> PartName | None:
+    # What the journal stores as the "column" depends on the kind of change.
     names_by_column: dict[str, PartName] = {}
     if key.kind is Kind.DROPPED_CONSTRAINT:
         for constraint in model.options["constraints"]:
@@ -213,16 +242,19 @@ def find_earlier_place(
     """
     part = locate(after, key)
     if part is None:  # A shadow column has no field in the models.
-        part = field_key(_get_model_of_table(after, key.table), "")
-    _, _, name = part
-    app_label, model_name, earlier_name = _get_earlier_key(part, migration)
-    model = before.models.get((app_label, model_name))
-    if model is None:
+        model = _get_model_of_table(after, key.table)
+        part = field_key(model, name="")
+    earlier_part = _get_earlier_key(part, migration)
+    model_state = before.models.get(earlier_part.model)
+    if model_state is None:
         return key
+    table = get_table_name(model_state)
     column = key.column
-    if earlier_name != name and earlier_name in model.fields:
-        column = get_column(earlier_name, model.fields[earlier_name])
-    return ChangeKey(key.kind, get_table_name(model), column)
+    is_field_renamed = earlier_part.name != part.name
+    if is_field_renamed and earlier_part.name in model_state.fields:
+        field = get_state_field(before, earlier_part)
+        column = get_column(earlier_part.field_name, field)
+    return ChangeKey(key.kind, table, column)
 
 
 def _get_model_of_table(state: ProjectState, table: str) -> ModelKey:
@@ -247,7 +279,7 @@ def _get_earlier_key(part: PartKey, migration: Migration) -> PartKey:
             is_same_model = operation.model_name_lower == model_name
             if is_same_model and operation.new_name == name:
                 name = operation.old_name
-    return app_label, model_name, name
+    return PartKey(app_label, model_name, name)
 
 
 def build_parts(
@@ -261,37 +293,47 @@ def build_parts(
     expression of a temporary default, which the journal doesn't store.
     """
     parts: Parts = {}
-    for key, temporary in changes:
-        kind = temporary.key.kind
-        if kind in {Kind.DROPPED_CONSTRAINT, Kind.DROPPED_UNIQUE_TOGETHER}:
+    for key, row in changes:
+        if not key.is_field:
+            # The only temporary change of a constraint is that it is dropped.
             parts[key] = None
             continue
-        app_label, model_name, name = key
-        model = declared.models[app_label, model_name]
-        field = parts.get(key, model.fields[name])
-        if kind is Kind.TEMPORARY_DEFAULT and not field.has_db_default():
-            default = get_default(temporary, field)
-            field = change(field, db_default=default)
-        elif kind is Kind.DROPPED_NOT_NULL:
-            field = change(field, null=True)
-        elif kind is Kind.DROPPED_UNIQUE:
-            field = change(field, unique=False)
-        elif kind is Kind.DROPPED_FOREIGN_KEY:
-            field = change(field, db_constraint=False)
-        elif kind is Kind.WIDENED_COLUMN:
-            field = build_type(field, temporary.definition)
-        parts[key] = field
+        declared_field = get_state_field(declared, key)
+        field = get_relaxed_field(parts, key, declared_field)
+        parts[key] = _apply_change(field, row, get_default)
     return parts
 
 
-def build_type(declared: Field, definition: Mapping[str, Any]) -> Field:
+def _apply_change(
+    field: Field,
+    row: TemporaryChange,
+    get_default: Callable[[TemporaryChange, Field], object],
+) -> Field:
+    """Return a field with one temporary change applied."""
+    kind = row.key.kind
+    if kind is Kind.TEMPORARY_DEFAULT and not field.has_db_default():
+        default = get_default(row, field)
+        return change(field, db_default=default)
+    if kind is Kind.DROPPED_NOT_NULL:
+        return change(field, null=True)
+    if kind is Kind.DROPPED_UNIQUE:
+        return change(field, unique=False)
+    if kind is Kind.DROPPED_FOREIGN_KEY:
+        return change(field, db_constraint=False)
+    if kind is Kind.WIDENED_COLUMN:
+        return build_type(field, row.definition)
+    return field
+
+
+def build_type(declared: Field, definition: Definition) -> Field:
     """Return a field with the type that the journal has recorded for its column."""
     if "base_field" in definition:
         array = cast("ArrayField[object, object]", declared)
         base_field = build_type(array.base_field, definition["base_field"])
         return change(declared, base_field=base_field)
     sizes = {name: definition[name] for name in _SIZES if name in definition}
-    if definition["type"] == declared.get_internal_type():
+    internal_type = definition["type"]
+    if internal_type == declared.get_internal_type():
         return change(declared, **sizes)
-    field_class = getattr(models, definition["type"])
+    field_class = getattr(models, internal_type)
     return with_type(declared, field_class(**sizes))

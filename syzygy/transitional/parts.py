@@ -1,9 +1,9 @@
 """The parts of a model that can have temporary changes: fields and constraints."""
 
-from typing import Any, TypeAlias, cast
+from typing import NamedTuple, TypeAlias, cast
 
-from django.db.migrations.state import ProjectState
-from django.db.models import Field, Model
+from django.db.migrations.state import ModelState, ProjectState
+from django.db.models import BaseConstraint, Field, Model
 
 from syzygy.stages.fields import ModelKey, can_hold, change, has_constraint
 from syzygy.stages.restrictions import UniqueSets, get_unique_sets
@@ -13,11 +13,38 @@ from syzygy.stages.restrictions import UniqueSets, get_unique_sets
 # - a tuple that only has the name of a constraint;
 # - a tuple of field names, for an entry of unique_together.
 PartName: TypeAlias = str | tuple[str, ...]
-# The app label, the model's name in lower case, and a PartName.
-PartKey: TypeAlias = tuple[str, str, Any]
-# The field, the constraint or the entry of unique_together for each key. The value is
-# None for a part that is dropped.
-Parts: TypeAlias = dict[PartKey, Any]
+# A field, a constraint, or the field names in an entry of unique_together.
+Part: TypeAlias = Field | BaseConstraint | tuple[str, ...]
+
+
+class PartKey(NamedTuple):
+    """Identifies a field, a constraint or an entry of ``unique_together``."""
+
+    app_label: str
+    # In lower case.
+    model_name: str
+    name: PartName
+
+    @property
+    def model(self) -> ModelKey:
+        """The key of the part's model."""
+        return self.app_label, self.model_name
+
+    @property
+    def is_field(self) -> bool:
+        """Whether the part is a field."""
+        return isinstance(self.name, str)
+
+    @property
+    def field_name(self) -> str:
+        """The name of the field. Raises ``TypeError`` for any other part."""
+        if not isinstance(self.name, str):
+            raise TypeError(f"{self} isn't the key of a field.")
+        return self.name
+
+
+# The value is None for a constraint or an entry of unique_together that is dropped.
+Parts: TypeAlias = dict[PartKey, Part | None]
 
 # The options of a field that affect its column, apart from the column's type.
 _OPTIONS_BESIDE_TYPE = (
@@ -36,13 +63,19 @@ _OPTIONS_BESIDE_TYPE = (
 def field_key(model: ModelKey, name: str) -> PartKey:
     """Return the key of a model's field."""
     app_label, model_name = model
-    return app_label, model_name, name
+    return PartKey(app_label, model_name, name)
 
 
 def constraint_key(model: ModelKey, name: str) -> PartKey:
     """Return the key of a constraint in a model's ``Meta.constraints``."""
     app_label, model_name = model
-    return app_label, model_name, (name,)
+    return PartKey(app_label, model_name, (name,))
+
+
+def unique_together_key(model: ModelKey, names: tuple[str, ...]) -> PartKey:
+    """Return the key of an entry in a model's ``Meta.unique_together``."""
+    app_label, model_name = model
+    return PartKey(app_label, model_name, names)
 
 
 def keep_relaxations(declared: Field, actual: Field, altered: Field) -> Field:
@@ -79,23 +112,37 @@ def with_type(field: Field, other: Field) -> Field:
     return change(other, **options)
 
 
-def get_part(state: ProjectState, key: PartKey) -> Any:
+def get_part(state: ProjectState, key: PartKey) -> Part | None:
     """Return a field, a constraint or an entry of ``unique_together``.
 
     Return ``None`` if the model has no such part. Raise ``KeyError`` if the state has
     no such model.
     """
-    app_label, model_name, name = key
-    model = (app_label, model_name)
-    model_state = state.models[model]
-    if name in model_state.fields:
-        return model_state.fields[name]
-    for constraint in model_state.options["constraints"]:
+    model_state: ModelState = state.models[key.model]
+    name = key.name
+    if isinstance(name, str):
+        return model_state.fields.get(name)
+    constraints: list[BaseConstraint] = model_state.options["constraints"]
+    for constraint in constraints:
         if name == (constraint.name,):
             return constraint
-    if name in get_unique_together(state, model):
+    if name in get_unique_together(state, key.model):
         return name
     return None
+
+
+def get_state_field(state: ProjectState, key: PartKey) -> Field:
+    """Return the field with a key. Raise ``KeyError`` if the state has none."""
+    model_state: ModelState = state.models[key.model]
+    return model_state.fields[key.field_name]
+
+
+def get_relaxed_field(parts: Parts, key: PartKey, declared: Field) -> Field:
+    """Return a field as ``parts`` has it, or ``declared`` if it isn't among them."""
+    relaxed = parts.get(key)
+    if isinstance(relaxed, Field):
+        return relaxed
+    return declared
 
 
 def get_unique_together(state: ProjectState, model: ModelKey) -> UniqueSets:

@@ -87,13 +87,15 @@ def recorded(
     rows = {row.key: row for row in journal.get_changes()}
     ending_keys = before.keys() - after.keys()
     ending = [rows[key] for key in ending_keys if key in rows]
+    # The new and updated rows, which get their final status after the step.
     unconfirmed = []
     for key, difference in after.items():
         definition = difference.definition
         if key in rows:
             row = rows[key]
             if not _is_up_to_date(row, difference):
-                row = replace(row, definition=definition, owner=owner or row.owner)
+                new_owner = owner or row.owner
+                row = replace(row, definition=definition, owner=new_owner)
                 unconfirmed.append(row)
         elif key not in before and owner:
             row = TemporaryChange(key, owner, definition, ChangeStatus.INTENDED)
@@ -124,7 +126,11 @@ def _is_up_to_date(row: TemporaryChange, difference: Difference) -> bool:
 def _inherit(
     row: TemporaryChange, ending: Sequence[TemporaryChange]
 ) -> TemporaryChange:
-    """Return a new row with its earlier owner and age, if only its table is renamed."""
+    """Return a new row, with the owner and the age of the ending row that it continues.
+
+    When a table is renamed, each of its changes ends under the old name of the table,
+    and begins under the new name.
+    """
     for earlier in ending:
         moved_key = earlier.key._replace(table=row.key.table)
         if moved_key == row.key and earlier.definition == row.definition:

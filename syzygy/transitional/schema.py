@@ -10,7 +10,7 @@ from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
-from django.db.models import NOT_PROVIDED, Field, Index
+from django.db.models import NOT_PROVIDED, BaseConstraint, Field, Index
 
 from syzygy.backends import get_backend
 from syzygy.journal import (
@@ -37,7 +37,14 @@ from syzygy.transitional.differences import (
     find_earlier_place,
     locate,
 )
-from syzygy.transitional.parts import PartKey, Parts, get_part, get_unique_together
+from syzygy.transitional.parts import (
+    Part,
+    PartKey,
+    Parts,
+    get_part,
+    get_state_field,
+    get_unique_together,
+)
 
 # With these statuses, the statement of a change may or may not have run.
 _UNCERTAIN = {ChangeStatus.INTENDED, ChangeStatus.ENDING}
@@ -61,6 +68,15 @@ class Renamed(NamedTuple):
     def names(self) -> set[str]:
         """Both names of the field."""
         return {self.name, self.shadow_name}
+
+
+class _PlacedRow(NamedTuple):
+    """A row of the journal, and the place of its change in a schema's ``models``."""
+
+    row: TemporaryChange
+    # The row's key, with the names of the table and the column that the models have.
+    # It differs from the row's own key if a rename is about to be reverted.
+    place: ChangeKey
 
 
 class TransitionalSchema:
@@ -95,8 +111,11 @@ class TransitionalSchema:
 
     def read_journal(self) -> Self:
         """Add the temporary changes in effect to ``state``, and return the schema."""
-        rows = self._read_rows()
-        placed_rows = [(row.key, row) for row in rows if self._is_in_effect(row)]
+        placed_rows = [
+            _PlacedRow(row, place=row.key)
+            for row in self._read_rows()
+            if self._is_in_effect(row)
+        ]
         self._include(placed_rows)
         return self
 
@@ -109,8 +128,10 @@ class TransitionalSchema:
         earlier = schema_class(self.journal, models, self.known_defaults)
         placed_rows = []
         for row in self._get_included_rows():
-            place = find_earlier_place(row.key, migration, models, self.models)
-            placed_rows.append((place, row))
+            place = find_earlier_place(
+                row.key, migration, before=models, after=self.models
+            )
+            placed_rows.append(_PlacedRow(row, place))
         earlier._include(placed_rows, exchanged=self.shadows)  # noqa: SLF001
         return earlier
 
@@ -126,66 +147,80 @@ class TransitionalSchema:
         return rows
 
     def _include(
-        self,
-        rows: Iterable[tuple[ChangeKey, TemporaryChange]],
-        exchanged: Iterable[Renamed] = (),
+        self, rows: Iterable[_PlacedRow], exchanged: Iterable[Renamed] = ()
     ) -> None:
         """Add changes to ``state``, except for those that no model has a part for.
 
-        Each row comes with its place: its key with the table and the column that
-        ``models`` has. ``exchanged`` are the fields whose rename may be reverted.
+        ``exchanged`` are the fields whose rename may be reverted.
         """
         shadow_rows = []
-        for place, row in rows:
-            if place.kind is Kind.SHADOW_COLUMN:
-                shadow_rows.append((place, row))
-            elif place.kind is not Kind.SYNC_TRIGGER:
-                key = locate(self.models, place)
+        for placed in rows:
+            kind = placed.place.kind
+            if kind is Kind.SHADOW_COLUMN:
+                shadow_rows.append(placed)
+            elif kind is not Kind.SYNC_TRIGGER:
+                key = self._locate(placed.place)
                 if key is not None:
-                    self.changes.append((key, row))
+                    self.changes.append((key, placed.row))
         parts = self._build_parts(self.changes)
         self.assume(parts)
-        for place, row in shadow_rows:
-            self._include_shadow(place, row, exchanged)
+        # Shadow fields come last, because they copy the fields with their changes.
+        for placed in shadow_rows:
+            self._include_shadow(placed, exchanged)
 
-    def _include_shadow(
-        self, place: ChangeKey, row: TemporaryChange, exchanged: Iterable[Renamed]
-    ) -> None:
-        original_place = place._replace(column=row.definition["original"])
-        original = locate(self.models, original_place)
+    def _include_shadow(self, placed: _PlacedRow, exchanged: Iterable[Renamed]) -> None:
+        row, place = placed
+        shadow_name = row.definition["field"]
+        original_place = _get_original_place(row, place)
+        original = self._locate(original_place)
         if original is not None:
-            self._add_shadow(original, row.definition["field"], row)
+            self._add_shadow(original, shadow_name, row)
             return
         # Reverting the RenameField exchanges the names of the column and its shadow
         # column.
-        original = locate(self.models, place)
+        original = self._locate(place)
         if original is None:
             return
         for renamed in exchanged:
-            if renamed.shadow_name == row.definition["field"]:
+            if renamed.shadow_name == shadow_name:
                 self._add_shadow(original, renamed.name, row)
 
     def _add_shadow(
         self, original: PartKey, shadow_name: str, row: TemporaryChange
     ) -> None:
         """Add a shadow field for the field ``original`` to ``state``."""
-        app_label, model_name, name = original
-        model = (app_label, model_name)
-        field = self.state.models[model].fields[name]
+        name = original.field_name
+        field = get_state_field(self.state, original)
         shadow = make_shadow_field(field, name, shadow_name, self.connection)
         self.state = self.state.clone()
-        move_indexes(self.state, model, shadow_name, name)
-        self.state.add_field(*model, shadow_name, shadow, preserve_default=True)
-        renamed = Renamed(model, name, shadow_name)
+        move_indexes(self.state, original.model, old_name=shadow_name, new_name=name)
+        self.state.add_field(
+            app_label=original.app_label,
+            model_name=original.model_name,
+            name=shadow_name,
+            field=shadow,
+            preserve_default=True,
+        )
+        renamed = Renamed(original.model, name, shadow_name)
         self.shadows[renamed] = row
+
+    def _locate(self, place: ChangeKey) -> PartKey | None:
+        """Return the part that a change affects, if the models declare that part."""
+        return locate(self.models, place)
+
+    def _is_declared(self, row: TemporaryChange) -> bool:
+        """Return whether the models have the part that a change affects."""
+        return self._locate(row.key) is not None
 
     def _build_parts(self, changes: Iterable[tuple[PartKey, TemporaryChange]]) -> Parts:
         return build_parts(self.models, changes, self._get_default)
 
     def _get_default(self, row: TemporaryChange, field: Field) -> object:
-        key = row.key
-        known = self.known_defaults.get((key.table, key.column))
-        return known or catalog.read_default(self.backend, row, field)
+        column = (row.key.table, row.key.column)
+        known_default = self.known_defaults.get(column)
+        if known_default:
+            return known_default
+        return catalog.read_default(self.backend, row, field)
 
     # Comparing the journal with the catalog.
 
@@ -200,20 +235,24 @@ class TransitionalSchema:
 
     def _find_discrepancy(self, row: TemporaryChange) -> str | None:
         """Return how the catalog contradicts a row, or ``None`` if it doesn't."""
-        kind, table, column = row.key
+        kind = row.key.kind
         if kind is Kind.SYNC_TRIGGER:
             # If a trigger is missing, the verification finds the rows that it missed.
             return None
         if kind is Kind.SHADOW_COLUMN:
-            if self.backend.read_column(table, column) is None:
+            if not self._has_column(row.key):
                 return "the column doesn't exist"
             return None
-        key = locate(self.models, row.key)
+        key = self._locate(row.key)
         if key is None:
             return None
-        app_label, model_name, name = key
-        model = self.models.apps.get_model(app_label, model_name)
-        return catalog.find_discrepancy(self.backend, row, model, name)
+        model = self.models.apps.get_model(*key.model)
+        return catalog.find_discrepancy(self.backend, row, model, key.name)
+
+    def _has_column(self, key: ChangeKey) -> bool:
+        """Return whether the catalog has the column of a change."""
+        column = self.backend.read_column(key.table, key.column)
+        return column is not None
 
     def check_journal(self) -> None:
         """Raise ``CommandError`` if the catalog disagrees with the journal."""
@@ -223,8 +262,9 @@ class TransitionalSchema:
                 continue
             discrepancy = self._find_discrepancy(row)
             if discrepancy:
+                expectation = row.describe()
                 migration = ".".join(row.owner)
-                problem = f"{row.describe()}, for {migration}, but {discrepancy}"
+                problem = f"{expectation}, for {migration}, but {discrepancy}"
                 problems[str(row.id)] = problem
         if not problems:
             return
@@ -246,8 +286,8 @@ class TransitionalSchema:
             if not self._is_in_effect(row):
                 self.journal.delete_change(row)
                 continue
-            is_declared = locate(self.models, row.key) is not None
-            if is_declared or row in self.shadows.values():
+            is_shadow = row in self.shadows.values()
+            if is_shadow or self._is_declared(row):
                 confirmed = replace(row, status=ChangeStatus.DONE)
                 self.journal.save_change(confirmed)
 
@@ -269,20 +309,22 @@ class TransitionalSchema:
         differences: Differences,
         is_own: Callable[[TemporaryChange], bool],
     ) -> bool:
-        kind, table, column = row.key
-        if kind is Kind.SYNC_TRIGGER:
-            return not self.backend.has_sync_triggers(column)
-        if row.key in differences or not is_own(row):
+        key = row.key
+        if key.kind is Kind.SYNC_TRIGGER:
+            trigger_name = key.column
+            return not self.backend.has_sync_triggers(trigger_name)
+        if key in differences or not is_own(row):
             return False
-        if kind is Kind.SHADOW_COLUMN:
-            # It proves nothing that the models have this column: then an unknown
-            # migration has renamed the original.
-            original = row.key._replace(column=row.definition["original"])
-            if original in differences:
+        if key.kind is Kind.SHADOW_COLUMN:
+            # The models may have a field for this column although the change hasn't
+            # ended, if an unknown migration has renamed the original column.
+            if _get_original_place(row, key) in differences:
                 return True
-            return self._find_discrepancy(row) is not None
-        is_missing = self.backend.read_column(table, column) is None
-        return is_missing or locate(self.models, row.key) is not None
+            return not self._has_column(key)
+        if not self._has_column(key):
+            return True
+        # The change isn't among the differences, so a declared part is as declared.
+        return self._is_declared(row)
 
     # Inspecting and changing the state.
 
@@ -336,44 +378,59 @@ class TransitionalSchema:
         when its turn comes, so the caller may apply the operations meanwhile.
         """
         for key, target in parts.items():
-            app_label, model_name, name = key
-            current = get_part(self.state, key)
-            is_unique_together = isinstance(current or target, tuple)
-            if isinstance(name, str):
-                for alteration in _get_alterations(model_name, name, current, target):
-                    yield app_label, alteration
-            elif is_unique_together and current != target:
-                yield app_label, self._get_unique_together_change(key)
-            elif target and not current:
-                yield app_label, ops.AddConstraint(model_name, target)
-            elif current and not target:
-                yield app_label, ops.RemoveConstraint(model_name, current.name)
+            for operation in self._compare_part(key, target):
+                yield key.app_label, operation
 
-    def _get_unique_together_change(self, key: PartKey) -> Operation:
+    def _compare_part(self, key: PartKey, target: Part | None) -> Iterator[Operation]:
+        """Yield the operations that turn a part of ``state`` into ``target``."""
+        if isinstance(target, Field):
+            field = get_state_field(self.state, key)
+            yield from _get_alterations(key, field, target)
+            return
+        current = get_part(self.state, key)
+        part = current or target
+        if isinstance(part, tuple):
+            if current != target:
+                yield self._get_unique_together_change(key, part)
+        elif isinstance(target, BaseConstraint) and current is None:
+            yield ops.AddConstraint(key.model_name, target)
+        elif isinstance(current, BaseConstraint) and target is None:
+            yield ops.RemoveConstraint(key.model_name, current.name)
+
+    def _get_unique_together_change(
+        self, key: PartKey, names: tuple[str, ...]
+    ) -> Operation:
         """Return the operation that removes an entry if it exists, or adds it."""
-        app_label, model_name, names = key
-        unique_sets = get_unique_together(self.state, (app_label, model_name))
+        unique_sets = get_unique_together(self.state, key.model)
         if names in unique_sets:
             unique_sets.remove(names)
         else:
             unique_sets.add(names)
-        return ops.AlterUniqueTogether(model_name, unique_sets)
+        return ops.AlterUniqueTogether(key.model_name, unique_sets)
+
+
+def _get_original_place(shadow_row: TemporaryChange, place: ChangeKey) -> ChangeKey:
+    """Return the place of a shadow column, but with the original column's name."""
+    original_column = shadow_row.definition["original"]
+    return place._replace(column=original_column)
 
 
 def _get_alterations(
-    model_name: str, name: str, current: Field, target: Field
+    key: PartKey, current: Field, target: Field
 ) -> Iterator[Operation]:
     """Yield the operations that turn the field ``current`` into ``target``."""
+    model_name = key.model_name
+    name = key.field_name
     becomes_nullable = target.null and not current.null
     if becomes_nullable and target.has_db_default():
         # MySQL needs the column to be nullable before it gets the default.
         nullable = change(current, null=True)
         yield ops.AlterField(model_name, name, nullable)
-    if _get_definition(current) != _get_definition(target):
+    if _get_signature(current) != _get_signature(target):
         yield ops.AlterField(model_name, name, target)
 
 
-def _get_definition(field: Field) -> tuple[object, ...]:
+def _get_signature(field: Field) -> tuple[object, ...]:
     """Return a value that is equal for two fields if their columns are the same.
 
     It omits the field's ``default``, and the value of a temporary default.
