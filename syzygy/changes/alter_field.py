@@ -71,6 +71,7 @@ class AlterFieldChange(Change):
             return [operation]
 
         field = keep_relaxations(declared, actual, operation.field)
+        # When a column becomes NOT NULL, Django replaces its NULLs with the default.
         fills_nulls = actual.null and not field.null
         keeps_default = _can_keep_temporary_default(declared, actual, field)
         if keeps_default and not fills_nulls:

@@ -182,7 +182,10 @@ def follow_renamed_models(
 def _find_model_renames(
     operations: Iterable[LocatedOperation],
 ) -> list[tuple[ModelKey, ModelKey]]:
-    """Return the names before and after each rename: forwards, and then backwards."""
+    """Return the model's key before and after each ``RenameModel``.
+
+    The renames are listed twice: as they are applied, and then as they are reverted.
+    """
     forwards = []
     for located in operations:
         if isinstance(located.operation, RenameModel):

@@ -867,7 +867,8 @@ class Planner:
     ) -> Migration:
         """Return a migration whose functions get the models that Django would pass."""
         operations = flatten(migration.operations)
-        if not any(isinstance(operation, RunPython) for operation in operations):
+        runs_python = any(isinstance(operation, RunPython) for operation in operations)
+        if not runs_python:
             return migration
         historical = self._get_historical_state(migration)
         if self.stage is Stage.PRE_DEPLOY or historical != state:
@@ -905,7 +906,8 @@ class Planner:
         for operation in migration.operations:
             if not isinstance(operation, AddField):
                 continue
-            if not has_own_values(operation.field) or self._is_converted(operation):
+            field = operation.field
+            if not has_own_values(field) or self._is_converted(operation):
                 continue
             model = (migration.app_label, operation.model_name_lower)
             # A later operation may have removed the field.
@@ -914,7 +916,7 @@ class Planner:
                     self.database,
                     model=state.apps.get_model(*model),
                     name=operation.name,
-                    field=operation.field,
+                    field=field,
                     owner=get_key(migration),
                 )
 

@@ -323,7 +323,7 @@ class TransitionalSchema:
             return not self._has_column(key)
         if not self._has_column(key):
             return True
-        # The change isn't among the differences, so a declared part is as declared.
+        # If the models have the part, and it doesn't differ, the change is gone.
         return self._is_declared(row)
 
     # Inspecting and changing the state.
@@ -350,7 +350,7 @@ class TransitionalSchema:
                 staying.append((key, row))
         still_relaxed = self._build_parts(staying)
         parts: Parts = {}
-        # The keys are sorted as text, because names and tuples can't be compared.
+        # The keys are sorted as text, because a str and a tuple can't be compared.
         for key in sorted(ending_keys, key=str):
             declared = get_part(self.models, key)
             parts[key] = still_relaxed.get(key, declared)
@@ -485,5 +485,6 @@ def move_indexes(
 ) -> None:
     """Update a model's indexes for a field's new name, because Django doesn't."""
     options = state.models[model].options
+    indexes = options["indexes"]
     names = {old_name: new_name}
-    options["indexes"] = [move_index(index, names) for index in options["indexes"]]
+    options["indexes"] = [move_index(index, names) for index in indexes]
