@@ -144,6 +144,11 @@ def format_database_options(alias: str) -> str:
     return options
 
 
+def format_migration(key: tuple[str, str]) -> str:
+    """Return the key of a migration as a name, such as "shop.0002_order"."""
+    return ".".join(key)
+
+
 def format_time(moment: datetime) -> str:
     """Return a time in the local time zone, in a format that ``--undo`` accepts."""
     return moment.astimezone().isoformat(sep=" ", timespec="seconds")

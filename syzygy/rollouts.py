@@ -32,12 +32,12 @@ class RolloutTracker:
         # The rollouts of held migrations have ended.
         held = self.journal.get_held_migrations()
         pending = [key for key in stages if key not in held]
-        self._forget_deleted(known, has_pending=bool(pending))
+        has_pending = bool(pending)
+        self._forget_deleted(known, has_pending=has_pending)
         last = self.journal.get_last()
-        entries = {key: Entry(stages[key]) for key in self._find_unclaimed(pending)}
-        is_same_release = _is_from_release(last, known)
-        has_failed = last is not None and last.status is Status.EXPANDING
-        if last and has_failed and (pending or is_same_release):
+        unclaimed = self._find_unclaimed(pending)
+        entries = {key: Entry(stages[key]) for key in unclaimed}
+        if last and _is_retry(last, known, has_pending=has_pending):
             # No release has gone out since the failure, so this is the same rollout.
             last.migrations.update(entries)
             last.began = timezone.now()
@@ -80,11 +80,9 @@ class RolloutTracker:
             return
         recorder = MigrationRecorder(self.journal.connection)
         applied = recorder.applied_migrations()
-        last.migrations = {
-            key: entry
-            for key, entry in last.migrations.items()
-            if key in known or key in applied or entry.first_part
-        }
+        unknown = [key for key in last.migrations if key not in known]
+        deleted = [key for key in unknown if key not in applied]
+        last.migrations = _get_entries_without(last, deleted)
         if not last.migrations and last.status is Status.APPLYING:
             last.status = Status.UNDONE
         self.journal.save(last)
@@ -137,18 +135,19 @@ class RolloutTracker:
         has_later_completed = False
         for rollout in reversed(self.journal.get_open()):
             pending = [key for key in rollout.migrations if key not in applied]
+            held_back = [key for key in pending if key in held]
+            is_rest_held = held_back == pending
             if app_label is None:
-                has_ended = all(key in held for key in pending)
                 # If a later rollout is complete, this one's release was withdrawn.
-                if has_later_completed and not _has_first_parts(rollout):
-                    has_ended = True
+                is_withdrawn = has_later_completed and not _has_first_parts(rollout)
+                has_ended = is_rest_held or is_withdrawn
             elif pending:
-                has_ended = all(key in held for key in pending)
+                has_ended = is_rest_held
             else:
                 has_ended = self._is_last_app(rollout, app_label)
             if not has_ended:
                 continue
-            if any(key in held for key in pending):
+            if held_back:
                 self._end(rollout, Status.HOLDING)
             else:
                 self._end(rollout, Status.COMPLETE)
@@ -174,15 +173,19 @@ class RolloutTracker:
             self.current = rollout
 
     def _is_last_app(self, rollout: Rollout, app_label: str) -> bool:
-        """Return whether an app is the last one of a rollout with temporary changes."""
-        of_other_apps = {
-            (label, name) for label, name in rollout.migrations if label != app_label
-        }
-        if of_other_apps == rollout.migrations.keys():
-            # The app isn't part of the rollout.
+        """Return whether migrating an app leaves nothing to do for a rollout.
+
+        The app has to be part of the rollout, and the rollout's other apps must have no
+        temporary changes.
+        """
+        apps = {label for label, _ in rollout.migrations}
+        if app_label not in apps:
             return False
-        owners = {change.owner for change in self.journal.get_changes()}
-        return of_other_apps.isdisjoint(owners)
+        for change in self.journal.get_changes():
+            owner_app, _ = change.owner
+            if owner_app != app_label and change.owner in rollout.migrations:
+                return False
+        return True
 
     # Corrections.
 
@@ -197,15 +200,10 @@ class RolloutTracker:
     def withdraw(self, keys: Container[MigrationKey]) -> None:
         """Remove migrations from the open rollouts.
 
-        If they come back, that is a new rollout. A partially applied migration stays,
-        because nothing else records its first part.
+        If the migrations are deployed again, that is a new rollout.
         """
         for rollout in self.journal.get_open():
-            kept = {
-                key: entry
-                for key, entry in rollout.migrations.items()
-                if entry.first_part or key not in keys
-            }
+            kept = _get_entries_without(rollout, keys)
             if kept == rollout.migrations:
                 continue
             rollout.migrations = kept
@@ -218,8 +216,9 @@ class RolloutTracker:
         ids = {rollout.id for rollout in rollouts}
         if not ids:
             return
-        # The given objects may be out of date.
-        for rollout in self.journal.get_since(min(ids)):
+        # The given objects may be out of date, so read the rollouts again.
+        first_id = min(ids)
+        for rollout in self.journal.get_since(first_id):
             if rollout.id not in ids:
                 continue
             if rollout.status not in {status, Status.UNDONE}:
@@ -227,7 +226,7 @@ class RolloutTracker:
                 self.journal.save(rollout)
 
     def _find_unclaimed(self, keys: Collection[MigrationKey]) -> list[MigrationKey]:
-        """Return those of the migrations that no open rollout has."""
+        """Return the migrations in ``keys`` that belong to no open rollout."""
         if not keys:
             return []
         claimed = self.journal.get_open_migrations()
@@ -243,13 +242,37 @@ class RolloutTracker:
         return None
 
 
-def _is_from_release(rollout: Rollout | None, known: Container[MigrationKey]) -> bool:
+def _is_retry(
+    last: Rollout, known: Container[MigrationKey], *, has_pending: bool
+) -> bool:
+    """Return whether ``migrate --pre-deploy`` continues a rollout that has failed."""
+    if last.status is not Status.EXPANDING:
+        return False
+    return has_pending or _is_from_release(last, known)
+
+
+def _is_from_release(rollout: Rollout, known: Container[MigrationKey]) -> bool:
     """Return whether a rollout has migrations, and this release knows all of them."""
-    if rollout is None or not rollout.migrations:
+    if not rollout.migrations:
         return False
     return all(key in known for key in rollout.migrations)
 
 
+def _get_entries_without(
+    rollout: Rollout, removed: Container[MigrationKey]
+) -> dict[MigrationKey, Entry]:
+    """Return the migrations of a rollout that remain when some are ``removed``.
+
+    A partially applied migration remains, because nothing else records its first part.
+    """
+    return {
+        key: entry
+        for key, entry in rollout.migrations.items()
+        if entry.first_part or key not in removed
+    }
+
+
 def _has_first_parts(rollout: Rollout) -> bool:
+    """Return whether a migration of a rollout is partially applied."""
     entries = rollout.migrations.values()
     return any(entry.first_part for entry in entries)

@@ -17,7 +17,7 @@ from syzygy.constants import Stage
 from syzygy.journal import Journal, Kind, MigrationKey, Rollout, Status, TemporaryChange
 from syzygy.output import format_database_options, format_time
 from syzygy.planning import holds
-from syzygy.planning.usage import format_name
+from syzygy.planning.usage import Name
 from syzygy.rows.ranges import EnqueuedBackfill, find_enqueued
 
 _DESCRIPTIONS = {
@@ -205,7 +205,7 @@ def _describe_enqueued_backfill(backfill: EnqueuedBackfill) -> str:
 
 
 def _describe_held_drop(drop: TemporaryChange) -> str:
-    name = format_name((drop.key.table, drop.key.column))
+    name = Name(drop.key.table, drop.key.column).describe()
     migration = ".".join(drop.owner)
     due_time = holds.get_due_time(drop.since)
     return f"{name}, for {migration}, until {format_time(due_time)}"

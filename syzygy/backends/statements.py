@@ -40,6 +40,13 @@ _TARGET = re.compile(
 _QUOTED = re.compile(r"""'(?:[^']|'')*'|"[^"]*"|`[^`]*`""")
 
 
+class QuotedColumn(NamedTuple):
+    """A table and one of its columns, with the quotes that they have in SQL."""
+
+    table: str
+    column: str
+
+
 @dataclass(frozen=True)
 class Statement:
     """A statement of a step."""
@@ -58,6 +65,21 @@ class Statement:
     def get_part(self, name: str) -> str:
         """Return the SQL of a part, such as "table", or "" if there is no such part."""
         return str(self.parts.get(name, ""))
+
+    @property
+    def quoted_table(self) -> str:
+        """The template's part "table", or "" if it has none."""
+        return self.get_part("table")
+
+    @property
+    def quoted_column(self) -> str:
+        """The template's part "column", or "" if it has none."""
+        return self.get_part("column")
+
+    @property
+    def column_key(self) -> QuotedColumn:
+        """The template's parts "table" and "column"."""
+        return QuotedColumn(self.quoted_table, self.quoted_column)
 
     @property
     def table(self) -> str:

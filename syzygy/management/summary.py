@@ -12,12 +12,14 @@ from django.db.migrations.operations.base import Operation
 
 from syzygy.constants import Stage
 from syzygy.executor import Executor
-from syzygy.output import format_time
+from syzygy.journal import Journal
+from syzygy.output import format_migration, format_time
 from syzygy.planning.long_locks import describe_postponed_locks
 from syzygy.planning.planner import Planner
 from syzygy.planning.undo import LAST, Undo
 from syzygy.rows.violations import describe_violations
 from syzygy.stages.rules import FALLBACK
+from syzygy.stages.schedule import Schedule
 from syzygy.stages.skipping import Skipped
 from syzygy.stages.split import get_key
 
@@ -38,6 +40,18 @@ class Summary:
     options: Mapping[str, Any]
     database_option: str
 
+    @property
+    def _schedule(self) -> Schedule:
+        return self.planner.schedule
+
+    @property
+    def _journal(self) -> Journal:
+        return self.executor.journal
+
+    @property
+    def _is_pre_deploy(self) -> bool:
+        return self.planner.stage is Stage.PRE_DEPLOY
+
     def print_outcome(self) -> None:
         """Print the work that remains, and the command that undoes this run."""
         is_preview = self.options["plan"]
@@ -45,12 +59,12 @@ class Summary:
         if undo:
             if is_preview:
                 self._print_selected_rollouts(undo)
-            if not self.planner.schedule.planned:
+            if not self._schedule.planned:
                 self._explain_empty_undo(undo)
         # The plan includes the skipped operations and the fallbacks.
         if not is_preview:
             self._print_skipped_operations()
-        if self.planner.stage is Stage.PRE_DEPLOY:
+        if self._is_pre_deploy:
             if not is_preview:
                 self._print_fallbacks()
             self._print_postponed_migrations()
@@ -63,16 +77,18 @@ class Summary:
 
     def print_unrestored(self) -> None:
         """Print the unrestored columns and constraints, and the rows at fault."""
-        if not self.planner.violated:
+        violated = self.planner.violated
+        if not violated:
             return
         self.stdout.write("Not restored, because existing rows violate the models:")
-        for app_label, operation in self.planner.violated:
-            self.stdout.write(f"  {app_label}: {operation.describe()}")
+        for app_label, operation in violated:
+            description = operation.describe()
+            self.stdout.write(f"  {app_label}: {description}")
             self._print_violations(app_label, [operation])
 
     def warn_of_postponed_locks(self) -> None:
         """Before the rollout, print the long locks of the post-deploy stage."""
-        if self.planner.stage is not Stage.PRE_DEPLOY:
+        if not self._is_pre_deploy:
             return
         for warning in describe_postponed_locks(self.planner):
             self._print_warning(f"WARNING: {warning}")
@@ -90,7 +106,7 @@ class Summary:
     def _print_selected_rollouts(self, undo: Undo) -> None:
         for rollout in undo.rollouts:
             began = format_time(rollout.began)
-            names = [".".join(key) for key in rollout.migrations]
+            names = [format_migration(key) for key in rollout.migrations]
             migrations = ", ".join(names) or "no migrations"
             self.stdout.write(f"Rollout {rollout.id} began at {began}: {migrations}")
 
@@ -105,14 +121,15 @@ class Summary:
             )
             return
         first_id = undo.rollouts[0].id
-        self.stdout.write(f"No migration of {undo.describe()} is applied.")
-        if self.planner.stage is Stage.PRE_DEPLOY and undo.entries:
+        rollouts = undo.describe()
+        self.stdout.write(f"No migration of {rollouts} is applied.")
+        if self._is_pre_deploy and undo.entries:
             command = self._format_command(f"--undo {first_id}")
             self.stdout.write(
                 f"When only the old release is running, finish the undo: {command}"
             )
             return
-        earlier = self.executor.journal.get_last(before=first_id)
+        earlier = self._journal.get_last(before=first_id)
         if earlier and undo.argument == LAST:
             began = format_time(earlier.began)
             self.stdout.write(
@@ -122,18 +139,18 @@ class Summary:
 
     def _print_skipped_operations(self) -> None:
         """Print the operations skipped because a later one removes their constraint."""
-        for migration in self.planner.schedule.running:
+        for migration in self._schedule.running:
             for operation in migration.operations:
                 if isinstance(operation, Skipped):
-                    self.stdout.write(f"{migration}: {operation.describe()}")
+                    description = operation.describe()
+                    self.stdout.write(f"{migration}: {description}")
 
     def _print_fallbacks(self) -> None:
         """Print the migrations whose stage comes from a fallback setting."""
-        verdicts = self.planner.schedule.verdicts
-        for key, verdict in verdicts.items():
+        for key, verdict in self._schedule.verdicts.items():
             if verdict.code != FALLBACK:
                 continue
-            migration = ".".join(key)
+            migration = format_migration(key)
             self._print_warning(
                 f"{migration} runs {verdict.stage} by a fallback in the settings:\n"
                 f"  {verdict.reason}"
@@ -144,7 +161,7 @@ class Summary:
         postponed = self._find_postponed_migrations()
         if not postponed:
             return
-        is_backward = self.planner.schedule.is_backward
+        is_backward = self._schedule.is_backward
         if is_backward:
             command = self._get_final_undo_command()
             self._print_heading(
@@ -152,23 +169,24 @@ class Summary:
             )
         else:
             self._print_heading('After the rollout, "migrate" will apply:')
-        width = max(len(str(migration)) for migration in postponed)
-        for migration in postponed:
-            name = str(migration).ljust(width)
+        names = [str(migration) for migration in postponed]
+        width = max(len(name) for name in names)
+        for name, migration in zip(names, postponed, strict=True):
             description = _describe_operations(migration)
-            self.stdout.write(f"  {name}    {description}")
+            self.stdout.write(f"  {name:{width}}    {description}")
             if not is_backward:
                 self._print_violations(migration.app_label, migration.operations)
 
     def _find_postponed_migrations(self) -> list[Migration]:
         """Return the postponed migrations, except those whose drops are held back."""
-        postponed = self.planner.schedule.postponed
+        postponed = self._schedule.postponed
         if not postponed:
             return []
-        held = self.executor.journal.get_held_migrations()
+        held = self._journal.get_held_migrations()
         return [migration for migration in postponed if get_key(migration) not in held]
 
     def _get_final_undo_command(self) -> str:
+        """Return the command that reverts the postponed migrations."""
         undo = self.planner.undo
         if undo:
             first_id = undo.rollouts[0].id
@@ -185,13 +203,13 @@ class Summary:
         self, app_label: str, operations: Sequence[Operation]
     ) -> None:
         """Print the existing rows that violate the constraints of the operations."""
-        lines = describe_violations(
-            app_label, operations, self.planner.state, self.planner.connection
-        )
-        for line in lines:
+        state = self.planner.state
+        connection = self.planner.connection
+        for line in describe_violations(app_label, operations, state, connection):
             self._print_warning(f"      {line}")
 
     def _print_changes_of_newer_release(self) -> None:
+        """Print the temporary changes for migrations that this release doesn't have."""
         changes_by_app = defaultdict(list)
         for change in self.executor.find_foreign_changes():
             app_label, _ = change.owner
@@ -221,24 +239,25 @@ class Summary:
             self.stdout.write(f"  {app_label}.{name}")
 
     def _print_holds(self) -> None:
-        if not self.planner.holds:
+        holds = self.planner.holds
+        if not holds:
             return
         self._print_heading("Held back by MIGRATION_DROP_DELAY:")
-        for hold in self.planner.holds:
+        for hold in holds:
             self.stdout.write(f"  {hold.describe()}")
 
     def _print_opposite_command(self) -> None:
         """Print how to undo this run, or how to reapply the migrations it reverted."""
-        schedule = self.planner.schedule
-        if schedule.is_backward and schedule.running:
+        if self._schedule.is_backward and self._schedule.running:
             command = self._format_command("--pre-deploy")
             self.stdout.write(f"To go forward again: {command}")
             return
         rollout = self.executor.rollouts.current
         if rollout is None:
             return
-        undone_rollouts = self.executor.journal.get_since(rollout.id)
-        if len(undone_rollouts) == 1:
+        # "--undo ID" also undoes the rollouts after that one.
+        affected_rollouts = self._journal.get_since(rollout.id)
+        if len(affected_rollouts) == 1:
             scope = "it"
         else:
             scope = f"rollout {rollout.id}, and with it ALL LATER ROLLOUTS"
@@ -247,4 +266,5 @@ class Summary:
 
 
 def _describe_operations(migration: Migration) -> str:
-    return ", ".join(operation.describe() for operation in migration.operations)
+    descriptions = [operation.describe() for operation in migration.operations]
+    return ", ".join(descriptions)

@@ -15,11 +15,12 @@ from django.db.migrations.utils import resolve_relation
 
 from syzygy import changes
 from syzygy.output import format_database_options
-from syzygy.planning.usage import find_names
+from syzygy.planning.usage import Name, find_names
 from syzygy.stages.fields import ModelKey, find_field, get_table
 from syzygy.stages.schedule import Plan, Schedule
 from syzygy.stages.split import FirstPart
 from syzygy.transitional.differences import locate
+from syzygy.transitional.parts import PartKey
 from syzygy.transitional.schema import TransitionalSchema
 
 
@@ -34,20 +35,21 @@ def refuse_lost_changes(
     """
     if not schedule.is_backward:
         return
+    plan = schedule.plan
     running = schedule.running
     for position, migration in enumerate(running):
         if isinstance(migration, FirstPart):
             # As a target, the migration would apply its other part.
             continue
         for model in _find_state_only_models(migration):
-            state = get_state(schedule.plan[:position])
+            state = get_state(plan[:position])
             if model not in state.models:
                 continue
             table = get_table(model, state.models)
-            reverted_state = get_state(schedule.plan[: position + 1])
+            reverted_state = get_state(plan[: position + 1])
             if _has_model_for(table, reverted_state):
                 continue
-            final_state = get_state(schedule.plan)
+            final_state = get_state(plan)
             if not _is_table_kept(model, state, final_state):
                 continue
             reverted_first = running[:position]
@@ -78,15 +80,27 @@ def _is_table_kept(
 ) -> bool:
     """Return whether the table of a model in ``state`` still exists in the end."""
     table = get_table(model, state.models)
-    if (table, "") in find_names(final_state):
+    if Name(table) in find_names(final_state):
         return True
-    # A join table may have been renamed when it got its model.
+    # A join table may have been renamed when it got its model. The table exists for as
+    # long as its many-to-many field does.
+    relation = _find_relation_through(model, state)
+    if relation is None:
+        return False
+    app_label, model_name, name = relation
+    return find_field(final_state, app_label, model_name, name) is not None
+
+
+def _find_relation_through(model: ModelKey, state: ProjectState) -> PartKey | None:
+    """Return the many-to-many field that has ``model`` as its ``through`` model."""
     for (app_label, model_name), model_state in state.models.items():
         for name, field in model_state.fields.items():
             through = getattr(field.remote_field, "through", None)
-            if through and resolve_relation(through, app_label, model_name) == model:
-                return find_field(final_state, app_label, model_name, name) is not None
-    return False
+            if not through:
+                continue
+            if resolve_relation(through, app_label, model_name) == model:
+                return app_label, model_name, name
+    return None
 
 
 def _is_relaxed(
@@ -99,15 +113,21 @@ def _is_relaxed(
 
     ``state`` is the state without the migrations, and ``schema`` is the current one.
     """
-    for _, row in schema.changes:
-        key = locate(state, row.key)
-        if key is not None and key[:2] == model:
+    for _, entry in schema.changes:
+        key = locate(state, entry.key)
+        if key is not None and _is_part_of(model, key):
             return True
-    # Reverting a migration leaves the temporary changes that postponing it makes.
-    parts = changes.relax(reverted[::-1], state, schema.connection)
-    model_parts = {key: part for key, part in parts.items() if key[:2] == model}
+    # A reverted migration leaves the same temporary changes as a postponed one needs.
+    in_applying_order = reverted[::-1]
+    parts = changes.relax(in_applying_order, state, schema.connection)
+    model_parts = {key: parts[key] for key in parts if _is_part_of(model, key)}
     strict_schema = TransitionalSchema(schema.journal, state, known_defaults={})
     return any(strict_schema.compare(model_parts))
+
+
+def _is_part_of(model: ModelKey, key: PartKey) -> bool:
+    app_label, model_name, _ = key
+    return (app_label, model_name) == model
 
 
 def _make_refusal(migration: Migration, table: str, alias: str) -> CommandError:

@@ -16,12 +16,13 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.backends.base import ROW_LOCKS
 from syzygy.backends.postgresql import shadow_columns
-from syzygy.backends.statements import Access, Statement, Work, unquote
+from syzygy.backends.statements import Access, QuotedColumn, Statement, Work, unquote
 from syzygy.changes.rename_field import select_renamed
 from syzygy.constants import Stage
 from syzygy.exceptions import StageError
 from syzygy.journal import MigrationKey
 from syzygy.operations import Backfill
+from syzygy.output import format_migration
 from syzygy.planning import conflicts, exclusion, renames
 from syzygy.planning.collecting import CollectedSQL
 from syzygy.planning.online import Preparation
@@ -79,9 +80,11 @@ class AheadPlanner:
     def __init__(
         self, connection: BaseDatabaseWrapper, *, is_post_deploy: bool
     ) -> None:
+        self.connection = connection
         self.planner = Planner(connection, Request())
-        self.planner.loader.check_consistent_history(connection)
-        targets = self.planner.loader.graph.leaf_nodes()
+        self.loader = self.planner.loader
+        self.loader.check_consistent_history(connection)
+        targets = self.loader.graph.leaf_nodes()
         self.planner.select(targets)
         self.database = self.planner.database
         self.is_post_deploy = is_post_deploy
@@ -92,24 +95,27 @@ class AheadPlanner:
 
         Stop at the first data migration that can't be done ahead completely.
         """
-        if not (self.database.is_in_use and self.planner.schedule.plan):
+        schedule = self.planner.schedule
+        if not self.database.is_in_use or not schedule.plan:
             return
         plan = self._make_plan()
         # The data migrations that consist of backfills, all of which are done ahead.
         backfilled: list[Migration] = []
         for position, planned in enumerate(plan):
-            if not planned.step.migration_run:
+            migration_run = planned.step.migration_run
+            if not migration_run:
                 continue
-            migration = planned.step.migration_run.migration
+            migration = migration_run.migration
             if not _is_data_migration(migration):
                 job = self._plan_preparation(migration, plan, position, backfilled)
-                if not (backfilled or job.preparation):
+                if not backfilled and not job.preparation:
                     self._add_shadow_columns(job)
                 if job.preparation or job.remarks:
                     yield job
                 continue
             job = self._plan_backfills(migration, backfilled)
-            if len(job.backfills) == len(migration.operations):
+            is_complete = len(job.backfills) == len(migration.operations)
+            if is_complete:
                 backfilled.append(migration)
                 yield job
                 continue
@@ -120,8 +126,9 @@ class AheadPlanner:
 
     def _make_plan(self) -> list[PlannedStep]:
         """Return the plan of ``migrate``."""
-        schema = self.database.read_schema(self.planner.get_state())
-        applied = self.planner.loader.applied_migrations
+        state = self.planner.get_state()
+        schema = self.database.read_schema(state)
+        applied = self.loader.applied_migrations
         renames.refuse_stale_shadows(schema, self.planner.order, applied)
         # Another deployment may be halfway through its temporary changes.
         return make_plan(self.planner, validates=False)
@@ -142,7 +149,7 @@ class AheadPlanner:
         for lock in planned.long_locks:
             job.remarks.append(f"Left for migrate: {lock.sentence}")
         source = planned.step.source
-        if not (source and _ends_with_slow_work(earlier, job.key)):
+        if not source or not _ends_with_slow_work(earlier, job.key):
             return job
         if backfilled:
             job.leave(f"it follows the data migration {backfilled[-1]}")
@@ -157,6 +164,8 @@ class AheadPlanner:
         for statement in source.statements:
             selection.consider(statement)
         job.remarks += selection.remarks
+        # With an obstacle, the selection has only objects that reject no write, and
+        # that may therefore exist before the rollout.
         stage = Stage.PRE_DEPLOY if selection.obstacle else Stage.POST_DEPLOY
         selected = Source(selection.statements, source.state)
         job.preparation = partial(self._prepare, job, selected, stage)
@@ -166,7 +175,8 @@ class AheadPlanner:
     def _find_locks(
         self, migration: Migration, statements: list[Statement]
     ) -> set[str]:
-        locks = exclusion.find_table_locks(migration, self.planner.get_state())
+        state = self.planner.get_state()
+        locks = exclusion.find_table_locks(migration, state)
         tables = {statement.table for statement in statements if statement.template}
         for table in tables:
             if self.database.is_large(table):
@@ -207,19 +217,20 @@ class AheadPlanner:
             return
         if not self.database.backend.builds_online:
             return
-        planner = PreDeployPlanner(self.database.connection, Request())
+        planner = PreDeployPlanner(self.connection, Request())
         try:
-            planner.select(planner.loader.graph.leaf_nodes())
+            targets = planner.loader.graph.leaf_nodes()
+            planner.select(targets)
             rollout = planner.read_rollout()
         except (CommandError, StageError):
             job.leave('"migrate --pre-deploy" would refuse this release')
             return
-        models = rollout.schema.models.models
+        declared = rollout.schema.models
         owners = set()
         tables = set()
         for renamed in select_renamed(rollout):
             owners.add(renames.find_owner(rollout, renamed))
-            tables.add(get_table(renamed.model, models))
+            tables.add(get_table(renamed.model, declared.models))
         if self._find_last(owners) != job.key:
             return
         if any(self.database.is_large(table) for table in tables):
@@ -229,7 +240,7 @@ class AheadPlanner:
             job.locks = {exclusion.name_table_lock(table) for table in tables}
 
     def _find_last(self, keys: Container[MigrationKey]) -> MigrationKey | None:
-        """Return the one of these migrations that runs last."""
+        """Return the migration in ``keys`` that runs last."""
         for migration in reversed(self.planner.order):
             key = get_key(migration)
             if key in keys:
@@ -240,8 +251,8 @@ class AheadPlanner:
 
     def _plan_backfills(self, migration: Migration, backfilled: list[Migration]) -> Job:
         """Return the job with the leading backfills that can run ahead."""
-        job = Job(migration)
-        job.locks.add(exclusion.name_migration_lock(job.key))
+        lock = exclusion.name_migration_lock(get_key(migration))
+        job = Job(migration, locks={lock})
         obstacle = self._find_obstacle_to_backfills(migration, backfilled)
         for operation in migration.operations:
             if not isinstance(operation, Backfill):
@@ -250,7 +261,8 @@ class AheadPlanner:
             if operation.where is not None:
                 obstacle = 'with "where", it may not be safe to repeat'
             if obstacle:
-                job.leave(f"{operation.describe()}: {obstacle}")
+                description = operation.describe()
+                job.leave(f"{description}: {obstacle}")
                 break
             job.backfills.append(operation)
         return job
@@ -268,16 +280,16 @@ class AheadPlanner:
             if other not in backfilled
         }
         key = migration.app_label, migration.name
-        blockers = find_blockers(self.planner.loader.graph, key, pending)
+        blockers = find_blockers(self.loader.graph, key, pending)
         if blockers:
-            app_label, name = blockers[-1]
-            return f"it needs {app_label}.{name}, which is pending"
+            blocker = format_migration(blockers[-1])
+            return f"it needs {blocker}, which is pending"
         return ""
 
     def get_state(self, job: Job) -> ProjectState:
         """Return the project state with which the backfills of a job run."""
         key = job.migration.app_label, job.migration.name
-        return self.planner.loader.project_state(key, at_end=False)
+        return self.loader.project_state(key, at_end=False)
 
     def find_unfinished_backfill(
         self, jobs: list[Job], job: Job, position: int
@@ -287,7 +299,8 @@ class AheadPlanner:
         ``migrate`` runs that ``Backfill`` again for these rows. It must not see the
         values of a later ``Backfill`` then.
         """
-        for earlier_job in jobs[: jobs.index(job)]:
+        earlier_jobs = jobs[: jobs.index(job)]
+        for earlier_job in earlier_jobs:
             for operation in earlier_job.backfills:
                 if self._has_remaining_rows(earlier_job, operation):
                     return operation
@@ -299,7 +312,7 @@ class AheadPlanner:
     def _has_remaining_rows(self, job: Job, operation: Backfill) -> bool:
         app_label = job.migration.app_label
         state = self.get_state(job)
-        rows = operation.find_rows(self.database.connection, app_label, state)
+        rows = operation.find_rows(self.connection, app_label, state)
         return rows is not None and rows.exists()
 
     def fill(self, job: Job, position: int) -> Steps:
@@ -315,7 +328,7 @@ class AheadPlanner:
         yield Step(
             kind=StepKind.BACKFILL,
             description=operation.describe(),
-            run=partial(operation.fill, self.database.connection, app_label, state),
+            run=partial(operation.fill, self.connection, app_label, state),
             owner=job.key,
             table=table,
             accesses=[Access(table, ROW_LOCKS, Work.SCAN)],
@@ -323,7 +336,8 @@ class AheadPlanner:
         journal = self.database.journal
         entry = find_entry(journal, job.key, position)
         if entry:
-            yield Record(partial(journal.delete_change, entry.row))
+            delete_entry = partial(journal.delete_change, entry.row)
+            yield Record(delete_entry)
 
 
 def _is_data_migration(migration: Migration) -> bool:
@@ -339,7 +353,11 @@ def _renames_field(migration: Migration) -> bool:
 
 
 def _ends_with_slow_work(plan: list[PlannedStep], owner: MigrationKey) -> bool:
-    """Return whether the steps since the last alteration do slow work for ``owner``."""
+    """Return whether the last steps of a plan do slow work for the migration ``owner``.
+
+    Only the steps after the previous migration or temporary change count. That step is
+    the last one with a ``source``.
+    """
     for planned in reversed(plan):
         if planned.step.source:
             break
@@ -387,30 +405,34 @@ class _Selection:
         self.obstacle = obstacle
         self.statements: list[Statement] = []
         self.remarks: list[str] = []
-        # Both have pairs of a table and a column.
-        self._empty_columns: set[tuple[str, str]] = set()
-        self._widened_columns: set[tuple[str, str]] = set()
+        # The columns that the selected statements add, and that hold only NULLs.
+        self._empty_columns: set[QuotedColumn] = set()
+        # The columns that get a new type from the selected statements.
+        self._widened_columns: set[QuotedColumn] = set()
 
     def consider(self, statement: Statement) -> None:
         """Select the migration's next statement, or leave it for ``migrate``."""
-        table = statement.get_part("table")
         if statement.template == self.editor.sql_create_column:
             if not self._is_empty_column(statement):
                 self.earlier.append(statement)
                 return
-            self._empty_columns.add((table, statement.get_part("column")))
+            self._empty_columns.add(statement.column_key)
         elif self._is_slow(statement):
             obstacle = self._find_obstacle(statement)
             if obstacle:
-                self.earlier.append(statement)
-                if self.database.is_large(statement.table):
-                    remark = f"Left for migrate, as {obstacle}: {statement.sql}"
-                    self.remarks.append(remark)
+                self._leave_out(statement, obstacle)
                 return
         retyped_column = shadow_columns.find_retyped_column(statement)
         if retyped_column:
-            self._widened_columns.add((table, retyped_column))
+            key = QuotedColumn(statement.quoted_table, retyped_column)
+            self._widened_columns.add(key)
         self.statements.append(statement)
+
+    def _leave_out(self, statement: Statement, obstacle: str) -> None:
+        """Leave a slow statement for ``migrate``. Later statements may depend on it."""
+        self.earlier.append(statement)
+        if self.database.is_large(statement.table):
+            self.remarks.append(f"Left for migrate, as {obstacle}: {statement.sql}")
 
     def _is_empty_column(self, addition: Statement) -> bool:
         """Return whether a column can be added now, and is NULL until its migration."""
@@ -440,7 +462,8 @@ class _Selection:
         if self._is_harmless(statement):
             return ""
         # The new release is written for the last of the pending migrations.
-        is_dropped = self._is_dropped_later(statement.get_part("name"))
+        constraint = statement.get_part("name")
+        is_dropped = self._is_dropped_later(constraint)
         if is_dropped or self._is_invalidated(statement, self.later):
             return "a later migration changes the same column or constraint"
         return self.obstacle
@@ -454,9 +477,11 @@ class _Selection:
     def _is_harmless(self, statement: Statement) -> bool:
         """Return whether a statement's objects accept every write that is valid now."""
         if statement.template == self.editor.sql_create_unique:
-            columns = statement.get_part("table"), statement.get_part("columns")
+            # A constraint on several columns has no match among the empty columns.
+            columns = statement.get_part("columns")
+            key = QuotedColumn(statement.quoted_table, columns)
             rejects_second_null = statement.get_part("nulls_distinct")
-            return columns in self._empty_columns and not rejects_second_null
+            return key in self._empty_columns and not rejects_second_null
         if statement.template == self.editor.sql_create_fk:
             return self._is_harmless_foreign_key(statement)
         if shadow_columns.find_retyped_column(statement):
@@ -466,8 +491,10 @@ class _Selection:
         return statement.sql.startswith("CREATE INDEX ")
 
     def _is_harmless_foreign_key(self, statement: Statement) -> bool:
-        column = statement.get_part("table"), statement.get_part("column")
-        target = statement.get_part("to_table"), statement.get_part("to_column")
+        column = statement.column_key
+        target = QuotedColumn(
+            table=statement.get_part("to_table"), column=statement.get_part("to_column")
+        )
         if column in self._empty_columns:
             return True
         # Django drops a foreign key and creates it again when a column's type changes.
@@ -477,7 +504,7 @@ class _Selection:
 
     def _has_foreign_key(self, statement: Statement) -> bool:
         """Return whether the foreign key that a statement adds already exists."""
-        column = unquote(statement.get_part("column"))
+        column = unquote(statement.quoted_column)
         to_table = unquote(statement.get_part("to_table"))
         to_column = unquote(statement.get_part("to_column"))
         table = self.backend.read_table(statement.table)

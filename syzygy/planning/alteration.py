@@ -78,7 +78,8 @@ class Alteration:
         yield from forget_adopted_columns(database, self._is_declared)
         obstacle = self._find_obstacle()
         has_large_table = database.is_in_use and database.has_large_table()
-        is_online = has_large_table and backend.backfills_online and obstacle is None
+        can_run_online = backend.backfills_online and obstacle is None
+        is_online = has_large_table and can_run_online
         options = self._get_editor_options(is_online=is_online)
         # Collecting the SQL takes as long as running it on small tables.
         if database.is_preview or has_large_table or has_leftovers(database):
@@ -166,9 +167,9 @@ class Alteration:
     def _new_changes(self) -> set[ChangeKey]:
         return self.after.keys() - self.before.keys()
 
-    def _is_declared(self, row: TemporaryChange) -> bool:
+    def _is_declared(self, entry: TemporaryChange) -> bool:
         """Return whether a model has a prebuilt column even without the migration."""
-        return locate(self.state, row.key) is not None
+        return locate(self.state, entry.key) is not None
 
     def _is_obsolete(self, leftover: TemporaryChange) -> bool:
         """Return whether an unused object was built for an older form of the migration.
@@ -208,7 +209,9 @@ class Alteration:
         # The prologue runs first in the migration's transaction.
         lock_sql = preparation.get_lock_sql(collected.statements)
         refresh_sql = self._get_refresh_sql()
-        prologue = lock_sql + refresh_sql if is_atomic else []
+        prologue = []
+        if is_atomic:
+            prologue = lock_sql + refresh_sql
         statements = [Statement(sql, is_prepared=True) for sql in prologue]
         statements += preparation.replace(collected.statements)
         options = replace(options, replacements=preparation.get_replacements())
@@ -257,6 +260,7 @@ class Alteration:
     def _draft_journal(self, statements: list[Statement]) -> None:
         """Update a preview's journal as running the statements would update it."""
         journal = self.database.journal
+        # The statements don't run, so the block is empty.
         with recorded(journal, self.before, self.after, self._owner_of_changes):
             pass
         if not self.is_backward:
@@ -266,9 +270,9 @@ class Alteration:
         for key in self._new_changes:
             if self._is_touched(key, statements):
                 continue
-            row = journal.find_change(key)
-            if row:
-                journal.save_change(replace(row, status=ChangeStatus.INTENDED))
+            entry = journal.find_change(key)
+            if entry:
+                journal.save_change(replace(entry, status=ChangeStatus.INTENDED))
 
     def _is_touched(self, key: ChangeKey, statements: list[Statement]) -> bool:
         """Return whether a statement names the column or the join table of a change."""
@@ -379,4 +383,5 @@ def _adds_expression(operation: Operation) -> bool:
     """Return whether an operation adds an index or a constraint on an expression."""
     index = getattr(operation, "index", None)
     constraint = getattr(operation, "constraint", None)
-    return bool(getattr(index or constraint, "contains_expressions", False))
+    addition = index or constraint
+    return bool(getattr(addition, "contains_expressions", False))

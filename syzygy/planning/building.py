@@ -31,15 +31,18 @@ class Builder:
         self.prebuilt = prebuilt
         self.caveats = caveats
         self.database = prebuilt.database
-        self.backend = prebuilt.database.backend
-        self.forecast = prebuilt.database.forecast
+        self.connection = self.database.connection
+        self.backend = self.database.backend
+        self.forecast = self.database.forecast
         self.owner = prebuilt.owner
         self._completed_builds: list[Build] = []
 
-    def _make_step(self, description: str, statements: list[str], table: str) -> Step:
-        """Return a step that runs DDL on a table, whose name is quoted."""
-        table = unquote(table)
-        return self.database.make_sql_step(description, statements, self.owner, table)
+    def _make_step(
+        self, description: str, statements: list[str], quoted_table: str
+    ) -> Step:
+        return self.database.make_sql_step(
+            description, statements, owner=self.owner, table=unquote(quoted_table)
+        )
 
     # Indexes and constraints.
 
@@ -48,20 +51,21 @@ class Builder:
 
         ``last_backfill`` runs after a constraint is added, and before it is validated.
         """
-        row = self._make_build_entry(build)
-        self.prebuilt.add(row.key, can_reject_writes=build.can_reject_writes)
-        yield self.prebuilt.make_record(row, ChangeStatus.INTENDED)
+        entry = self._make_build_entry(build)
+        self.prebuilt.add(entry.key, can_reject_writes=build.can_reject_writes)
+        yield self.prebuilt.make_record(entry, ChangeStatus.INTENDED)
         existing = self._find_objects(build)
         if not _is_complete(existing):
+            # An interrupted run may have added the constraint without validating it.
             if build.preparation and not existing:
                 yield self._make_constraint_step(build, build.preparation)
             if last_backfill:
                 yield last_backfill
             for partition in build.partitions:
                 yield self._make_partition_step(build, partition)
-            yield self._make_validation_step(build, existing)
+            yield self._make_scan_step(build, existing)
         self._completed_builds.append(build)
-        yield self.prebuilt.make_record(row, ChangeStatus.DONE)
+        yield self.prebuilt.make_record(entry, ChangeStatus.DONE)
 
     def exists(self, build: Build) -> bool:
         """Return whether an index or a constraint exists under its temporary name."""
@@ -74,7 +78,8 @@ class Builder:
         another client can have dropped the object.
         """
         for build in self._completed_builds:
-            if _is_complete(self._find_objects(build)):
+            existing = self._find_objects(build)
+            if _is_complete(existing):
                 continue
             # A partition that has been dropped needs no index or constraint.
             if online.exists(self.backend, self.forecast, build.table):
@@ -85,8 +90,9 @@ class Builder:
         return online.find_objects(self.backend, build.table, build.temporary_name)
 
     def _make_build_entry(self, build: Build) -> TemporaryChange:
+        kind = Kind.PREBUILT_INDEX if build.is_index else Kind.PREBUILT_CONSTRAINT
         return self.prebuilt.make_entry(
-            kind=Kind.PREBUILT_INDEX if build.is_index else Kind.PREBUILT_CONSTRAINT,
+            kind=kind,
             table=unquote(build.table),
             name=build.temporary_name,
             definition={"name": _strip_quotes(build.name)},
@@ -108,12 +114,14 @@ class Builder:
         sql = online.get_validation_sql(partition, build.temporary_name)
         step = self._make_step(description, [sql], partition)
         partition_build = replace(build, validation=sql)
-        return replace(step, run=partial(self._validate, partition_build))
+        run = partial(self._scan, partition_build)
+        return replace(step, run=run)
 
-    def _make_validation_step(
-        self, build: Build, existing: list[CatalogObject]
-    ) -> Step:
-        """Return the step that builds an index or validates a constraint."""
+    def _make_scan_step(self, build: Build, existing: list[CatalogObject]) -> Step:
+        """Return the step that reads the rows, to build an index or to validate.
+
+        ``existing`` has the objects that an earlier run has left.
+        """
         name = _strip_quotes(build.name)
         table = _strip_quotes(build.table)
         if build.is_index:
@@ -125,13 +133,15 @@ class Builder:
         statements.append(build.validation)
         step = self._make_step(description, statements, build.table)
         if build.partitions:
-            # The steps for the partitions have read all rows.
+            # The steps for the partitions have read all rows, so this step is fast.
             validation = replace(step.statements[0], is_prepared=True)
             step = replace(step, statements=[validation])
-        run = partial(self._validate, build)
+        run = partial(self._scan, build)
         return replace(step, run=run, is_atomic=False, caveats=self.caveats)
 
-    def _validate(self, build: Build) -> None:
+    def _scan(self, build: Build) -> None:
+        """Build an index or validate a constraint, and retry after a lock timeout."""
+
         def attempt() -> None:
             if build.is_index:
                 # A build that has failed leaves an invalid index.
@@ -141,7 +151,7 @@ class Builder:
                 self.backend.execute_ddl(build.validation)
 
         try:
-            timeouts.retry(self.database.connection, attempt)
+            timeouts.retry(self.connection, attempt)
         except IntegrityError as error:
             # The server reports the temporary name, which the user doesn't know.
             name = _strip_quotes(build.name)
@@ -152,17 +162,17 @@ class Builder:
 
     def add_shadow_column(self, shadow: ShadowColumn) -> Steps:
         """Add a shadow column and its sync trigger, unless an earlier run has."""
-        row = self.prebuilt.make_entry(
+        entry = self.prebuilt.make_entry(
             kind=Kind.RETYPED_COLUMN,
             table=unquote(shadow.table),
             name=shadow.name,
             definition={"name": unquote(shadow.column)},
         )
-        self.prebuilt.add(row.key, can_reject_writes=shadow.can_reject_writes)
-        yield self.prebuilt.make_record(row, ChangeStatus.INTENDED)
+        self.prebuilt.add(entry.key, can_reject_writes=shadow.can_reject_writes)
+        yield self.prebuilt.make_record(entry, ChangeStatus.INTENDED)
         if not shadow_columns.is_in_sync(self.backend, shadow):
             yield self._make_shadow_column_step(shadow)
-        yield self.prebuilt.make_record(row, ChangeStatus.DONE)
+        yield self.prebuilt.make_record(entry, ChangeStatus.DONE)
 
     def _make_shadow_column_step(self, shadow: ShadowColumn) -> Step:
         table = unquote(shadow.table)
@@ -170,16 +180,19 @@ class Builder:
         leftovers = online.find_objects(self.backend, shadow.table, shadow.name)
         statements = [leftover.drop_sql for leftover in leftovers]
         statements += shadow.create_sql
-        current_name = self.forecast.get_current_name(table)
-        size = self.backend.read_size(current_name)
-        disk_space = "as much"
-        if size:
-            disk_space = format_bytes(size.total_bytes or 0)
+        disk_space = self._describe_size(table)
         description = (
             f"Add a shadow column for the new type of {table}.{column} "
             f"(this may need {disk_space} of disk for a while)"
         )
         return self._make_step(description, statements, shadow.table)
+
+    def _describe_size(self, table: str) -> str:
+        current_name = self.forecast.get_current_name(table)
+        size = self.backend.read_size(current_name)
+        if not size:
+            return "as much"
+        return format_bytes(size.total_bytes or 0)
 
     # New columns. ``addition`` is Django's statement that adds the column.
 
@@ -188,37 +201,38 @@ class Builder:
         digest = online.get_temporary_name(addition.key)
         return self.prebuilt.make_entry(
             kind=Kind.PREBUILT_COLUMN,
-            table=unquote(addition.get_part("table")),
-            name=unquote(addition.get_part("column")),
+            table=unquote(addition.quoted_table),
+            name=unquote(addition.quoted_column),
             definition={"statement": digest},
         )
 
-    def can_reuse_column(self, earlier: TemporaryChange, row: TemporaryChange) -> bool:
-        """Return whether the column of an earlier entry is the one that ``row`` is for.
+    def can_reuse_column(
+        self, earlier: TemporaryChange, entry: TemporaryChange
+    ) -> bool:
+        """Return whether the column of an ``earlier`` entry can serve for a new entry.
 
-        The column of another migration may have constraints that this migration doesn't
-        know.
+        The same statement of the same migration must have added the column. The column
+        of another migration may have constraints that this migration doesn't know.
         """
-        if earlier.definition["statement"] != row.definition["statement"]:
+        if earlier.definition["statement"] != entry.definition["statement"]:
             return False
-        if earlier.owner != row.owner:
+        if earlier.owner != entry.owner:
             return False
-        column = self.backend.read_column(row.key.table, row.key.column)
-        return bool(column)
+        _, table, column = entry.key
+        return bool(self.backend.read_column(table, column))
 
-    def make_column_step(self, addition: Statement, row: TemporaryChange) -> Step:
-        """Return the step that adds a new column, and writes its entry ``row``."""
-        connection = self.database.connection
-        _, table, column = row.key
+    def make_column_step(self, addition: Statement, entry: TemporaryChange) -> Step:
+        """Return the step that adds a new column, and writes its journal entry."""
+        _, table, column = entry.key
 
         def attempt() -> None:
             # Only the entry distinguishes this column from a column that holds data, so
             # both are created in one transaction.
-            with transaction.atomic(connection.alias):
+            with transaction.atomic(self.connection.alias):
                 self.backend.execute_ddl(addition.sql)
                 number = online.find_column_number(self.backend, table, column)
-                definition = {**row.definition, "number": number}
-                done = replace(row, definition=definition, status=ChangeStatus.DONE)
+                definition = {**entry.definition, "number": number}
+                done = replace(entry, definition=definition, status=ChangeStatus.DONE)
                 self.database.journal.put_change(done)
 
         step = self.database.make_sql_step(
@@ -227,7 +241,7 @@ class Builder:
             owner=self.owner,
             table=table,
         )
-        run = partial(timeouts.retry, connection, attempt)
+        run = partial(timeouts.retry, self.connection, attempt)
         return replace(step, run=run)
 
 

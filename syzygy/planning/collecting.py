@@ -22,7 +22,7 @@ from syzygy.backends.statements import Access, Statement, Work
 from syzygy.internals import Constraints
 from syzygy.operations import Backfill, ConvertFields
 from syzygy.planning.steps import Database
-from syzygy.stages.fields import get_table
+from syzygy.stages.fields import ModelKey, get_table
 from syzygy.stages.ordering import Effect, get_effect
 
 
@@ -78,6 +78,7 @@ class Collector:
     def _look_up_constraints(
         self, read: Callable[[], Constraints], table: str
     ) -> Constraints:
+        """Return the constraints of a table, which an earlier step may yet create."""
         if self.forecast.changes_constraints(table):
             self.forecast.add_caveat(f"the constraints of {table} are looked up later")
             if not self.backend.has_table(table):
@@ -91,7 +92,8 @@ class Collector:
             operations.append(self._guard(operation))
             if self.backend.resumes_operations:
                 # A resumable operation runs its deferred SQL before the next operation.
-                operations.append(RunPython(_flush_deferred_sql, _flush_deferred_sql))
+                flush = RunPython(_flush_deferred_sql, reverse_code=_flush_deferred_sql)
+                operations.append(flush)
         guarded = copy(migration)
         guarded.atomic = False  # type: ignore[misc]
         guarded.operations = operations
@@ -130,7 +132,8 @@ class Collector:
             self.result.runs_python = True
             return
         if isinstance(operation, ConvertFields) and not operation.is_schema_only:
-            self._note_backfill(app_label, operation.model_name_lower, from_state)
+            model = app_label, operation.model_name_lower
+            self._note_backfill(model, from_state)
         # Some of Django's operations change their own attributes while they run.
         disposable = copy(operation)
         if is_backward:
@@ -143,11 +146,15 @@ class Collector:
         except (CommandError, DatabaseError, ObjectDoesNotExist, ValueError) as error:
             # The operation may depend on an earlier statement, which hasn't run. If it
             # doesn't, it fails again in the migration.
-            self.result.failure = get_reason(error).rstrip(".")
-            self.forecast.add_caveat(
-                f'"{operation.describe()}" would fail on the database as it is now: '
-                f"{self.result.failure}"
-            )
+            self._note_failure(operation, error)
+
+    def _note_failure(self, operation: Operation, error: Exception) -> None:
+        reason = get_reason(error).rstrip(".")
+        self.result.failure = reason
+        description = operation.describe()
+        self.forecast.add_caveat(
+            f'"{description}" would fail on the database as it is now: {reason}'
+        )
 
     def _savepoint(self) -> AbstractContextManager[None]:
         """Keep a failed query from breaking the transaction, if there is one."""
@@ -165,7 +172,8 @@ class Collector:
         is_backward: bool,
     ) -> None:
         if isinstance(operation, Backfill) and not is_backward:
-            self._note_backfill(app_label, operation.model_name.lower(), state)
+            model = app_label, operation.model_name.lower()
+            self._note_backfill(model, state)
             self.forecast.add_caveat("it writes an UPDATE for each batch of rows")
             return
         code = operation.reverse_code if is_backward else operation.code
@@ -174,10 +182,8 @@ class Collector:
             self.forecast.add_caveat("it runs Python code")
             self.result.runs_python = True
 
-    def _note_backfill(
-        self, app_label: str, model_name: str, state: ProjectState
-    ) -> None:
-        table = get_table((app_label, model_name), state.models)
+    def _note_backfill(self, model: ModelKey, state: ProjectState) -> None:
+        table = get_table(model, state.models)
         access = Access(table, ROW_LOCKS, Work.SCAN)
         self.result.accesses.append(access)
 

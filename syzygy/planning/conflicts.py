@@ -32,7 +32,7 @@ def find_changed_columns(
         editor.sql_update_with_default,
     }
     if statement.template in templates:
-        return find_names(statement.get_part("column"))
+        return find_names(statement.quoted_column)
     return set()
 
 
@@ -76,7 +76,8 @@ def invalidates_statement(
         return False
     # The names after REFERENCES belong to the referenced table.
     own_sql, _, _ = other.sql.partition(" REFERENCES ")
-    return any(name in changed_columns for name in find_names(own_sql))
+    own_names = find_names(own_sql)
+    return not own_names.isdisjoint(changed_columns)
 
 
 def drops_constraint(statement: Statement) -> bool:
@@ -85,52 +86,53 @@ def drops_constraint(statement: Statement) -> bool:
 
 
 def invalidates_object(
-    editor: type[BaseDatabaseSchemaEditor], statement: Statement, row: TemporaryChange
+    editor: type[BaseDatabaseSchemaEditor], statement: Statement, entry: TemporaryChange
 ) -> bool:
-    """Return whether the prebuilt object of ``row`` must be dropped for a statement."""
-    if row.key.kind is Kind.PREBUILT_COLUMN:
-        return _conflicts_with_column(editor, statement, row)
-    if redefines_table(editor, statement, row.key.table):
+    """Return whether an entry's prebuilt object must be dropped for a statement."""
+    kind, table, _ = entry.key
+    if kind is Kind.PREBUILT_COLUMN:
+        return _conflicts_with_column(editor, statement, entry)
+    if redefines_table(editor, statement, table):
         # An index would be adopted on the wrong column, and a trigger would fail.
         return True
-    if row.key.kind is Kind.RETYPED_COLUMN:
-        if statement.table != row.key.table:
+    if kind is Kind.RETYPED_COLUMN:
+        if statement.table != table:
             return False
-        original = row.definition["name"]
+        original = entry.definition["name"]
         return original in find_changed_columns(editor, statement)
-    return _may_drop_original(statement, row)
+    return _may_drop_original(statement, entry)
 
 
 def _conflicts_with_column(
-    editor: type[BaseDatabaseSchemaEditor], statement: Statement, row: TemporaryChange
+    editor: type[BaseDatabaseSchemaEditor], statement: Statement, entry: TemporaryChange
 ) -> bool:
     """Return whether a statement needs a prebuilt column's name, or renames its table.
 
     No other statement is a reason to drop the column, which is in use if its migration
     was completed by hand.
     """
-    if statement.table != row.key.table:
+    if statement.table != entry.key.table:
         return False
     if statement.template == editor.sql_rename_table:
         return True
     if statement.template == editor.sql_create_column:
-        new_name = statement.get_part("column")
+        new_name = statement.quoted_column
     else:
         new_name = statement.get_part("new_column")
-    return unquote(new_name) == row.key.column
+    return unquote(new_name) == entry.key.column
 
 
-def _may_drop_original(statement: Statement, row: TemporaryChange) -> bool:
+def _may_drop_original(statement: Statement, entry: TemporaryChange) -> bool:
     """Return whether a statement may drop the original of an index or a constraint.
 
     The copy that was built for a shadow column must not outlive its original.
     """
-    original = row.definition["name"]
+    original = entry.definition["name"]
     if not statement.template:
         return original in statement.sql and statement.matches(r"\bDROP\b")
-    if row.key.kind is Kind.PREBUILT_INDEX:
+    if entry.key.kind is Kind.PREBUILT_INDEX:
         name = unquote(statement.get_part("name"))
         return drops_constraint(statement) and name == original
     # The copy of a foreign key has another name than the original.
-    is_same_table = statement.table == row.key.table
+    is_same_table = statement.table == entry.key.table
     return is_same_table and statement.matches(r"\bDROP CONSTRAINT\b")

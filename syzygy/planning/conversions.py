@@ -76,25 +76,27 @@ def synchronize(
         return
     journal = database.journal
     table = conversion.table
-    key = ChangeKey(Kind.SYNC_TRIGGER, table, conversion.find_trigger_name())
-    row = conversion.find_record(journal)
-    if row is None:
-        row = TemporaryChange(key, owner, definition={}, status=ChangeStatus.INTENDED)
+    trigger_name = conversion.find_trigger_name()
+    entry = conversion.find_record(journal)
+    if entry is None:
+        key = ChangeKey(Kind.SYNC_TRIGGER, table, trigger_name)
+        entry = TemporaryChange(key, owner, definition={}, status=ChangeStatus.INTENDED)
     columns = _format_columns(conversion, side)
 
     if not has_triggers(database, conversion):
-        row = replace(row, owner=owner)
-        yield _record_status(journal, row, ChangeStatus.INTENDED)
+        entry = replace(entry, owner=owner)
+        yield _record_status(journal, entry, ChangeStatus.INTENDED)
         trigger_sql = conversion.get_create_triggers_sql()
+        parts = {"table": table}
         yield Step(
             kind=StepKind.SCHEMA,
             description=f"Create the sync triggers for {table}.{columns}",
             run=partial(database.backend.create_triggers, table, trigger_sql),
             owner=owner,
             table=table,
-            statements=[Statement(sql, parts={"table": table}) for sql in trigger_sql],
+            statements=[Statement(sql, parts=parts) for sql in trigger_sql],
         )
-    yield _record_status(journal, row, ChangeStatus.DONE)
+    yield _record_status(journal, entry, ChangeStatus.DONE)
 
     yield make_backfill_step(
         description=f"Backfill {table}.{columns}",
@@ -104,15 +106,15 @@ def synchronize(
         sql=conversion.get_backfill_sql(side),
     )
     source_side = conversion.get_other_side(side)
-    yield make_verification(conversion, source_side, owner)
-    yield _record_status(journal, row, ChangeStatus.BACKFILLED)
+    yield make_verification(conversion, dropped=source_side, owner=owner)
+    yield _record_status(journal, entry, ChangeStatus.BACKFILLED)
 
 
 def _record_status(
-    journal: Journal, row: TemporaryChange, status: ChangeStatus
+    journal: Journal, entry: TemporaryChange, status: ChangeStatus
 ) -> Record:
-    updated_row = replace(row, status=status)
-    return Record(partial(journal.put_change, updated_row))
+    updated_entry = replace(entry, status=status)
+    return Record(partial(journal.put_change, updated_entry))
 
 
 def make_verification(
@@ -155,6 +157,7 @@ class Synchronizer:
         get_state: Callable[[Plan], ProjectState],
     ) -> None:
         self.database = database
+        self.connection = database.connection
         self.loader = loader
         self.schedule = schedule
         self.get_state = get_state
@@ -166,9 +169,11 @@ class Synchronizer:
     def select(self, rollout: PlannedRollout) -> None:
         """Choose the conversions that get sync triggers.
 
-        These are the conversions of which the old release has only one side.
+        A conversion needs triggers if the old release has either its old fields or its
+        new fields, but not both.
         """
-        migrations = [*self.loader.get_unapplied(), *self.schedule.planned]
+        unapplied = self.loader.get_unapplied()
+        migrations = [*unapplied, *self.schedule.planned]
         for app_label, operation in find_conversions(migrations):
             change = _get_change(app_label, operation)
             if not change.has_old_release_both_sides(rollout):
@@ -182,13 +187,12 @@ class Synchronizer:
         """
         if self._runs_data_migration():
             return
-        connection = self.database.connection
         for migration in self.schedule.planned:
+            owner = get_key(migration)
             for app_label, operation in find_conversions([migration]):
                 state = self.get_state(self.schedule.plan)
-                conversion = operation.bind(connection, app_label, state)
+                conversion = operation.bind(self.connection, app_label, state)
                 if conversion is not None:
-                    owner = get_key(migration)
                     yield from self._check_rows(operation, conversion, owner)
 
     def _runs_data_migration(self) -> bool:
@@ -212,7 +216,8 @@ class Synchronizer:
         source_side = conversion.get_other_side(added_side)
         source_columns = conversion.get_columns(source_side)
         existing_columns = database.backend.read_table(table).columns
-        if any(column not in existing_columns for column in source_columns):
+        missing_columns = set(source_columns).difference(existing_columns)
+        if missing_columns:
             return
         if is_in_sync(database, conversion):
             return
@@ -226,24 +231,29 @@ class Synchronizer:
         if not self._selected:
             return
         for migration in self.loader.get_unapplied():
+            owner = get_key(migration)
             for app_label, operation in find_conversions([migration]):
-                if operation in self._selected and not self._follows_running(migration):
-                    owner = get_key(migration)
+                if operation not in self._selected:
+                    continue
+                if not self._follows_running(migration):
                     yield from self._synchronize(app_label, operation, owner)
 
     def _synchronize(
         self, app_label: str, operation: ConvertFields, owner: MigrationKey
     ) -> Steps:
-        database = self.database
-        state = self.get_state([])
-        conversion = operation.bind(database.connection, app_label, state)
+        applied_state = self.get_state([])
+        conversion = operation.bind(self.connection, app_label, applied_state)
         if conversion is None:
             return
         if operation not in self._checked:
             yield from self._check_rows(operation, conversion, owner)
-        side = self._get_added_side(conversion)
-        only_empty = not self._adds_new_fields(app_label, operation)
-        yield from synchronize(database, conversion, side, owner, only_empty=only_empty)
+        yield from synchronize(
+            self.database,
+            conversion,
+            side=self._get_added_side(conversion),
+            owner=owner,
+            only_empty=not self._adds_new_fields(app_label, operation),
+        )
 
     def verify(self, adapted: Migration, state: ProjectState) -> Steps:
         """Yield the steps that verify the conversions which an adapted migration ends.
@@ -252,14 +262,13 @@ class Synchronizer:
         doesn't convert the rows again. Without sync triggers there is no step, because
         the operation verifies its own result.
         """
-        database = self.database
         for app_label, operation in find_conversions([adapted]):
             ends_when_reverted = isinstance(operation, RevertConversion)
             if ends_when_reverted != self.schedule.is_backward:
                 continue
             operation.adds_new_fields = self._adds_new_fields(app_label, operation)
-            conversion = operation.bind(database.connection, app_label, state)
-            if conversion is None or not is_in_sync(database, conversion):
+            conversion = operation.bind(self.connection, app_label, state)
+            if conversion is None or not is_in_sync(self.database, conversion):
                 continue
             added_side = self._get_added_side(conversion)
             yield make_verification(
@@ -296,4 +305,5 @@ class Synchronizer:
 
 
 def _get_change(app_label: str, operation: ConvertFields) -> ConvertFieldsChange:
-    return ConvertFieldsChange(operation, (app_label, operation.model_name_lower))
+    model = app_label, operation.model_name_lower
+    return ConvertFieldsChange(operation, model)

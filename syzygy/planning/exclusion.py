@@ -17,6 +17,7 @@ from syzygy.constants import Stage
 from syzygy.journal import Journal, Kind, MigrationKey
 from syzygy.lock import work_locks
 from syzygy.operations import Backfill
+from syzygy.output import format_migration
 from syzygy.planning.planner import Planner
 from syzygy.rows.ranges import find_enqueued
 from syzygy.stages.fields import get_table
@@ -32,7 +33,7 @@ def name_table_lock(table: str) -> str:
 
 def name_migration_lock(key: MigrationKey) -> str:
     """Return the name of the lock for the ``Backfill`` operations of a migration."""
-    return ".".join(key)
+    return format_migration(key)
 
 
 def find_table_locks(migration: Migration, state: ProjectState) -> set[str]:
@@ -140,11 +141,12 @@ def _find_range_locks(
 def _find_all_table_locks(planner: Planner, state: ProjectState) -> set[str]:
     database = planner.database
     obsolete = planner.find_obsolete_prebuilt()
-    names = {name_table_lock(row.key.table) for row in obsolete}
+    names = {name_table_lock(change.key.table) for change in obsolete}
     if planner.is_last_release or planner.schedule.planned:
         names.update(_find_shadow_locks(planner, state))
     affected = list(_find_affected(planner))
-    if affected and database.backend.backfills_online and database.has_large_table():
+    may_build_online = bool(affected) and database.backend.backfills_online
+    if may_build_online and database.has_large_table():
         for migration in affected:
             names.update(find_table_locks(migration, state))
     return names
@@ -152,16 +154,17 @@ def _find_all_table_locks(planner: Planner, state: ProjectState) -> set[str]:
 
 def _find_shadow_locks(planner: Planner, state: ProjectState) -> set[str]:
     """Return the locks of the tables that may lose the shadow column of a rename."""
-    rows = planner.database.journal.get_changes()
-    if not any(row.key.kind is Kind.SHADOW_COLUMN for row in rows):
+    database = planner.database
+    kinds = {change.key.kind for change in database.journal.get_changes()}
+    if Kind.SHADOW_COLUMN not in kinds:
         return set()
-    schema = planner.database.read_schema(state)
+    schema = database.read_schema(state)
     if planner.is_last_release:
         dropped = list(schema.shadows)
     else:
         dropped = list(planner.find_obsolete_shadows(schema))
-    tables = {schema.shadows[renamed].key.table for renamed in dropped}
-    return {name_table_lock(table) for table in tables}
+    changes = [schema.shadows[renamed] for renamed in dropped]
+    return {name_table_lock(change.key.table) for change in changes}
 
 
 def _has_backfill(migration: Migration) -> bool:

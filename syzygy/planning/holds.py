@@ -34,10 +34,10 @@ from syzygy.constants import Stage
 from syzygy.journal import ChangeKey, ChangeStatus, Journal, Kind, TemporaryChange
 from syzygy.loader import Loader
 from syzygy.operations import find_conversions
-from syzygy.output import format_database_options, format_time
+from syzygy.output import format_database_options, format_migration, format_time
 from syzygy.planning import usage
 from syzygy.planning.steps import Database, Step, StepKind, Steps
-from syzygy.planning.usage import Name, Names, format_name, format_names
+from syzygy.planning.usage import Name, Names, format_names
 from syzygy.stages.decision import judge_migrations
 from syzygy.stages.fields import ModelKey
 from syzygy.stages.ordering import Key, find_blockers, flatten
@@ -67,7 +67,7 @@ class Hold:
     def describe(self) -> str:
         """Return a clause that says what is held, and until when."""
         if self.until is None:
-            predecessor = ".".join(self.cause)
+            predecessor = format_migration(self.cause)
             return f"{self.migration} follows {predecessor}"
         names = format_names(self.names)
         due_time = format_time(self.until)
@@ -93,6 +93,7 @@ class HoldPolicy:
 
     def __init__(self, database: Database, loader: Loader, state: ProjectState) -> None:
         self.database = database
+        self.journal = database.journal
         self.loader = loader
         self.state = state
 
@@ -114,7 +115,7 @@ class HoldPolicy:
     ) -> None:
         """Raise ``CommandError`` if the migrations reuse the name of a held drop.
 
-        ``held`` has the keys of those migrations that are held already.
+        ``held`` has the keys of the migrations that are held already.
         """
         drops = self._find_drops(migrations)
         held_names = {key: drops[key] for key in held}
@@ -122,13 +123,14 @@ class HoldPolicy:
 
     def _find_holds(self, migrations: Sequence[Migration]) -> dict[Key, Hold]:
         drops = self._find_drops(migrations)
-        held_drops = self.database.journal.get_held_drops()
-        held_since = {row.owner: row.since for row in held_drops}
+        held_drops = self.journal.get_held_drops()
+        held_since = {entry.owner: entry.since for entry in held_drops}
         holds: dict[Key, Hold] = {}
         for migration in migrations:
             key = get_key(migration)
             current_time = timezone.now()
-            due_time = get_due_time(held_since.get(key, current_time))
+            since = held_since.get(key, current_time)
+            due_time = get_due_time(since)
             if drops[key] and due_time > current_time:
                 holds[key] = Hold(
                     migration,
@@ -157,8 +159,10 @@ class HoldPolicy:
         held_names: Mapping[Key, Collection[Name]],
     ) -> None:
         """Refuse to keep a column or a table whose name the release uses again."""
-        are_all_held = all(get_key(migration) in held_names for migration in migrations)
-        if are_all_held or not any(held_names.values()):
+        keys = {get_key(migration) for migration in migrations}
+        are_all_held = keys.issubset(held_names)
+        keeps_names = any(held_names.values())
+        if are_all_held or not keeps_names:
             return
         state = copy_models(self.state)
         for migration in migrations:
@@ -167,7 +171,7 @@ class HoldPolicy:
         for key, names in held_names.items():
             reused_names = needed_names.intersection(names)
             if reused_names:
-                name = format_name(min(reused_names))
+                name = min(reused_names).describe()
                 reason = f"This release needs the name {name}."
                 raise make_refusal(self.loader, key, reason)
 
@@ -183,13 +187,14 @@ class HoldPolicy:
         self, migrations: Sequence[Migration], holds: Mapping[Key, Hold]
     ) -> None:
         """Refuse to hold a migration without which the release can't work."""
-        # If "migrate --pre-deploy" has postponed a migration, the release can wait.
-        unproven = holds.keys() - self.database.journal.get_postponed()
-        if not unproven:
+        # If "migrate --pre-deploy" has postponed a migration, the release works without
+        # that migration.
+        never_postponed = holds.keys() - self.journal.get_postponed()
+        if not never_postponed:
             return
         state = copy_models(self.state)
         for judged in judge_migrations(migrations, state):
-            if judged.key not in unproven:
+            if judged.key not in never_postponed:
                 continue
             verdict = judged.verdict
             is_needed_early = judged.first or verdict.needs is Stage.PRE_DEPLOY
@@ -212,20 +217,19 @@ def make_refusal(loader: Loader, held: Key, reason: str) -> CommandError:
 
 def advise_drop_now(loader: Loader, held: Key) -> str:
     """Return the instructions for applying a held migration before it is due."""
-    name = ".".join(held)
+    name = format_migration(held)
     # The last migration of the plan is the held one.
     ancestors = loader.graph.forwards_plan(held)[:-1]
     pending = [key for key in ancestors if key not in loader.applied_migrations]
     goal = "drop its data for good"
     if pending:
-        pending_names = ", ".join(".".join(key) for key in pending)
+        pending_names = ", ".join(format_migration(key) for key in pending)
         goal += f", and to apply {pending_names} before it"
     command = f"migrate --drop-now {name}"
     if loader.connection:
         command += format_database_options(loader.connection.alias)
-    return (
-        f"MIGRATION_DROP_DELAY holds back {name}. To {goal}, run this first:\n{command}"
-    )
+    advice = f"MIGRATION_DROP_DELAY holds back {name}. To {goal}, run this first:"
+    return f"{advice}\n{command}"
 
 
 def _has_rename(migration: Migration) -> bool:
@@ -244,7 +248,9 @@ class _DropCollector:
     def __init__(self, database: Database, migrations: Sequence[Migration]) -> None:
         self.alias = database.connection.alias
         self.drops: dict[Key, Names] = defaultdict(set)
+        # The models that the plan creates.
         self.new_models: set[ModelKey] = set()
+        # The fields that the plan adds, and the old fields of conversions.
         self.exempt_fields: set[tuple[ModelKey, str]] = set()
         # Reverting a conversion restores the data of its old fields.
         for app_label, conversion in find_conversions(migrations):
@@ -260,20 +266,31 @@ class _DropCollector:
         drops = self.drops[get_key(migration)]
         for operation in operations:
             if isinstance(operation, SeparateDatabaseAndState):
-                self.visit(migration, operation.database_operations, copy_models(state))
-            elif isinstance(operation, CreateModel):
-                self.new_models.add((app_label, operation.name_lower))
-            elif isinstance(operation, RenameModel):
-                if (app_label, operation.old_name_lower) in self.new_models:
-                    self.new_models.add((app_label, operation.new_name_lower))
-            elif isinstance(operation, AddField):
-                model_key = app_label, operation.model_name_lower
-                self.exempt_fields.add((model_key, operation.name_lower))
+                database_state = copy_models(state)
+                self.visit(migration, operation.database_operations, database_state)
             elif isinstance(operation, RemoveField):
-                drops.update(self._find_field_drops(operation, app_label, state))
+                names = self._find_field_drops(operation, app_label, state)
+                drops.update(names)
             elif isinstance(operation, DeleteModel):
-                drops.update(self._find_model_drops(operation, app_label, state))
+                names = self._find_model_drops(operation, app_label, state)
+                drops.update(names)
+            else:
+                self._note_addition(operation, app_label)
             operation.state_forwards(app_label, state)
+
+    def _note_addition(self, operation: Operation, app_label: str) -> None:
+        """Remember the model or the field that an operation adds, if any."""
+        if isinstance(operation, CreateModel):
+            model_key = app_label, operation.name_lower
+            self.new_models.add(model_key)
+        elif isinstance(operation, RenameModel):
+            old_key = app_label, operation.old_name_lower
+            new_key = app_label, operation.new_name_lower
+            if old_key in self.new_models:
+                self.new_models.add(new_key)
+        elif isinstance(operation, AddField):
+            model_key = app_label, operation.model_name_lower
+            self.exempt_fields.add((model_key, operation.name_lower))
 
     def _find_field_drops(
         self, operation: RemoveField, app_label: str, state: ProjectState
@@ -289,7 +306,7 @@ class _DropCollector:
         if field.many_to_many:
             yield from _find_join_table(field)
         elif isinstance(field, Field) and field.column:
-            yield model._meta.db_table, field.column
+            yield Name(model._meta.db_table, field.column)
 
     def _find_model_drops(
         self, operation: DeleteModel, app_label: str, state: ProjectState
@@ -299,7 +316,7 @@ class _DropCollector:
         model = self._find_existing_model(operation, model_key, state)
         if model is None:
             return
-        yield model._meta.db_table, ""
+        yield Name(model._meta.db_table)
         for field in model._meta.local_many_to_many:
             yield from _find_join_table(field)
 
@@ -319,7 +336,7 @@ def _find_join_table(field: Any) -> Iterator[Name]:
     """Yield the join table of a many-to-many field, if Django has created it."""
     # Third-party fields, such as taggit's, don't inherit from ManyToManyField.
     if field.remote_field.through._meta.auto_created:
-        yield field.m2m_db_table(), ""
+        yield Name(field.m2m_db_table())
 
 
 def may_drop(migrations: Iterable[Migration]) -> bool:
@@ -336,10 +353,11 @@ def begin(database: Database, holds: Iterable[Hold]) -> Steps:
     for hold in holds:
         if not hold.is_new:
             continue
+        names = format_names(hold.names)
         delay = conf.get("MIGRATION_DROP_DELAY")
         yield Step(
             kind=StepKind.HOLD,
-            description=f"Keep {format_names(hold.names)} for {delay}",
+            description=f"Keep {names} for {delay}",
             run=partial(_record_hold, database, hold),
             owner=get_key(hold.migration),
         )
@@ -348,21 +366,21 @@ def begin(database: Database, holds: Iterable[Hold]) -> Steps:
 def _record_hold(database: Database, hold: Hold) -> None:
     """Add the held drops to the journal, with the call counts of their queries."""
     journal = database.journal
-    for table, column in sorted(hold.names):
-        key = ChangeKey(Kind.HELD_DROP, table, column)
+    for name in sorted(hold.names):
+        key = ChangeKey(Kind.HELD_DROP, name.table, name.column)
         # A hold that was interrupted or undone may have left its entry.
-        stale_row = journal.find_change(key)
-        if stale_row:
-            journal.delete_change(stale_row)
-        uses = usage.read_uses(database.backend, (table, column))
+        stale_entry = journal.find_change(key)
+        if stale_entry:
+            journal.delete_change(stale_entry)
+        uses = usage.read_uses(database.backend, name)
         calls = {use.id: use.calls for use in uses}
-        row = TemporaryChange(
+        entry = TemporaryChange(
             key=key,
             owner=get_key(hold.migration),
             definition={"calls": calls},
             status=ChangeStatus.DONE,
         )
-        journal.add_change(row)
+        journal.add_change(entry)
 
 
 def find_recent_uses(journal: Journal) -> Iterator[str]:
@@ -371,18 +389,22 @@ def find_recent_uses(journal: Journal) -> Iterator[str]:
     Only the calls since the end of the rollout count.
     """
     backend = Database(journal).backend
-    for row in journal.get_held_drops():
-        name = row.key.table, row.key.column
+    for entry in journal.get_held_drops():
+        name = Name(entry.key.table, entry.key.column)
+        subject = name.describe()
         for use in usage.read_uses(backend, name):
-            earlier_calls = row.definition["calls"].get(use.id, 0)
-            if use.calls < earlier_calls:
-                # The statistics were reset.
-                earlier_calls = 0
-            calls = use.calls - earlier_calls
+            calls = _count_calls_since(entry, use)
             if not calls:
                 continue
             times = "once" if calls == 1 else f"{calls:,} times"
-            yield (
-                f"{format_name(name)} was used {times} since its rollout ended: "
-                f"{use.excerpt}"
-            )
+            yield f"{subject} was used {times} since its rollout ended: {use.excerpt}"
+
+
+def _count_calls_since(held_drop: TemporaryChange, use: usage.Use) -> int:
+    """Return how often a query has run since a drop was held."""
+    calls_by_query: dict[str, int] = held_drop.definition["calls"]
+    earlier_calls = calls_by_query.get(use.id, 0)
+    if use.calls < earlier_calls:
+        # The statistics were reset.
+        return use.calls
+    return use.calls - earlier_calls

@@ -75,7 +75,8 @@ class LongLockGuard:
             key = step.owner, lock.table
             if key not in self._warned_of:
                 self._warned_of.add(key)
-                say(f"  WARNING: {_describe(lock, step)}")
+                description = _describe(lock, step)
+                say(f"  WARNING: {description}")
 
 
 def describe_postponed_locks(pre_deploy: Planner) -> Iterator[str]:
@@ -102,7 +103,8 @@ def describe_postponed_locks(pre_deploy: Planner) -> Iterator[str]:
         if planned.step.owner not in postponed_keys:
             continue
         for lock in planned.long_locks:
-            warning = f"After the rollout, {_describe(lock, planned.step)}"
+            description = _describe(lock, planned.step)
+            warning = f"After the rollout, {description}"
             if lock.is_refused:
                 warning += ' "migrate" will refuse that without --allow-long-locks.'
             yield warning

@@ -26,15 +26,12 @@ from syzygy.backends.postgresql import online, partitions, shadow_columns
 from syzygy.backends.postgresql.online import Build, Recipe
 from syzygy.backends.postgresql.probe import CannotProbe
 from syzygy.backends.postgresql.shadow_columns import ShadowColumn, TypeChange
-from syzygy.backends.statements import Statement, unquote
+from syzygy.backends.statements import QuotedColumn, Statement, unquote
 from syzygy.constants import Stage
 from syzygy.journal import MigrationKey
 from syzygy.planning.building import Builder
 from syzygy.planning.collecting import CollectedSQL
-from syzygy.planning.prebuilt import (
-    PrebuiltObjects,
-    drop_prebuilt,
-)
+from syzygy.planning.prebuilt import PrebuiltObjects, drop_prebuilt
 from syzygy.planning.steps import (
     Database,
     Step,
@@ -46,7 +43,8 @@ from syzygy.rows import nulls
 from syzygy.rows.batches import fill_table
 from syzygy.rows.verification import find_unverified_row
 
-_ColumnKey: TypeAlias = tuple[str, str]  # The table and the column.
+# Returns the SQL that runs in place of one of Django's statements, or None.
+_Confirm: TypeAlias = Callable[[], Iterable[str] | None]
 
 
 @dataclass(frozen=True)
@@ -59,7 +57,7 @@ class _Replacement:
     """
 
     planned: list[str]
-    confirm: Callable[[], Iterable[str] | None]
+    confirm: _Confirm
 
     @classmethod
     def fixed(cls, statements: list[str]) -> "_Replacement":
@@ -98,10 +96,13 @@ class Preparation:
         self._blocked: set[str] = set()
         # Partitioned tables, and the tables that they refer to.
         self._locked_first: set[str] = set()
-        self._shadow_columns: dict[_ColumnKey, str] = {}
-        self._new_columns: dict[_ColumnKey, Statement] = {}
-        self._backfills: dict[_ColumnKey, Statement] = {}
-        self._backfilled_rows: Counter[_ColumnKey] = Counter()
+        # The name of the shadow column, by the table and the column that it replaces.
+        self._shadow_columns: dict[tuple[str, str], str] = {}
+        # Django's statements that add a column.
+        self._new_columns: dict[QuotedColumn, Statement] = {}
+        # Django's statements that replace NULLs, if they are selected to run ahead.
+        self._backfills: dict[QuotedColumn, Statement] = {}
+        self._backfilled_rows: Counter[QuotedColumn] = Counter()
 
     def steps(self, collected: CollectedSQL, state: ProjectState) -> Steps:
         """Yield the steps for a migration's SQL. ``state`` is the state after it."""
@@ -112,8 +113,7 @@ class Preparation:
         if collected.failure and not self.forecast.statements:
             self.obstacle = f"its SQL isn't known in advance: {collected.failure}"
             return
-        renames = {self.editor.sql_rename_column, self.editor.sql_rename_table}
-        if any(statement.template in renames for statement in self._statements):
+        if self._renames_table_or_column():
             self.obstacle = "its migration also renames a table or a column"
             return
         self._block_replaced_tables()
@@ -128,6 +128,10 @@ class Preparation:
             for shadow in type_change.columns:
                 yield self._make_verification_step(shadow)
 
+    def _renames_table_or_column(self) -> bool:
+        renames = {self.editor.sql_rename_column, self.editor.sql_rename_table}
+        return any(statement.template in renames for statement in self._statements)
+
     def abort(self, error: BaseException) -> Steps:
         """Clean up after a failure, and add notes about what remains to ``error``."""
         for (table, column), count in self._backfilled_rows.items():
@@ -140,7 +144,7 @@ class Preparation:
 
     # The statements that the migration itself still runs.
 
-    def get_replacements(self) -> dict[str, Callable[[], Iterable[str] | None]]:
+    def get_replacements(self) -> dict[str, _Confirm]:
         """Return the ``replacements`` for the migration's schema editor."""
         return {
             key: replacement.confirm for key, replacement in self._replacements.items()
@@ -153,9 +157,9 @@ class Preparation:
             if replacement is None:
                 yield statement
                 continue
-            table = statement.get_part("table")
+            parts = {"table": statement.quoted_table}
             for sql in replacement.planned:
-                yield Statement(sql, parts={"table": table}, is_prepared=True)
+                yield Statement(sql, parts=parts, is_prepared=True)
 
     def get_lock_sql(self, statements: Sequence[Statement]) -> list[str]:
         """Return the SQL that locks the altered tables at the start of the migration.
@@ -170,11 +174,12 @@ class Preparation:
         altered = set(self._locked_first)
         for statement in statements:
             referenced.add(statement.get_part("to_table"))
-            if statement.get_part("table"):
-                altered.add(statement.get_part("table"))
-        existing = [table for table in altered if not self._is_created(table)]
-        existing.sort(key=lambda table: (table not in referenced, table))
-        return [online.get_lock_sql(existing)]
+            if statement.quoted_table:
+                altered.add(statement.quoted_table)
+        existing = {table for table in altered if not self._is_created(table)}
+        tables = sorted(existing & referenced)
+        tables += sorted(existing - referenced)
+        return [online.get_lock_sql(tables)]
 
     def _is_created(self, table: str) -> bool:
         """Return whether the migration itself creates a table."""
@@ -191,14 +196,17 @@ class Preparation:
             self.obstacle = obstacle
 
     def _is_online(self, table: str) -> bool:
+        """Return whether the slow work on a table is done ahead."""
         if not table or table in self._blocked:
             return False
         return self.database.is_large(unquote(table))
 
     def _is_partitioned(self, table: str) -> bool:
-        return partitions.is_partitioned(self.backend, self._get_current_name(table))
+        current_name = self._get_current_name(table)
+        return partitions.is_partitioned(self.backend, current_name)
 
     def _get_current_name(self, table: str) -> str:
+        """Return the name that a table has before the earlier steps of a preview."""
         name = self.forecast.get_current_name(unquote(table))
         return self.backend.quote(name)
 
@@ -209,15 +217,15 @@ class Preparation:
         """
         dropped_columns = set()
         for statement in self._statements:
-            table = statement.get_part("table")
-            column = statement.get_part("column")
+            key = statement.column_key
             is_added = statement.template == self.editor.sql_create_column
             if statement.template == self.editor.sql_delete_column:
-                dropped_columns.add((table, column))
+                dropped_columns.add(key)
             elif statement.template == self.editor.sql_delete_table:
-                self._blocked.add(table)
-            elif is_added and (table, column) in dropped_columns:
-                self._block(table, f"its migration drops {column} and adds it again")
+                self._blocked.add(key.table)
+            elif is_added and key in dropped_columns:
+                obstacle = f"its migration drops {key.column} and adds it again"
+                self._block(key.table, obstacle)
 
     # New types.
 
@@ -258,7 +266,7 @@ class Preparation:
     def _find_retyped_tables(self) -> list[str]:
         tables = []
         for statement in self._statements:
-            table = statement.get_part("table")
+            table = statement.quoted_table
             if shadow_columns.find_retyped_column(statement) and table not in tables:
                 tables.append(table)
         return tables
@@ -277,7 +285,8 @@ class Preparation:
             yield from self.builder.add_shadow_column(shadow)
         yield self._make_shadow_backfill_step(change)
         yield self._make_analyze_step(change)
-        # The SQL that adopts the indexes and constraints of each shadow column.
+        # The SQL that adopts the indexes and constraints of each shadow column. A
+        # shadow's ``key`` is that of Django's statement that changes the type.
         finish_sql: dict[str, list[str]] = {shadow.key: [] for shadow in change.columns}
         recipes = shadow_columns.get_recipes(
             self.backend, self.editor, change, self._shadow_columns
@@ -287,6 +296,12 @@ class Preparation:
             for build in recipe.builds:
                 yield from self.builder.build(build)
             finish_sql[shadow.key] += recipe.finish
+        self._replace_type_change(change, finish_sql)
+
+    def _replace_type_change(
+        self, change: TypeChange, finish_sql: dict[str, list[str]]
+    ) -> None:
+        """Let the migration swap in the shadow columns instead of changing types."""
         for shadow in change.columns:
             finish = finish_sql[shadow.key]
             self._shadow_columns[change.table, shadow.column] = shadow.name
@@ -335,11 +350,11 @@ class Preparation:
         table = unquote(shadow.table)
         key_columns = self.backend.find_key_columns(table)
         condition = shadow.is_equal_sql
-        key = find_unverified_row(self.connection, table, key_columns, condition)
-        if key is not None:
+        row_key = find_unverified_row(self.connection, table, key_columns, condition)
+        if row_key is not None:
             raise CommandError(
-                f"In row {key} of {shadow.table}, the shadow column of {shadow.column} "
-                "doesn't hold its value. The column wasn't changed.\n"
+                f"In row {row_key} of {shadow.table}, the shadow column of "
+                f"{shadow.column} doesn't hold its value. The column wasn't changed.\n"
                 "Run the command again to start over."
             )
 
@@ -363,16 +378,9 @@ class Preparation:
 
     def _select_backfills(self, state: ProjectState) -> Steps:
         """Select the backfills that run ahead, after checking the constraints."""
-        backfills_by_table = defaultdict(list)
-        for statement in self._statements:
-            table = statement.get_part("table")
-            is_backfill = statement.template == self.editor.sql_update_with_default
-            if is_backfill and self._is_online(table):
-                backfills_by_table[table].append(statement)
-        for table, backfills in backfills_by_table.items():
+        for table, backfills in self._find_backfills_by_table().items():
             values = self._find_backfill_values(table, backfills, state)
-            current_name = unquote(self._get_current_name(table))
-            if not self.backend.find_key_columns(current_name):
+            if not self._has_primary_key(table):
                 reason = "it has no primary key, by which a backfill finds its batches"
                 self._block(table, reason)
             elif values is None:
@@ -382,8 +390,22 @@ class Preparation:
                 yield from self._check_constraints(table, values)
             if table not in self._blocked:
                 for backfill in backfills:
-                    column = backfill.get_part("column")
-                    self._backfills[table, column] = backfill
+                    self._backfills[backfill.column_key] = backfill
+
+    def _find_backfills_by_table(self) -> dict[str, list[Statement]]:
+        """Return the backfills of the tables that are changed online."""
+        backfills_by_table = defaultdict(list)
+        for statement in self._statements:
+            table = statement.quoted_table
+            is_backfill = statement.template == self.editor.sql_update_with_default
+            if is_backfill and self._is_online(table):
+                backfills_by_table[table].append(statement)
+        return backfills_by_table
+
+    def _has_primary_key(self, table: str) -> bool:
+        current_name = self._get_current_name(table)
+        key_columns = self.backend.find_key_columns(unquote(current_name))
+        return bool(key_columns)
 
     def _find_backfill_values(
         self, table: str, backfills: list[Statement], state: ProjectState
@@ -395,7 +417,7 @@ class Preparation:
         fields = self._get_fields_by_column(table, state)
         values = {}
         for backfill in backfills:
-            field = fields.get(backfill.get_part("column"))
+            field = fields.get(backfill.quoted_column)
             if field is None or field in values:
                 return None
             if self._needs_earlier_statement(backfill, field):
@@ -420,17 +442,16 @@ class Preparation:
 
         It may need a new column, a new type, or fewer constraints.
         """
-        table = backfill.get_part("table")
-        column = backfill.get_part("column")
+        table, column = backfill.column_key
         constraint_drops = {self.editor.sql_delete_check, self.editor.sql_delete_unique}
         position = self._statements.index(backfill)
         for earlier in self._statements[:position]:
-            if earlier.get_part("table") != table:
+            if earlier.quoted_table != table:
                 continue
             if earlier.template in constraint_drops:
                 return True
             adds_column = earlier.template == self.editor.sql_create_column
-            if adds_column and earlier.get_part("column") == column:
+            if adds_column and earlier.quoted_column == column:
                 return True
             # MySQL and MariaDB redefine a column with MODIFY.
             if f"MODIFY {column} " in earlier.get_part("changes"):
@@ -442,7 +463,7 @@ class Preparation:
 
     def _fits_current_type(self, backfill: Statement, field: Field) -> bool:
         value = _get_backfill_value(backfill)
-        new_type = str(field.db_type(self.backend.connection))
+        new_type = str(field.db_type(self.connection))
         return shadow_columns.fits_current_type(self.backend, backfill, value, new_type)
 
     def _check_constraints(self, table: str, values: dict[Field, str]) -> Steps:
@@ -451,17 +472,18 @@ class Preparation:
         Block the table if the check isn't possible before the migration.
         """
         name = unquote(table)
-        model = next(iter(values)).model
-        check = partial(nulls.check_backfill, self.connection, model, values)
+        any_field = next(iter(values))
+        check = partial(nulls.check_backfill, self.connection, any_field.model, values)
+        description = (
+            f"Check that the constraints of {name} accept the default for NULL"
+        )
         try:
             if self.forecast.changes_constraints(name):
                 self.caveats.append(f"the constraints of {name} are checked later")
             elif not self.forecast.changes(name):
                 check(reads_rows=False)
             yield make_check_step(
-                description=(
-                    f"Check that the constraints of {name} accept the default for NULL"
-                ),
+                description=description,
                 run=partial(check, reads_rows=True),
                 owner=self.owner,
                 table=name,
@@ -481,19 +503,22 @@ class Preparation:
         """Return whether a statement is a selected backfill, or names its column."""
         if statement.template == self.editor.sql_create_column:
             return False
-        return any(
-            _names_column(statement, table, column) for table, column in self._backfills
-        )
+        return any(_names_column(statement, key) for key in self._backfills)
 
     def _make_backfill_step(self, backfill: Statement) -> Step:
-        table = unquote(backfill.get_part("table"))
-        column = backfill.get_part("column")
-        assignment = f"{column} = {_get_backfill_value(backfill)}"
-        where = f"{column} IS NULL"
-        on_commit = partial(self._add_to_count, backfill)
-        run = partial(fill_table, self.connection, table, assignment, where, on_commit)
+        table = unquote(backfill.quoted_table)
+        column = unquote(backfill.quoted_column)
+        value = _get_backfill_value(backfill)
+        run = partial(
+            fill_table,
+            self.connection,
+            table,
+            values=f"{backfill.quoted_column} = {value}",
+            where=f"{backfill.quoted_column} IS NULL",
+            on_commit=partial(self._add_to_count, backfill),
+        )
         return make_backfill_step(
-            description=f"Replace the NULLs in {table}.{unquote(column)}",
+            description=f"Replace the NULLs in {table}.{column}",
             run=run,
             owner=self.owner,
             table=table,
@@ -505,8 +530,8 @@ class Preparation:
 
         Clients can write NULLs until the NOT NULL check is added.
         """
-        table = unquote(backfill.get_part("table"))
-        column = unquote(backfill.get_part("column"))
+        table = unquote(backfill.quoted_table)
+        column = unquote(backfill.quoted_column)
 
         def attempt() -> None:
             count = self.backend.execute(backfill.sql)
@@ -522,25 +547,24 @@ class Preparation:
         )
 
     def _add_to_count(self, backfill: Statement, count: int) -> None:
-        table = backfill.get_part("table")
-        column = backfill.get_part("column")
-        self._backfilled_rows[table, column] += count
+        self._backfilled_rows[backfill.column_key] += count
 
     # Indexes and constraints.
 
     def _prepare(self, statement: Statement) -> Steps:
         """Do the slow work of one statement, if it has any that can be done ahead."""
-        table = statement.get_part("table")
-        column = statement.get_part("column")
+        key = statement.column_key
         if statement.template == self.editor.sql_create_column:
-            self._new_columns[table, column] = statement
+            self._new_columns[key] = statement
             return
-        if self._backfills.get((table, column)) is statement:
+        if self._backfills.get(key) is statement:
             yield self._make_backfill_step(statement)
             return
         if statement.key in self._replacements:
             return
-        if not (self.backend.builds_online and self._is_online(table)):
+        if not self.backend.builds_online:
+            return
+        if not self._is_online(key.table):
             return
         referenced = statement.get_part("to_table")
         if referenced and self._is_created(referenced):
@@ -551,7 +575,8 @@ class Preparation:
             yield from self._prebuild(statement)
         except ProgrammingError as error:
             # The statement needs an object that another statement creates.
-            self.obstacle = f"it can't be built ahead: {errors.get_reason(error)}"
+            reason = errors.get_reason(error)
+            self.obstacle = f"it can't be built ahead: {reason}"
 
     def _prebuild(self, statement: Statement) -> Steps:
         """Build the index or the constraint that a statement creates, if any."""
@@ -561,7 +586,7 @@ class Preparation:
         if recipe is None:
             return
         yield from self._add_needed_columns(statement)
-        table = statement.get_part("table")
+        table = statement.quoted_table
         if self._is_partitioned(table):
             current_name = self._get_current_name(table)
             leaves = partitions.find_partitions(self.backend, current_name)
@@ -576,19 +601,29 @@ class Preparation:
             if backfill:
                 last_backfill = self._make_last_backfill_step(backfill)
             yield from self.builder.build(build, last_backfill)
+        self._replace_with_recipe(statement, recipe)
+        if backfill:
+            self._skip_backfill(backfill, recipe)
 
+    def _replace_with_recipe(self, statement: Statement, recipe: Recipe) -> None:
+        """Let the migration adopt a recipe's objects instead of running a statement."""
         confirm = partial(self._finish, recipe)
         referenced = statement.get_part("to_table")
         if referenced and self._is_partitioned(referenced):
             caveat = "the constraints for the referenced partitions are looked up later"
             self.caveats.append(caveat)
             confirm = partial(self._finish_reference_to_partitions, recipe)
-        self._replacements[statement.key] = _Replacement(recipe.finish, confirm)
-        if backfill:
-            # While the NOT NULL check exists, Django's UPDATE would find no rows.
-            without_sql = Recipe(recipe.builds, finish=[])
-            skip = partial(self._finish, without_sql)
-            self._replacements[backfill.key] = _Replacement(planned=[], confirm=skip)
+        replacement = _Replacement(planned=recipe.finish, confirm=confirm)
+        self._replacements[statement.key] = replacement
+
+    def _skip_backfill(self, backfill: Statement, recipe: Recipe) -> None:
+        """Let the migration skip Django's UPDATE if a recipe's NOT NULL check exists.
+
+        While the check exists, the UPDATE would find no rows.
+        """
+        without_sql = Recipe(recipe.builds, finish=[])
+        skip = partial(self._finish, without_sql)
+        self._replacements[backfill.key] = _Replacement(planned=[], confirm=skip)
 
     def _find_backfill(self, build: Build) -> Statement | None:
         """Return the selected backfill of the column that a NOT NULL check is for."""
@@ -596,7 +631,8 @@ class Preparation:
             return None
         # ``not_null_column`` may be a shadow column. The name has the original column.
         column = build.name.removesuffix(" IS NOT NULL")
-        return self._backfills.get((build.table, column))
+        key = QuotedColumn(build.table, column)
+        return self._backfills.get(key)
 
     def _finish(self, recipe: Recipe) -> list[str] | None:
         """Return the SQL that adopts a recipe's objects, or ``None`` if any is missing.
@@ -622,7 +658,7 @@ class Preparation:
 
         Django's statement then only attaches these objects to the partitioned table.
         """
-        table = statement.get_part("table")
+        table = statement.quoted_table
         referenced = statement.get_part("to_table")
         recipes = [
             partitions.get_recipe(self.editor, statement, leaf) for leaf in leaves
@@ -638,8 +674,8 @@ class Preparation:
             if referenced:
                 self._locked_first.add(referenced)
         if not referenced:
-            caveat = f"the names of the indexes of {unquote(table)} are chosen later"
-            self.caveats.append(caveat)
+            name = unquote(table)
+            self.caveats.append(f"the names of the indexes of {name} are chosen later")
         self._replacements[statement.key] = _Replacement(
             planned=[*partition_sql, statement.sql],
             confirm=partial(self._finish_on_partitions, statement, recipes),
@@ -656,38 +692,40 @@ class Preparation:
             if recipe.finish:
                 yield from self._finish(recipe) or ()
         yield statement.sql
-        table = statement.get_part("table")
+        table = statement.quoted_table
         yield from partitions.get_rename_indexes_sql(self.backend, table)
 
     # New columns.
 
     def _add_needed_columns(self, statement: Statement) -> Steps:
         """Add the new columns that the index or the constraint of a statement names."""
-        for (table, column), addition in self._new_columns.items():
+        for key, addition in self._new_columns.items():
             is_added = addition.key in self._replacements
-            if not is_added and _names_column(statement, table, column):
+            if not is_added and _names_column(statement, key):
                 yield from self._add_column(addition)
 
     def _add_column(self, addition: Statement) -> Steps:
         """Run a statement that adds a column ahead, unless an earlier run has."""
-        row = self.builder.make_column_entry(addition)
-        self.prebuilt.add(row.key, can_reject_writes=False)
+        entry = self.builder.make_column_entry(addition)
+        self.prebuilt.add(entry.key, can_reject_writes=False)
         self._replacements[addition.key] = _Replacement.fixed([])
-        earlier = self.database.journal.find_change(row.key)
-        if earlier and self.builder.can_reuse_column(earlier, row):
+        earlier = self.database.journal.find_change(entry.key)
+        if earlier and self.builder.can_reuse_column(earlier, entry):
             return
         try:
             if earlier:
                 yield from drop_prebuilt(self.database, [earlier])
-            yield self.builder.make_column_step(addition, row)
+            yield self.builder.make_column_step(addition, entry)
         except ProgrammingError:
             # Django's statement runs after all, so it can't adopt a stale column.
             del self._replacements[addition.key]
             raise
 
 
-def _names_column(statement: Statement, table: str, column: str) -> bool:
-    return statement.get_part("table") == table and column in statement.sql
+def _names_column(statement: Statement, key: QuotedColumn) -> bool:
+    if statement.quoted_table != key.table:
+        return False
+    return key.column in statement.sql
 
 
 def _may_need_migration(error: DatabaseError) -> bool:
@@ -703,7 +741,7 @@ def _may_need_migration(error: DatabaseError) -> bool:
 
 def _get_backfill_value(backfill: Statement) -> str:
     """Return the value in Django's ``UPDATE table SET column = value WHERE ...``."""
-    column = backfill.get_part("column")
+    column = backfill.quoted_column
     before_value = f" SET {column} = "
     after_value = f" WHERE {column} IS NULL"
     _, _, remainder = backfill.sql.partition(before_value)

@@ -119,6 +119,11 @@ class PlannedStep:
     long_locks: Sequence[LongLock] = ()
     slow_work: SlowWork | None = None
 
+    @property
+    def is_refused(self) -> bool:
+        """Whether ``migrate`` refuses the step, because of a long lock."""
+        return any(lock.is_refused for lock in self.long_locks)
+
 
 # Listing the steps of a command.
 
@@ -163,9 +168,11 @@ def _preview(planner: Planner, *, validates: bool) -> Generator[Step, None, None
         except Exception as error:
             # The default of a field may be any function. It may write, or need the
             # result of an earlier step, which the preview hasn't run.
-            if not has_skipped_changes and not isinstance(error, WriteWhilePlanning):
+            has_tried_to_write = isinstance(error, WriteWhilePlanning)
+            if not has_skipped_changes and not has_tried_to_write:
                 raise
-            reason = f"{type(error).__name__}: {get_reason(error)}"
+            error_class = type(error).__name__
+            reason = f"{error_class}: {get_reason(error)}"
             yield from _list_remaining_migrations(planner, reason)
 
 
@@ -275,7 +282,8 @@ def _find_effects(database: Database, step: Step) -> list[TableEffect]:
         forecast.add(statement)
 
     tracker = _EffectTracker(database.backend, forecast)
-    for accesses in [*_analyze_statements(database, step), step.accesses]:
+    accesses_by_statement = list(_analyze_statements(database, step))
+    for accesses in [*accesses_by_statement, step.accesses]:
         if not step.is_atomic:
             tracker.release_locks()
         for access in accesses:
@@ -322,7 +330,8 @@ class _EffectTracker:
     def mark_locks_as_long(self) -> None:
         """Record that the blocking locks are held during a scan or a rewrite."""
         for table, lock in self._get_blocking_locks().items():
-            self.effects[table] = replace(self.effects[table], long_lock=lock)
+            effect = self.effects[table]
+            self.effects[table] = replace(effect, long_lock=lock)
 
     def assume_the_worst(self, assumption: str) -> None:
         """Count work of unknown duration as a scan of each table that is locked."""

@@ -58,7 +58,7 @@ from syzygy.transitional.defaults import has_own_values
 from syzygy.transitional.differences import find_differences
 from syzygy.transitional.parts import Parts, copy_models
 from syzygy.transitional.recording import select_local, select_staying
-from syzygy.transitional.schema import Renamed, TransitionalSchema
+from syzygy.transitional.schema import AppOperation, Renamed, TransitionalSchema
 
 # Steps, and the state that the database has after them.
 StepsToState = Generator[Step | Record | Begin, None, ProjectState]
@@ -127,7 +127,7 @@ class Planner:
         # The models as their tables are after the last step.
         self.state = ProjectState()
         # The restrictions that can't be restored, because existing rows violate them.
-        self.violated: Sequence[temporary.Alter] = ()
+        self.violated: Sequence[AppOperation] = ()
 
     def for_preview(self) -> Self:
         """Return a copy whose steps can be listed without running them."""

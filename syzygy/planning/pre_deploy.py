@@ -44,7 +44,8 @@ class PreDeployPlanner(Planner):
             return plan
         held = self._find_held_drops()
         if held:
-            policy = holds.HoldPolicy(self.database, self.loader, self.get_state())
+            state = self.get_state()
+            policy = holds.HoldPolicy(self.database, self.loader, state)
             policy.check_pre_deploy(self.order, held)
         try:
             self.schedule = self.make_schedule()
@@ -83,18 +84,20 @@ class PreDeployPlanner(Planner):
                 raise holds.make_refusal(self.loader, key, reason)
 
     def _note_applied_parts(self) -> None:
-        """Tell the loader of the applied migrations that the schedule has split."""
+        """Mark both parts of a split migration as applied, if the migration is."""
         applied = self.loader.applied_migrations
+        graph = self.loader.graph
         for key in self.schedule.verdicts:
             if is_applied(key, applied):
-                applied[key] = self.loader.graph.nodes[key]
+                applied[key] = graph.nodes[key]
 
     def _note_held_blockers(self, refusal: Exception, held: set[Key]) -> None:
         """Add to a refusal the held migrations that this release can't overtake."""
         already_held = self.database.journal.get_held_migrations()
+        graph = self.loader.graph
         blockers = set()
         for key in self._get_planned_keys() - already_held:
-            blockers.update(find_blockers(self.loader.graph, key, held))
+            blockers.update(find_blockers(graph, key, held))
         for blocker in sorted(blockers):
             advice = holds.advise_drop_now(self.loader, blocker)
             refusal.add_note(advice)
@@ -123,7 +126,8 @@ class PreDeployPlanner(Planner):
 
     def _wait_for_replicas(self) -> Steps:
         aliases = replicas.find_replicas(self.connection)
-        if self.database.is_test or not (aliases and self.request.wait):
+        timeout = self.request.wait
+        if self.database.is_test or not aliases or not timeout:
             return
         if self._has_rollout():
             wait = replicas.wait_until_replayed
@@ -132,8 +136,11 @@ class PreDeployPlanner(Planner):
             # run may have applied migrations that a replica hasn't replayed.
             wait = replicas.wait_until_migrated
         names = replicas.format_aliases(aliases)
-        run = partial(wait, self.connection, self.request.wait)
-        yield Step(StepKind.CHECK, f"Wait for {names} to catch up", run)
+        yield Step(
+            kind=StepKind.CHECK,
+            description=f"Wait for {names} to catch up",
+            run=partial(wait, self.connection, timeout),
+        )
 
     def _has_rollout(self) -> bool:
         """Return whether any migration is planned or pending."""
@@ -164,11 +171,16 @@ class PreDeployPlanner(Planner):
         self, schema: TransitionalSchema, migrations: Sequence[Migration]
     ) -> PlannedRollout:
         schedule = self.schedule
-        new = ReleaseChanges()
+        release_changes = ReleaseChanges()
         if schedule.judged:
-            new = schedule.judged[-1].new
-        state = self.get_state(schedule.plan)
-        return PlannedRollout(schema, migrations, state, new, schedule.is_backward)
+            release_changes = schedule.judged[-1].new
+        return PlannedRollout(
+            schema=schema,
+            migrations=migrations,
+            state=self.get_state(schedule.plan),
+            new=release_changes,
+            is_backward=schedule.is_backward,
+        )
 
     def _check(self, schema: TransitionalSchema) -> Steps:
         if self._has_rollout():
@@ -250,12 +262,13 @@ class PreDeployPlanner(Planner):
         yield from self.synchronizer.begin()
 
     def _get_postponed(self) -> list[Migration]:
-        """Return the migrations that only one release has, in the order of applying."""
+        """Return the migrations that only one release has, earliest first."""
         postponed = self.schedule.postponed
         if not self.schedule.is_backward:
             return postponed
-        # The schedule has them in the order of reverting.
-        return [*reversed(postponed), *self.loader.get_unapplied()]
+        # A backward schedule has the latest migration first.
+        unapplied = self.loader.get_unapplied()
+        return [*reversed(postponed), *unapplied]
 
     def _precede_migration(
         self, migration: Migration, state: ProjectState
@@ -267,10 +280,11 @@ class PreDeployPlanner(Planner):
         parts = find_early_defaults(migration, state)
         if not parts or not database.has_large_table():
             return state
-        schema = TransitionalSchema(database.journal, self._declared, {})
+        schema = TransitionalSchema(database.journal, self._declared, known_defaults={})
         schema.state = state
         owner = get_key(migration)
-        for alteration in list(schema.compare(parts)):
+        alterations = list(schema.compare(parts))
+        for alteration in alterations:
             yield from temporary.alter(database, schema, alteration, owner)
         return schema.state
 

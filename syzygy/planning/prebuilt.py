@@ -69,33 +69,34 @@ class PrebuiltObjects:
         if not can_reject_writes:
             self._harmless_keys.add(key)
 
-    def make_record(self, row: TemporaryChange, status: ChangeStatus) -> Record:
+    def make_record(self, entry: TemporaryChange, status: ChangeStatus) -> Record:
         """Return the ``Record`` that writes an entry with the given status."""
-        row = replace(row, status=status)
-        return Record(partial(self.journal.put_change, row))
+        updated_entry = replace(entry, status=status)
+        write = partial(self.journal.put_change, updated_entry)
+        return Record(write)
 
     def _read_entries(self) -> list[TemporaryChange]:
         if not self._keys:
             return []
-        rows = self.journal.get_changes()
-        return [row for row in rows if row.key in self._keys]
+        entries = self.journal.get_changes()
+        return [entry for entry in entries if entry.key in self._keys]
 
     def forget_adopted(self) -> None:
         """Delete the entries of the objects that the migration has just adopted."""
-        for row in self._read_entries():
-            if row.key.table in self.partitions:
+        for entry in self._read_entries():
+            if entry.key.table in self.partitions:
                 # There may be hundreds of partitions, and the table is locked.
                 # drop_unused() deletes their entries after the transaction.
                 continue
             # An adopted column keeps its name. Other objects lose their temporary name.
-            is_column = row.key.kind is Kind.PREBUILT_COLUMN
-            if is_column or not _get_drop_sql(self.database, row):
-                self.journal.delete_change(row)
+            is_column = entry.key.kind is Kind.PREBUILT_COLUMN
+            if is_column or not _get_drop_sql(self.database, entry):
+                self.journal.delete_change(entry)
 
     def forget_all(self) -> None:
         """Delete all entries. A preview expects the migration to adopt every object."""
-        for row in self._read_entries():
-            self.journal.delete_change(row)
+        for entry in self._read_entries():
+            self.journal.delete_change(entry)
 
     def drop_unused(self) -> Steps:
         """Drop the objects that the migration hasn't adopted."""
@@ -113,12 +114,14 @@ class PrebuiltObjects:
         if not keys or self.database.is_preview:
             return
         connection = self.database.connection
-        if connection.connection is not None and not connection.is_usable():
+        is_open = connection.connection is not None
+        if is_open and not connection.is_usable():
             connection.close()
         try:
             with timeouts.giving_up_after(connection, CLEANUP_SECONDS):
-                rows = [row for row in self._read_entries() if row.key in keys]
-                yield from drop_prebuilt(self.database, rows)
+                entries = self._read_entries()
+                entries = [entry for entry in entries if entry.key in keys]
+                yield from drop_prebuilt(self.database, entries)
         except (CommandError, Error) as failure:
             error.add_note(
                 "The temporary objects of this migration couldn't be dropped "
@@ -136,29 +139,30 @@ class PrebuiltObjects:
         """
         if not self.database.is_in_use:
             return
-        rows = _find_prebuilt(self.database)
-        leftovers = [row for row in rows if row.key not in self._keys]
+        entries = _find_prebuilt(self.database)
+        leftovers = [entry for entry in entries if entry.key not in self._keys]
         invalid = []
+        # The migrations that lose a shadow column.
         owners_of_shadows = set()
-        for row in leftovers:
-            if is_obsolete(row) or self._is_invalidated(row, statements):
-                invalid.append(row)
-                if row.key.kind is Kind.RETYPED_COLUMN:
-                    owners_of_shadows.add(row.owner)
+        for entry in leftovers:
+            if is_obsolete(entry) or self._is_invalidated(entry, statements):
+                invalid.append(entry)
+                if entry.key.kind is Kind.RETYPED_COLUMN:
+                    owners_of_shadows.add(entry.owner)
         # The foreign key of another table may refer to a shadow column.
-        for row in leftovers:
-            is_constraint = row.key.kind is Kind.PREBUILT_CONSTRAINT
-            if is_constraint and row.owner in owners_of_shadows:
-                invalid.append(row)
-        oldest_first = [row for row in leftovers if row in invalid]
+        for entry in leftovers:
+            is_constraint = entry.key.kind is Kind.PREBUILT_CONSTRAINT
+            if is_constraint and entry.owner in owners_of_shadows:
+                invalid.append(entry)
+        oldest_first = [entry for entry in leftovers if entry in invalid]
         yield from drop_prebuilt(self.database, oldest_first)
 
     def _is_invalidated(
-        self, row: TemporaryChange, statements: Sequence[Statement]
+        self, entry: TemporaryChange, statements: Sequence[Statement]
     ) -> bool:
         editor = self.database.editor_class
         return any(
-            conflicts.invalidates_object(editor, statement, row)
+            conflicts.invalidates_object(editor, statement, entry)
             for statement in statements
         )
 
@@ -169,7 +173,7 @@ def has_leftovers(database: Database) -> bool:
 
 
 def forget_adopted_columns(
-    database: Database, is_adopted: Callable[[TemporaryChange], object]
+    database: Database, is_adopted: Callable[[TemporaryChange], bool]
 ) -> Iterator[Record]:
     """Delete the entries of the prebuilt columns for which ``is_adopted`` is true.
 
@@ -178,27 +182,27 @@ def forget_adopted_columns(
     """
     if not database.is_in_use:
         return
-    for row in _find_prebuilt(database):
-        if row.key.kind is Kind.PREBUILT_COLUMN and is_adopted(row):
-            yield _make_deletion(database, row)
+    for entry in _find_prebuilt(database):
+        if entry.key.kind is Kind.PREBUILT_COLUMN and is_adopted(entry):
+            yield _make_deletion(database, entry)
 
 
-def drop_prebuilt(database: Database, rows: Sequence[TemporaryChange]) -> Steps:
+def drop_prebuilt(database: Database, entries: Sequence[TemporaryChange]) -> Steps:
     """Drop the prebuilt objects of journal entries, and delete the entries.
 
-    ``rows`` has the oldest entry first. The newest object is dropped first.
+    ``entries`` has the oldest entry first. The newest object is dropped first.
     """
-    for row in reversed(rows):
-        statements = _get_drop_sql(database, row)
+    for entry in reversed(entries):
+        statements = _get_drop_sql(database, entry)
         if statements:
-            kind, table, name = row.key
+            kind, table, name = entry.key
             yield database.make_sql_step(
                 description=f"Drop the {kind.value} {table}.{name}",
                 statements=statements,
-                owner=row.owner,
+                owner=entry.owner,
                 table=table,
             )
-        yield _make_deletion(database, row)
+        yield _make_deletion(database, entry)
 
 
 def clean_up(
@@ -210,16 +214,20 @@ def clean_up(
 
     ``models`` is the state of the applied migrations. Its columns are never dropped.
     """
-    yield from forget_adopted_columns(database, lambda row: locate(models, row.key))
+
+    def is_declared(entry: TemporaryChange) -> bool:
+        return locate(models, entry.key) is not None
+
+    yield from forget_adopted_columns(database, is_declared)
     abandoned = []
     interrupted_tables = set()
-    for row in _find_prebuilt(database):
-        if not _get_drop_sql(database, row):
-            yield _make_deletion(database, row)
-        elif is_abandoned(row):
-            abandoned.append(row)
-        elif not row.ahead:
-            interrupted_tables.add(row.key.table)
+    for entry in _find_prebuilt(database):
+        if not _get_drop_sql(database, entry):
+            yield _make_deletion(database, entry)
+        elif is_abandoned(entry):
+            abandoned.append(entry)
+        elif not entry.ahead:
+            interrupted_tables.add(entry.key.table)
     yield from drop_prebuilt(database, abandoned)
     if interrupted_tables and not database.is_preview:
         tables = ", ".join(sorted(interrupted_tables))
@@ -234,24 +242,25 @@ def clean_up(
 def _find_prebuilt(database: Database) -> list[TemporaryChange]:
     if not database.backend.builds_online:
         return []
-    rows = database.journal.get_changes()
-    return [row for row in rows if row.key.kind.is_prebuilt]
+    entries = database.journal.get_changes()
+    return [entry for entry in entries if entry.key.kind.is_prebuilt]
 
 
-def _make_deletion(database: Database, row: TemporaryChange) -> Record:
-    return Record(partial(database.journal.delete_change, row))
+def _make_deletion(database: Database, entry: TemporaryChange) -> Record:
+    return Record(partial(database.journal.delete_change, entry))
 
 
-def _get_drop_sql(database: Database, row: TemporaryChange) -> list[str]:
+def _get_drop_sql(database: Database, entry: TemporaryChange) -> list[str]:
     """Return the statements that drop a prebuilt object, or none if it is missing."""
     backend = database.backend
-    kind, table, name = row.key
+    kind, table, name = entry.key
     quoted_table = backend.quote(table)
     if kind is not Kind.PREBUILT_COLUMN:
         objects = online.find_objects(backend, quoted_table, name)
         return [prebuilt.drop_sql for prebuilt in objects]
     # A column of that name with another number isn't the one that Syzygy has added.
     number = online.find_column_number(backend, table, name)
-    if number != row.definition["number"]:
+    if number != entry.definition["number"]:
         return []
-    return [online.get_drop_column_sql(quoted_table, backend.quote(name))]
+    quoted_column = backend.quote(name)
+    return [online.get_drop_column_sql(quoted_table, quoted_column)]

@@ -24,11 +24,14 @@ def relax(
 
     Existing temporary changes stay. ``schema`` is updated after each change.
     """
-    needed_parts = changes.relax(postponed, schema.models, database.connection)
+    models = schema.models
+    needed_parts = changes.relax(postponed, models, database.connection)
     target_parts = _with_current_relaxations(schema, needed_parts)
     for key, part in target_parts.items():
         for alteration in schema.compare({key: part}):
-            owner = _find_owner(database, postponed, schema.models, key, needed_parts)
+            owner = _find_owner(
+                database, postponed, models, key=key, needed=needed_parts[key]
+            )
             yield from temporary.alter(database, schema, alteration, owner)
 
 
@@ -37,25 +40,26 @@ def _find_owner(
     postponed: Sequence[Migration],
     models: ProjectState,
     key: PartKey,
-    needed_parts: Parts,
+    needed: object,
 ) -> Key:
     """Return the first postponed migration that needs a part to be fully relaxed.
 
-    ``needed_parts`` has the part as all postponed migrations together need it.
+    ``needed`` is the part ``key`` as all postponed migrations together need it.
     """
     app_label, _, _ = key
     app_migrations = [
         migration for migration in postponed if migration.app_label == app_label
     ]
     final_schema = TransitionalSchema(database.journal, models, known_defaults={})
-    final_schema.assume({key: needed_parts[key]})
+    final_schema.assume({key: needed})
     for count, migration in enumerate(app_migrations, start=1):
         migrations_so_far = app_migrations[:count]
         parts = changes.relax(migrations_so_far, models, database.connection)
         if key not in parts:
             continue
-        alterations = final_schema.compare({key: parts[key]})
-        if not any(alterations):
+        part_so_far = parts[key]
+        differences = final_schema.compare({key: part_so_far})
+        if not any(differences):
             return get_key(migration)
     return get_key(app_migrations[-1])
 

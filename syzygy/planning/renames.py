@@ -4,31 +4,162 @@ During the rollout, a table has a renamed column under both its names.
 """
 
 from collections.abc import Container, Iterable, Iterator, Sequence
-from dataclasses import replace
-from functools import partial
+from dataclasses import dataclass, replace
 
 from django.core.management import CommandError
 from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.operations.fields import FieldOperation
-from django.db.migrations.state import ProjectState
+from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import Field
 
 from syzygy.changes import rename_field
 from syzygy.changes.base import PlannedRollout
 from syzygy.constants import Stage
 from syzygy.journal import MigrationKey
-from syzygy.planning.conversions import make_verification, synchronize
+from syzygy.planning import conversions, temporary
 from syzygy.planning.steps import Database, Record, Steps
-from syzygy.planning.temporary import alter
 from syzygy.rows.conversions import Conversion
 from syzygy.stages.fields import ModelKey, change, find_field, widen
 from syzygy.stages.ordering import Effect, flatten, get_effect
 from syzygy.stages.rules import model_key
 from syzygy.stages.split import get_first_part_key, get_key
 from syzygy.transitional.defaults import NULL, Purpose, get_purpose, with_default
-from syzygy.transitional.schema import Renamed, TransitionalSchema, make_shadow_field
+from syzygy.transitional.schema import (
+    AppOperation,
+    Renamed,
+    TransitionalSchema,
+    make_shadow_field,
+)
+
+
+@dataclass(frozen=True)
+class _Rename:
+    """Plans the steps for one field, which the migration ``owner`` renames.
+
+    Each step that alters the table also updates ``schema``.
+    """
+
+    database: Database
+    schema: TransitionalSchema
+    renamed: Renamed
+    owner: MigrationKey
+
+    def has_shadow_column(self) -> bool:
+        """Return whether the shadow column exists after the steps so far."""
+        return self.renamed.shadow_name in self._get_fields()
+
+    def add_shadow_column(self, other_definitions: Iterable[Field]) -> Steps:
+        """Widen the field to fit its other definitions, and add its shadow column."""
+        connection = self.database.connection
+        _, model_name = self.renamed.model
+        name = self.renamed.name
+        shadow_name = self.renamed.shadow_name
+
+        # Before the triggers are created, the column has to hold the values of either
+        # release.
+        for other_field in other_definitions:
+            wide_field = widen(self._get_field(), other_field)
+            widening = ops.AlterField(model_name, name, wide_field)
+            yield from self.alter(widening)
+
+        field = self._get_field()
+        if not self.database.backend.has_before_triggers:
+            # An INSERT that omits the column has to succeed before a trigger can fill
+            # the column.
+            optional_field = with_default(field, connection, Purpose.NEW, empty=NULL)
+            relaxation = ops.AlterField(model_name, name, optional_field)
+            yield from self.alter(relaxation)
+
+        shadow_field = make_shadow_field(field, name, shadow_name, connection)
+        addition = ops.AddField(model_name, shadow_name, shadow_field)
+        yield from self.alter(addition)
+
+    def mark_as_ahead(self) -> None:
+        """Record in the journal that ``backfill`` has added the shadow column."""
+        current_schema = self.database.read_schema(self.schema.models)
+        conversion = self._get_conversion(current_schema)
+        if conversion.is_in_sync():
+            # Once the column is in sync, a release may use it.
+            return
+        entry = current_schema.shadows[self.renamed]
+        definition = {**entry.definition, "ahead": Stage.PRE_DEPLOY.value}
+        marked_entry = replace(entry, definition=definition)
+        self.database.journal.save_change(marked_entry)
+
+    def synchronize(self) -> Steps:
+        """Create the sync triggers, and backfill the shadow column."""
+        conversion = self._get_conversion(self.schema)
+        yield from conversions.synchronize(
+            self.database,
+            conversion,
+            side=conversion.forwards,
+            owner=self.owner,
+            only_empty=True,
+        )
+
+    def drop_shadow_column(self, *, is_contract: bool) -> Steps:
+        """Drop the shadow column, after verifying that no data is lost."""
+        field = self._get_field()
+        if getattr(field, "db_constraint", False):
+            yield from self._rename_foreign_key()
+        is_removed_next = is_contract and get_purpose(field) is Purpose.LEAVING
+        if not is_removed_next:
+            conversion = self._get_conversion(self.schema)
+            yield conversions.make_verification(
+                conversion, dropped=conversion.forwards, owner=self.owner
+            )
+        removal = rename_field.RemoveShadowField(self.renamed)
+        yield from self.alter(removal, only_ends_changes=True)
+
+    def _rename_foreign_key(self) -> Steps:
+        """Name the field's foreign key constraint after its column.
+
+        Whenever Django alters the field, it creates the constraint again under that
+        name. So pretend that the field differs, and alter it back.
+        """
+        app_label, model_name = self.renamed.model
+        name = self.renamed.name
+        field = self._get_field()
+        key = app_label, model_name, name
+        different_field = change(field, null=not field.null)
+        self.schema.assume({key: different_field})
+        yield from self.alter(
+            ops.AlterField(model_name, name, field),
+            description=f"Name the foreign key of {model_name}.{name} after its column",
+            only_ends_changes=True,
+        )
+
+    def alter(
+        self,
+        operation: Operation,
+        *,
+        description: str = "",
+        only_ends_changes: bool = False,
+    ) -> Steps:
+        """Run an operation on the field's model. See :func:`temporary.alter`."""
+        yield from temporary.alter(
+            database=self.database,
+            schema=self.schema,
+            alteration=AppOperation(self.renamed.app_label, operation),
+            owner=self.owner,
+            description=description,
+            only_ends_changes=only_ends_changes,
+        )
+
+    def _get_fields(self) -> dict[str, Field]:
+        model_state: ModelState = self.schema.state.models[self.renamed.model]
+        return model_state.fields
+
+    def _get_field(self) -> Field:
+        """Return the renamed field as the database has it after the steps so far."""
+        fields = self._get_fields()
+        return fields[self.renamed.name]
+
+    def _get_conversion(self, schema: TransitionalSchema) -> Conversion:
+        connection = self.database.connection
+        return rename_field.get_conversion(connection, self.renamed, schema.state)
 
 
 def add_shadow_columns(
@@ -51,60 +182,31 @@ def add_shadow_columns(
             rename_field.check_shadow_column(rollout, renamed)
         fields_by_model.setdefault(renamed.model, []).append(renamed)
 
-    for key, fields in fields_by_model.items():
-        model = schema.state.apps.get_model(*key)
-        if not Operation().allow_migrate_model(database.connection.alias, model):
+    alias = database.connection.alias
+    for (app_label, model_name), fields in fields_by_model.items():
+        model = schema.state.apps.get_model(app_label, model_name)
+        if not Operation().allow_migrate_model(alias, model):
             continue
+        renames = []
         for renamed in fields:
-            # Each step replaces schema.state.
-            existing_fields = schema.state.models[key].fields
-            if renamed.shadow_name not in existing_fields:
-                yield from _add_shadow_column(database, rollout, renamed, earlier)
-            if is_ahead:
-                yield Record(partial(_mark_as_ahead, database, rollout, renamed))
-        yield from _add_shadow_indexes(database, rollout, fields)
-        for renamed in fields:
-            conversion = _get_conversion(database, schema, renamed)
             owner = find_owner(rollout, renamed)
-            yield from synchronize(
-                database, conversion, conversion.forwards, owner, only_empty=True
-            )
-
-
-def _add_shadow_column(
-    database: Database,
-    rollout: PlannedRollout,
-    renamed: Renamed,
-    earlier: ProjectState | None,
-) -> Steps:
-    connection = database.connection
-    schema = rollout.schema
-    owner = find_owner(rollout, renamed)
-    app_label, model_name = renamed.model
-
-    # The column has to hold what either release writes before its triggers are created.
-    for other_field in _find_other_definitions(rollout, renamed, earlier):
-        wide_field = widen(_get_field(schema, renamed), other_field)
-        widening = ops.AlterField(model_name, renamed.name, wide_field)
-        yield from alter(database, schema, (app_label, widening), owner)
-
-    field = _get_field(schema, renamed)
-    if not database.backend.has_before_triggers:
-        # An INSERT that omits the column has to succeed before a trigger can fill it.
-        optional_field = with_default(field, connection, Purpose.NEW, NULL)
-        relaxation = ops.AlterField(model_name, renamed.name, optional_field)
-        yield from alter(database, schema, (app_label, relaxation), owner)
-
-    shadow = make_shadow_field(field, renamed.name, renamed.shadow_name, connection)
-    addition = ops.AddField(model_name, renamed.shadow_name, shadow)
-    yield from alter(database, schema, (app_label, addition), owner)
+            rename = _Rename(database, schema, renamed, owner)
+            renames.append(rename)
+            if not rename.has_shadow_column():
+                other_definitions = _find_other_definitions(rollout, renamed, earlier)
+                yield from rename.add_shadow_column(other_definitions)
+            if is_ahead:
+                yield Record(rename.mark_as_ahead)
+        yield from _add_shadow_indexes(database, schema, renames)
+        for rename in renames:
+            yield from rename.synchronize()
 
 
 def _find_other_definitions(
     rollout: PlannedRollout, renamed: Renamed, earlier: ProjectState | None
 ) -> list[Field]:
     """Return the other definitions of a renamed field, if the rollout alters it."""
-    names = sorted(_get_names(renamed))
+    names = sorted(renamed.names)
     fields = [
         operation.field
         for operation in rollout.get_operations(renamed.model)
@@ -120,28 +222,18 @@ def _find_other_definitions(
     return fields
 
 
-def _mark_as_ahead(
-    database: Database, rollout: PlannedRollout, renamed: Renamed
-) -> None:
-    """Record in the journal that ``backfill`` has added a shadow column."""
-    schema = database.read_schema(rollout.schema.models)
-    conversion = _get_conversion(database, schema, renamed)
-    if conversion.is_in_sync():
-        # Once the column is in sync, a release may use it.
-        return
-    row = schema.shadows[renamed]
-    definition = {**row.definition, "ahead": Stage.PRE_DEPLOY.value}
-    database.journal.save_change(replace(row, definition=definition))
-
-
 def _add_shadow_indexes(
-    database: Database, rollout: PlannedRollout, fields: Sequence[Renamed]
+    database: Database, schema: TransitionalSchema, renames: Sequence[_Rename]
 ) -> Steps:
-    """Yield the steps that index the shadow columns of one model's renamed fields."""
-    schema = rollout.schema
+    """Yield the steps that index the shadow columns of one model's renamed fields.
+
+    An index may span several of the fields. All indexes belong to the first rename.
+    """
     forecast = database.forecast
+    fields = [rename.renamed for rename in renames]
     app_label, model_name = fields[0].model
-    options = schema.state.apps.get_model(app_label, model_name)._meta
+    model = schema.state.apps.get_model(app_label, model_name)
+    options = model._meta
     table = options.db_table
     current_table = forecast.get_current_name(table)
     existing_indexes = database.backend.read_table(current_table).constraints
@@ -154,13 +246,8 @@ def _add_shadow_indexes(
         addition = ops.SeparateDatabaseAndState(
             database_operations=[ops.AddIndex(model_name, index)]
         )
-        yield from alter(
-            database,
-            schema,
-            (app_label, addition),
-            owner=find_owner(rollout, fields[0]),
-            description=f"Add the temporary index {index.name} to {table}",
-        )
+        description = f"Add the temporary index {index.name} to {table}"
+        yield from renames[0].alter(addition, description=description)
 
 
 def find_owner(rollout: PlannedRollout, renamed: Renamed) -> MigrationKey:
@@ -175,7 +262,7 @@ def find_owner(rollout: PlannedRollout, renamed: Renamed) -> MigrationKey:
 def _has_rename(migration: Migration, renamed: Renamed) -> bool:
     """Return whether a migration renames a field from one of its names to the other."""
     return any(
-        {operation.old_name, operation.new_name} == _get_names(renamed)
+        {operation.old_name, operation.new_name} == renamed.names
         for operation in _find_renames(migration)
     )
 
@@ -195,18 +282,17 @@ def refuse_stale_shadows(
 
     The sync triggers would keep copying between the two columns of the original rename.
     """
-    for renamed, row in schema.shadows.items():
-        owner = row.owner
+    for renamed, entry in schema.shadows.items():
+        owner = entry.owner
         if owner in applied or get_first_part_key(owner) in applied:
             continue
         if not _is_rename_edited(renamed, owner, pending):
             continue
-        app_label, _ = renamed.model
+        _, table, column = entry.key
         raise CommandError(
-            f"{row.key.table}.{row.key.column} was added as the shadow column of "
-            f"{renamed.name}, but this release has no such rename. Nothing was "
-            "applied.\n"
-            f'To drop it, run "migrate {app_label} NAME" with the last applied '
+            f"{table}.{column} was added as the shadow column of {renamed.name}, but "
+            "this release has no such rename. Nothing was applied.\n"
+            f'To drop it, run "migrate {renamed.app_label} NAME" with the last applied '
             "migration. Then run this command again."
         )
 
@@ -249,7 +335,7 @@ def _may_change(operation: Operation, app_label: str, renamed: Renamed) -> bool:
     if model_key(operation, app_label) != renamed.model:
         return False
     if isinstance(operation, FieldOperation):
-        return operation.name in _get_names(renamed)
+        return operation.name in renamed.names
     return not isinstance(operation, ops.AddIndex)
 
 
@@ -265,58 +351,6 @@ def drop_shadow_columns(
     ``is_contract`` is true if the postponed migrations are applied next.
     """
     for renamed in fields:
-        app_label, _ = renamed.model
         owner = schema.shadows[renamed].owner
-        field = _get_field(schema, renamed)
-        if getattr(field, "db_constraint", False):
-            yield from _rename_foreign_key(database, schema, renamed, owner)
-        is_removed_next = is_contract and get_purpose(field) is Purpose.LEAVING
-        if not is_removed_next:
-            conversion = _get_conversion(database, schema, renamed)
-            yield make_verification(conversion, conversion.forwards, owner)
-        removal = app_label, rename_field.RemoveShadowField(renamed)
-        yield from alter(database, schema, removal, owner, only_ends_changes=True)
-
-
-def _rename_foreign_key(
-    database: Database,
-    schema: TransitionalSchema,
-    renamed: Renamed,
-    owner: MigrationKey,
-) -> Steps:
-    """Yield the steps that name a foreign key constraint after its column.
-
-    Django creates the constraint again, under that name, whenever it alters the field.
-    So pretend that the field differs, and alter it back.
-    """
-    app_label, model_name = renamed.model
-    name = renamed.name
-    field = _get_field(schema, renamed)
-    different_field = change(field, null=not field.null)
-    schema.assume({(app_label, model_name, name): different_field})
-    alteration = app_label, ops.AlterField(model_name, name, field)
-    yield from alter(
-        database,
-        schema,
-        alteration,
-        owner,
-        description=f"Name the foreign key of {model_name}.{name} after its column",
-        only_ends_changes=True,
-    )
-
-
-def _get_names(renamed: Renamed) -> set[str]:
-    return {renamed.name, renamed.shadow_name}
-
-
-def _get_field(schema: TransitionalSchema, renamed: Renamed) -> Field:
-    """Return a renamed field as the database has it after the steps so far."""
-    model_state = schema.state.models[renamed.model]
-    field: Field = model_state.fields[renamed.name]
-    return field
-
-
-def _get_conversion(
-    database: Database, schema: TransitionalSchema, renamed: Renamed
-) -> Conversion:
-    return rename_field.get_conversion(database.connection, renamed, schema.state)
+        rename = _Rename(database, schema, renamed, owner)
+        yield from rename.drop_shadow_column(is_contract=is_contract)

@@ -45,12 +45,13 @@ def _describe_step(planned: PlannedStep) -> Iterator[str]:
             yield describe_effect(effect)
     work = planned.slow_work
     if work and work.seconds is not None:
-        duration = format_duration(max(work.seconds, 1))
+        seconds = max(work.seconds, 1)
+        duration = format_duration(seconds)
         activity = work.activity.value
         yield f"Takes about {duration}, at the rate of an earlier {activity}."
     for lock in planned.long_locks:
         yield f"WARNING: {lock.sentence}"
-    if any(lock.is_refused for lock in planned.long_locks):
+    if planned.is_refused:
         yield "WARNING: migrate refuses this step without --allow-long-locks."
     if step.is_destructive:
         yield "DESTROYS DATA"
@@ -91,7 +92,8 @@ def _describe_lock(effect: TableEffect) -> str:
     if effect.size is None:
         return "no client uses it yet"
     blocked = _BLOCKS[lock.blocks]
-    if lock.blocks >= Blocks.WRITES and not effect.long_lock:
+    blocks_whole_table = lock.blocks >= Blocks.WRITES
+    if blocks_whole_table and not effect.long_lock:
         return f"blocks {blocked} for a moment ({lock.name})"
     return f"blocks {blocked} ({lock.name})"
 
@@ -102,7 +104,8 @@ def _describe_size(size: TableSize | None) -> str:
     rows = "1 row" if size.rows == 1 else f"{size.rows:,} rows"
     if size.total_bytes is None:
         return rows
-    return f"{rows}, {format_bytes(size.total_bytes)}"
+    disk_space = format_bytes(size.total_bytes)
+    return f"{rows}, {disk_space}"
 
 
 def as_json(plan: Sequence[PlannedStep]) -> list[dict[str, object]]:
@@ -116,17 +119,20 @@ def _step_as_json(planned: PlannedStep) -> dict[str, object]:
         main_effect = planned.effects[0]
     else:
         main_effect = TableEffect(table="", size=None, is_large=False)
+    seconds = None
+    if planned.slow_work:
+        seconds = planned.slow_work.seconds
     return {
         "migration": step.migration,
         "description": step.description,
         "kind": step.kind.value,
         **_effect_as_json(main_effect),
-        "seconds": planned.slow_work.seconds if planned.slow_work else None,
+        "seconds": seconds,
         "destructive": step.is_destructive,
         "sql": [statement.sql for statement in step.statements],
         "unknown": list(planned.caveats),
         "warnings": [lock.sentence for lock in planned.long_locks],
-        "refused": any(lock.is_refused for lock in planned.long_locks),
+        "refused": planned.is_refused,
         "tables": [_effect_as_json(effect) for effect in planned.effects],
     }
 

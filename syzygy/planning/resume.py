@@ -63,9 +63,9 @@ _DatabaseMethod: TypeAlias = Callable[
 ]
 
 
-def get_entry_name(row: TemporaryChange) -> str:
+def get_entry_name(entry: TemporaryChange) -> str:
     """Return the name of an entry from :func:`find_unfinished`."""
-    return row.key.column
+    return entry.key.column
 
 
 def _make_entry_name(migration_run: MigrationRun | None) -> str:
@@ -77,7 +77,7 @@ def _make_entry_name(migration_run: MigrationRun | None) -> str:
 
 
 def _is_recorded(entry_name: str, applied: Container[MigrationKey]) -> bool:
-    """Return whether ``applied`` shows the outcome that an entry's run was to have."""
+    """Return whether Django has recorded the migration of an entry as finished."""
     verb, _, label = entry_name.partition(" ")
     app_label, _, migration_name = label.partition(".")
     if verb == _APPLY:
@@ -105,13 +105,16 @@ class _Progress:
         self.backend = get_backend(self.connection)
         self.name = name
         key = ChangeKey(Kind.UNFINISHED_STATEMENT, table="", column=name)
-        self.row = journal.find_change(key) or TemporaryChange(
-            key=key,
-            owner=owner or ("", ""),
-            definition={},
-            status=ChangeStatus.DONE,
-        )
-        definition = self.row.definition
+        entry = journal.find_change(key)
+        if entry is None:
+            entry = TemporaryChange(
+                key=key,
+                owner=owner or ("", ""),
+                definition={},
+                status=ChangeStatus.DONE,
+            )
+        self.entry = entry
+        definition = entry.definition
         self.started: list[str] = list(definition.get("done", []))
         self.remaining: list[str] = list(definition.get("left", []))
         self.allows_long_locks: bool = definition.get("allows_long_locks", False)
@@ -123,7 +126,7 @@ class _Progress:
 
         In that case the statement's table has changed since the entry was saved.
         """
-        saved_digest = self.row.definition["digest"]
+        saved_digest = self.entry.definition["digest"]
         return saved_digest not in {_REFUSED, self._read_digest()}
 
     def _read_digest(self) -> str:
@@ -140,16 +143,16 @@ class _Progress:
             "digest": digest or self._read_digest(),
             "allows_long_locks": self.allows_long_locks,
         }
-        self.row = replace(self.row, definition=definition)
-        if self.row.id is None:
-            self.row = self.journal.add_change(self.row)
+        self.entry = replace(self.entry, definition=definition)
+        if self.entry.id is None:
+            self.entry = self.journal.add_change(self.entry)
         else:
-            self.journal.save_change(self.row)
+            self.journal.save_change(self.entry)
 
     def forget(self) -> None:
-        if self.row.id is not None:
-            self.journal.delete_change(self.row)
-            self.row = replace(self.row, id=None)
+        if self.entry.id is not None:
+            self.journal.delete_change(self.entry)
+            self.entry = replace(self.entry, id=None)
 
     def track(self, operation: Operation, position: int) -> Operation:
         """Return a copy of an operation that records its progress in this entry.
@@ -282,10 +285,10 @@ def skip_done(
     """
     name = _make_entry_name(migration_run)
     unfinished = find_unfinished(journal)
-    rows = [row for row in unfinished if get_entry_name(row) == name]
-    if not rows or migration_run is None:
+    entries = [entry for entry in unfinished if get_entry_name(entry) == name]
+    if not entries or migration_run is None:
         return migration
-    started = rows[0].definition["done"]
+    started = entries[0].definition["done"]
     operations: list[Operation] = []
     for position, operation in enumerate(migration.operations):
         if _get_operation_key(position, operation) in started:
@@ -344,8 +347,8 @@ def find_unfinished(journal: Journal) -> list[TemporaryChange]:
     """Return the entries of the migrations that were interrupted."""
     if not get_backend(journal.connection).resumes_operations:
         return []
-    rows = journal.get_changes()
-    return [row for row in rows if row.key.kind is Kind.UNFINISHED_STATEMENT]
+    entries = journal.get_changes()
+    return [entry for entry in entries if entry.key.kind is Kind.UNFINISHED_STATEMENT]
 
 
 def complete_interrupted(database: Database, applied: Container[MigrationKey]) -> Steps:
@@ -356,9 +359,9 @@ def complete_interrupted(database: Database, applied: Container[MigrationKey]) -
     # DDL would commit the transaction of a test.
     if database.connection.in_atomic_block:
         return
-    for row in find_unfinished(database.journal):
-        name = get_entry_name(row)
-        progress = _Progress(database.journal, name, row.owner)
+    for entry in find_unfinished(database.journal):
+        name = get_entry_name(entry)
+        progress = _Progress(database.journal, name, entry.owner)
         if _is_recorded(name, applied):
             yield Record(progress.forget)
             continue
@@ -385,7 +388,7 @@ def _complete(database: Database, progress: _Progress) -> Steps:
         kind=StepKind.SCHEMA,
         description="Complete an interrupted operation",
         run=run,
-        owner=progress.row.owner,
+        owner=progress.entry.owner,
         table=statements[0].table,
         statements=statements,
         allows_long_locks=allows_long_locks,
@@ -397,4 +400,5 @@ def _complete(database: Database, progress: _Progress) -> Steps:
             raise
         # Continue, because this command may be the fix, such as a rollback. If the
         # command runs the interrupted migration, the statement fails again there.
-        say(f"An interrupted statement can't be completed: {errors.get_reason(error)}")
+        reason = errors.get_reason(error)
+        say(f"An interrupted statement can't be completed: {reason}")

@@ -16,6 +16,7 @@ from syzygy.backends.base import NO_LOCK, ROW_LOCKS
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Access, Statement, TableSize, Work
 from syzygy.journal import Journal, MigrationKey
+from syzygy.output import format_migration
 from syzygy.transitional.schema import TransitionalSchema
 
 
@@ -84,8 +85,9 @@ class Step:
     @property
     def migration(self) -> str | None:
         """The name of the owner, such as "shop.0002_order"."""
+        # The journal stores a missing owner as two empty strings.
         if self.owner and all(self.owner):
-            return ".".join(self.owner)
+            return format_migration(self.owner)
         return None
 
     @property

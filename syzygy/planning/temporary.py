@@ -1,9 +1,9 @@
 """The steps that create and remove temporary changes of columns and constraints."""
 
 from collections.abc import Generator, Iterable, Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import NamedTuple, TypeAlias, cast
+from typing import NamedTuple, TypeAlias
 
 from django.db import DatabaseError, DataError
 from django.db.migrations import AlterField, Migration
@@ -28,13 +28,12 @@ from syzygy.rows.violations import find_rounded
 from syzygy.stages.fields import change, find_field, get_field
 from syzygy.transitional.defaults import has_own_values
 from syzygy.transitional.differences import Differences, find_differences
-from syzygy.transitional.parts import PartKey, Parts
-from syzygy.transitional.schema import TransitionalSchema
+from syzygy.transitional.parts import PartKey, Parts, get_model_field
+from syzygy.transitional.schema import AppOperation, TransitionalSchema
 
-# An operation that alters the transitional schema, with the label of its app.
-Alter: TypeAlias = tuple[str, Operation]
-# Steps, and the operations that have failed because existing rows violate them.
-_StepsToRejected: TypeAlias = Generator[Step | Record | Begin, None, list[Alter]]
+# Yields steps, and returns the operations that have failed because existing rows
+# violate them.
+_StepsToRejected: TypeAlias = Generator[Step | Record | Begin, None, list[AppOperation]]
 
 
 class _Wording(NamedTuple):
@@ -76,7 +75,7 @@ _WORDINGS = {
 def alter(  # noqa: PLR0913 - the last two are optional
     database: Database,
     schema: TransitionalSchema,
-    alteration: Alter,
+    alteration: AppOperation,
     owner: MigrationKey | None,
     *,
     description: str = "",
@@ -88,8 +87,8 @@ def alter(  # noqa: PLR0913 - the last two are optional
     change, unless ``only_ends_changes`` is true. The default ``description`` names the
     temporary changes that the operation creates and removes.
     """
-    app_label, operation = alteration
-    migration = Migration("columns", app_label)
+    operation = alteration.operation
+    migration = Migration("columns", alteration.app_label)
     migration.operations = [operation]
     before = schema.differences
     new_state = migration.mutate_state(schema.state)
@@ -117,10 +116,8 @@ def _describe(before: Differences, after: Differences) -> str:
             continue
         wording = _WORDINGS[key.kind]
         name = f"{key.table}.{key.column}"
-        if key in after:
-            clauses.append(wording.creation.format(name))
-        else:
-            clauses.append(wording.removal.format(name))
+        template = wording.creation if key in after else wording.removal
+        clauses.append(template.format(name))
     return capfirst("; ".join(clauses))
 
 
@@ -134,103 +131,110 @@ def restore(
     owners = _get_owners(schema)
     all_rejected = []
     for key, part in parts.items():
-        owner = owners.get(key)
-        rejected = yield from _try_to_restore(database, schema, key, part, owner)
+        restorer = _Restorer(database, schema, key, owner=owners.get(key))
+        rejected = yield from restorer.try_to_restore(part)
         all_rejected += rejected
-        if rejected and isinstance(part, Field) and not part.many_to_many:
-            yield from _restore_partially(database, schema, key, part, owner)
+        is_column = isinstance(part, Field) and not part.many_to_many
+        if rejected and is_column:
+            yield from restorer.restore_partially(part)
     return all_rejected
 
 
 def _get_owners(schema: TransitionalSchema) -> dict[PartKey, MigrationKey]:
     """Return the migration that owns the last temporary change of each part."""
-    return {key: row.owner for key, row in schema.changes}
+    return {key: entry.owner for key, entry in schema.changes}
 
 
-def _restore_partially(
-    database: Database,
-    schema: TransitionalSchema,
-    key: PartKey,
-    field: Field,
-    owner: MigrationKey | None,
-) -> Steps:
-    """Restore a field except for NOT NULL. If that fails, restore only its default."""
-    current = get_field(schema.state, *key)
-    except_not_null = change(field, null=current.null)
-    rejected = yield from _try_to_restore(database, schema, key, except_not_null, owner)
-    if rejected:
-        current = get_field(schema.state, *key)
-        only_default = change(current, db_default=field.db_default)
-        yield from _try_to_restore(database, schema, key, only_default, owner)
+@dataclass(frozen=True)
+class _Restorer:
+    """Ends the temporary changes of the field or the constraint ``key``.
 
+    ``owner`` is the migration that the changes were made for. Each step that alters the
+    table also updates ``schema``.
+    """
 
-def _try_to_restore(
-    database: Database,
-    schema: TransitionalSchema,
-    key: PartKey,
-    part: object,
-    owner: MigrationKey | None,
-) -> _StepsToRejected:
-    """Yield the steps that alter one part. Return the operations that rows violate."""
-    rejected = []
-    for alteration in schema.compare({key: part}):
-        if not _has_only_temporary_default(schema, key):
-            database.forecast.add_caveat(
-                "constraints that existing rows violate are not restored"
-            )
-        try:
-            yield from _check_rounding(database, schema, alteration, owner)
-            yield from alter(
-                database, schema, alteration, owner, only_ends_changes=True
-            )
-        except DatabaseError as error:
-            if not is_caused_by_rows(error):
-                raise
-            rejected.append(alteration)
-            if not database.connection.features.can_rollback_ddl:
-                # The statements before the failed one are still in effect.
-                yield from _reload_schema(database, schema)
-    return rejected
+    database: Database
+    schema: TransitionalSchema
+    key: PartKey
+    owner: MigrationKey | None
 
+    def try_to_restore(self, part: object) -> _StepsToRejected:
+        """Make the database match ``part``. Return the operations that rows violate."""
+        database = self.database
+        features = database.connection.features
+        rejected = []
+        for alteration in self.schema.compare({self.key: part}):
+            if not self._has_only_temporary_default():
+                database.forecast.add_caveat(
+                    "constraints that existing rows violate are not restored"
+                )
+            try:
+                yield from self._check_rounding(alteration)
+                yield from alter(
+                    database=database,
+                    schema=self.schema,
+                    alteration=alteration,
+                    owner=self.owner,
+                    only_ends_changes=True,
+                )
+            except DatabaseError as error:
+                if not is_caused_by_rows(error):
+                    raise
+                rejected.append(alteration)
+                if not features.can_rollback_ddl:
+                    # The statements before the failed one are still in effect.
+                    yield from self._reload_schema()
+        return rejected
 
-def _has_only_temporary_default(schema: TransitionalSchema, key: PartKey) -> bool:
-    rows = [row for part_key, row in schema.changes if part_key == key]
-    kinds = {row.key.kind for row in rows}
-    return kinds == {Kind.TEMPORARY_DEFAULT}
+    def restore_partially(self, field: Field) -> Steps:
+        """Restore a field except for NOT NULL, or failing that, only its default."""
+        current = self._get_current_field()
+        except_not_null = change(field, null=current.null)
+        rejected = yield from self.try_to_restore(except_not_null)
+        if rejected:
+            current = self._get_current_field()
+            only_default = change(current, db_default=field.db_default)
+            yield from self.try_to_restore(only_default)
 
+    def _get_current_field(self) -> Field:
+        app_label, model_name, name = self.key
+        return get_field(self.schema.state, app_label, model_name, name)
 
-def _reload_schema(database: Database, schema: TransitionalSchema) -> Steps:
-    """Update the journal and ``schema`` from the catalog, after a step has failed."""
-    database.forecast.defaults.clear()
-    current = database.read_schema(schema.models)
-    yield Record(current.settle_journal)
-    schema.state = current.state
+    def _has_only_temporary_default(self) -> bool:
+        kinds = set()
+        for part_key, entry in self.schema.changes:
+            if part_key == self.key:
+                kinds.add(entry.key.kind)
+        return kinds == {Kind.TEMPORARY_DEFAULT}
 
+    def _reload_schema(self) -> Steps:
+        """Update the journal and ``schema`` from the catalog, after a failed step."""
+        self.database.forecast.defaults.clear()
+        current = self.database.read_schema(self.schema.models)
+        yield Record(current.settle_journal)
+        self.schema.state = current.state
 
-def _check_rounding(
-    database: Database,
-    schema: TransitionalSchema,
-    alteration: Alter,
-    owner: MigrationKey | None,
-) -> Iterator[Step]:
-    """Yield a step that fails if the server would silently round a column's values."""
-    app_label, operation = alteration
-    if not isinstance(operation, AlterField):
-        return
-    model = schema.state.apps.get_model(app_label, operation.model_name)
-    field = model._meta.get_field(operation.name)
-    rows = model._base_manager.using(database.connection.alias)
-    rounded_rows = find_rounded(field, operation.field, rows)
-    if rounded_rows is None:
-        return
+    def _check_rounding(self, alteration: AppOperation) -> Iterator[Step]:
+        """Yield a step that fails if the server would silently round any value."""
+        app_label, operation = alteration
+        if not isinstance(operation, AlterField):
+            return
+        apps = self.schema.state.apps
+        model = apps.get_model(app_label, operation.model_name)
+        field = model._meta.get_field(operation.name)
+        alias = self.database.connection.alias
+        all_rows = model._base_manager.using(alias)
+        rounded_rows = find_rounded(field, operation.field, all_rows)
+        if rounded_rows is None:
+            return
 
-    def run() -> None:
-        if rounded_rows.exists():
-            raise DataError(f"{field.column} has values with more decimal places.")
+        def run() -> None:
+            if rounded_rows.exists():
+                raise DataError(f"{field.column} has values with more decimal places.")
 
-    table = model._meta.db_table
-    description = f"Check that no value of {table}.{field.column} is rounded"
-    yield make_check_step(description, run, owner, table)
+        table = model._meta.db_table
+        description = f"Check that no value of {table}.{field.column} is rounded"
+        yield make_check_step(description, run, self.owner, table)
 
 
 def fill_unique_fields(
@@ -251,8 +255,8 @@ def fill_unique_fields(
         if not field or not has_own_values(field):
             continue
         model = schema.state.apps.get_model(app_label, model_name)
-        owner = owners.get(key)
-        for step in fill_unique_field(database, model, name, field, owner):
+        steps = fill_unique_field(database, model, name, field, owner=owners.get(key))
+        for step in steps:
             yield replace(step, is_optional=is_optional)
 
 
@@ -267,16 +271,17 @@ def fill_unique_field(
 
     Each row gets a new value from the default of ``field``.
     """
-    if not Operation().allow_migrate_model(database.connection.alias, model):
+    connection = database.connection
+    if not Operation().allow_migrate_model(connection.alias, model):
         return
     table = model._meta.db_table
-    model_field = cast("Field", model._meta.get_field(name))
+    model_field = get_model_field(model, name)
     column = str(model_field.column)
     quoted_table = database.backend.quote(table)
     quoted_column = database.backend.quote(column)
     yield make_backfill_step(
         description=f"Give each row a distinct value in {table}.{column}",
-        run=partial(batches.fill_defaults, database.connection, model, name, field),
+        run=partial(batches.fill_defaults, connection, model, name, field),
         owner=owner,
         table=table,
         sql=(

@@ -21,7 +21,7 @@ from django.utils import timezone
 from syzygy.backends import get_backend
 from syzygy.journal import Entry, Journal, Kind, Rollout, Status
 from syzygy.loader import Loader
-from syzygy.output import format_database_options, format_time
+from syzygy.output import format_database_options, format_migration, format_time
 from syzygy.stages.ordering import Key, may_overtake
 from syzygy.stages.schedule import Plan
 from syzygy.stages.split import get_key, get_whole_key
@@ -61,7 +61,11 @@ class Undo:
         return False
 
     def is_withdrawn(self, key: Key) -> bool:
-        """Return whether a migration's rollouts are only pre-deployed, or in undo."""
+        """Return whether the rollouts of a migration are all withdrawn.
+
+        A rollout counts as withdrawn if it is only pre-deployed, or if its undo has
+        begun.
+        """
         return all(
             rollout.status in _WITHDRAWN_STATUSES
             for rollout in self.rollouts
@@ -157,7 +161,7 @@ def _find_replacements(undo: Undo, loader: Loader) -> list[Key]:
         if replacement:
             replacements.append(replacement)
         elif not undo.is_withdrawn(key):
-            name = ".".join(key)
+            name = format_migration(key)
             raise CommandError(
                 f"This release doesn't have the migration {name}. Nothing was undone. "
                 "Run the command with the release that applied the migration."
@@ -173,7 +177,8 @@ def _find_replacement(
         if key not in squashed.replaces:
             continue
         if any(replaced not in entries for replaced in squashed.replaces):
-            database_option = format_database_options(_get_connection(loader).alias)
+            connection = _get_connection(loader)
+            database_option = format_database_options(connection.alias)
             raise CommandError(
                 f"{squashed} is a squashed migration. Reverting it would also revert "
                 "migrations of earlier rollouts. Nothing was undone. Revert each app "
@@ -190,7 +195,8 @@ def _refuse_remaining_dependents(
     """Raise ``CommandError`` if a migration that stays applied needs a reverted one."""
     for key in reverted:
         migration = loader.get_node(key)
-        dependents = applied.intersection(loader.graph.backwards_plan(key))
+        descendants = loader.graph.backwards_plan(key)
+        dependents = applied.intersection(descendants)
         for dependent_key in dependents - reverted:
             dependent = loader.get_node(dependent_key)
             if not may_overtake(dependent, migration):
@@ -242,9 +248,9 @@ def _find_newer_migrations(loader: Loader) -> dict[str, str]:
     if known.issuperset(loader.applied_migrations):
         return {}
     records = MigrationRecorder(_get_connection(loader)).applied_migrations()
-    in_applied_order = sorted(records, key=lambda key: records[key].pk)
-    # The keys are pairs of app label and name, so the last name of each app wins.
-    last_names = dict(in_applied_order)
+    in_applied_order = sorted(records.values(), key=lambda record: record.pk)
+    # The last name of each app wins.
+    last_names = {record.app: record.name for record in in_applied_order}
     return {
         app_label: f"{app_label}.{name}"
         for app_label, name in last_names.items()

@@ -38,8 +38,20 @@ EXCERPT_LENGTH = 200
 # In seconds. This period covers all queries since the server began to count.
 _TEN_YEARS = 10 * 365 * 86_400
 
-# A table and a column. For the whole table, the column is "".
-Name: TypeAlias = tuple[str, str]
+
+class Name(NamedTuple):
+    """A column, or a whole table if ``column`` is ""."""
+
+    table: str
+    column: str = ""
+
+    def describe(self) -> str:
+        """Return "table.column", or the name of the table."""
+        if not self.column:
+            return self.table
+        return f"{self.table}.{self.column}"
+
+
 Names: TypeAlias = set[Name]
 
 
@@ -69,13 +81,13 @@ def find_losses(
     newly_required = _find_required_columns(strict_schema.state) - required_before
 
     columns_after = _find_columns(after).keys()
-    tables_after = {table for table, _ in columns_after}
+    tables_after = {name.table for name in columns_after}
     dropped = set()
-    for table, column in columns_before - columns_after:
-        if table in tables_after:
-            dropped.add((table, column))
+    for name in columns_before - columns_after:
+        if name.table in tables_after:
+            dropped.add(name)
         else:
-            dropped.add((table, ""))
+            dropped.add(Name(name.table))
     kept_columns = columns_before & columns_after
     return Losses(dropped=dropped, defaults=newly_required & kept_columns)
 
@@ -88,14 +100,15 @@ def _find_columns(state: ProjectState) -> dict[Name, Field]:
         if not options.managed:
             continue
         for field in options.local_concrete_fields:
-            columns[options.db_table, str(field.column)] = field
+            name = Name(options.db_table, str(field.column))
+            columns[name] = field
     return columns
 
 
 def find_names(state: ProjectState) -> Names:
     """Return the tables and the columns of the models."""
     columns = set(_find_columns(state))
-    tables = {(table, "") for table, _ in columns}
+    tables = {Name(column.table) for column in columns}
     return columns | tables
 
 
@@ -109,15 +122,15 @@ def _find_required_columns(state: ProjectState) -> Names:
 
 
 def find_used_names(query: str, names: Iterable[Name]) -> Names:
-    """Return those of the tables and columns that the SQL ``query`` reads or writes."""
+    """Return the tables and columns in ``names`` that a query reads or writes."""
     parsed = parse_query(query)
-    return {(table, column) for table, column in names if parsed.uses(table, column)}
+    return {name for name in names if parsed.uses(name.table, name.column)}
 
 
 def find_used_defaults(query: str, columns: Iterable[Name]) -> Names:
-    """Return those of the columns that the SQL ``query`` omits, if it is an INSERT."""
+    """Return the ``columns`` that a query omits, if the query is an INSERT."""
     parsed = parse_query(query)
-    return {(table, column) for table, column in columns if parsed.omits(table, column)}
+    return {name for name in columns if parsed.omits(name.table, name.column)}
 
 
 class Use(NamedTuple):
@@ -217,8 +230,10 @@ class _Watcher:
     def __init__(self, backend: Backend, losses: Losses) -> None:
         self.backend = backend
         self.losses = losses
-        tables = {table for table, _ in losses.dropped | losses.defaults}
-        self.pattern = "|".join(re.escape(table) for table in sorted(tables))
+        tables = {name.table for name in losses.dropped | losses.defaults}
+        escaped_tables = [re.escape(table) for table in sorted(tables)]
+        # Matches the queries that mention one of the tables.
+        self.pattern = "|".join(escaped_tables)
         self.reads_primary = False
         self.has_statistics = False
         self.replicas = replicas.find_replicas(backend.connection)
@@ -344,16 +359,15 @@ class _Watcher:
         place = f' on the replica "{replica}"' if replica else ""
         used_names = find_used_names(query, self.losses.dropped)
         if used_names:
-            table, column = min(used_names)
-            name = format_name((table, column))
-            excerpt = _get_excerpt(query, column or table)
-            return f"{name} is still in use{place}: {excerpt}"
+            name = min(used_names)
+            excerpt = _get_excerpt(query, name.column or name.table)
+            return f"{name.describe()} is still in use{place}: {excerpt}"
         used_defaults = find_used_defaults(query, self.losses.defaults)
         if used_defaults:
-            name = format_name(min(used_defaults))
+            column = min(used_defaults).describe()
             excerpt = _get_excerpt(query)
             return (
-                f"The default of {name} is still in use{place}, because this INSERT "
+                f"The default of {column} is still in use{place}, because this INSERT "
                 f"omits the column: {excerpt}"
             )
         return None
@@ -377,17 +391,10 @@ class _Watcher:
                 return
 
 
-def format_name(name: Name) -> str:
-    """Return "table.column", or the name of a table."""
-    table, column = name
-    if not column:
-        return table
-    return f"{table}.{column}"
-
-
 def format_names(names: Iterable[Name]) -> str:
     """Return tables and columns in alphabetical order, separated by commas."""
-    return ", ".join(sorted(format_name(name) for name in names))
+    descriptions = sorted(name.describe() for name in names)
+    return ", ".join(descriptions)
 
 
 def _get_excerpt(query: str, word: str = "") -> str:
@@ -395,7 +402,8 @@ def _get_excerpt(query: str, word: str = "") -> str:
     text = " ".join(query.split())
     if len(text) <= EXCERPT_LENGTH:
         return text
-    match = re.search(rf"\b{re.escape(word)}\b", text)
+    whole_word = rf"\b{re.escape(word)}\b"
+    match = re.search(whole_word, text)
     if not match or match.end() <= EXCERPT_LENGTH:
         return f"{text[:EXCERPT_LENGTH]} ..."
     half = EXCERPT_LENGTH // 2

@@ -20,7 +20,7 @@ from syzygy.diagnosis import explained
 from syzygy.journal import Status
 from syzygy.management.commands import migrate
 from syzygy.planning.planner import Planner
-from syzygy.planning.usage import Losses
+from syzygy.planning.usage import Losses, Name, Names
 from syzygy.tenants.states import SharedState, can_share_models
 
 if TYPE_CHECKING:
@@ -139,6 +139,6 @@ class _NoChanges(MigrationAutodetector):
         return {}
 
 
-def _to_columns(pairs: Iterable[Sequence[str]]) -> set[tuple[str, str]]:
+def _to_columns(pairs: Iterable[Sequence[str]]) -> Names:
     """Return tables and columns as tuples. JSON has turned them into lists."""
-    return {(table, column) for table, column in pairs}
+    return {Name(table, column) for table, column in pairs}

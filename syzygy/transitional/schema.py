@@ -63,6 +63,13 @@ class Renamed(NamedTuple):
         return {self.name, self.shadow_name}
 
 
+class AppOperation(NamedTuple):
+    """An operation that alters the transitional schema, with the label of its app."""
+
+    app_label: str
+    operation: Operation
+
+
 class TransitionalSchema:
     """The schema of a database during a rollout.
 
@@ -329,11 +336,11 @@ class TransitionalSchema:
         for app_label, operation in self.compare(parts):
             operation.state_forwards(app_label, self.state)
 
-    def compare(self, parts: Parts) -> Iterator[tuple[str, Operation]]:
+    def compare(self, parts: Parts) -> Iterator[AppOperation]:
         """Yield the operations that make the database match these parts.
 
-        Each operation comes with its app label. A part is compared with ``state`` only
-        when its turn comes, so the caller may apply the operations meanwhile.
+        A part is compared with ``state`` only when its turn comes, so the caller may
+        apply the operations meanwhile.
         """
         for key, target in parts.items():
             app_label, model_name, name = key
@@ -341,13 +348,14 @@ class TransitionalSchema:
             is_unique_together = isinstance(current or target, tuple)
             if isinstance(name, str):
                 for alteration in _get_alterations(model_name, name, current, target):
-                    yield app_label, alteration
+                    yield AppOperation(app_label, alteration)
             elif is_unique_together and current != target:
-                yield app_label, self._get_unique_together_change(key)
+                yield AppOperation(app_label, self._get_unique_together_change(key))
             elif target and not current:
-                yield app_label, ops.AddConstraint(model_name, target)
+                yield AppOperation(app_label, ops.AddConstraint(model_name, target))
             elif current and not target:
-                yield app_label, ops.RemoveConstraint(model_name, current.name)
+                removal = ops.RemoveConstraint(model_name, current.name)
+                yield AppOperation(app_label, removal)
 
     def _get_unique_together_change(self, key: PartKey) -> Operation:
         """Return the operation that removes an entry if it exists, or adds it."""

@@ -18,7 +18,7 @@ from django.db.models.functions import Round
 from django.utils import timezone
 
 from syzygy.operations import ConvertFields
-from syzygy.planning.usage import find_used_defaults, find_used_names
+from syzygy.planning.usage import Name, find_used_defaults, find_used_names
 from tests.support.changes import develop
 from tests.support.fields import brand, char, money
 from tests.support.processes import wait_until
@@ -195,10 +195,9 @@ def test_migrate_does_not_wait_without_query_statistics(
 def test_columns_tables_and_defaults_are_recognized_in_a_query(
     query: str, need: str
 ) -> None:
-    gone = {("shop_book", "code"), ("shop_book", "date"), ("shop_old", "")}
-    needed = find_used_names(query, gone) | find_used_defaults(
-        query, {("shop_book", "size")}
-    )
+    gone = {Name("shop_book", "code"), Name("shop_book", "date"), Name("shop_old")}
+    defaults = {Name("shop_book", "size")}
+    needed = find_used_names(query, gone) | find_used_defaults(query, defaults)
     assert ".".join(min(needed, default=())).strip(".") == need
 
 
