@@ -58,7 +58,7 @@ from syzygy.transitional.defaults import has_own_values
 from syzygy.transitional.differences import find_differences
 from syzygy.transitional.parts import PartKey, Parts, copy_models, field_key
 from syzygy.transitional.recording import select_local, select_staying
-from syzygy.transitional.schema import Renamed, TransitionalSchema
+from syzygy.transitional.schema import AppOperation, Renamed, TransitionalSchema
 
 # Steps, and the state or the schema that the database has after them.
 StepsToState = Generator[Step | Record | Begin, None, ProjectState]
@@ -133,7 +133,7 @@ class Planner:
         # The models as their tables are after the last step.
         self.state = ProjectState()
         # The restrictions that can't be restored, because existing rows violate them.
-        self.violated: Sequence[temporary.Alter] = ()
+        self.violated: Sequence[AppOperation] = ()
 
     @property
     def journal(self) -> Journal:

@@ -79,6 +79,13 @@ class _PlacedRow(NamedTuple):
     place: ChangeKey
 
 
+class AppOperation(NamedTuple):
+    """An operation that alters the transitional schema, with the label of its app."""
+
+    app_label: str
+    operation: Operation
+
+
 class TransitionalSchema:
     """The schema of a database during a rollout.
 
@@ -371,15 +378,15 @@ class TransitionalSchema:
         for app_label, operation in self.compare(parts):
             operation.state_forwards(app_label, self.state)
 
-    def compare(self, parts: Parts) -> Iterator[tuple[str, Operation]]:
+    def compare(self, parts: Parts) -> Iterator[AppOperation]:
         """Yield the operations that make the database match these parts.
 
-        Each operation comes with its app label. A part is compared with ``state`` only
-        when its turn comes, so the caller may apply the operations meanwhile.
+        A part is compared with ``state`` only when its turn comes, so the caller may
+        apply the operations meanwhile.
         """
         for key, target in parts.items():
             for operation in self._compare_part(key, target):
-                yield key.app_label, operation
+                yield AppOperation(key.app_label, operation)
 
     def _compare_part(self, key: PartKey, target: Part | None) -> Iterator[Operation]:
         """Yield the operations that turn a part of ``state`` into ``target``."""
