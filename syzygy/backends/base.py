@@ -66,6 +66,17 @@ class Progress:
     blocker: str = ""
 
 
+@dataclass(frozen=True)
+class Blocker:
+    """A session that holds a lock for which a statement has waited.
+
+    ``table`` is the SQL name of the locked table, or "" if the server doesn't tell.
+    """
+
+    description: str
+    table: str = ""
+
+
 class Table(NamedTuple):
     """The columns and constraints of a table by name, from Django's introspection."""
 
@@ -557,9 +568,15 @@ class Backend:
         """
         return nullcontext()
 
-    def describe_blocker(self, statement: str) -> str | None:
-        """Describe the session that blocks a statement. ``None``: there is none."""
+    def find_blocker(self, statement: str) -> Blocker | None:
+        """Return the session that blocks a statement, or ``None`` if there is none."""
         return None
+
+    def cancel_autovacuum(self, table: str) -> None:
+        """Make autovacuum release its lock on a table, if the server has autovacuum.
+
+        ``table`` is the table of a :class:`Blocker`.
+        """
 
     def read_query_statistics(
         self, pattern: str, seconds: int

@@ -18,7 +18,7 @@ from django.db import DatabaseError, OperationalError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from syzygy.backends import errors
-from syzygy.backends.base import Backend
+from syzygy.backends.base import Backend, Blocker
 from syzygy.output import say
 from syzygy.sql import locks_table
 
@@ -121,26 +121,39 @@ class LockTimeouts:
             except OperationalError as error:
                 if errors.get_code(error) not in errors.LOCK_NOT_GRANTED:
                     raise
-                blocker = self._describe_blocker()
-                if time.monotonic() > deadline:
-                    message = f"Gave up waiting for a lock. {blocker}"
-                    raise LockNotGranted(message) from error
-            attempts += 1
-            if attempts == 1:
-                say(f"Waiting for a lock. {blocker}")
+                attempts += 1
+                self._handle_timeout(error, deadline, is_first=attempts == 1)
             pause = min(_MAX_PAUSE, attempts**2 / 10)
             jitter = random.uniform(0.5, 1.5)  # noqa: S311 - it's no secret
             time.sleep(pause * jitter)
 
-    def _describe_blocker(self) -> str:
+    def _handle_timeout(
+        self, timeout: OperationalError, deadline: float, *, is_first: bool
+    ) -> None:
+        """Cancel any autovacuum, and name the blocking session after the first timeout.
+
+        Raises :class:`LockNotGranted` if ``time.monotonic()`` is past ``deadline``.
+        """
         try:
-            description = self.backend.describe_blocker(self.statement)
+            blocker = self.backend.find_blocker(self.statement)
+            if blocker is not None:
+                self.backend.cancel_autovacuum(blocker.table)
         except DatabaseError as error:
             reason = errors.get_reason(error)
-            return f"The session that holds the lock is unknown: {reason}"
-        if not description:
-            return "The table is constantly in use."
-        return " ".join(description.split())
+            description = f"The session that holds the lock is unknown: {reason}"
+        else:
+            description = _describe_blocker(blocker)
+        if time.monotonic() > deadline:
+            message = f"Gave up waiting for a lock. {description}"
+            raise LockNotGranted(message) from timeout
+        if is_first:
+            say(f"Waiting for a lock. {description}")
+
+
+def _describe_blocker(blocker: Blocker | None) -> str:
+    if blocker is None:
+        return "The table is constantly in use."
+    return " ".join(blocker.description.split())
 
 
 def lock_timeouts(backend: Backend) -> AbstractContextManager[object]:

@@ -33,9 +33,10 @@ from syzygy.changes.base import (
 )
 from syzygy.constants import Stage
 from syzygy.rows.conversions import Conversion
+from syzygy.rows.fields import get_field
 from syzygy.stages.rules import ReleaseChanges
 from syzygy.transitional.defaults import Purpose, get_purpose
-from syzygy.transitional.parts import get_model_column, get_model_field
+from syzygy.transitional.parts import get_model_column
 from syzygy.transitional.schema import Renamed, move_index, move_indexes
 
 # The name that a field has for a moment while two fields exchange their names.
@@ -169,7 +170,7 @@ def check_shadow_column(rollout: PlannedRollout, renamed: Renamed) -> None:
     """Raise ``CommandError`` if a column can't have two names during a rollout."""
     apps = rollout.schema.models.apps
     model = apps.get_model(*renamed.model)
-    field = get_model_field(model, renamed.name)
+    field = get_field(model, renamed.name)
     obstacle = (
         _find_earlier_shadow_column(rollout, renamed)
         or _find_obstacle_in_operations(rollout, renamed, field)
@@ -310,7 +311,7 @@ def get_shadow_indexes(
     ``options`` is the model's ``_meta``. ``shadow_names`` maps the name of each renamed
     field to the name of its shadow field.
     """
-    fields = [get_model_field(options.model, name) for name in shadow_names]
+    fields = [get_field(options.model, name) for name in shadow_names]
     for index in _get_indexes(options, fields):
         moved = move_index(index, shadow_names)
         if moved.fields == index.fields:

@@ -116,7 +116,7 @@ class _Progress:
 # Dividing rows into batches.
 
 
-def fill(
+def run_in_batches(
     rows: Rows,
     change: Callable[[Rows], object],
     smallest: int = 0,
@@ -260,7 +260,7 @@ def backfill(rows: Rows, name: str, value: object, within: KeyRange = ALL_KEYS) 
     """
     _require_visible_rows(rows, name)
     change = partial(_set_value, name=name, value=value)
-    fill(rows, change, within=within)
+    run_in_batches(rows, change, within=within)
 
 
 def backfill_each(
@@ -275,7 +275,7 @@ def backfill_each(
     """
     _require_visible_rows(rows, name)
     change = partial(_set_computed_values, name=name, compute=compute)
-    fill(rows, change, within=within)
+    run_in_batches(rows, change, within=within)
 
 
 def fill_defaults(
@@ -551,7 +551,7 @@ def fill_table(
     where: str,
     on_commit: Callable[[int], None] = lambda count: None,
 ) -> None:
-    """Run ``UPDATE table SET values WHERE where`` in batches, as :func:`fill` does.
+    """Run ``UPDATE table SET values WHERE where`` with :func:`run_in_batches`.
 
     ``table`` is an unquoted name; ``values`` and ``where`` are SQL. The caller has to
     verify the result.
@@ -569,7 +569,7 @@ def fill_table(
 
     rows = model._base_manager.using(connection.alias)
     rows = rows.extra(where=[escape_percent(where)])  # noqa: S610
-    fill(rows, update_batch, on_commit=on_commit)
+    run_in_batches(rows, update_batch, on_commit=on_commit)
 
 
 def escape_percent(sql: str) -> str:

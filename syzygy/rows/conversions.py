@@ -153,7 +153,7 @@ class Conversion:
             say(warning.format(table=self.table))
         try_batch = partial(self._store_temporarily, side)
         # The batches may be large, because they lock no row.
-        batches.fill(rows, try_batch, smallest=batches.STRETCH)
+        batches.run_in_batches(rows, try_batch, smallest=batches.STRETCH)
 
     def require_visible_rows(self) -> None:
         """Raise ``CommandError`` if row-level security may hide rows of the table."""
@@ -170,7 +170,7 @@ class Conversion:
             is_empty = {f"{name}__isnull": True for name in side}
             rows = rows.filter(**is_empty)
         update_batch = partial(batches.update, values=side)
-        batches.fill(rows, update_batch)
+        batches.run_in_batches(rows, update_batch)
 
     def get_backfill_sql(self, side: Side) -> str:
         """Return the UPDATE of :meth:`backfill`, without the conditions of a batch."""

@@ -9,6 +9,7 @@ from django.db.models import Field, Model
 
 from syzygy.backends.base import Backend, Column
 from syzygy.journal import Kind, TemporaryChange
+from syzygy.rows.fields import get_field
 from syzygy.stages.fields import can_hold, get_kind
 from syzygy.transitional.defaults import (
     NULL,
@@ -18,7 +19,7 @@ from syzygy.transitional.defaults import (
     TemporaryValue,
 )
 from syzygy.transitional.differences import build_type
-from syzygy.transitional.parts import PartName, get_model_column, get_model_field
+from syzygy.transitional.parts import PartName, get_model_column
 
 
 def read_default(
@@ -58,7 +59,7 @@ def find_discrepancy(
             exists = _is_unique(backend, model, part)
         return "the constraint exists" if exists else None
 
-    field = get_model_field(model, part)
+    field = get_field(model, part)
     if field.many_to_many:
         if _count_join_table_keys(backend, field) > 1:
             return "the join table has both foreign keys"

@@ -1,10 +1,11 @@
 """The parts of a model that can have temporary changes: fields and constraints."""
 
-from typing import Any, TypeAlias, cast
+from typing import Any, TypeAlias
 
 from django.db.migrations.state import ProjectState
 from django.db.models import Field, Model
 
+from syzygy.rows.fields import get_column, get_field
 from syzygy.stages.fields import ModelKey, can_hold, change, has_constraint
 from syzygy.stages.restrictions import UniqueSets, get_unique_sets
 
@@ -104,15 +105,9 @@ def get_unique_together(state: ProjectState, model: ModelKey) -> UniqueSets:
     return get_unique_sets(options.get("unique_together"))
 
 
-def get_model_field(model: type[Model], name: str) -> Field:
-    """Return a field of a model class. ``name`` must not be a reverse relation."""
-    return cast("Field", model._meta.get_field(name))
-
-
 def get_model_column(model: type[Model], name: str) -> str:
     """Return the column of a concrete field of a model class."""
-    field = get_model_field(model, name)
-    return cast("str", field.column)
+    return get_column(get_field(model, name))
 
 
 def copy_models(state: ProjectState) -> ProjectState:

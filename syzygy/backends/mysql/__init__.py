@@ -16,6 +16,7 @@ from syzygy.backends import errors
 from syzygy.backends.base import (
     PROBE_TABLE,
     Backend,
+    Blocker,
     Column,
     LogPosition,
     Progress,
@@ -394,9 +395,11 @@ class MySQLBackend(Backend):
             fraction = float(percentage) / 100
         return Progress(phase=phase or "", fraction=fraction)
 
-    def describe_blocker(self, statement: str) -> str | None:
-        description: str | None = self.query_value(_FIND_BLOCKER)
-        return description
+    def find_blocker(self, statement: str) -> Blocker | None:
+        description = self.query_value(_FIND_BLOCKER)
+        if not description:
+            return None
+        return Blocker(description)
 
     def read_query_statistics(
         self, pattern: str, seconds: int

@@ -10,7 +10,14 @@ from django.db.backends.utils import split_identifier
 from django.db.models import Field, Model
 
 from syzygy.backends import errors
-from syzygy.backends.base import Backend, Column, LogPosition, Progress, SyncedSide
+from syzygy.backends.base import (
+    Backend,
+    Blocker,
+    Column,
+    LogPosition,
+    Progress,
+    SyncedSide,
+)
 from syzygy.backends.editor import Editor
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import allowlist, locks, schemas, triggers
@@ -425,21 +432,17 @@ class PostgreSQLBackend(Backend):
         # After an error, the rollback resets the timeout.
         self.execute("SET LOCAL lock_timeout = DEFAULT")
 
-    def describe_blocker(self, statement: str) -> str | None:
+    def find_blocker(self, statement: str) -> Blocker | None:
         with transaction.atomic(self.connection.alias):
-            blockers = self.query_rows(_FIND_BLOCKER, statement)
-        if not blockers:
+            rows = self.query_rows(_FIND_BLOCKER, statement)
+        if not rows:
             return None
-        description, table = blockers[0]
-        self._cancel_autovacuum(table)
-        return str(description)
+        description, table = rows[0]
+        return Blocker(description, table)
 
-    def _cancel_autovacuum(self, table: str) -> None:
-        """Make autovacuum release its lock on a table.
-
-        Autovacuum does so once another session has waited for a second. The lock that
-        this method waits for blocks no query.
-        """
+    def cancel_autovacuum(self, table: str) -> None:
+        # Autovacuum releases its lock once another session has waited for a second. The
+        # lock that this method waits for blocks no query.
         try:
             with transaction.atomic(self.connection.alias):
                 self.execute("SET LOCAL lock_timeout = '5s'")
