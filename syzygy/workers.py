@@ -37,9 +37,9 @@ else:
     from django_tasks.backends.dummy import DummyBackend
     from django_tasks.backends.immediate import ImmediateBackend
 
-# For how many seconds a task tries to get the lock of its range. A process that is
-# waiting for the locks of all ranges may hold this lock briefly on each of its
-# attempts.
+# For how many seconds a task tries to get the lock of its range. One attempt isn't
+# enough: a process that waits for the locks of all ranges may take this lock briefly on
+# each of its own attempts.
 LOCK_SECONDS = 2
 # Seconds between two attempts to get that lock.
 POLL_SECONDS = 0.1
@@ -84,7 +84,7 @@ def enqueue(
     entry = find_entry(journal, owner, position)
     # If the source has changed, start again: the new version may backfill rows that the
     # earlier version skipped.
-    if entry and entry.digest != digest:
+    if entry is not None and entry.digest != digest:
         journal.delete_change(entry.row)
         entry = None
     if entry is None:
@@ -92,19 +92,30 @@ def enqueue(
         if rows is None or not rows.exists():
             return 0
         entry = EnqueuedBackfill.create(
-            journal, owner, position, digest, rows, operation.name
+            journal,
+            owner=owner,
+            position=position,
+            digest=digest,
+            rows=rows,
+            field_name=operation.name,
         )
+    _enqueue_unfinished_ranges(journal, entry, queue)
+    return len(entry.unfinished)
+
+
+def _enqueue_unfinished_ranges(
+    journal: Journal, entry: EnqueuedBackfill, queue: str
+) -> None:
     for index in entry.unfinished:
         if entry.statuses[index] is RangeStatus.FAILED:
             entry.set_status(journal, index, RangeStatus.QUEUED)
         backfill_range.using(queue_name=queue).enqueue(
             database=journal.connection.alias,
-            migration=".".join(owner),
-            position=position,
-            digest=digest,
+            migration=".".join(entry.row.owner),
+            position=entry.position,
+            digest=entry.digest,
             keys=list(entry.ranges[index]),
         )
-    return len(entry.unfinished)
 
 
 def get_source_digest(migration: Migration, operation: Backfill) -> str:
@@ -153,22 +164,28 @@ class _Worker:
     ) -> None:
         self.connection = connections[database]
         self.journal = Journal(self.connection)
-        self.app_label, _, self.name = migration.partition(".")
-        self.key = (self.app_label, self.name)
+        app_label, _, name = migration.partition(".")
+        self.app_label = app_label
+        self.migration_key = (app_label, name)
+        self.migration_label = migration
         self.position = position
         self.digest = digest
 
     def read_entry(self) -> EnqueuedBackfill | None:
         """Return the entry in the journal, or ``None`` if this task is out of date."""
-        records = MigrationRecorder(self.connection).migration_qs
-        if records.filter(app=self.app_label, name=self.name).exists():
+        if self._is_migration_applied():
             return None
-        if self.key not in self.journal.get_postponed_by_deployed():
+        if self.migration_key not in self.journal.get_postponed_by_deployed():
             return None
-        entry = find_entry(self.journal, self.key, self.position)
+        entry = find_entry(self.journal, self.migration_key, self.position)
         if entry is None or entry.digest != self.digest:
             return None
         return entry
+
+    def _is_migration_applied(self) -> bool:
+        app_label, name = self.migration_key
+        records = MigrationRecorder(self.connection).migration_qs
+        return records.filter(app=app_label, name=name).exists()
 
     def try_backfill(self, entry: EnqueuedBackfill, index: int, timeout: float) -> bool:
         """Backfill a range while holding its lock, and return ``True``.
@@ -185,14 +202,19 @@ class _Worker:
                 time.sleep(POLL_SECONDS)
             if not self._is_still_needed(entry, index):
                 return False
-            entry.set_status(self.journal, index, RangeStatus.STARTED)
-            try:
-                self._run_operation(entry.ranges[index])
-            except Exception:
-                entry.set_status(self.journal, index, RangeStatus.FAILED)
-                raise
-            entry.set_status(self.journal, index, RangeStatus.DONE)
+            self._backfill(entry, index)
         return True
+
+    def _backfill(self, entry: EnqueuedBackfill, index: int) -> None:
+        """Backfill a range, and record its status before and afterwards."""
+        journal = self.journal
+        entry.set_status(journal, index, RangeStatus.STARTED)
+        try:
+            self._run_operation(entry.ranges[index])
+        except Exception:
+            entry.set_status(journal, index, RangeStatus.FAILED)
+            raise
+        entry.set_status(journal, index, RangeStatus.DONE)
 
     def backfill_abandoned_ranges(self) -> None:
         """Backfill the ranges of killed workers, whose tasks few backends retry."""
@@ -208,28 +230,31 @@ class _Worker:
     def _is_still_needed(self, entry: EnqueuedBackfill, index: int) -> bool:
         """Return whether the journal still has the entry, with the range unfinished."""
         current = self.read_entry()
-        if current is None or current.row.id != entry.row.id:
+        if current is None:
             return False
-        return index in current.unfinished
+        was_enqueued_again = current.row.id != entry.row.id
+        return not was_enqueued_again and index in current.unfinished
 
     def _run_operation(self, key_range: KeyRange) -> None:
         loader = Loader(self.connection)
         operation = self._find_operation(loader)
         if operation is None:
             raise CodeMismatch(
-                f"This worker doesn't have {self.app_label}.{self.name}, or its code "
+                f"This worker doesn't have {self.migration_label}, or its code "
                 "differs from that of the release that enqueued the task. No row was "
                 'changed. When all workers run that release, run "backfill --enqueue" '
                 "again."
             )
-        state = loader.project_state(self.key, at_end=False)
+        state = loader.project_state(self.migration_key, at_end=False)
         with lock_timeouts(get_backend(self.connection)):
             operation.fill(self.connection, self.app_label, state, key_range)
 
     def _find_operation(self, loader: Loader) -> Backfill | None:
         """Return the operation, if this worker has the source that was enqueued."""
-        migration = loader.graph.nodes.get(self.key)
-        if migration is None or self.position >= len(migration.operations):
+        migration = loader.graph.nodes.get(self.migration_key)
+        if migration is None:
+            return None
+        if self.position >= len(migration.operations):
             return None
         operation = migration.operations[self.position]
         if not isinstance(operation, Backfill):

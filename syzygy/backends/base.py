@@ -210,6 +210,11 @@ class Backend:
             return None
         return rows[0][0]
 
+    def query_values(self, sql: str, *params: object) -> list[Any]:
+        """Return the values of a query that has a single column."""
+        rows = self.query_rows(sql, *params)
+        return [value for (value,) in rows]
+
     def interpolate(self, sql: str, params: Sequence[object]) -> str:
         """Return SQL in which the placeholders are replaced by quoted parameters."""
         editor = self.connection.SchemaEditorClass(self.connection)

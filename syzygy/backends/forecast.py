@@ -47,9 +47,12 @@ class Forecast:
 
     def add(self, statement: Statement) -> None:
         """Record a planned statement, and its effect on table names and triggers."""
-        table = statement.table
-        self.statements[table].append(statement)
+        self.statements[statement.table].append(statement)
+        self._note_renamed_table(statement)
+        self._note_trigger(statement)
 
+    def _note_renamed_table(self, statement: Statement) -> None:
+        table = statement.table
         new_table = unquote(statement.get_part("new_table"))
         # SQLite rewrites a table by copying it to "new__<table>" and renaming the copy.
         # That doesn't count as renaming the table.
@@ -57,6 +60,7 @@ class Forecast:
             self.statements[new_table].append(statement)
             self.renamed_tables[new_table] = self.get_current_name(table)
 
+    def _note_trigger(self, statement: Statement) -> None:
         trigger = _SYNC_TRIGGER.match(statement.sql)
         if trigger:
             is_created = trigger["action"] == "CREATE"

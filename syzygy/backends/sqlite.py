@@ -43,6 +43,24 @@ _FIND_SYNC_TRIGGERS = (
 _FIND_BYTES = """
     SELECT sum(pgsize) FROM dbstat JOIN sqlite_master USING (name) WHERE tbl_name = %s
 """
+# A trigger can't change the row that is being written, only write it again. ``old`` and
+# ``new`` are each a SyncedSide.
+_CREATE_INSERT_TRIGGER = (
+    "CREATE TRIGGER {name}_0 AFTER INSERT ON {table} BEGIN "
+    "UPDATE {table} SET {new.assignments} "
+    "WHERE rowid = NEW.rowid AND {new.is_missing}; "
+    "UPDATE {table} SET {old.assignments} "
+    "WHERE rowid = NEW.rowid AND NOT ({new.is_missing}) AND {old.is_missing}; "
+    "END"
+)
+_CREATE_UPDATE_TRIGGER = (
+    "CREATE TRIGGER {name} AFTER UPDATE ON {table} BEGIN "
+    "UPDATE {table} SET {new.assignments} "
+    "WHERE rowid = NEW.rowid AND {old.was_written}; "
+    "UPDATE {table} SET {old.assignments} "
+    "WHERE rowid = NEW.rowid AND NOT {old.was_written} AND {new.was_written}; "
+    "END"
+)
 # An integer or a string.
 _LITERAL = re.compile(r"-?\d+|'(?:[^']|'')*'")
 # How Django ends the name of an index for db_index, unique_together or index_together.
@@ -132,8 +150,9 @@ class SQLiteEditor(Editor):
         self, model: type[Model], unknown_columns: list[_UnknownColumn]
     ) -> dict[str, str]:
         """Return the SQL of the triggers and indexes to restore, by their names."""
+        table = model._meta.db_table
         kept_objects = {}
-        for kind, name, sql in _read_objects(self._backend, model._meta.db_table):
+        for kind, name, sql in _read_objects(self._backend, table):
             if kind == "index":
                 is_kept = self._keeps_index(model, name, unknown_columns)
             else:
@@ -192,14 +211,13 @@ class SQLiteEditor(Editor):
             return True
         if not self.syzygy_options.is_temporary:
             return False
-        for declared in (*model._meta.indexes, *model._meta.constraints):
-            if declared.name == name:
-                return False
-        rows = self._backend.query_rows(_FIND_INDEXED_COLUMNS, name)
-        indexed_columns = {column for (column,) in rows}
+        if name in _get_declared_names(model):
+            return False  # Django creates the index itself.
+        indexed_columns = self._backend.query_values(_FIND_INDEXED_COLUMNS, name)
         if any(field.db_column in indexed_columns for field in unknown_columns):
             return True
-        return not _GENERATED_NAME.search(name)
+        is_named_by_django = _GENERATED_NAME.search(name)
+        return not is_named_by_django
 
     def _find_unknown_columns(self, model: type[Model]) -> list[_UnknownColumn]:
         """Return a field for each column of a table that its model doesn't declare."""
@@ -208,12 +226,16 @@ class SQLiteEditor(Editor):
         known_columns = {str(field.column).lower() for field in declared_fields}
         dropped_columns = self.syzygy_options.forecast.dropped_columns
         columns = self._backend.query_rows(_FIND_COLUMNS, table)
-        definitions = _split_columns(self._read_create_table_sql(table))
+        create_table = self._read_create_table_sql(table)
+        definitions = _split_columns(create_table)
         fields = []
         # There may be more definitions than columns: in CREATE TABLE, the table's
         # constraints follow the columns.
-        for (name, is_generated), definition in zip(columns, definitions, strict=False):
-            if name.lower() in known_columns or (table, name) in dropped_columns:
+        for column, definition in zip(columns, definitions, strict=False):
+            name, is_generated = column
+            is_known = name.lower() in known_columns
+            is_dropped = (table, name) in dropped_columns
+            if is_known or is_dropped:
                 continue
             field = _UnknownColumn(db_column=name)
             field.definition = definition
@@ -278,21 +300,24 @@ class SQLiteBackend(Backend):
     def read_size(self, table: str) -> TableSize | None:
         if table not in self.connection.introspection.table_names():
             return None
-        rows = self.query_value(f"SELECT COUNT(*) FROM {self.quote(table)}")
+        quoted_table = self.quote(table)
+        row_count = self.query_value(f"SELECT COUNT(*) FROM {quoted_table}")
         try:
             total_bytes = self.query_value(_FIND_BYTES, table)
         except OperationalError as error:  # SQLite can be compiled without dbstat.
             if "dbstat" not in str(error):
                 raise
             total_bytes = None
-        return TableSize(rows, data_bytes=total_bytes or 0, total_bytes=total_bytes)
+        return TableSize(
+            row_count, data_bytes=total_bytes or 0, total_bytes=total_bytes
+        )
 
     def is_large(self, table: str) -> bool:
         return False  # SQLite has no online DDL, so the size decides nothing.
 
     def find_views(self, table: str, column: str | None) -> list[str]:
         views = []
-        for (view,) in self.query_rows(_FIND_VIEWS):
+        for view in self.query_values(_FIND_VIEWS):
             read_columns = self._find_read_columns(view, table)
             if not read_columns:
                 continue
@@ -353,21 +378,9 @@ class SQLiteBackend(Backend):
     def get_create_triggers_sql(
         self, table: str, name: str, old: SyncedSide, new: SyncedSide
     ) -> list[str]:
-        # A trigger can't change the row that is being written, only write it again.
-        table = self.quote(table)
-        set_new = f"UPDATE {table} SET {new.assignments} WHERE rowid = NEW.rowid"
-        set_old = f"UPDATE {table} SET {old.assignments} WHERE rowid = NEW.rowid"
-        on_insert = (
-            f"{set_new} AND {new.is_missing}; "
-            f"{set_old} AND NOT ({new.is_missing}) AND {old.is_missing};"
-        )
-        on_update = (
-            f"{set_new} AND {old.was_written}; "
-            f"{set_old} AND NOT {old.was_written} AND {new.was_written};"
-        )
         return [
-            f"CREATE TRIGGER {name}_0 AFTER INSERT ON {table} BEGIN {on_insert} END",
-            f"CREATE TRIGGER {name} AFTER UPDATE ON {table} BEGIN {on_update} END",
+            template.format(name=name, table=self.quote(table), old=old, new=new)
+            for template in (_CREATE_INSERT_TRIGGER, _CREATE_UPDATE_TRIGGER)
         ]
 
     def attempt_migration_lock(
@@ -382,14 +395,10 @@ class SQLiteBackend(Backend):
         paths = [self._get_lock_path(name) for name in names]
         while True:
             with ExitStack() as held_locks:
-                for path in paths:
-                    is_locked = held_locks.enter_context(_try_to_lock(path))
-                    if not is_locked:
-                        break
-                else:
-                    # The locks are held until the generator is closed.
-                    while True:
-                        yield True
+                has_locks = _lock_all(paths, held_locks)
+                # The locks are held until the generator is closed.
+                while has_locks:
+                    yield True
             yield False
 
     def describe_migration_lock_holder(self) -> str | None:
@@ -418,9 +427,25 @@ def _read_objects(backend: Backend, table: str) -> list[_SchemaObject]:
     return [_SchemaObject(*row) for row in rows]
 
 
+def _get_declared_names(model: type[Model]) -> set[str]:
+    """Return the names of the indexes and constraints in a model's ``Meta``."""
+    options = model._meta
+    declarations = [*options.indexes, *options.constraints]
+    return {declaration.name for declaration in declarations}
+
+
 def _adds_object_to_keep(statement: Statement) -> bool:
     """Return whether a statement may create a trigger or a shadow column's index."""
     return statement.matches("^CREATE TRIGGER") or SHADOW_INDEX_PREFIX in statement.sql
+
+
+def _lock_all(paths: Sequence[Path], held_locks: ExitStack) -> bool:
+    """Lock the files in order. Stop and return ``False`` if one isn't free."""
+    for path in paths:
+        is_locked = held_locks.enter_context(_try_to_lock(path))
+        if not is_locked:
+            return False
+    return True
 
 
 @contextmanager
@@ -450,9 +475,11 @@ def _is_removed(file: TextIO) -> bool:
 @contextmanager
 def _with_fields(model: type[Model], fields: list[_UnknownColumn]) -> Iterator[None]:
     """Add fields to a model until the end of the block."""
-    names = [f"syzygy_unknown_{number}" for number in range(len(fields))]
-    for name, field in zip(names, fields, strict=True):
+    names = []
+    for number, field in enumerate(fields):
+        name = f"syzygy_unknown_{number}"
         field.contribute_to_class(model, name)
+        names.append(name)
     try:
         yield
     finally:
@@ -466,15 +493,17 @@ def _split_columns(create_table: str) -> Iterator[str]:
     For a column, the first word is its name.
     """
     depth = 0  # The number of open parentheses.
-    words: list[str] = []
+    words: list[str] = []  # Those of the current definition.
     for word in _TOKEN.findall(create_table):
         is_comment = word.startswith(("--", "/*"))
         is_leading_space = not words and word.isspace()
-        if depth == 1 and word in {",", ")"}:
+        is_skipped = depth < 1 or is_comment or is_leading_space
+        ends_definition = depth == 1 and word in {",", ")"}
+        if ends_definition:
             definition = "".join(words[1:])
             yield definition.strip()
             words = []
-        elif depth >= 1 and not is_comment and not is_leading_space:
+        elif not is_skipped:
             words.append(word)
         if word == "(":
             depth += 1

@@ -27,16 +27,20 @@ def get_field_names(constraint: BaseConstraint) -> set[str]:
     condition = getattr(constraint, "condition", None)
     if condition:
         expressions.append(condition)
-    for item in getattr(constraint, "expressions", ()):
-        expression = item
-        if isinstance(item, tuple | list):
-            # ExclusionConstraint has pairs of an expression and an operator.
-            expression = item[0]
-        if isinstance(expression, str):
-            expression = F(expression)
-        expressions.append(expression)
+    items = getattr(constraint, "expressions", ())
+    expressions += [_as_expression(item) for item in items]
     names = set(getattr(constraint, "fields", ()))
     return names | Q(*expressions).referenced_base_fields
+
+
+def _as_expression(item: object) -> object:
+    """Return the expression in an item of a constraint's ``expressions``."""
+    if isinstance(item, tuple | list):
+        # ExclusionConstraint has pairs of an expression and an operator.
+        item = item[0]
+    if isinstance(item, str):
+        return F(item)
+    return item
 
 
 def get_literals(constraint: BaseConstraint) -> Iterator[object]:

@@ -20,7 +20,8 @@ from syzygy.rehearsal.constraints import (
 )
 from syzygy.rehearsal.values import CannotMakeRow, value_for
 
-# Its digits differ, which exposes a conversion that loses one of them.
+# The number from which the first row's values are made. Its digits differ, which
+# exposes a conversion that loses one of them.
 FIRST_NUMBER = 1234
 # How many values to try before giving up on the constraints of a row.
 MAX_ATTEMPTS = 500
@@ -92,7 +93,8 @@ class RowFactory:
     def _build(self, kind: _RowKind, number: int) -> Model:
         """Return an unsaved row with a first value for each field."""
         label = kind.model._meta.label
-        # This ends the recursion if required foreign keys form a cycle.
+        # While the row is built, create() refuses another row of its kind. That ends
+        # the recursion if required foreign keys form a cycle.
         self._obstacles[kind] = f"the first row of {label} would need another one"
         values = {}
         try:
@@ -128,8 +130,8 @@ class RowFactory:
     def _satisfy_constraints(self, row: Model, other_model: type[Model] | None) -> None:
         """Change the row until it is valid, or raise ``CannotMakeRow``."""
         model = type(row)
-        label = model._meta.label
         constraints = _collect_constraints(model, other_model)
+        # The values to choose from, by field name.
         candidates: dict[str, list[object]] = {}
         for attempt in itertools.count():
             violated = self._find_violated(row, constraints)
@@ -137,14 +139,15 @@ class RowFactory:
                 return
             fields = _get_constrained_fields(model, violated)
             if not fields:
-                raise _unsatisfiable(violated, f"{label}.<field>")
+                raise _unsatisfiable(violated, model, field_name="<field>")
             if attempt == MAX_ATTEMPTS:
-                raise _unsatisfiable(violated, f"{label}.{fields[0].name}")
+                raise _unsatisfiable(violated, model, field_name=fields[0].name)
             field = self._random.choice(fields)
-            if field.name not in candidates:
+            name = field.name
+            if name not in candidates:
                 seeds = _collect_seeds(row, fields, constraints)
-                candidates[field.name] = self._make_candidates(field, seeds)
-            value = self._random.choice(candidates[field.name])
+                candidates[name] = self._make_candidates(field, seeds)
+            value = self._random.choice(candidates[name])
             setattr(row, field.attname, value)
 
     def _make_candidates(self, field: Field, seeds: Sequence[object]) -> list[object]:
@@ -236,7 +239,10 @@ def _collect_constraints(
 def _collect_seeds(
     row: Model, fields: Sequence[Field], constraints: Sequence[_ModelConstraint]
 ) -> list[object]:
-    """Return the values that a constraint is likely to compare a field with."""
+    """Return the values that a constraint is likely to compare a field with.
+
+    They are called seeds, because the candidates for the field are derived from them.
+    """
     seeds: list[object] = []
     for _, constraint in constraints:
         seeds += get_literals(constraint)
@@ -251,10 +257,7 @@ def _vary(field: Field, seed: object, number: int) -> Iterator[object]:
         value = field.to_python(seed)
         yield value
         if isinstance(value, str):
-            length = min(field.max_length or MAX_PADDED_LENGTH, MAX_PADDED_LENGTH)
-            padding_length = length - len(value)
-            if padding_length >= 0:
-                yield value + str(number).zfill(padding_length)
+            yield from _pad(field, value, number)
             return
         for step in (1, -1, number):
             if isinstance(value, date | timedelta):
@@ -263,7 +266,19 @@ def _vary(field: Field, seed: object, number: int) -> Iterator[object]:
                 yield value + step
 
 
-def _unsatisfiable(constraint: BaseConstraint, field_label: str) -> CannotMakeRow:
+def _pad(field: Field, text: str, number: int) -> Iterator[str]:
+    """Yield a text followed by a zero-padded number, unless the text is too long."""
+    max_length = field.max_length or MAX_PADDED_LENGTH
+    length = min(max_length, MAX_PADDED_LENGTH)
+    padding_length = length - len(text)
+    if padding_length >= 0:
+        yield text + str(number).zfill(padding_length)
+
+
+def _unsatisfiable(
+    constraint: BaseConstraint, model: type[Model], field_name: str
+) -> CannotMakeRow:
+    field_label = f"{model._meta.label}.{field_name}"
     return CannotMakeRow(
         f"no generated row satisfies the constraint {constraint.name}; "
         f"use register_values({field_label!r})"

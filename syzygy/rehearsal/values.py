@@ -58,18 +58,31 @@ def value_for(field: Field, number: int) -> object:
     make_value = _MAKERS.get(label.lower())
     if make_value is not None:
         return make_value(field, number)
-    choices = [value for value, _ in field.flatchoices if value not in {None, ""}]
+    choices = _get_non_empty_choices(field)
     if choices:
         return choices[number % len(choices)]
     field_class = type(field)
+    make_value = _find_maker(field_class)
+    if make_value is None:
+        raise CannotMakeRow(
+            f"can't generate values for a {field_class.__name__}; "
+            f"use register_values({label!r})"
+        )
+    return make_value(field, number)
+
+
+def _get_non_empty_choices(field: Field) -> list[object]:
+    values = [value for value, _ in field.flatchoices]
+    return [value for value in values if value not in {None, ""}]
+
+
+def _find_maker(field_class: type[Field]) -> ValueMaker | None:
+    """Return the function for a class of fields, or for its nearest base class."""
     for base in field_class.__mro__:
-        make_value = _MAKERS.get(base) or _MAKERS.get(base.__name__)
-        if make_value is not None:
-            return make_value(field, number)
-    raise CannotMakeRow(
-        f"can't generate values for a {field_class.__name__}; "
-        f"use register_values({label!r})"
-    )
+        for key in (base, base.__name__):
+            if key in _MAKERS:
+                return _MAKERS[key]
+    return None
 
 
 def _get_label(field: Field) -> str:
@@ -92,8 +105,9 @@ def _make_integer(field: Field, number: int) -> int:
 
 def _make_decimal(field: DecimalField, number: int) -> Decimal:
     max_digits = min(field.max_digits or DEFAULT_SIZE, DEFAULT_SIZE)
+    limit = 10**max_digits
     # Unlike the % operator, fmod() keeps the sign.
-    digits = int(math.fmod(number, 10**max_digits))
+    digits = int(math.fmod(number, limit))
     decimal_places = field.decimal_places or 0
     return Decimal(digits).scaleb(-decimal_places)
 
@@ -107,6 +121,10 @@ def _make_datetime(field: DateField, number: int) -> dt.datetime:
     else:
         start = dt.datetime(2001, 1, 1, tzinfo=timezone)
     return start + dt.timedelta(days=number)
+
+
+def _make_date(field: DateField, number: int) -> dt.date:
+    return _make_datetime(field, number).date()
 
 
 def _make_time(field: Field, number: int) -> dt.time:
@@ -149,7 +167,7 @@ _MAKERS: dict[str | type, ValueMaker] = {
     "BinaryField": lambda field, number: str(number).encode(),
     "BooleanField": lambda field, number: number % 2 == 0,
     "CharField": _make_text,
-    "DateField": lambda field, number: _make_datetime(field, number).date(),
+    "DateField": _make_date,
     "DateTimeField": _make_datetime,
     "DecimalField": _make_decimal,
     "DurationField": lambda field, number: dt.timedelta(minutes=number),

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from django.apps.registry import Apps
@@ -16,7 +16,7 @@ from django.core.management import CommandError
 from django.db import DatabaseError, connections, models, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.operations.base import Operation
-from django.db.models import ExpressionWrapper, Field, Model, QuerySet
+from django.db.models import Expression, ExpressionWrapper, Field, Model, QuerySet
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Random
 from django.db.models.sql import UpdateQuery
@@ -28,10 +28,14 @@ from syzygy.backends.errors import is_caused_by_rows
 from syzygy.backends.timeouts import get_lock_timeouts
 from syzygy.output import format_duration, show_progress
 from syzygy.replicas import poll_pause
-from syzygy.rows.fields import get_column, get_field, get_key_columns
+from syzygy.rows.fields import (
+    Rows,
+    filter_nulls,
+    get_column,
+    get_field,
+    get_key_columns,
+)
 from syzygy.rows.verification import format_key, require_visible_rows
-
-Rows: TypeAlias = "QuerySet[Any]"
 
 # The seconds that a batch should take. A client may have to wait that long for one of
 # the rows in the batch.
@@ -40,7 +44,8 @@ SMALLEST_BATCH = 100
 # The largest factor by which a batch exceeds the previous batch, which may have been
 # quick only by chance.
 GROWTH = 1.2
-# The most rows that one query searches for the next batch, so that no query is slow.
+# The table is searched for the next batch one stretch of this many rows at a time, so
+# that no query is slow even if few rows need a change.
 STRETCH = 50_000
 
 
@@ -109,8 +114,8 @@ class _Progress:
     def _estimate_remaining_seconds(self) -> float:
         elapsed = time.monotonic() - self.started
         # More rows than were counted may be done, if clients have written meanwhile.
-        remaining_per_done = max(0, self.total / self.done - 1)
-        return elapsed * remaining_per_done
+        remaining_rows = max(0, self.total - self.done)
+        return elapsed * remaining_rows / self.done
 
 
 # Dividing rows into batches.
@@ -119,16 +124,17 @@ class _Progress:
 def run_in_batches(
     rows: Rows,
     change: Callable[[Rows], object],
-    smallest: int = 0,
+    *,
+    minimum_size: int | None = None,
     on_commit: Callable[[int], None] = lambda count: None,
     within: KeyRange = ALL_KEYS,
 ) -> None:
     """Call ``change`` with each batch of ``rows``, in the order of their primary keys.
 
-    A batch has as many rows as change in ``BATCH_SECONDS``. ``smallest`` is its minimum
-    size; 0 means ``SMALLEST_BATCH``. If a client has locked one of its rows, the batch
-    is rolled back and retried. ``on_commit`` is called with the number of rows in each
-    batch. Rows whose keys aren't ``within`` the range are skipped.
+    A batch has as many rows as change in ``BATCH_SECONDS``, but at least
+    ``minimum_size``, which defaults to ``SMALLEST_BATCH``. If a client has locked one
+    of its rows, the batch is rolled back and retried. ``on_commit`` is called with the
+    number of rows in each batch. Only the rows with keys ``within`` the range are used.
 
     Raises ``CommandError`` with the first row that the database rejects.
     """
@@ -139,16 +145,15 @@ def run_in_batches(
     connection = connections[rows.db]
     get_backend(connection).prepare_backfill()
 
-    model = rows.model
-    table = model._meta.db_table.strip('"`')
-    all_rows = model._base_manager.using(rows.db)
+    table = _get_table(rows).strip('"`')
+    all_rows = rows.model._base_manager.using(rows.db)
     all_rows = _between(all_rows, within.after, within.last)
     # The end is fixed now. Otherwise the loop might never catch up with a release that
     # inserts rows.
     last_key = _get_keys(all_rows).last()
     position = None  # All rows up to this key are done.
     stretch_end = None  # The search for the next batch stops at this key.
-    minimum = smallest or SMALLEST_BATCH
+    minimum = minimum_size or SMALLEST_BATCH
     size = _BatchSize(rows=minimum, minimum=minimum)
     progress = _Progress(table, total, started=time.monotonic())
 
@@ -190,6 +195,10 @@ def run_in_batches(
         size.adapt(time.perf_counter() - batch_started)
 
 
+def _get_table(rows: Rows) -> str:
+    return str(rows.model._meta.db_table)
+
+
 def _between(rows: Rows, after: object, last: object) -> Rows:
     """Return the rows with keys above ``after``, up to and including ``last``.
 
@@ -213,9 +222,10 @@ def find_nth_key(rows: Rows, number: int) -> object:
     ``number`` counts the rows from 1, in the order of their primary keys.
     """
     keys = _get_keys(rows)
-    for key in keys[number - 1 : number]:
-        return key
-    return None
+    nth_keys = list(keys[number - 1 : number])
+    if not nth_keys:
+        return None
+    return nth_keys[0]
 
 
 def _find_stretch_end(all_rows: Rows, position: object, last_key: object) -> object:
@@ -243,7 +253,7 @@ def _change_batch(change: Callable[[Rows], object], batch: Rows) -> None:
         attempt()
         return
     # After a lock timeout, the blocking session is found by the name of the table.
-    table = batch.model._meta.db_table
+    table = _get_table(batch)
     timeouts.statement = f'"{table}"'
     attempt_with_timeout = partial(timeouts.limit, attempt)
     timeouts.retry(attempt_with_timeout)
@@ -288,7 +298,7 @@ def fill_defaults(
     if not Operation().allow_migrate_model(connection.alias, model):
         return
     rows = model._base_manager.using(connection.alias)
-    null_rows = rows.filter(**{f"{name}__isnull": True})
+    null_rows = filter_nulls(rows, [name])
     backfill_each(null_rows, name, lambda row: field.get_default())
 
 
@@ -328,17 +338,14 @@ def _read_assignments(rows: Rows, name: str, value: Any) -> list[_Assignment]:
     """Return what setting a field to a constant or an expression does to each row."""
     # Both queries select the field before the key, because Django can't lock rows whose
     # first column is a composite key.
-    assignments = []
     if not hasattr(value, "resolve_expression"):
-        for old_value, key in rows.values_list(name, "pk"):
-            assignments.append(_Assignment(key, old_value, value))
-        return assignments
+        results = rows.values_list(name, "pk")
+        return [_Assignment(key, old_value, value) for old_value, key in results]
 
     expression = ExpressionWrapper(value, output_field=Field())
-    subexpressions = expression.flatten()
-    is_random = any(isinstance(part, Random) for part in subexpressions)
-    results = rows.values_list(name, "pk", expression)
-    for old_value, key, new_value in results:
+    is_random = _is_random(expression)
+    assignments = []
+    for old_value, key, new_value in rows.values_list(name, "pk", expression):
         assignment = _Assignment(key, old_value, new_value)
         if is_random:
             # The UPDATE evaluates Random() again. Its result is unknown, so the value
@@ -348,20 +355,43 @@ def _read_assignments(rows: Rows, name: str, value: Any) -> list[_Assignment]:
     return assignments
 
 
+def _is_random(expression: Expression) -> bool:
+    parts = expression.flatten()
+    return any(isinstance(part, Random) for part in parts)
+
+
 def _set_computed_values(
     batch: Rows, name: str, compute: Callable[[Model], object]
 ) -> None:
     field = get_field(batch.model, name)
     # With inheritance, the field may be in the table of a parent.
-    links = batch.model._meta.get_path_to_parent(field.model)
-    parent = "__".join(link.join_field.name for link in links)
+    parent = _get_lookup_path(batch.model, parent=field.model)
     # The rows are locked, so that no write of a release is lost between the SELECT and
     # the UPDATE.
     rows = list(_select_for_update(batch, parent))
     if not rows:
         return
     old_values = [getattr(row, field.attname) for row in rows]
+    _assign_computed_values(rows, field, compute)
+    changed_count = _save_field(batch, name, rows)
 
+    assignments = []
+    for row, old_value in zip(rows, old_values, strict=True):
+        new_value = getattr(row, field.attname)
+        assignments.append(_Assignment(row.pk, old_value, new_value))
+    _require_changed(batch, name, changed_count, assignments)
+
+
+def _get_lookup_path(model: type[Model], parent: type[Model]) -> str:
+    """Return the lookup path to a parent model, or "" if it is the model itself."""
+    links = model._meta.get_path_to_parent(parent)
+    return "__".join(link.join_field.name for link in links)
+
+
+def _assign_computed_values(
+    rows: Sequence[Model], field: Field, compute: Callable[[Model], object]
+) -> None:
+    """Set a field of each instance to what ``compute`` returns, without saving."""
     first_row, *other_rows = rows
     _assign(first_row, field, compute(first_row))
     # The function probably follows the same relations from the other rows, so these
@@ -370,13 +400,6 @@ def _set_computed_values(
     models.prefetch_related_objects(other_rows, *relations)
     for row in other_rows:
         _assign(row, field, compute(row))
-
-    changed_count = _save_field(batch, name, rows)
-    assignments = []
-    for row, old_value in zip(rows, old_values, strict=True):
-        new_value = getattr(row, field.attname)
-        assignments.append(_Assignment(row.pk, old_value, new_value))
-    _require_changed(batch, name, changed_count, assignments)
 
 
 def _assign(row: Model, field: Field, value: object) -> None:
@@ -394,8 +417,7 @@ def _save_field(batch: Rows, name: str, rows: Sequence[Model]) -> int:
     """
     connection = connections[batch.db]
     field = get_field(batch.model, name)
-    param_fields = [field, *field.model._meta.pk_fields]
-    params = [_prepare_values(row, param_fields, connection) for row in rows]
+    params = [_get_update_row_params(connection, field, row) for row in rows]
     timestamps = _find_timestamps(connection, field.model, assigned=[name])
     sql = _get_update_row_sql(connection, field, timestamps)
     with connection.cursor() as cursor:
@@ -406,31 +428,30 @@ def _save_field(batch: Rows, name: str, rows: Sequence[Model]) -> int:
 def _get_update_row_sql(
     connection: BaseDatabaseWrapper, field: Field, timestamps: Sequence[str]
 ) -> str:
-    """Return the UPDATE of one field in one row, which keeps the ``timestamps``.
-
-    Its parameters are the value of the field, and then the values of the primary key.
-    """
+    """Return the UPDATE of one field in one row, which keeps the ``timestamps``."""
     quote = connection.ops.quote_name
     table = quote(field.model._meta.db_table)
     column = quote(get_column(field))
     values = f"{column} = %s"
+    # The server keeps a timestamp that the UPDATE assigns to itself.
     for timestamp in timestamps:
         quoted = quote(timestamp)
         values += f", {quoted} = {quoted}"
-    key_columns = get_key_columns(field.model)
-    where = " AND ".join(f"{quote(key)} = %s" for key in key_columns)
+    key_columns = [quote(key) for key in get_key_columns(field.model)]
+    where = " AND ".join(f"{key} = %s" for key in key_columns)
     return f"UPDATE {table} SET {values} WHERE {where}"
 
 
-def _prepare_values(
-    row: Model, fields: Sequence[Field], connection: BaseDatabaseWrapper
+def _get_update_row_params(
+    connection: BaseDatabaseWrapper, field: Field, row: Model
 ) -> list[Any]:
-    """Return the values of some fields of an instance, as parameters of a statement."""
-    values = []
-    for field in fields:
-        value = getattr(row, field.attname)
-        values.append(field.get_db_prep_save(value, connection))
-    return values
+    """Return the parameters of a row's UPDATE: the value, then the primary key."""
+    key_fields = field.model._meta.pk_fields
+    params = []
+    for param_field in [field, *key_fields]:
+        value = getattr(row, param_field.attname)
+        params.append(param_field.get_db_prep_save(value, connection))
+    return params
 
 
 # MySQL's automatic timestamps.
@@ -447,13 +468,23 @@ def update(batch: Rows, values: Mapping[str, object]) -> int:
         return batch.update(**values)
     query: Any = batch.query.chain(UpdateQuery)
     query.add_update_values(values)
+    # The server keeps a timestamp that the UPDATE assigns to itself.
     for column in timestamps:
-        field: Field = Field()  # The model may have no field for this column.
-        field.set_attributes_from_name(column)
-        current_value = RawSQL(connection.ops.quote_name(column), ())
-        query.add_update_fields([(field, None, current_value)])
+        assignment = _get_self_assignment(connection, column)
+        query.add_update_fields([assignment])
     compiler = query.get_compiler(batch.db)
     return int(compiler.execute_sql(ROW_COUNT))
+
+
+def _get_self_assignment(
+    connection: BaseDatabaseWrapper, column: str
+) -> tuple[Field, None, RawSQL]:
+    """Return ``column = column`` in the form that ``add_update_fields()`` takes."""
+    field: Field = Field()  # The model may have no field for this column.
+    field.set_attributes_from_name(column)
+    quoted_column = connection.ops.quote_name(column)
+    current_value = RawSQL(quoted_column, ())
+    return field, None, current_value
 
 
 def _find_timestamps(
@@ -461,8 +492,7 @@ def _find_timestamps(
 ) -> list[str]:
     """Return the columns with ``ON UPDATE CURRENT_TIMESTAMP``.
 
-    The columns of the ``assigned`` fields are left out. The server doesn't change such
-    a column if the UPDATE assigns the column to itself.
+    The columns of the ``assigned`` fields are left out, because the UPDATE sets them.
     """
     backend = get_backend(connection)
     columns = backend.find_automatic_timestamps(model._meta.db_table)
@@ -482,7 +512,7 @@ def _require_changed(
 
     ``changed_count`` is the server's count of changed rows.
     """
-    table = batch.model._meta.db_table
+    table = _get_table(batch)
     unchanged_keys = _find_unchanged_keys(batch, name, assignments)
     locked_count = len({assignment.key for assignment in assignments})
     if unchanged_keys:
@@ -527,11 +557,13 @@ def _is_different(field: Field, old: object, new: object) -> bool:
     if new is None:
         return False
     # Django reads both JSON's null and SQL's NULL as None.
-    if isinstance(field, models.JSONField) and new == "null":
+    is_json = isinstance(field, models.JSONField)
+    if is_json and new == "null":
         return False
     if old is None:
         # Some fields store an empty string as NULL.
-        return new != "" or field.get_prep_value(new) is not None
+        is_stored_as_null = new == "" and field.get_prep_value(new) is None
+        return not is_stored_as_null
     if type(old) is not type(new):
         return False
     # A column may round values of other types.
@@ -588,7 +620,8 @@ def _make_model(table: str, key_columns: Sequence[str]) -> type[Model]:
     is_composite = len(key_columns) > 1
     fields: dict[str, Field] = {}
     for number, column in enumerate(key_columns):
-        fields[f"key{number}"] = Field(db_column=column, primary_key=not is_composite)
+        name = f"key{number}"
+        fields[name] = Field(db_column=column, primary_key=not is_composite)
     if is_composite:
         fields["pk"] = models.CompositePrimaryKey(*fields)
     attributes = {**fields, "Meta": Meta, "__module__": __name__}

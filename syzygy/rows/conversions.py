@@ -14,21 +14,31 @@ from django.core.management import CommandError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import names_digest
 from django.db.models import BinaryField, BooleanField, Field, Model
+from django.db.models.expressions import BaseExpression
 from django.db.models.functions import Cast
 from django.db.models.sql import Query
+from django.db.models.sql.where import WhereNode
 
 from syzygy.backends import get_backend
 from syzygy.backends.base import Backend, SyncedSide
 from syzygy.journal import ChangeStatus, Journal, Kind, TemporaryChange
 from syzygy.output import say
 from syzygy.rows import batches
-from syzygy.rows.batches import Rows
-from syzygy.rows.fields import get_column, get_field, get_key_columns
+from syzygy.rows.fields import (
+    Rows,
+    filter_nulls,
+    get_column,
+    get_field,
+    get_key_columns,
+)
 from syzygy.rows.verification import find_unverified_row, require_visible_rows
 from syzygy.stages.fields import get_kind
 
 # Maps the name of each field to the expression that computes it from the other side.
 Side: TypeAlias = Mapping[str, Any]
+
+# Hexadecimal digits in each of the two digests of a trigger's name.
+_DIGEST_LENGTH = 12
 
 
 @dataclass(frozen=True)
@@ -72,16 +82,21 @@ class Conversion:
 
     def find_trigger_name(self) -> str:
         """Return the name of the sync triggers, whether or not they exist."""
-        columns = self.get_columns([*self.forwards, *self.backwards])
-        columns_digest = names_digest(*sorted(columns), length=12)
-        table_digest = names_digest(self.table, length=12)
-        prefix = f"syzygy_convert_{columns_digest}_"
-        name = prefix + table_digest
-        # Existing triggers keep their name if their table is renamed.
+        prefix = self._get_trigger_prefix()
+        # The name ends in a digest of the table's name. Existing triggers keep their
+        # name if their table is renamed, so only the prefix identifies them.
+        name_length = len(prefix) + _DIGEST_LENGTH
         for trigger in self.backend.find_triggers(self.table):
             if trigger.startswith(prefix):
-                return trigger[: len(name)]  # Without a suffix such as "_0".
-        return name
+                return trigger[:name_length]  # Without a suffix such as "_0".
+        return prefix + names_digest(self.table, length=_DIGEST_LENGTH)
+
+    def _get_trigger_prefix(self) -> str:
+        """Return the part of the triggers' name that depends only on the columns."""
+        field_names = [*self.forwards, *self.backwards]
+        columns = sorted(self.get_columns(field_names))
+        digest = names_digest(*columns, length=_DIGEST_LENGTH)
+        return f"syzygy_convert_{digest}_"
 
     def find_record(self, journal: Journal) -> TemporaryChange | None:
         """Return the journal's entry for the sync triggers, or ``None``."""
@@ -95,7 +110,9 @@ class Conversion:
     def is_backfilled(self, journal: Journal) -> bool:
         """Return whether the rows from before the sync triggers were converted."""
         record = self.find_record(journal)
-        return record is not None and record.status is ChangeStatus.BACKFILLED
+        if record is None:
+            return False
+        return record.status is ChangeStatus.BACKFILLED
 
     def has_triggers(self) -> bool:
         """Return whether the sync triggers exist."""
@@ -110,35 +127,50 @@ class Conversion:
     def get_create_triggers_sql(self) -> list[str]:
         """Return the statements that create the sync triggers, or replace them."""
         name = self.find_trigger_name()
-        old_is_missing = self._get_all_null_sql(self.backwards, prefix="NEW.")
-        new_is_missing = self._get_all_null_sql(self.forwards, prefix="NEW.")
-        old_fields = self.get_fields(self.backwards)
-        if not all(field.null for field in old_fields):
-            # The old release has a required field, so a row with NULL on both sides
+        old, new = self._describe_sides()
+        backend = self.backend
+        create = backend.get_create_triggers_sql(self.table, name, old, new)
+        drop = backend.get_drop_triggers_sql(name)
+        return [*drop, *create]
+
+    def _describe_sides(self) -> tuple[SyncedSide, SyncedSide]:
+        """Return the SQL of the sync triggers for the old and the new side."""
+        old_side = self.backwards
+        new_side = self.forwards
+        old_is_missing = self._get_all_null_sql(old_side, prefix="NEW.")
+        new_is_missing = self._get_all_null_sql(new_side, prefix="NEW.")
+        if self._has_required_field(old_side):
+            # The old release always writes that field, so a row with NULL on both sides
             # comes from the new release.
             new_is_missing += f" AND NOT ({old_is_missing})"
-        old = self._describe_side(self.backwards, old_is_missing)
-        new = self._describe_side(self.forwards, new_is_missing)
-        create = self.backend.get_create_triggers_sql(self.table, name, old, new)
-        drop = self.backend.get_drop_triggers_sql(name)
-        return [*drop, *create]
+        old = self._describe_side(old_side, old_is_missing)
+        new = self._describe_side(new_side, new_is_missing)
+        return old, new
+
+    def _has_required_field(self, side: Side) -> bool:
+        fields = self.get_fields(side)
+        return any(not field.null for field in fields)
 
     def _describe_side(self, side: Side, is_missing: str) -> SyncedSide:
         """Return the SQL by which a sync trigger reads and writes a side."""
         backend = self.backend
         assignments = self._get_assignments(side, backend.sql_assign, alias="new")
-        new_values = self._quote_columns(side, prefix="NEW.")
-        old_values = self._quote_columns(side, prefix="OLD.")
-        is_unchanged = self._get_all_same_sql(new_values, old_values)
+        return SyncedSide(
+            assignments=backend.sql_assignment_separator.join(assignments),
+            was_written=self._get_was_written_sql(side),
+            is_missing=is_missing,
+        )
+
+    def _get_was_written_sql(self, side: Side) -> str:
+        """Return a trigger's condition that a release's UPDATE has changed a side."""
+        values = self._quote_columns(side, prefix="NEW.")
+        previous_values = self._quote_columns(side, prefix="OLD.")
+        is_unchanged = self._get_all_same_sql(values, previous_values)
         # A value that follows from the other side wasn't written by a release. A
         # trigger or the backfill has computed it.
         computed_values = self._compile_as_stored(side, alias="new")
-        is_computed = self._get_all_same_sql(new_values, computed_values)
-        return SyncedSide(
-            assignments=backend.sql_assignment_separator.join(assignments),
-            was_written=f"NOT (({is_unchanged}) OR ({is_computed}))",
-            is_missing=is_missing,
-        )
+        is_computed = self._get_all_same_sql(values, computed_values)
+        return f"NOT (({is_unchanged}) OR ({is_computed}))"
 
     # The rows.
 
@@ -153,7 +185,7 @@ class Conversion:
             say(warning.format(table=self.table))
         try_batch = partial(self._store_temporarily, side)
         # The batches may be large, because they lock no row.
-        batches.run_in_batches(rows, try_batch, smallest=batches.STRETCH)
+        batches.run_in_batches(rows, try_batch, minimum_size=batches.STRETCH)
 
     def require_visible_rows(self) -> None:
         """Raise ``CommandError`` if row-level security may hide rows of the table."""
@@ -167,8 +199,7 @@ class Conversion:
         """
         rows = self._get_rows()
         if only_empty:
-            is_empty = {f"{name}__isnull": True for name in side}
-            rows = rows.filter(**is_empty)
+            rows = filter_nulls(rows, side)
         update_batch = partial(batches.update, values=side)
         batches.run_in_batches(rows, update_batch)
 
@@ -176,22 +207,21 @@ class Conversion:
         """Return the UPDATE of :meth:`backfill`, without the conditions of a batch."""
         assignments = self._get_assignments(side, "{} = {}", alias=self.table)
         table = self.backend.quote(self.table)
-        return f"UPDATE {table} SET {', '.join(assignments)}"
+        values = ", ".join(assignments)
+        return f"UPDATE {table} SET {values}"
 
     def _get_rows(self) -> Rows:
         return self.model._base_manager.using(self.connection.alias)
 
     def _store_temporarily(self, side: Side, batch: Rows) -> None:
         """Compute a side for a batch, and insert the values into a temporary table."""
-        backend = self.backend
         definitions = self._get_column_definitions(side)
-        values = ", ".join(self._compile(side, alias=self.table))
-        compiler = batch.query.get_compiler(connection=self.connection)
-        sql, params = compiler.compile(batch.query.where)
-        where = backend.interpolate(sql, params)
-        table = backend.quote(self.table)
-        query = f"SELECT {values} FROM {table} WHERE {where}"
-        backend.store_temporarily(definitions, query)
+        values = self._compile(side, alias=self.table)
+        select_list = ", ".join(values)
+        table = self.backend.quote(self.table)
+        where = self._compile_node(batch.query, batch.query.where)
+        query = f"SELECT {select_list} FROM {table} WHERE {where}"
+        self.backend.store_temporarily(definitions, query)
 
     def _get_column_definitions(self, side: Side) -> dict[str, str]:
         """Return the SQL that defines each column of a side, by its quoted name."""
@@ -203,7 +233,7 @@ class Conversion:
             check = field.db_parameters(connection)["check"]
             if check:
                 definition = f"{definition} CHECK ({check})"
-            column = self.backend.quote(get_column(field))
+            column = self._quote_column(field)
             definitions[column] = str(definition)
         return definitions
 
@@ -223,6 +253,26 @@ class Conversion:
             self._verify_not_null(column)
 
     def _verify_sides_match(self, dropped: Side) -> None:
+        condition = self._get_sides_match_sql(dropped)
+        key = self._find_unverified_row(condition)
+        if key is None:
+            return
+        kept = self.get_other_side(dropped)
+        kept_columns = self._list_columns(kept)
+        dropped_columns = self._list_columns(dropped)
+        raise CommandError(
+            f"In row {key} of {self.table}, {kept_columns} doesn't hold the data of "
+            f"{dropped_columns}. Nothing was dropped.\n"
+            "A rule or a trigger may have prevented an UPDATE, or the sync triggers "
+            "were disabled. Correct each such row so that one side follows from the "
+            "other, and run the command again."
+        )
+
+    def _list_columns(self, side: Side) -> str:
+        return ", ".join(self.get_columns(side))
+
+    def _get_sides_match_sql(self, dropped: Side) -> str:
+        """Return the condition that a row loses no data with the ``dropped`` side."""
         # Each row has to meet one of these conditions.
         conditions = [
             self._get_is_computed_sql(self.forwards),
@@ -235,23 +285,11 @@ class Conversion:
             conditions.insert(0, is_empty)
         # Unlike OR, CASE skips the expressions that it doesn't need, which might fail.
         cases = " ".join(f"WHEN {condition} THEN TRUE" for condition in conditions)
-        key = self._find_unverified_row(f"CASE {cases} END")
-        if key is None:
-            return
-        kept = self.get_other_side(dropped)
-        kept_columns = ", ".join(self.get_columns(kept))
-        dropped_columns = ", ".join(self.get_columns(dropped))
-        raise CommandError(
-            f"In row {key} of {self.table}, {kept_columns} doesn't hold the data of "
-            f"{dropped_columns}. Nothing was dropped.\n"
-            "A rule or a trigger may have prevented an UPDATE, or the sync triggers "
-            "were disabled. Correct each such row so that one side follows from the "
-            "other, and run the command again."
-        )
+        return f"CASE {cases} END"
 
     def _verify_not_null(self, column: str) -> None:
-        condition = f"{self.backend.quote(column)} IS NOT NULL"
-        key = self._find_unverified_row(condition)
+        quoted_column = self.backend.quote(column)
+        key = self._find_unverified_row(f"{quoted_column} IS NOT NULL")
         if key is not None:
             raise CommandError(
                 f"In row {key} of {self.table}, the conversion gives NULL for "
@@ -265,18 +303,19 @@ class Conversion:
 
     # Parts of statements.
 
+    def _quote_column(self, field: Field) -> str:
+        return self.backend.quote(get_column(field))
+
     def _quote_columns(self, side: Side, prefix: str = "") -> list[str]:
-        quote = self.backend.quote
-        return [prefix + quote(column) for column in self.get_columns(side)]
+        """Return the quoted columns of a side, each after a prefix such as "NEW."."""
+        fields = self.get_fields(side)
+        return [prefix + self._quote_column(field) for field in fields]
 
     def _get_assignments(self, side: Side, template: str, alias: str) -> list[str]:
         """Fill a template with each column of a side and the SQL that computes it."""
         columns = self._quote_columns(side)
         values = self._compile(side, alias)
-        return [
-            template.format(column, value)
-            for column, value in zip(columns, values, strict=True)
-        ]
+        return _format_pairs(template, columns, values)
 
     def _get_all_null_sql(self, side: Side, prefix: str = "") -> str:
         """Return the condition that all columns of a side are NULL."""
@@ -285,23 +324,22 @@ class Conversion:
 
     def _get_all_same_sql(self, values: list[str], other_values: list[str]) -> str:
         """Return the condition that two lists of values are the same, pair by pair."""
-        template = self.backend.sql_is_same
-        return " AND ".join(
-            template.format(value, other_value)
-            for value, other_value in zip(values, other_values, strict=True)
-        )
+        conditions = _format_pairs(self.backend.sql_is_same, values, other_values)
+        return " AND ".join(conditions)
 
     def _get_is_computed_sql(self, side: Side) -> str:
         """Return the condition that a side holds the results of its expressions."""
-        backend = self.backend
         fields = self.get_fields(side)
         values = self._compile(side, alias=self.table)
         casts = self._compile_as_stored(side, alias=self.table)
         conditions = []
         for field, value, cast in zip(fields, values, casts, strict=True):
-            column = backend.quote(get_column(field))
-            is_text = get_kind(field) == "text"
-            is_stored = backend.get_is_stored_sql(column, value, cast, is_text=is_text)
+            is_stored = self.backend.get_is_stored_sql(
+                column=self._quote_column(field),
+                value=value,
+                cast=cast,
+                is_text=get_kind(field) == "text",
+            )
             conditions.append(is_stored)
         return " AND ".join(conditions)
 
@@ -319,15 +357,26 @@ class Conversion:
             resolved = expression.resolve_expression(
                 query, allow_joins=False, for_save=True
             )
-            compiler = query.get_compiler(connection=self.connection)
-            sql, params = compiler.compile(resolved)
-            value = self.backend.interpolate(sql, params)
+            value = self._compile_node(query, resolved)
             values.append(f"({value})")
         return values
 
     def _compile_as_stored(self, side: Side, alias: str) -> list[str]:
         """Return the SQL of each expression of a side, cast to its column's type."""
-        return self._compile(as_stored(side, self.model), alias)
+        stored_side = as_stored(side, self.model)
+        return self._compile(stored_side, alias)
+
+    def _compile_node(self, query: Query, node: BaseExpression | WhereNode) -> str:
+        """Return the SQL of a part of a query, with its parameters in place."""
+        compiler = query.get_compiler(connection=self.connection)
+        sql, params = compiler.compile(node)
+        return self.backend.interpolate(sql, params)
+
+
+def _format_pairs(template: str, lefts: list[str], rights: list[str]) -> list[str]:
+    """Fill a template, such as "{} = {}", with each pair of items of two lists."""
+    pairs = zip(lefts, rights, strict=True)
+    return [template.format(left, right) for left, right in pairs]
 
 
 def as_stored(side: Side, model: type[Model]) -> Side:

@@ -1,11 +1,14 @@
-"""Typed access to fields that have a column.
+"""Typed access to fields that have a column, and filters for their NULLs.
 
 Django's stubs also allow for reverse relations and for fields without a column.
 """
 
-from typing import cast
+from collections.abc import Iterable
+from typing import Any, TypeAlias, cast
 
-from django.db.models import Field, Model
+from django.db.models import Field, Model, QuerySet
+
+Rows: TypeAlias = QuerySet[Any]
 
 
 def get_field(model: type[Model], name: str) -> Field:
@@ -21,3 +24,15 @@ def get_column(field: Field) -> str:
 def get_key_columns(model: type[Model]) -> list[str]:
     """Return the unquoted names of the columns of a model's primary key."""
     return [get_column(field) for field in model._meta.pk_fields]
+
+
+def filter_nulls(rows: Rows, names: Iterable[str]) -> Rows:
+    """Return the rows in which all of these fields are NULL."""
+    lookups = {f"{name}__isnull": True for name in names}
+    return rows.filter(**lookups)
+
+
+def exclude_nulls(rows: Rows, names: Iterable[str]) -> Rows:
+    """Return the rows in which none of these fields is NULL."""
+    lookups = {f"{name}__isnull": False for name in names}
+    return rows.filter(**lookups)

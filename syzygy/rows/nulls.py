@@ -31,8 +31,8 @@ from django.db.models.expressions import ExpressionList, RawSQL
 from django.db.models.functions import Coalesce
 
 from syzygy.backends import get_backend
-from syzygy.rows.batches import Rows, escape_percent
-from syzygy.rows.fields import get_column
+from syzygy.rows.batches import escape_percent
+from syzygy.rows.fields import Rows, exclude_nulls, filter_nulls, get_column
 from syzygy.rows.violations import Violation
 
 
@@ -64,11 +64,13 @@ def check_backfill(
         current_rows = current_rows.extra(where=["1 = 0"])
     backfilled_rows = _simulate_backfill(current_rows, values)
 
-    opaque_names = _get_opaque_names(connection, model, values)
-    for violation in _get_violations(current_rows, opaque_names):
+    unpredictable_names = _get_unpredictable_names(connection, model, values)
+    # No constraint on these fields can be checked, so the query isn't even run.
+    for violation in _get_violations(current_rows, unpredictable_names):
         raise CannotCheck(violation.description)
 
-    for violation in _get_violations(backfilled_rows, _get_names(values)):
+    backfilled_names = _get_names(values)
+    for violation in _get_violations(backfilled_rows, backfilled_names):
         if violation.rows.exists():
             raise _make_error(model, values, violation.description)
 
@@ -94,7 +96,8 @@ def _simulate_backfill(current_rows: Rows, values: Mapping[Field, str]) -> Rows:
         output_field = field
         if field.is_relation:
             output_field = cast("ForeignKey", field).target_field
-        column = field.get_col(rows.query.get_initial_alias())
+        table_alias = rows.query.get_initial_alias()
+        column = field.get_col(table_alias)
         value = Coalesce(column, _as_expression(sql), output_field=output_field)
         # Conditions and F() look for an annotation first, so the annotation takes the
         # place of the field.
@@ -103,22 +106,22 @@ def _simulate_backfill(current_rows: Rows, values: Mapping[Field, str]) -> Rows:
     return rows
 
 
-def _get_opaque_names(
+def _get_unpredictable_names(
     connection: BaseDatabaseWrapper, model: type[Model], backfilled: Collection[Field]
 ) -> set[str]:
     """Return the names of the fields whose new values the simulation can't provide."""
     backfilled_names = _get_names(backfilled)
-    opaque_names = set()
+    unpredictable_names = set()
     # No annotation takes the place of a generated field.
     for field in model._meta.local_fields:
         if _is_generated_from(field, backfilled_names):
-            opaque_names.add(field.name)
+            unpredictable_names.add(field.name)
     # MySQL's COALESCE turns JSON into text.
     if get_backend(connection).coalesces_json_to_text:
         for field in backfilled:
             if isinstance(field, JSONField):
-                opaque_names.add(field.name)
-    return opaque_names
+                unpredictable_names.add(field.name)
+    return unpredictable_names
 
 
 def _is_generated_from(field: Field, names: set[str]) -> bool:
@@ -126,40 +129,57 @@ def _is_generated_from(field: Field, names: set[str]) -> bool:
     if not field.generated:
         return False
     expression = cast("GeneratedField", field).expression
-    sources = Q(ExpressionList(expression)).referenced_base_fields
-    return not names.isdisjoint(sources)
+    return _refers_to(names, ExpressionList(expression))
+
+
+def _refers_to(names: set[str], *expressions: Q | Expression) -> bool:
+    """Return whether any of the expressions uses a field with one of these names."""
+    referenced_names = Q(*expressions).referenced_base_fields
+    return not names.isdisjoint(referenced_names)
 
 
 def _get_violations(rows: Rows, names: set[str]) -> Iterator[Violation]:
     """Yield a query for the violating rows of each constraint on these fields."""
-    options = rows.model._meta
-    unique_fields = [field for field in options.local_fields if field.unique]
-    unique_sets = [(field.name,) for field in unique_fields]
-    for field_names in [*unique_sets, *options.unique_together]:
+    for field_names in _get_unique_sets(rows.model):
         if names.isdisjoint(field_names):
             continue
         description = f"the uniqueness of {', '.join(field_names)}"
         columns = [F(name) for name in field_names]
         yield Violation(description, _get_duplicates(rows, columns))
 
-    for constraint in options.constraints:
-        condition = getattr(constraint, "condition", None) or Q()
+    for constraint in rows.model._meta.constraints:
+        condition = _get_condition(constraint)
         expressions = _get_expressions(constraint)
-        referenced = Q(condition, ExpressionList(*expressions)).referenced_base_fields
-        if names.isdisjoint(referenced):
-            continue
-        if isinstance(constraint, CheckConstraint):
-            checked_rows = rows.alias(syzygy_holds=condition)
-            violating_rows = checked_rows.filter(syzygy_holds=False)
-        elif isinstance(constraint, UniqueConstraint):
-            covered_rows = rows.filter(condition)
-            nulls_distinct = constraint.nulls_distinct is not False
-            violating_rows = _get_duplicates(
-                covered_rows, expressions, nulls_distinct=nulls_distinct
-            )
-        else:
-            raise CannotCheck(constraint.name)
-        yield Violation(constraint.name, violating_rows)
+        if _refers_to(names, condition, ExpressionList(*expressions)):
+            yield Violation(constraint.name, _get_violating_rows(rows, constraint))
+
+
+def _get_unique_sets(model: type[Model]) -> list[Sequence[str]]:
+    """Return the field names of each ``unique`` field and each ``unique_together``."""
+    options = model._meta
+    unique_fields = [field for field in options.local_fields if field.unique]
+    single_names = [(field.name,) for field in unique_fields]
+    return [*single_names, *options.unique_together]
+
+
+def _get_violating_rows(rows: Rows, constraint: BaseConstraint) -> Rows:
+    """Return a query for the rows or groups of duplicates that violate a constraint."""
+    condition = _get_condition(constraint)
+    if isinstance(constraint, CheckConstraint):
+        checked_rows: Rows = rows.alias(syzygy_holds=condition)
+        return checked_rows.filter(syzygy_holds=False)
+    if isinstance(constraint, UniqueConstraint):
+        return _get_duplicates(
+            rows.filter(condition),
+            _get_expressions(constraint),
+            nulls_distinct=constraint.nulls_distinct is not False,
+        )
+    raise CannotCheck(constraint.name)
+
+
+def _get_condition(constraint: BaseConstraint) -> Q:
+    """Return the condition of a constraint, which is empty if it has none."""
+    return getattr(constraint, "condition", None) or Q()
 
 
 def _get_expressions(constraint: BaseConstraint) -> list[Expression | F]:
@@ -201,8 +221,7 @@ def _get_duplicates(
     }
     rows = rows.annotate(**keys)
     if nulls_distinct:
-        not_null = {f"{key}__isnull": False for key in keys}
-        rows = rows.filter(**not_null)
+        rows = exclude_nulls(rows, keys)
     groups = rows.values(*keys)
     counted_groups: Rows = groups.annotate(syzygy_count=Count("*"))
     return counted_groups.filter(syzygy_count__gt=1)
@@ -215,22 +234,29 @@ def _find_rejecting_constraint(
 
     ``sql`` is the value. Nothing rejects it if the column has no NULL to replace.
     """
-    null_rows = rows.filter(**{f"{field.attname}__isnull": True})
+    null_rows = filter_nulls(rows, [field.attname])
     if field.is_relation:
         foreign_key = cast("ForeignKey", field)
         if _violates_foreign_key(connection, null_rows, foreign_key, sql):
             return f"the foreign key {field.name}"
 
     check = field.db_parameters(connection)["check"]
-    if check:
-        backend = get_backend(connection)
-        column = backend.quote(get_column(field))
-        fails_check = backend.query_rows(
-            f"SELECT 1 FROM (SELECT {sql} AS {column}) AS filled WHERE NOT ({check})"
-        )
-        if fails_check and null_rows.exists():
-            return f"the check {check}"
+    if not check:
+        return None
+    if _fails_check(connection, field, sql, check) and null_rows.exists():
+        return f"the check {check}"
     return None
+
+
+def _fails_check(
+    connection: BaseDatabaseWrapper, field: Field, sql: str, check: str
+) -> bool:
+    """Return whether the check of a field's column rejects the value ``sql``."""
+    backend = get_backend(connection)
+    column = backend.quote(get_column(field))
+    one_row = f"SELECT {sql} AS {column}"
+    query = f"SELECT 1 FROM ({one_row}) AS filled WHERE NOT ({check})"
+    return bool(backend.query_rows(query))
 
 
 def _violates_foreign_key(
@@ -242,7 +268,8 @@ def _violates_foreign_key(
     parents = field.related_model._base_manager.using(connection.alias)
     target = field.target_field.attname
     parent = parents.filter(**{target: _as_expression(sql)})
-    return null_rows.filter(~Exists(parent)).exists()
+    orphans = null_rows.filter(~Exists(parent))
+    return orphans.exists()
 
 
 def _as_expression(sql: str) -> RawSQL:

@@ -19,8 +19,8 @@ from syzygy.journal import (
     TemporaryChange,
 )
 from syzygy.rows import batches
-from syzygy.rows.batches import KeyRange, Rows
-from syzygy.rows.fields import get_column, get_field
+from syzygy.rows.batches import KeyRange
+from syzygy.rows.fields import Rows, get_column, get_field
 
 # Each range is a task, has a lock, and loads all migrations. More ranges wouldn't be
 # faster.
@@ -43,16 +43,17 @@ class EnqueuedBackfill:
     row: TemporaryChange
 
     @classmethod
-    def create(  # noqa: PLR0913, PLR0917
+    def create(  # noqa: PLR0913
         cls,
         journal: Journal,
+        *,
         owner: MigrationKey,
         position: int,
         digest: str,
         rows: Rows,
-        name: str,
+        field_name: str,
     ) -> Self:
-        """Divide the ``rows`` for a backfill of the field ``name``, and add the entry.
+        """Divide the ``rows`` of a backfill into ranges, and add the entry.
 
         Raises ``CommandError`` if the primary keys can't be serialized as JSON.
         """
@@ -64,13 +65,13 @@ class EnqueuedBackfill:
             "bounds": bounds,
             "ranges": [RangeStatus.QUEUED.value] * range_count,
         }
-        field = get_field(rows.model, name)
+        field = get_field(rows.model, field_name)
         key = ChangeKey(
             kind=Kind.ENQUEUED_BACKFILL,
             table=rows.model._meta.db_table,
             column=get_column(field),
         )
-        change = TemporaryChange(key, owner, definition, ChangeStatus.DONE)
+        change = TemporaryChange(key, owner, definition, status=ChangeStatus.DONE)
         return cls(journal.add_change(change))
 
     @property
@@ -174,10 +175,14 @@ def _find_bounds(rows: Rows) -> list[object]:
         # Clients may have deleted rows since the count.
         if bound is not None:
             bounds.append(bound)
+    return _to_json_values(bounds, table=rows.model._meta.db_table)
+
+
+def _to_json_values(keys: list[object], table: str) -> list[object]:
+    """Return primary keys as a task receives them, such as a UUID as a string."""
     try:
-        serialized = json.dumps(bounds, cls=DjangoJSONEncoder)
+        serialized = json.dumps(keys, cls=DjangoJSONEncoder)
     except TypeError as error:
-        table = rows.model._meta.db_table
         raise CommandError(
             f"A task can't carry the primary keys of {table}: {error}. "
             'Run "backfill" without --enqueue.'

@@ -12,6 +12,10 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from syzygy.backends import get_backend
 
+_FIND_UNVERIFIED_ROW = (
+    "SELECT {key_columns} FROM {table} WHERE ({condition}) IS NOT TRUE LIMIT 1"
+)
+
 
 def require_visible_rows(connection: BaseDatabaseWrapper, table: str) -> None:
     """Raise ``CommandError`` if row-level security may hide rows from this session."""
@@ -39,11 +43,13 @@ def find_unverified_row(
     """
     require_visible_rows(connection, table)
     backend = get_backend(connection)
-    columns = ", ".join(backend.quote(column) for column in key_columns)
-    rows = backend.query_rows(
-        f"SELECT {columns} FROM {backend.quote(table)} "
-        f"WHERE ({condition}) IS NOT TRUE LIMIT 1"
+    quoted_columns = [backend.quote(column) for column in key_columns]
+    sql = _FIND_UNVERIFIED_ROW.format(
+        key_columns=", ".join(quoted_columns),
+        table=backend.quote(table),
+        condition=condition,
     )
+    rows = backend.query_rows(sql)
     if not rows:
         return None
     key_values = rows[0]

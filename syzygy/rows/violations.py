@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias, cast
+from typing import cast
 
 from django.core.exceptions import FieldDoesNotExist, FieldError
 from django.db import DatabaseError, transaction
@@ -18,14 +18,13 @@ from django.db.models import (
     Field,
     Model,
     Q,
-    QuerySet,
     UniqueConstraint,
 )
 from django.db.models.functions import Length, Round
 
 from syzygy.backends import get_backend
 from syzygy.backends.errors import STATEMENT_TIMEOUT, get_code, get_reason
-from syzygy.rows.fields import get_field
+from syzygy.rows.fields import Rows, exclude_nulls, filter_nulls, get_field
 from syzygy.stages.fields import can_hold, get_kind
 from syzygy.stages.ordering import flatten
 from syzygy.stages.rules import model_key
@@ -33,8 +32,6 @@ from syzygy.stages.rules import model_key
 # The statement timeout of a count, in seconds, so that a large table doesn't delay the
 # rollout.
 COUNT_TIMEOUT = 3
-
-Rows: TypeAlias = QuerySet[Model, object]
 
 
 @dataclass(frozen=True)
@@ -57,23 +54,42 @@ def describe_violations(
     describes the current schema of the database.
     """
     for operation in flatten(operations):
-        key = model_key(operation, app_label)
-        if key is None or key not in state.models:
+        model = _find_model(operation, app_label, state)
+        if model is None:
             continue
-        model = state.apps.get_model(*key)
-        if not operation.allow_migrate_model(connection.alias, model):
+        if operation.allow_migrate_model(connection.alias, model):
+            yield from _describe_operation(operation, model, connection)
+
+
+def _find_model(
+    operation: Operation, app_label: str, state: ProjectState
+) -> type[Model] | None:
+    """Return the model that an operation changes, if the model exists already."""
+    key = model_key(operation, app_label)
+    if key is None or key not in state.models:
+        return None
+    return state.apps.get_model(*key)
+
+
+def _describe_operation(
+    operation: Operation, model: type[Model], connection: BaseDatabaseWrapper
+) -> Iterator[str]:
+    try:
+        violations = list(_get_violations(operation, model))
+    except (FieldDoesNotExist, FieldError) as error:
+        # Another postponed operation adds the field, or gives it this name.
+        yield f"Rows that would stop this migration can't be counted yet: {error}"
+        return
+    table = model._meta.db_table
+    for violation in violations:
+        query = _get_sql(violation.rows, connection)
+        count = _describe_count(query, connection)
+        if count is None:
             continue
-        try:
-            violations = list(_get_violations(operation, model))
-        except (FieldDoesNotExist, FieldError) as error:
-            # Another postponed operation adds the field, or gives it this name.
-            yield f"Rows that would stop this migration can't be counted yet: {error}"
-            continue
-        table = model._meta.db_table
-        for violation in violations:
-            line = _describe(violation, table, connection)
-            if line is not None:
-                yield line
+        yield (
+            f"{violation.description} in {table}: {count}. "
+            f"This query finds them: {query}"
+        )
 
 
 def find_rounded(old_field: Field, new_field: Field, rows: Rows) -> Rows | None:
@@ -82,17 +98,22 @@ def find_rounded(old_field: Field, new_field: Field, rows: Rows) -> Rows | None:
     Databases round these values without an error. Returns ``None`` if the change
     doesn't reduce the decimal places.
     """
-    if get_kind(old_field) != "decimal" or get_kind(new_field) != "decimal":
+    if not _is_decimal(old_field) or not _is_decimal(new_field):
         return None
     old_places = _get_decimal_places(old_field)
     new_places = _get_decimal_places(new_field)
     if new_places >= old_places:
         return None
     name = old_field.name
+    rounded_value = Round(name, precision=new_places)
     is_null = Q((name, None))
-    is_exact = Q((name, Round(name, precision=new_places)))
+    is_exact = Q((name, rounded_value))
     rounded_rows = rows.exclude(is_null).exclude(is_exact)
     return rounded_rows.values("pk")
+
+
+def _is_decimal(field: Field) -> bool:
+    return get_kind(field) == "decimal"
 
 
 def _get_decimal_places(field: Field) -> int:
@@ -105,26 +126,34 @@ def _get_violations(operation: Operation, model: type[Model]) -> Iterator[Violat
         old_field = get_field(model, operation.name)
         yield from _get_field_violations(old_field, operation.field, rows)
     elif isinstance(operation, AlterUniqueTogether):
-        new_sets = set(operation.option_value or ())
-        for names in new_sets.difference(model._meta.unique_together):
-            duplicates = _get_duplicates(rows, names)
-            yield Violation(f"Duplicates of {', '.join(names)}", duplicates)
+        yield from _get_unique_together_violations(operation, rows)
     elif isinstance(operation, AddConstraint):
         yield from _get_constraint_violations(operation.constraint, rows)
+
+
+def _get_unique_together_violations(
+    operation: AlterUniqueTogether, rows: Rows
+) -> Iterator[Violation]:
+    old_sets = rows.model._meta.unique_together
+    new_sets = set(operation.option_value or ())
+    for names in new_sets.difference(old_sets):
+        description = f"Duplicates of {', '.join(names)}"
+        yield Violation(description, _get_duplicates(rows, names))
 
 
 def _get_constraint_violations(
     constraint: BaseConstraint, rows: Rows
 ) -> Iterator[Violation]:
+    name = constraint.name
     if isinstance(constraint, CheckConstraint):
         # A check passes if its condition is NULL, so exclude() would find too much.
         checked_rows = rows.annotate(holds=constraint.condition)
-        failing_rows = checked_rows.filter(holds=False)
-        yield Violation(f"Rows violating {constraint.name}", failing_rows.values("pk"))
+        failing_keys = checked_rows.filter(holds=False).values("pk")
+        yield Violation(f"Rows violating {name}", failing_keys)
     elif isinstance(constraint, UniqueConstraint) and constraint.fields:
         covered_rows = rows.filter(constraint.condition or Q())
         duplicates = _get_duplicates(covered_rows, constraint.fields)
-        yield Violation(f"Duplicates violating {constraint.name}", duplicates)
+        yield Violation(f"Duplicates violating {name}", duplicates)
 
 
 def _get_field_violations(
@@ -135,24 +164,25 @@ def _get_field_violations(
 
     becomes_required = old_field.null and not new_field.null
     if becomes_required and not _can_replace_nulls(new_field):
-        null_rows = rows.filter(Q((f"{name}__isnull", True)))
-        yield Violation(f"Rows with NULL for {column}", null_rows.values("pk"))
+        null_keys = filter_nulls(rows, [name]).values("pk")
+        yield Violation(f"Rows with NULL for {column}", null_keys)
 
     if new_field.unique and not old_field.unique:
         duplicates = _get_duplicates(rows, [name])
         yield Violation(f"Duplicates of {column}", duplicates)
 
-    rounded_rows = find_rounded(old_field, new_field, rows)
-    if rounded_rows is not None:
+    rounded_keys = find_rounded(old_field, new_field, rows)
+    if rounded_keys is not None:
         places = _get_decimal_places(new_field)
         description = f"Values of {column} with more than {places} decimal places"
-        yield Violation(description, rounded_rows)
+        yield Violation(description, rounded_keys)
 
     is_text = get_kind(new_field) == "text"
     if is_text and not can_hold(new_field, old_field):
         measured_rows = rows.annotate(length=Length(name))
         long_rows = measured_rows.filter(length__gt=new_field.max_length)
-        yield Violation(f"Values too long for {column}", long_rows.values("pk"))
+        long_keys = long_rows.values("pk")
+        yield Violation(f"Values too long for {column}", long_keys)
 
 
 def _can_replace_nulls(field: Field) -> bool:
@@ -164,33 +194,33 @@ def _can_replace_nulls(field: Field) -> bool:
 
 def _get_duplicates(rows: Rows, names: Sequence[str]) -> Rows:
     # A unique constraint treats NULLs as distinct.
-    not_null = {f"{name}__isnull": False for name in names}
-    groups = rows.filter(**not_null).values(*names)
+    groups = exclude_nulls(rows, names).values(*names)
     counted_groups = groups.annotate(count=Count("pk"))
     duplicates: Rows = counted_groups.filter(count__gt=1)
     return duplicates
 
 
-def _describe(
-    violation: Violation, table: str, connection: BaseDatabaseWrapper
-) -> str | None:
-    """Return the line for a violation, or ``None`` if its query finds no rows."""
-    backend = get_backend(connection)
-    rows = violation.rows.using(connection.alias).order_by()
-    compiler = rows.query.get_compiler(connection=connection)
+def _get_sql(rows: Rows, connection: BaseDatabaseWrapper) -> str:
+    """Return the SQL of a query, unordered and with its parameters in place."""
+    unordered_rows = rows.using(connection.alias).order_by()
+    compiler = unordered_rows.query.get_compiler(connection=connection)
     sql, params = compiler.as_sql()
-    query = backend.interpolate(sql, params)
+    return get_backend(connection).interpolate(sql, params)
+
+
+def _describe_count(query: str, connection: BaseDatabaseWrapper) -> str | None:
+    """Return the number of rows of a query, or the reason why it is unknown.
+
+    Returns ``None`` if the query finds no rows.
+    """
+    backend = get_backend(connection)
     try:
         with transaction.atomic(using=connection.alias):
             count = backend.count_rows(query, COUNT_TIMEOUT)
     except DatabaseError as error:
         if get_code(error) in STATEMENT_TIMEOUT:
-            result = "not counted, because the table is large"
-        else:
-            result = f"not counted ({get_reason(error)})"
-    else:
-        if count == 0:
-            return None
-        result = str(count)
-    description = violation.description
-    return f"{description} in {table}: {result}. This query finds them: {query}"
+            return "not counted, because the table is large"
+        return f"not counted ({get_reason(error)})"
+    if count == 0:
+        return None
+    return str(count)

@@ -93,6 +93,19 @@ _RANDOM_UUID = (
 _SET_LOCK_TIMEOUTS = (
     "SET SESSION lock_wait_timeout = {timeout}, innodb_lock_wait_timeout = {timeout}"
 )
+# ``old`` and ``new`` are each a SyncedSide.
+_CREATE_INSERT_TRIGGER = (
+    "CREATE TRIGGER {name}_0 BEFORE INSERT ON {table} FOR EACH ROW "
+    "IF {new.is_missing} THEN SET {new.assignments}; "
+    "ELSEIF {old.is_missing} THEN SET {old.assignments}; "
+    "END IF"
+)
+_CREATE_UPDATE_TRIGGER = (
+    "CREATE TRIGGER {name} BEFORE UPDATE ON {table} FOR EACH ROW "
+    "IF {old.was_written} THEN SET {new.assignments}; "
+    "ELSEIF {new.was_written} THEN SET {old.assignments}; "
+    "END IF"
+)
 _AS_UTF8_BYTES = "CAST(CONVERT({} USING utf8mb4) AS BINARY)"
 # The names of locks are shared by all databases of a server.
 _MIGRATION_LOCK = "CONCAT('syzygy:', SHA2(DATABASE(), 224))"
@@ -206,7 +219,8 @@ class MySQLBackend(Backend):
         is_nullable, default, is_sql = rows[0]
         if is_sql and default == "NULL":
             default = None
-        if is_sql and default and not self.is_mariadb:
+        is_expression = is_sql and default
+        if is_expression and not self.is_mariadb:
             # MySQL's catalog escapes the quotes in an expression once more.
             default = re.sub(r"\\(.)", r"\1", default)
         return Column(
@@ -223,7 +237,7 @@ class MySQLBackend(Backend):
         declared_default = field.get_default()
         if str(declared_default).isascii():
             return column
-        # information_schema garbles other characters, so use the field's default.
+        # information_schema garbles non-ASCII characters, so use the field's default.
         return replace(column, default=declared_default, is_sql=False)
 
     def read_size(self, table: str) -> TableSize | None:
@@ -253,7 +267,8 @@ class MySQLBackend(Backend):
 
     def find_views(self, table: str, column: str | None) -> list[str]:
         views = []
-        for name, definition, database in self.query_rows(_FIND_VIEWS, f"`{table}`"):
+        candidates = self.query_rows(_FIND_VIEWS, f"`{table}`")
+        for name, definition, database in candidates:
             if _view_uses(definition, database, table, column):
                 views.append(name)
         return sorted(views)
@@ -293,7 +308,7 @@ class MySQLBackend(Backend):
         self.connection.features.supports_tuple_lookups = False
 
     def find_automatic_timestamps(self, table: str) -> list[str]:
-        return [column for (column,) in self.query_rows(_FIND_TIMESTAMPS, table)]
+        return self.query_values(_FIND_TIMESTAMPS, table)
 
     def get_is_stored_sql(
         self, column: str, value: str, cast: str, *, is_text: bool
@@ -319,10 +334,10 @@ class MySQLBackend(Backend):
         self.execute(f"DROP TEMPORARY TABLE IF EXISTS {PROBE_TABLE}")
 
     def find_triggers(self, table: str) -> list[str]:
-        return [name for (name,) in self.query_rows(_FIND_TRIGGERS, table)]
+        return self.query_values(_FIND_TRIGGERS, table)
 
     def can_see_triggers(self) -> bool:
-        for (grant,) in self.query_rows("SHOW GRANTS"):
+        for grant in self.query_values("SHOW GRANTS"):
             if "TRIGGER" in grant or "ALL PRIVILEGES" in grant:
                 return True
         return False
@@ -333,18 +348,10 @@ class MySQLBackend(Backend):
     def get_create_triggers_sql(
         self, table: str, name: str, old: SyncedSide, new: SyncedSide
     ) -> list[str]:
-        table = self.quote(table)
-        on_insert = (
-            f"CREATE TRIGGER {name}_0 BEFORE INSERT ON {table} FOR EACH ROW "
-            f"IF {new.is_missing} THEN SET {new.assignments}; "
-            f"ELSEIF {old.is_missing} THEN SET {old.assignments}; END IF"
-        )
-        on_update = (
-            f"CREATE TRIGGER {name} BEFORE UPDATE ON {table} FOR EACH ROW "
-            f"IF {old.was_written} THEN SET {new.assignments}; "
-            f"ELSEIF {new.was_written} THEN SET {old.assignments}; END IF"
-        )
-        return [on_insert, on_update]
+        return [
+            template.format(name=name, table=self.quote(table), old=old, new=new)
+            for template in (_CREATE_INSERT_TRIGGER, _CREATE_UPDATE_TRIGGER)
+        ]
 
     def create_triggers(self, table: str, statements: Sequence[str]) -> None:
         try:
@@ -424,9 +431,10 @@ class MySQLBackend(Backend):
         self, check: Callable[[], None]
     ) -> Generator[bool, None, None]:
         # The connection that migrates holds the lock itself.
+        try_lock = f"SELECT GET_LOCK({_MIGRATION_LOCK}, 0)"
         try:
             while True:
-                yield self.query_value(f"SELECT GET_LOCK({_MIGRATION_LOCK}, 0)") == 1
+                yield self.query_value(try_lock) == 1
         finally:
             # A closed session has already lost its locks. An open session holds the
             # lock once for each successful GET_LOCK(), so a single RELEASE_LOCK()

@@ -30,7 +30,8 @@ def _read_file_position(primary: Backend) -> FilePosition:
     else:
         status_sql = "SHOW MASTER STATUS"
     [status] = primary.query_rows(status_sql)
-    return FilePosition(file=status[0], offset=status[1])
+    file, offset, *_ = status
+    return FilePosition(file, offset)
 
 
 def has_replayed(replica: Backend, position: LogPosition) -> bool:

@@ -27,8 +27,9 @@ _FIND_ATTRIBUTES = """
     WHERE table_schema = database() AND table_name = %s AND column_name = %s
 """
 _LITERAL_DEFAULT_OF_TEXT = re.compile(
-    r"^(\w*text) DEFAULT ('.*')((?: NOT)? NULL)$", re.DOTALL
+    r"^(?P<type>\w*text) DEFAULT (?P<default>'.*')(?P<null>(?: NOT)? NULL)$", re.DOTALL
 )
+_DEFAULT_AS_EXPRESSION = r"\g<type> DEFAULT (\g<default>)\g<null>"
 _ON_UPDATE = re.compile(r"on update \w+(\(\d?\))?", re.IGNORECASE)
 
 
@@ -55,10 +56,13 @@ def _defaults_to_now(field: Field) -> bool:
     # DateTimeField is a subclass of DateField.
     if not isinstance(field, (DateField, TimeField)):
         return False
-    return bool(field.auto_now or field.auto_now_add or field.default is timezone.now)
+    if field.auto_now or field.auto_now_add:
+        return True
+    return field.default is timezone.now
 
 
 def _has_temporary_default(field: Field) -> bool:
+    # Only temporary defaults have a purpose. Their classes are in a higher layer.
     return hasattr(field.db_default, "purpose")
 
 
@@ -77,8 +81,9 @@ class MySQLEditor(Editor):
             return
         text = str(sql)
         table = Statement(text).table
+        is_guarded = self.syzygy_options.is_guarded
         with online.session_for(self.connection, text):
-            if online.takes_algorithm(text) and self.syzygy_options.is_guarded(table):
+            if online.takes_algorithm(text) and is_guarded(table):
                 self._execute_online(text, params, table)
             else:
                 super().execute(sql, params)
@@ -119,26 +124,31 @@ class MySQLEditor(Editor):
         if not self.is_large_object(field):
             super().add_field(model, field)
         elif value is None:
-            super().add_field(model, _with_default(field, "NULL", null=field.null))
+            self._add_with_default(model, field, "NULL")
         elif value in ("", b""):
             self._add_empty_text(model, field)
         else:
             super().add_field(model, field)
 
+    def _add_with_default(self, model: type[Model], field: Field, sql: str) -> None:
+        """Add a column with this SQL in place of the field's default."""
+        changed_field = _with_default(field, sql, null=field.null)
+        super().add_field(model, changed_field)
+
     def _add_timestamp(self, model: type[Model], field: Field) -> None:
         # The existing rows get the constant that Django computes, and so do the rows
         # that are inserted before the second statement.
-        timestamp = self.quote_value(self.effective_default(field))
-        initial_field = _with_default(field, timestamp, null=field.null)
-        super().add_field(model, initial_field)
+        timestamp = self.effective_default(field)
+        self._add_with_default(model, field, self.quote_value(timestamp))
 
         default, params = self.db_default_sql(field)
         column = self._quote_column(field)
-        self._alter_table(model, f"ALTER COLUMN {column} SET DEFAULT {default}", params)
+        set_default = f"ALTER COLUMN {column} SET DEFAULT {default}"
+        self._alter_table(model, set_default, params)
 
     def _add_empty_text(self, model: type[Model], field: Field) -> None:
         if server.is_mariadb(self.connection):
-            super().add_field(model, _with_default(field, "''", null=field.null))
+            self._add_with_default(model, field, "''")
             return
         # Outside of strict mode, MySQL discards DEFAULT '' with a warning, but notes
         # that an INSERT may omit the column. So the old release can insert rows before
@@ -151,7 +161,8 @@ class MySQLEditor(Editor):
         final_field = _with_default(field, "('')", null=field.null)
         definition, params = self.column_sql(model, final_field)
         column = self._quote_column(field)
-        self._alter_table(model, f"MODIFY {column} {definition}", params)
+        modify = f"MODIFY {column} {definition}"
+        self._alter_table(model, modify, params)
 
     def _alter_table(self, model: type[Model], changes: str, params: Params) -> None:
         table = self.quote_name(model._meta.db_table)
@@ -185,7 +196,10 @@ class MySQLEditor(Editor):
         *,
         drop: bool,
     ) -> Fragment:
-        """Return the clause that changes the default of a column."""
+        """Return the clause that changes the default of a column.
+
+        ``build`` returns Django's own clause. ``fields`` are the old and the new field.
+        """
         old_field, new_field = fields
         # After DROP DEFAULT, a column that allows NULL has no default at all, not even
         # NULL.
@@ -210,9 +224,11 @@ class MySQLEditor(Editor):
         definition = str(definition).replace(" UNIQUE", "")
         if field.db_comment:
             comment = self.quote_value(field.db_comment)
-            definition = definition.replace(comment, _escape_percent_signs(comment))
+            escaped_comment = _escape_percent_signs(comment)
+            definition = definition.replace(comment, escaped_comment)
         column = self._quote_column(field)
-        sql = self._with_attributes(model, old_field, f"MODIFY {column} {definition}")
+        modify = f"MODIFY {column} {definition}"
+        sql = self._with_attributes(model, old_field, modify)
         return sql, list(params or ())
 
     def amend_column_type(self, field: Field, definition: str) -> str:
@@ -220,7 +236,7 @@ class MySQLEditor(Editor):
         if not _has_temporary_default(field):
             return definition
         # MySQL accepts the default of a text column only as an expression.
-        definition = _LITERAL_DEFAULT_OF_TEXT.sub(r"\1 DEFAULT (\2)\3", definition)
+        definition = _LITERAL_DEFAULT_OF_TEXT.sub(_DEFAULT_AS_EXPRESSION, definition)
         return _escape_percent_signs(definition)
 
     def amend_column_change(self, model: type[Model], field: Field, sql: str) -> str:
@@ -232,14 +248,16 @@ class MySQLEditor(Editor):
     def _with_attributes(self, model: type[Model], field: Field, sql: str) -> str:
         """Return a MODIFY clause with the column attributes that it would remove."""
         backend = Backend(self.connection)
-        rows = backend.query_rows(_FIND_ATTRIBUTES, model._meta.db_table, field.column)
+        table = model._meta.db_table
+        rows = backend.query_rows(_FIND_ATTRIBUTES, table, field.column)
+        # There is no row if the column doesn't exist yet.
         for collation, comment, extra in rows:
             loses_collation = collation and " COLLATE " not in sql
             if loses_collation and get_kind(field) == "text":
                 sql += f" COLLATE {self.quote_name(collation)}"
             on_update = _ON_UPDATE.search(extra)
             if on_update:
-                sql += f" {on_update[0]}"
+                sql += f" {on_update.group()}"
             if comment and " COMMENT " not in sql:
                 quoted_comment = self.quote_value(comment)
                 sql += f" COMMENT {_escape_percent_signs(quoted_comment)}"

@@ -75,7 +75,8 @@ def _can_try(sql: str) -> bool:
     """Return whether a statement can run on the copy without touching other tables."""
     if online.matches(sql, r"^DROP INDEX [\w?$]+ ON [\w?$]+$"):
         return True
-    if online.matches(_replace_foreign_key(sql), r"\bREFERENCES\b"):
+    tried_sql = _replace_foreign_key(sql)
+    if online.matches(tried_sql, r"\bREFERENCES\b"):
         return False
     return online.takes_algorithm(sql)
 
@@ -102,7 +103,8 @@ class Prober:
         try:
             definition = _read_definition(self.backend, quoted_name)
             for sql in earlier_statements:
-                definition = self._try_once(definition, sql).definition
+                result = self._try_once(definition, sql)
+                definition = result.definition
             return self._try_once(definition, statement.sql)
         except DatabaseError as error:
             if not self.backend.connection.is_usable():
@@ -115,7 +117,8 @@ class Prober:
         key = (definition, sql)
         if key not in self._results:
             with self._empty_copy(definition) as session:
-                self._results[key] = _run(session, _redirect(sql))
+                sql_on_copy = _redirect(sql)
+                self._results[key] = _run(session, sql_on_copy)
         return self._results[key]
 
     @contextmanager
@@ -132,8 +135,8 @@ class Prober:
             session.execute(f"SET SESSION lock_wait_timeout = {_LOCK_TIMEOUT_SECONDS}")
             _leave_binary_log(session)
             _lock_copy(session)
-            # This drops any leftover. It also keeps a user who may not drop the copy
-            # from creating it.
+            # Drop any leftover. Without the DROP privilege, this statement fails before
+            # a copy is created that the user couldn't remove.
             session.execute(f"DROP TABLE IF EXISTS {COPY}")
             session.execute(definition)
             try:

@@ -1,6 +1,6 @@
 """The backend for PostgreSQL."""
 
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
@@ -98,6 +98,15 @@ _FIND_RESTRICTED_ROLE = """
         AND (relhassubclass OR pg_relation_size(oid) > 0)
 """
 
+# The body of a sync trigger. ``old`` and ``new`` are each a SyncedSide.
+_SYNC_TRIGGER_CODE = (
+    "IF (CASE TG_OP WHEN 'INSERT' THEN {new.is_missing} ELSE {old.was_written} END) "
+    "THEN {new.assignments}; "
+    "ELSIF (CASE TG_OP WHEN 'INSERT' THEN {old.is_missing} ELSE {new.was_written} END) "
+    "THEN {old.assignments}; "
+    "END IF"
+)
+
 # Other sessions and slow statements.
 
 # The oldest transaction that has a lock on a table of a statement, and that table. The
@@ -159,9 +168,9 @@ _TRY_LOCKS = """
     SELECT bool_and(pg_try_advisory_xact_lock(hashtext(name), {schema}))
     FROM unnest(ARRAY[{names}]) AS name
 """
-# How the statements begin that need no lock: a read by the ORM, and the statement that
-# django-tenants sends before each other statement.
-_HARMLESS = ('SELECT "', "SET search_path")
+# These statements may run without a check that the lock is still held: a read by the
+# ORM, and the statement that django-tenants sends before each other statement.
+_HARMLESS_PREFIXES = ('SELECT "', "SET search_path")
 _FIND_MIGRATION_LOCK_HOLDER = """
     SELECT concat('held by process ', pid,
         ' of the role ' || usename,
@@ -188,6 +197,10 @@ _HAS_REPLAYED = """
 """
 
 
+def _is_harmless(sql: object) -> bool:
+    return str(sql).startswith(_HARMLESS_PREFIXES)
+
+
 class PostgreSQLEditor(Editor):
     """Can add the unique constraint of a new column by a statement of its own."""
 
@@ -207,7 +220,8 @@ class PostgreSQLEditor(Editor):
         _, unqualified_table = split_identifier(table)
         name = f"{unqualified_table}_{field.column}_key"
         backend = PostgreSQLBackend(self.connection)
-        is_taken = backend.query_value("SELECT to_regclass(%s)", self.quote_name(name))
+        quoted_name = self.quote_name(name)
+        is_taken = backend.query_value("SELECT to_regclass(%s)", quoted_name)
         forecast = self.syzygy_options.forecast
         if is_taken and forecast.changes(table):
             forecast.add_caveat(f"the name {name} may be free by then")
@@ -270,7 +284,9 @@ class PostgreSQLBackend(Backend):
         ]
 
     def read_column(self, table: str, name: str) -> Column | None:
-        rows = self.query_rows(_FIND_COLUMN, self.quote(table), self.quote(name))
+        quoted_table = self.quote(table)
+        quoted_column = self.quote(name)
+        rows = self.query_rows(_FIND_COLUMN, quoted_table, quoted_column)
         if not rows:
             return None
         is_nullable, default = rows[0]
@@ -290,8 +306,8 @@ class PostgreSQLBackend(Backend):
         # A foreign key has a derived constraint for each partition that it refers to.
         # These are dropped with the foreign key, so Django would fail to drop them.
         if len(foreign_keys) > 1:
-            derived = self.query_rows(_FIND_DERIVED_CONSTRAINTS, self.quote(table))
-            for (name,) in derived:
+            derived = self.query_values(_FIND_DERIVED_CONSTRAINTS, self.quote(table))
+            for name in derived:
                 constraints.pop(name, None)
         return constraints
 
@@ -315,12 +331,11 @@ class PostgreSQLBackend(Backend):
 
     def find_key_columns(self, table: str) -> list[str]:
         # Django's introspection finds no table outside of the search path.
-        rows = self.query_rows(_FIND_KEY_COLUMNS, self.quote(table))
-        return [name for (name,) in rows]
+        return self.query_values(_FIND_KEY_COLUMNS, self.quote(table))
 
     def find_views(self, table: str, column: str | None) -> list[str]:
-        rows = self.query_rows(_FIND_VIEWS, self.quote(table), column, column)
-        return sorted(name for (name,) in rows)
+        views = self.query_values(_FIND_VIEWS, self.quote(table), column, column)
+        return sorted(views)
 
     def find_obstacle_to_shadow_column(self, table: str, column: str) -> str | None:
         return allowlist.find_obstacle_to_copy(
@@ -336,23 +351,31 @@ class PostgreSQLBackend(Backend):
         # CREATE INDEX CONCURRENTLY waits for old transactions as for a lock.
         if not is_atomic:
             names.append("lock_timeout")
-        limits = self.query_rows(_FIND_TIME_LIMITS, names)
-        if limits and is_atomic:
+        limits = dict(self.query_rows(_FIND_TIME_LIMITS, names))
+        if not limits:
+            yield
+        elif is_atomic:
             with transaction.atomic(self.connection.alias):
-                for name, _ in limits:
+                for name in limits:
                     self.execute(f"SET LOCAL {name} = 0")
                 yield
-            return
-        # Behind a pooler, a setting of the session could reach another client instead.
-        if limits and self.is_pooled():
-            limits = []
-        for name, _ in limits:
+        elif self.is_pooled():
+            # A setting of the session could reach another client, so the limits stay.
+            yield
+        else:
+            with self._without_session_limits(limits):
+                yield
+
+    @contextmanager
+    def _without_session_limits(self, limits: Mapping[str, str]) -> Iterator[None]:
+        """Disable time limits in the block. ``limits`` has their current settings."""
+        for name in limits:
             self.execute(f"SET SESSION {name} = 0")
         try:
             yield
         finally:
-            if limits and self.connection.is_usable():
-                for name, milliseconds in limits:
+            if self.connection.is_usable():
+                for name, milliseconds in limits.items():
                     self.execute(f"SET SESSION {name} = {milliseconds}")
 
     def is_pooled(self) -> bool:
@@ -395,8 +418,7 @@ class PostgreSQLBackend(Backend):
         return role
 
     def find_triggers(self, table: str) -> list[str]:
-        rows = self.query_rows(triggers.FIND_NAMES, self.quote(table))
-        return [name for (name,) in rows]
+        return self.query_values(triggers.FIND_NAMES, self.quote(table))
 
     def has_sync_triggers(self, name: str) -> bool:
         return bool(self.query_rows(triggers.FIND_ANYWHERE, name))
@@ -404,17 +426,7 @@ class PostgreSQLBackend(Backend):
     def get_create_triggers_sql(
         self, table: str, name: str, old: SyncedSide, new: SyncedSide
     ) -> list[str]:
-        computes_new = (
-            f"CASE TG_OP WHEN 'INSERT' THEN {new.is_missing} ELSE {old.was_written} END"
-        )
-        computes_old = (
-            f"CASE TG_OP WHEN 'INSERT' THEN {old.is_missing} ELSE {new.was_written} END"
-        )
-        code = (
-            f"IF ({computes_new}) THEN {new.assignments}; "
-            f"ELSIF ({computes_old}) THEN {old.assignments}; "
-            "END IF"
-        )
+        code = _SYNC_TRIGGER_CODE.format(old=old, new=new)
         return triggers.get_create_sql(self.quote(table), name, code)
 
     def get_drop_triggers_sql(self, name: str) -> list[str]:
@@ -481,14 +493,11 @@ class PostgreSQLBackend(Backend):
         ) -> object:
             # If the lock is lost, nothing else would stop work outside a transaction.
             in_transaction = self.connection.in_atomic_block
-            if not in_transaction and not str(sql).startswith(_HARMLESS):
+            if not in_transaction and not _is_harmless(sql):
                 check()
             return execute(sql, *args)
 
-        # This connection is asked for the schema, because its copy may have another.
-        schema_hash = self.query_value(_FIND_SCHEMA_HASH)
-        literals = ", ".join(f"'syzygy {name}'" for name in names)
-        try_locks = _TRY_LOCKS.format(schema=schema_hash, names=literals)
+        try_locks = self._get_try_locks_sql(names)
         with lock_cursor(self) as cursor:
             while True:
                 cursor.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
@@ -503,6 +512,13 @@ class PostgreSQLBackend(Backend):
                 while True:
                     yield True
                     cursor.execute("SELECT 1")  # It fails if the locks are lost.
+
+    def _get_try_locks_sql(self, names: Sequence[str]) -> str:
+        """Return the query that takes work locks, and tells whether it got them all."""
+        # The schema is read here, because the lock's connection may have another.
+        schema_hash = self.query_value(_FIND_SCHEMA_HASH)
+        literals = ", ".join(f"'syzygy {name}'" for name in names)
+        return _TRY_LOCKS.format(schema=schema_hash, names=literals)
 
     def describe_migration_lock_holder(self) -> str | None:
         description: str | None = self.query_value(_FIND_MIGRATION_LOCK_HOLDER)

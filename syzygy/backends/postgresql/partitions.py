@@ -10,6 +10,7 @@ The names of tables in this module are quoted.
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 
@@ -33,7 +34,7 @@ _FIND_PARTITIONS = """
     WHERE relkind = 'r' ORDER BY 1
 """
 # The prebuilt indexes of a table's partitions that are attached to an index of the
-# table.
+# table. The columns are the fields of _AttachedIndex.
 _FIND_ATTACHED_INDEXES = """
     SELECT
         indexrelid::regclass::text,
@@ -58,6 +59,16 @@ _FIND_DERIVED_CONSTRAINTS = """
 """
 
 
+class _AttachedIndex(NamedTuple):
+    """A prebuilt index of a partition."""
+
+    name: str
+    partition: str  # Unquoted.
+    schema_oid: int
+    columns: str  # Joined by underscores.
+    is_constraint: bool
+
+
 def is_partitioned(backend: Backend, table: str) -> bool:
     """Return whether a table is partitioned, even if it has no partitions yet."""
     return bool(backend.query_value(_IS_PARTITIONED, table))
@@ -65,8 +76,7 @@ def is_partitioned(backend: Backend, table: str) -> bool:
 
 def find_partitions(backend: Backend, table: str) -> list[str]:
     """Return the partitions that hold the rows of a table, at any depth."""
-    rows = backend.query_rows(_FIND_PARTITIONS, table)
-    return [name for (name,) in rows]
+    return backend.query_values(_FIND_PARTITIONS, table)
 
 
 def validate_one_by_one(recipe: Recipe, partitions: Sequence[str]) -> Recipe:
@@ -118,23 +128,24 @@ def get_rename_indexes_sql(backend: Backend, table: str) -> Iterator[str]:
 
     Run each statement before you ask for the next one, because the names must differ.
     """
-    indexes = backend.query_rows(_FIND_ATTACHED_INDEXES, table, PREBUILT_PREFIX)
-    for index, partition, schema, columns, is_constraint in indexes:
-        suffix = "key" if is_constraint else "idx"
-        name = _find_free_name(backend, schema, partition, columns, suffix)
-        yield f'ALTER INDEX {index} RENAME TO "{name}"'
+    for row in backend.query_rows(_FIND_ATTACHED_INDEXES, table, PREBUILT_PREFIX):
+        index = _AttachedIndex(*row)
+        new_name = _find_free_name(backend, index)
+        yield f'ALTER INDEX {index.name} RENAME TO "{new_name}"'
 
 
-def _find_free_name(
-    backend: Backend, schema_oid: int, partition: str, columns: str, suffix: str
-) -> str:
+def _find_free_name(backend: Backend, index: _AttachedIndex) -> str:
     """Return the default name of an index, with a number if that name is taken."""
-    name = _make_name(partition, columns, suffix)
+    kind = "key" if index.is_constraint else "idx"
+    suffix = kind
     number = 0
-    while backend.query_rows(_IS_NAME_TAKEN, schema_oid, name):
+    while True:
+        name = _make_name(index.partition, index.columns, suffix)
+        is_taken = backend.query_rows(_IS_NAME_TAKEN, index.schema_oid, name)
+        if not is_taken:
+            return name
         number += 1
-        name = _make_name(partition, columns, f"{suffix}{number}")
-    return name
+        suffix = f"{kind}{number}"
 
 
 def get_rename_derived_sql(backend: Backend, build: online.Build) -> Iterator[str]:
@@ -142,12 +153,13 @@ def get_rename_derived_sql(backend: Backend, build: online.Build) -> Iterator[st
 
     Only a foreign key to a partitioned table has such constraints.
     """
+    table = build.table
+    foreign_key = unquote(build.name)
     prefix = f"{build.temporary_name}_"
-    rows = backend.query_rows(_FIND_DERIVED_CONSTRAINTS, build.table, prefix)
-    for (old_name,) in rows:
+    for old_name in backend.query_values(_FIND_DERIVED_CONSTRAINTS, table, prefix):
         number = old_name.removeprefix(prefix)
-        new_name = _make_name(unquote(build.name), "", suffix=number)
-        yield f'ALTER TABLE {build.table} RENAME CONSTRAINT {old_name} TO "{new_name}"'
+        new_name = _make_name(foreign_key, "", suffix=number)
+        yield f'ALTER TABLE {table} RENAME CONSTRAINT {old_name} TO "{new_name}"'
 
 
 def _make_name(first: str, second: str, suffix: str) -> str:
@@ -158,9 +170,13 @@ def _make_name(first: str, second: str, suffix: str) -> str:
     while True:
         parts = [part for part in (first, second, suffix) if part]
         name = "_".join(parts)
-        if len(name.encode()) <= MAX_NAME_BYTES:
+        if _count_bytes(name) <= MAX_NAME_BYTES:
             return name
-        if len(first.encode()) > len(second.encode()):
+        if _count_bytes(first) > _count_bytes(second):
             first = first[:-1]
         else:
             second = second[:-1]
+
+
+def _count_bytes(name: str) -> int:
+    return len(name.encode())

@@ -71,11 +71,12 @@ def empty_copy(backend: Backend, table: str, forecast: Forecast) -> Iterator[Non
     statement in the block.
     """
     connection = backend.connection
-    original = backend.quote(forecast.get_current_name(table))
+    current_name = forecast.get_current_name(table)
+    original = backend.quote(current_name)
     try:
         with transaction.atomic(connection.alias):
             _create_copy(backend, original)
-            for statement in forecast.statements.get(table, []):
+            for statement in forecast.get_statements(table):
                 if _is_replayed(statement):
                     backend.execute(_redirect(statement))
             yield
@@ -92,7 +93,9 @@ def _create_copy(backend: Backend, original: str) -> None:
         f"CREATE TEMP TABLE {COPY} (LIKE {original} "
         "INCLUDING CONSTRAINTS INCLUDING DEFAULTS INCLUDING GENERATED)"
     )
-    for create_index, name, definition in find_indexes_and_checks(backend, original):
+    # LIKE has copied the checks. It would give the indexes other names.
+    indexes_and_checks = find_indexes_and_checks(backend, original)
+    for create_index, name, definition in indexes_and_checks:
         if create_index:
             backend.execute(f'{create_index} "{name}" ON {COPY} USING {definition}')
 
@@ -139,6 +142,8 @@ def _redirect(statement: Statement) -> str:
         raise CannotProbe("the SQL may have several statements")
     alter_copy = f"ALTER TABLE {COPY}"
     sql, count = _ALTERED_TABLE.subn(alter_copy, statement.sql)
-    if not count or not sql.startswith(f"{alter_copy} "):
+    # No space follows if the pattern has matched only a part of the table's name.
+    is_whole_name = sql.startswith(f"{alter_copy} ")
+    if not count or not is_whole_name:
         raise CannotProbe("the table of the statement isn't recognized")
     return sql

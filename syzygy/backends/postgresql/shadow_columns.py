@@ -104,6 +104,11 @@ class _Definition:
     sequence: str | None = None
     add_identity: str | None = None
 
+    @property
+    def is_serial(self) -> bool:
+        """Whether the column owns a sequence without being an identity column."""
+        return bool(self.sequence) and not self.add_identity
+
 
 @dataclass(frozen=True)
 class ShadowColumn:
@@ -129,16 +134,19 @@ class ShadowColumn:
     @property
     def create_sql(self) -> list[str]:
         """The statements that add the shadow column and its sync trigger."""
-        code = f"NEW.{self.name} := NEW.{self.column}{self.cast}"
-        return [
-            f"ALTER TABLE {self.table} ADD COLUMN {self.name} {self.new.type}",
-            *triggers.get_create_sql(self.table, self.name, code),
-        ]
+        add_column = f"ALTER TABLE {self.table} ADD COLUMN {self.name} {self.new.type}"
+        code = f"NEW.{self.name} := NEW.{self._converted_value}"
+        create_trigger = triggers.get_create_sql(self.table, self.name, code)
+        return [add_column, *create_trigger]
+
+    @property
+    def _converted_value(self) -> str:
+        return f"{self.column}{self.cast}"
 
     @property
     def assignment_sql(self) -> str:
         """The assignment that copies the original's value to the shadow column."""
-        return f"{self.name} = {self.column}{self.cast}"
+        return f"{self.name} = {self._converted_value}"
 
     @property
     def needs_backfill_sql(self) -> str:
@@ -149,8 +157,10 @@ class ShadowColumn:
     def is_equal_sql(self) -> str:
         """The condition that the shadow column holds the value of its original."""
         # The values are compared as text, because not every type has an "=" operator.
-        expected = f'({self.column}::{self.new.type})::text COLLATE "C"'
-        return f'{self.name}::text COLLATE "C" IS NOT DISTINCT FROM {expected}'
+        stored = f'{self.name}::text COLLATE "C"'
+        in_new_type = f"{self.column}::{self.new.type}"
+        expected = f'({in_new_type})::text COLLATE "C"'
+        return f"{stored} IS NOT DISTINCT FROM {expected}"
 
 
 @dataclass
@@ -171,17 +181,22 @@ class TypeChange:
 
 def find_retyped_column(statement: Statement) -> str | None:
     """Return the column whose type a statement changes, or ``None``."""
-    match = re.match("ALTER COLUMN (.+?) TYPE ", statement.get_part("changes"))
-    return match[1] if match else None
+    changes = statement.get_part("changes")
+    match = re.match("ALTER COLUMN (?P<column>.+?) TYPE ", changes)
+    if match is None:
+        return None
+    return match["column"]
 
 
 def is_lossless(backend: Backend, statement: Statement) -> bool:
     """Return whether a statement gives a column a type that holds any of its values."""
-    match = re.match(r"ALTER COLUMN (.+?) TYPE (\w+)", statement.get_part("changes"))
+    changes = statement.get_part("changes")
+    match = re.match(r"ALTER COLUMN (.+?) TYPE (\w+)", changes)
     if match is None:
         return False
     column, new_type = match.groups()
-    old = _read_definition(backend, statement.get_part("table"), column)
+    table = statement.get_part("table")
+    old = _read_definition(backend, table, column)
     return (old.type, new_type) in _LOSSLESS
 
 
@@ -194,54 +209,114 @@ def plan_type_change(
     are planned before them. Changes nothing. Raises :class:`CannotReplace` and
     ``CannotProbe``.
     """
-    change = TypeChange(table)
-    current_name = forecast.get_current_name(unquote(table))
-    current_table = backend.quote(current_name)
-    existing = probe.find_indexes_and_checks(backend, current_table)
-    existing_names = {index_or_check.name for index_or_check in existing}
-    dropped_names = _get_dropped_names(forecast)
-
+    trial = _Trial(backend, table, forecast)
     with probe.empty_copy(backend, unquote(table), forecast):
-        for name in dropped_names:
+        trial.run(statements)
+    return trial.change
+
+
+class _Trial:
+    """Tries a migration on the copy of a table, and notes the result in ``change``."""
+
+    def __init__(self, backend: Backend, table: str, forecast: Forecast) -> None:
+        self.backend = backend
+        self.change = TypeChange(table)
+        # The table as the catalog still calls it.
+        current_name = forecast.get_current_name(unquote(table))
+        self.current_table = backend.quote(current_name)
+        # The unquoted names of indexes and constraints.
+        existing = probe.find_indexes_and_checks(backend, self.current_table)
+        self.existing_names = {index_or_check.name for index_or_check in existing}
+        self.dropped_names = _get_dropped_names(forecast)
+
+    def run(self, statements: Sequence[Statement]) -> None:
+        """Try the statements of a migration. The copy has to exist."""
+        backend = self.backend
+        change = self.change
+        for name in self.dropped_names:
             _drop_from_copy(backend, name)
         for statement in statements:
-            is_on_table = statement.get_part("table") == table
             if _drops_by_name(statement):
-                name = unquote(statement.get_part("name"))
-                dropped_names.append(name)
-                if not is_on_table:
-                    continue
-                _drop_from_copy(backend, name)
-                is_constraint = "DROP CONSTRAINT" in statement.template
-                if change.columns and is_constraint and name in existing_names:
-                    change.late_drops.append(statement)
-            elif is_on_table:
-                shadow = _try_statement(
-                    backend, statement, current_table, dropped_names
-                )
-                if shadow is not None:
-                    change.columns.append(shadow)
+                self._try_drop(statement)
+            elif self._is_on_table(statement):
+                self._try_type_change(statement)
         # After the renaming, the catalog defines each index and check in terms of the
         # shadow columns.
         for shadow in change.columns:
             _rename_in_copy(backend, shadow)
         change.indexes_and_checks = probe.find_indexes_and_checks(backend, probe.COPY)
-    return change
+
+    def _is_on_table(self, statement: Statement) -> bool:
+        return statement.get_part("table") == self.change.table
+
+    def _try_drop(self, statement: Statement) -> None:
+        """Drop an index or a constraint from the copy, and note a late drop."""
+        name = _get_name(statement)
+        self.dropped_names.append(name)
+        if not self._is_on_table(statement):
+            return
+        _drop_from_copy(self.backend, name)
+        follows_type_change = bool(self.change.columns)
+        is_constraint = "DROP CONSTRAINT" in statement.template
+        if follows_type_change and is_constraint and name in self.existing_names:
+            self.change.late_drops.append(statement)
+
+    def _try_type_change(self, statement: Statement) -> None:
+        """Change a type on the copy. Note a shadow column if that causes a rewrite."""
+        backend = self.backend
+        column = find_retyped_column(statement)
+        if column is None:
+            return
+        old = _read_definition(backend, probe.COPY, column)
+        if not probe.is_rewritten_by(backend, statement):
+            return
+        obstacle = allowlist.find_obstacle_to_replacement(
+            backend, self.current_table, column, self.dropped_names
+        )
+        if obstacle:
+            raise CannotReplace(obstacle)
+        new = _read_definition(backend, probe.COPY, column)
+        shadow = ShadowColumn(
+            key=statement.key,
+            table=self.change.table,
+            column=column,
+            name=online.get_temporary_name(statement.key),
+            old_type=old.type,
+            new=new,
+            cast=_get_cast(statement, column, new.type),
+        )
+        self.change.columns.append(shadow)
+
+
+def _get_cast(statement: Statement, column: str, new_type: str) -> str:
+    """Return the explicit cast of a type change, such as "::bigint", or ""."""
+    if f" USING {column}::" in statement.sql:
+        return f"::{new_type}"
+    if statement.matches(r"\bUSING\b"):
+        # PostGIS uses ST_Force3D(), for example.
+        raise CannotReplace(
+            f"the database backend converts {column} with an expression of its own"
+        )
+    return ""
 
 
 def _get_dropped_names(forecast: Forecast) -> list[str]:
     """Return the names of the indexes and constraints that planned statements drop."""
     names = []
     for statements in forecast.statements.values():
-        for statement in statements:
-            if _drops_by_name(statement):
-                name = statement.get_part("name")
-                names.append(unquote(name))
+        drops = [statement for statement in statements if _drops_by_name(statement)]
+        names += [_get_name(drop) for drop in drops]
     return names
 
 
 def _drops_by_name(statement: Statement) -> bool:
+    """Return whether a statement drops an index or a constraint."""
     return "DROP " in statement.template and "name" in statement.parts
+
+
+def _get_name(statement: Statement) -> str:
+    """Return the unquoted name of a statement's index or constraint."""
+    return unquote(statement.get_part("name"))
 
 
 def _drop_from_copy(backend: Backend, name: str) -> None:
@@ -255,42 +330,6 @@ def _rename_in_copy(backend: Backend, shadow: ShadowColumn) -> None:
     # An interrupted run may have added the shadow column to the real table.
     backend.execute(f"{alter} DROP COLUMN IF EXISTS {shadow.name}")
     backend.execute(f"{alter} RENAME {shadow.column} TO {shadow.name}")
-
-
-def _try_statement(
-    backend: Backend, statement: Statement, current_table: str, dropped: list[str]
-) -> ShadowColumn | None:
-    """Run a type change on the copy. Return a shadow column if it causes a rewrite."""
-    column = find_retyped_column(statement)
-    if column is None:
-        return None
-    old = _read_definition(backend, probe.COPY, column)
-    if not probe.is_rewritten_by(backend, statement):
-        return None
-    obstacle = allowlist.find_obstacle_to_replacement(
-        backend, current_table, column, dropped
-    )
-    if obstacle:
-        raise CannotReplace(obstacle)
-    new = _read_definition(backend, probe.COPY, column)
-    if f" USING {column}::" in statement.sql:
-        cast = f"::{new.type}"
-    elif statement.matches(r"\bUSING\b"):
-        # PostGIS uses ST_Force3D(), for example.
-        raise CannotReplace(
-            f"the database backend converts {column} with an expression of its own"
-        )
-    else:
-        cast = ""
-    return ShadowColumn(
-        key=statement.key,
-        table=statement.get_part("table"),
-        column=column,
-        name=online.get_temporary_name(statement.key),
-        old_type=old.type,
-        new=new,
-        cast=cast,
-    )
 
 
 def _read_definition(backend: Backend, table: str, column: str) -> _Definition:
@@ -312,10 +351,12 @@ def fits_current_type(
     table = backfill.get_part("table")
     column = backfill.get_part("column")
     old = _read_definition(backend, table, column)
-    stored = f"(({value})::{old.type})::{new_type}::text"
+    in_old_type = f"({value})::{old.type}"
+    stored = f"({in_old_type})::{new_type}::text"
     expected = f"({value})::{new_type}::text"
+    is_unchanged_sql = f"SELECT {stored} = {expected}"
     try:
-        return bool(backend.query_value(f"SELECT {stored} = {expected}"))
+        return bool(backend.query_value(is_unchanged_sql))
     except (DataError, ProgrammingError):
         # The value is out of range, or there is no such cast.
         return False
@@ -368,13 +409,15 @@ def _get_not_null_recipe(
     shadow: ShadowColumn,
     shadow_columns: online.ShadowColumns,
 ) -> Recipe | None:
-    parts = {"table": table, "changes": f"ALTER COLUMN {shadow.name} SET NOT NULL"}
+    set_not_null = f"ALTER COLUMN {shadow.name} SET NOT NULL"
+    parts = {"table": table, "changes": set_not_null}
     recipe = online.get_recipe(editor, editor.sql_alter_column, parts, shadow_columns)
     if recipe is None:
         return None
     # When the recipe is finished, the shadow column has the name of its original.
-    build = replace(recipe.builds[0], name=f"{shadow.column} IS NOT NULL")
-    finish = [sql.replace(shadow.name, shadow.column) for sql in recipe.finish]
+    column = shadow.column
+    build = replace(recipe.builds[0], name=f"{column} IS NOT NULL")
+    finish = [sql.replace(shadow.name, column) for sql in recipe.finish]
     return Recipe([build], finish)
 
 
@@ -400,11 +443,12 @@ def _get_copy_recipe(
 def _restore_constraint(backend: Backend, recipe: Recipe, name: str) -> Recipe:
     """Return a recipe that ends in a constraint, if the original index has one."""
     [build] = recipe.builds
+    table = build.table
     using_index = f" USING INDEX {build.temporary_name}"
-    constraint = backend.query_value(_FIND_CONSTRAINT, using_index, build.table, name)
+    constraint = backend.query_value(_FIND_CONSTRAINT, using_index, table, name)
     if constraint is None:
         return recipe
-    add_constraint = f'ALTER TABLE {build.table} ADD CONSTRAINT "{name}" {constraint}'
+    add_constraint = f'ALTER TABLE {table} ADD CONSTRAINT "{name}" {constraint}'
     return Recipe([build], finish=[add_constraint])
 
 
@@ -424,26 +468,37 @@ def get_swap_sql(
     table = shadow.table
     column = shadow.column
     old = _read_definition(backend, table, column)
-    alter = f"ALTER TABLE {table}"
     statements = []
-    is_serial = old.sequence and not old.add_identity
-    if is_serial:
+    if old.is_serial:
         # Otherwise the sequence would be dropped with the old column.
         owner = f"{table}.{shadow.name}"
         statements.append(f"ALTER SEQUENCE {old.sequence} OWNED BY {owner}")
     statements += [
+        # CASCADE drops the sync trigger with its function.
         f"DROP FUNCTION {shadow.name} CASCADE",
-        f"{alter} DROP COLUMN {column}",
-        # This comes before SET NOT NULL, because PostgreSQL 18 names that constraint
-        # after its column.
-        f"{alter} RENAME COLUMN {shadow.name} TO {column}",
+        f"ALTER TABLE {table} DROP COLUMN {column}",
+        # This comes before the SET NOT NULL in ``finish``, because PostgreSQL 18 names
+        # that constraint after its column.
+        f"ALTER TABLE {table} RENAME COLUMN {shadow.name} TO {column}",
         *finish,
+        *_get_attributes_sql(backend, shadow, old),
     ]
+    return statements
+
+
+def _get_attributes_sql(
+    backend: Backend, shadow: ShadowColumn, old: _Definition
+) -> list[str]:
+    """Return the statements that restore a column's comment, default and identity."""
+    table = shadow.table
+    column = shadow.column
+    default = shadow.new.default
+    alter_column = f"ALTER TABLE {table} ALTER COLUMN {column}"
+    statements = []
     if old.comment:
         statements.append(f"COMMENT ON COLUMN {table}.{column} IS {old.comment}")
-    alter_column = f"{alter} ALTER COLUMN {column}"
-    if shadow.new.default:
-        statements.append(f"{alter_column} SET DEFAULT {shadow.new.default}")
+    if default:
+        statements.append(f"{alter_column} SET DEFAULT {default}")
     if old.sequence and old.add_identity:
         statements.append(f"{alter_column} {old.add_identity}")
         statements += _get_sequence_sql(backend, old.sequence)
@@ -454,9 +509,10 @@ def _get_sequence_sql(backend: Backend, sequence: str) -> list[str]:
     """Return the statements that restore a sequence's position and privileges."""
     position = _read_position(backend, sequence)
     statements = [f"SELECT setval('{sequence}', {position})"]
-    for (role,) in backend.query_rows(_FIND_DEFAULT_GRANTEES, sequence):
-        statements.append(f"REVOKE ALL ON SEQUENCE {sequence} FROM {role}")
-    for privilege, role, is_grantable in backend.query_rows(_FIND_GRANTS, sequence):
+    roles = backend.query_values(_FIND_DEFAULT_GRANTEES, sequence)
+    statements += [f"REVOKE ALL ON SEQUENCE {sequence} FROM {role}" for role in roles]
+    grants = backend.query_rows(_FIND_GRANTS, sequence)
+    for privilege, role, is_grantable in grants:
         grant = f"GRANT {privilege} ON SEQUENCE {sequence} TO {role}"
         if is_grantable:
             grant += " WITH GRANT OPTION"
@@ -466,8 +522,10 @@ def _get_sequence_sql(backend: Backend, sequence: str) -> list[str]:
 
 def _read_position(backend: Backend, sequence: str) -> str:
     """Return the arguments of ``setval()`` that restore the position of a sequence."""
-    if not backend.query_value("SELECT has_sequence_privilege(%s, 'SELECT')", sequence):
-        # A role that only plans may not be allowed to read the sequence.
+    can_read_sql = "SELECT has_sequence_privilege(%s, 'SELECT')"
+    if not backend.query_value(can_read_sql, sequence):
+        # A role that only prints the plan may not be allowed to read the sequence. The
+        # plan then shows this placeholder.
         return "its last value"
     sql = f"SELECT concat_ws(', ', last_value, is_called::text) FROM {sequence}"
     return str(backend.query_value(sql))
