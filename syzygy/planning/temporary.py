@@ -24,6 +24,7 @@ from syzygy.planning.steps import (
     make_check_step,
 )
 from syzygy.rows import batches
+from syzygy.rows.fields import get_field
 from syzygy.rows.violations import find_rounded
 from syzygy.stages.fields import change, find_field
 from syzygy.transitional.defaults import has_own_values
@@ -32,7 +33,6 @@ from syzygy.transitional.parts import (
     Part,
     PartKey,
     Parts,
-    get_model_field,
     get_state_field,
 )
 from syzygy.transitional.schema import AppOperation, TransitionalSchema
@@ -281,7 +281,7 @@ def fill_unique_field(
     if not Operation().allow_migrate_model(connection.alias, model):
         return
     table = model._meta.db_table
-    model_field = get_model_field(model, name)
+    model_field = get_field(model, name)
     column = str(model_field.column)
     quoted_table = database.backend.quote(table)
     quoted_column = database.backend.quote(column)
