@@ -182,7 +182,7 @@ SETTINGS = {
     "MIGRATION_BACKFILL_PAUSE": _Setting(
         default=None,
         accepts=_is_function,
-        example='"shop.database.poll_pause"',
+        example='"shop.database.get_pause"',
         text=(
             "The dotted path of a function that throttles :doc:`backfills <backfill>`. "
             "It is called with the connection before each batch, and returns how many "

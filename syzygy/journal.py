@@ -227,12 +227,16 @@ class Journal:
     def _switching_cache(self, *, is_caching: bool) -> Iterator[None]:
         was_caching = self._is_caching
         self._is_caching = is_caching
-        self._cache.clear()
+        self.clear_cache()
         try:
             yield
         finally:
             self._is_caching = was_caching
-            self._cache.clear()
+            self.clear_cache()
+
+    def clear_cache(self) -> None:
+        """Discard what was cached, because another process may have written."""
+        self._cache.clear()
 
     def _recall(self, query: _Query, read: Callable[[], T]) -> T:
         if query in self._cache:
@@ -283,7 +287,7 @@ class Journal:
 
     def create_tables(self, statements: Sequence[str]) -> None:
         """Run the statements that :meth:`get_create_sql` has returned."""
-        self._cache.clear()
+        self.clear_cache()
         backend = get_backend(self.connection)
         backend.execute_all(statements)
 
@@ -297,7 +301,7 @@ class Journal:
             return
         if self._rollouts().exists() or self._changes().exists():
             return
-        self._cache.clear()
+        self.clear_cache()
         backend = get_backend(self.connection)
         backend.execute_all(self.get_drop_sql())
         self._has_tables = False

@@ -61,6 +61,8 @@ def migration_lock(
 
     ``say`` prints a line of progress. The lock is released at the end of the block, or
     if the process dies. ``MIGRATION_LOCK = False`` turns it off.
+
+    If the lock is lost, :func:`check_lock` and :func:`claim` raise ``CommandError``.
     """
     holder = _get_holder(connection)
     # A migration that calls "migrate" runs under the lock of the outer command.
@@ -105,7 +107,7 @@ def work_locks(
 
 
 def _announce_wait(connection: BaseDatabaseWrapper, names: Collection[str]) -> None:
-    busy = [name for name in sorted(names) if not _is_free(connection, name)]
+    busy = [name for name in sorted(names) if not _probe_lock(connection, name)]
     subject = ", ".join(busy[:_NAMES_SHOWN]) or "the same table"
     output.say(
         f'"backfill" or "migrate" is working on {subject}. '
@@ -113,7 +115,8 @@ def _announce_wait(connection: BaseDatabaseWrapper, names: Collection[str]) -> N
     )
 
 
-def _is_free(connection: BaseDatabaseWrapper, name: str) -> bool:
+def _probe_lock(connection: BaseDatabaseWrapper, name: str) -> bool:
+    """Try to take a lock, release it, and return whether it was free."""
     with try_work_locks(connection, [name]) as attempt:
         return attempt()
 
@@ -175,7 +178,8 @@ def claim(recorder: Recorder, migration: Migration, *, is_applied: bool) -> None
     connection = recorder.connection
     check_lock(connection)
     get_backend(connection).lock_migration_history()
-    if recorder.is_recorded(migration) is not is_applied:
+    is_recorded = recorder.is_recorded(migration)
+    if is_recorded != is_applied:
         verb = "reverted" if is_applied else "applied"
         raise CommandError(
             f"Another process has {verb} {migration}. Run the command again."

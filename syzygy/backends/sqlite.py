@@ -395,10 +395,10 @@ class SQLiteBackend(Backend):
         paths = [self._get_lock_path(name) for name in names]
         while True:
             with ExitStack() as held_locks:
-                has_locks = _lock_all(paths, held_locks)
-                # The locks are held until the generator is closed.
-                while has_locks:
-                    yield True
+                if _lock_all(paths, held_locks):
+                    # The locks are held until the generator is closed.
+                    while True:
+                        yield True
             yield False
 
     def describe_migration_lock_holder(self) -> str | None:

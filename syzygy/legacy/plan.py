@@ -72,7 +72,7 @@ def get_pre_deploy_plan(plan: Plan) -> Plan:
         # migrations from make_schedule(), which would otherwise revert them before the
         # rollout.
         verdict = judged.verdict._replace(code="")
-        judged_migrations.append(judged._replace(first=[], verdict=verdict))
+        judged_migrations.append(judged._replace(first_part=[], verdict=verdict))
 
     graph = _make_graph(migrations)
     schedule = make_schedule(graph, judged_migrations, is_backward=is_backward)

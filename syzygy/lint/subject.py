@@ -48,7 +48,9 @@ class Subject:
         if not isinstance(self.operation, RunSQL):
             return []
         judged = self.judged
-        new_tables = {get_table(model, judged.models) for model in judged.new.models}
+        new_tables = {
+            get_table(model, judged.models) for model in judged.release_changes.models
+        }
         changes = schema_changes(self.operation.sql)
         return [change for change in changes if change.table not in new_tables]
 
@@ -84,6 +86,6 @@ def find_table(operation: Operation, judged: JudgedMigration) -> str:
     model = model_key(operation, judged.migration.app_label)
     if model is None or model not in judged.models:
         return ""
-    if model in judged.new.models:
+    if model in judged.release_changes.models:
         return ""
     return get_table(model, judged.models)

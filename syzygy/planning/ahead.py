@@ -119,7 +119,7 @@ class AheadPlanner:
                 backfilled.append(migration)
                 yield job
                 continue
-            if _get_later_migrations(plan, position):
+            if _get_later_migration_steps(plan, position):
                 job.remarks.append("The later migrations are left for migrate too.")
             yield job
             return
@@ -154,7 +154,7 @@ class AheadPlanner:
         if backfilled:
             job.leave(f"it follows the data migration {backfilled[-1]}")
             return job
-        later = _get_later_migrations(plan, position)
+        later = _get_later_migration_steps(plan, position)
         selection = _Selection(
             self.database,
             earlier=_get_statements(earlier),
@@ -366,7 +366,9 @@ def _ends_with_slow_work(plan: list[PlannedStep], owner: MigrationKey) -> bool:
     return False
 
 
-def _get_later_migrations(plan: list[PlannedStep], position: int) -> list[PlannedStep]:
+def _get_later_migration_steps(
+    plan: list[PlannedStep], position: int
+) -> list[PlannedStep]:
     later = plan[position + 1 :]
     return [planned for planned in later if planned.step.migration_run]
 
@@ -400,7 +402,8 @@ class _Selection:
         self.database = database
         self.backend = database.backend
         self.editor = database.editor_class
-        self.earlier = earlier
+        # The statements that precede the current one, and that only "migrate" runs.
+        self.unapplied = earlier
         self.later = later
         self.obstacle = obstacle
         self.statements: list[Statement] = []
@@ -414,7 +417,7 @@ class _Selection:
         """Select the migration's next statement, or leave it for ``migrate``."""
         if statement.template == self.editor.sql_create_column:
             if not self._is_empty_column(statement):
-                self.earlier.append(statement)
+                self.unapplied.append(statement)
                 return
             self._empty_columns.add(statement.column_key)
         elif self._is_slow(statement):
@@ -430,7 +433,7 @@ class _Selection:
 
     def _leave_out(self, statement: Statement, obstacle: str) -> None:
         """Leave a slow statement for ``migrate``. Later statements may depend on it."""
-        self.earlier.append(statement)
+        self.unapplied.append(statement)
         if self.database.is_large(statement.table):
             self.remarks.append(f"Left for migrate, as {obstacle}: {statement.sql}")
 
@@ -438,7 +441,7 @@ class _Selection:
         """Return whether a column can be added now, and is NULL until its migration."""
         if addition.matches(_HAS_VALUES):
             return False
-        return not self._is_invalidated(addition, self.earlier)
+        return not self._is_invalidated(addition, self.unapplied)
 
     def _is_slow(self, statement: Statement) -> bool:
         if statement.template == self.editor.sql_update_with_default:
@@ -457,7 +460,7 @@ class _Selection:
 
     def _find_obstacle(self, statement: Statement) -> str:
         """Return why the work for a statement can't be done now, or ""."""
-        if self._is_invalidated(statement, self.earlier):
+        if self._is_invalidated(statement, self.unapplied):
             return "it needs an earlier statement"
         if self._is_harmless(statement):
             return ""

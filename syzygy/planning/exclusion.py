@@ -77,6 +77,9 @@ def excluding_backfill(planner: Planner, state: ProjectState) -> Iterator[None]:
     names = {name_migration_lock(key) for key in backfilling}
     names.update(_find_all_table_locks(planner, state))
     with holding(database.journal, names, backfilling):
+        if names:
+            # Tables may have grown while this process was waiting.
+            database.forget_sizes()
         yield
     _forget_obsolete_enqueued(planner)
 

@@ -197,11 +197,11 @@ class HoldPolicy:
             if judged.key not in never_postponed:
                 continue
             verdict = judged.verdict
-            is_needed_early = judged.first or verdict.needs is Stage.PRE_DEPLOY
+            is_needed_early = judged.first_part or verdict.needs is Stage.PRE_DEPLOY
             if verdict.safe and not is_needed_early:
                 continue
             reason = f"This release needs {judged.migration} now."
-            if judged.first:
+            if judged.first_part:
                 reason += (
                     ' "migrate --pre-deploy" would apply only the part that it needs.'
                 )

@@ -173,7 +173,7 @@ class PreDeployPlanner(Planner):
         schedule = self.schedule
         release_changes = ReleaseChanges()
         if schedule.judged:
-            release_changes = schedule.judged[-1].new
+            release_changes = schedule.judged[-1].release_changes
         return PlannedRollout(
             schema=schema,
             migrations=migrations,

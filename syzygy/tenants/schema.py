@@ -10,6 +10,7 @@ from django.db import Error, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
 from django.db.migrations.autodetector import MigrationAutodetector
+from django.db.models.signals import post_migrate, pre_migrate
 from django_tenants.utils import get_public_schema_name
 
 from syzygy import memo
@@ -17,14 +18,19 @@ from syzygy.backends.errors import get_reason
 from syzygy.backends.postgresql import PostgreSQLBackend
 from syzygy.backends.postgresql.schemas import SearchPathFilter
 from syzygy.diagnosis import explained
+from syzygy.internals import has_project_receivers
 from syzygy.journal import Status
 from syzygy.management.commands import migrate
 from syzygy.planning.planner import Planner
 from syzygy.planning.usage import Losses, Name, Names
+from syzygy.signals import post_step, pre_step
 from syzygy.tenants.states import SharedState, can_share_models
 
 if TYPE_CHECKING:
     from django_tenants.postgresql_backend.base import DatabaseWrapper
+
+# The signals that are sent while a schema is migrated.
+_SIGNALS = (pre_migrate, pre_step, post_step, post_migrate)
 
 
 def get_connection(alias: str) -> "DatabaseWrapper":
@@ -81,6 +87,9 @@ class Command(migrate.Command):
 
     def _limit_set_calls(self, connection: BaseDatabaseWrapper) -> None:
         """Halve the number of queries, for migrations without custom code or SQL."""
+        if any(has_project_receivers(signal) for signal in _SIGNALS):
+            # A receiver may change the search path.
+            return
         backend = PostgreSQLBackend(connection)
         if not memo.recall(("pooled", connection.alias), backend.is_pooled, size=1):
             wrapper = connection.execute_wrapper(SearchPathFilter(connection))

@@ -15,9 +15,10 @@ from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ModelState, ProjectState, StateApps
 from django.db.models import Field
-from django.db.models.signals import pre_migrate
+from django.db.models.signals import post_migrate, pre_migrate
 
 from syzygy import memo
+from syzygy.internals import has_project_receivers
 from syzygy.loader import Loader
 from syzygy.stages.fields import get_class
 from syzygy.transitional.parts import copy_models
@@ -41,7 +42,8 @@ _READ_ONLY_OPERATIONS = {
 
 def can_share_models(loader: Loader) -> bool:
     """Return whether the pending migrations are few, and don't modify the classes."""
-    if not memo.is_remembering() or _has_custom_pre_migrate_receiver():
+    # The receivers get the classes. Those of Django don't modify them.
+    if not memo.is_remembering() or has_project_receivers(pre_migrate):
         return False
     pending: list[Operation] = []
     for migration in loader.get_unapplied():
@@ -53,13 +55,6 @@ def can_share_models(loader: Loader) -> bool:
     versions = 2 * len(pending) + 2
     size = versions * len(apps.get_models())
     return size <= memo.CAPACITY / 2
-
-
-def _has_custom_pre_migrate_receiver() -> bool:
-    """Return whether ``pre_migrate`` gives the classes to code that may use them."""
-    # The receiver of contenttypes doesn't use them.
-    harmless_count = int(apps.is_installed("django.contrib.contenttypes"))
-    return len(pre_migrate.receivers) > harmless_count
 
 
 def _is_read_only(operation: Operation) -> bool:
@@ -95,9 +90,9 @@ class SharedState(ProjectState):
         The receivers query these classes, so nothing that one tenant's queries have
         cached may reach the next tenant.
         """
-        if self._has_unmigrated_models() or not self._has_only_django_managers():
-            # Django replaces the classes of unmigrated models, and a custom manager may
-            # have a cache.
+        if self._has_unmigrated_models() or has_project_receivers(post_migrate):
+            # Django replaces the classes of unmigrated models, and a project's receiver
+            # may have a cache.
             vars(self)["apps"] = self._render()
             return
         shared_apps = self._recall_apps("post_migrate")
@@ -106,13 +101,6 @@ class SharedState(ProjectState):
 
     def _has_unmigrated_models(self) -> bool:
         return any(apps.get_app_config(label).models for label in self.real_apps)
-
-    def _has_only_django_managers(self) -> bool:
-        for model in self.models.values():
-            for _, manager in model.managers:
-                if not type(manager).__module__.startswith("django."):
-                    return False
-        return True
 
     def reload_model(self, *args: Any, **options: Any) -> None:
         """Forget the classes, because a model has changed."""

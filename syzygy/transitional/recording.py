@@ -5,7 +5,7 @@ first written as *intended* or *ending*, and after an interruption the catalog s
 whether the statements have run.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -14,7 +14,13 @@ from django.db.migrations import DeleteModel, Migration, SeparateDatabaseAndStat
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
-from syzygy.journal import ChangeStatus, Journal, MigrationKey, TemporaryChange
+from syzygy.journal import (
+    ChangeKey,
+    ChangeStatus,
+    Journal,
+    MigrationKey,
+    TemporaryChange,
+)
 from syzygy.stages.fields import ModelKey
 from syzygy.transitional.differences import Difference, Differences
 
@@ -87,30 +93,56 @@ def recorded(
     rows = {row.key: row for row in journal.get_changes()}
     ending_keys = before.keys() - after.keys()
     ending = [rows[key] for key in ending_keys if key in rows]
-    # The new and updated rows, which get their final status after the step.
-    unconfirmed = []
+    updated = _find_updated(rows, after, owner)
+    new = []
     for key, difference in after.items():
-        definition = difference.definition
-        if key in rows:
-            row = rows[key]
-            if not _is_up_to_date(row, difference):
-                new_owner = owner or row.owner
-                row = replace(row, definition=definition, owner=new_owner)
-                unconfirmed.append(row)
-        elif key not in before and owner:
-            row = TemporaryChange(key, owner, definition, ChangeStatus.INTENDED)
-            row = _inherit(row, ending)
-            saved_row = journal.add_change(row)
-            unconfirmed.append(saved_row)
-    for row in ending:
-        journal.save_change(replace(row, status=ChangeStatus.ENDING))
+        if owner and key not in rows and key not in before:
+            row = TemporaryChange(key, owner, difference.definition, outcome)
+            new.append(_inherit(row, ending))
+
+    connection = journal.connection
+    if connection.in_atomic_block and connection.features.can_rollback_ddl:
+        # The rows commit with the step, so their status is never in doubt.
+        for row in new:
+            journal.add_change(row)
+    else:
+        updated += _record_intent(journal, new, ending)
 
     yield
 
-    for row in unconfirmed:
+    for row in updated:
         journal.save_change(replace(row, status=outcome))
     for row in ending:
         journal.delete_change(row)
+
+
+def _find_updated(
+    rows: Mapping[ChangeKey, TemporaryChange],
+    after: Differences,
+    owner: MigrationKey | None,
+) -> list[TemporaryChange]:
+    """Return the existing rows that a step changes, with their new definitions."""
+    updated = []
+    for key, difference in after.items():
+        row = rows.get(key)
+        if row is None or _is_up_to_date(row, difference):
+            continue
+        new_owner = owner or row.owner
+        updated.append(replace(row, definition=difference.definition, owner=new_owner))
+    return updated
+
+
+def _record_intent(
+    journal: Journal, new: Sequence[TemporaryChange], ending: Sequence[TemporaryChange]
+) -> list[TemporaryChange]:
+    """Record what a step is about to do. Return the new rows with their ids."""
+    added = []
+    for row in new:
+        intended = replace(row, status=ChangeStatus.INTENDED)
+        added.append(journal.add_change(intended))
+    for row in ending:
+        journal.save_change(replace(row, status=ChangeStatus.ENDING))
+    return added
 
 
 def _is_up_to_date(row: TemporaryChange, difference: Difference) -> bool:

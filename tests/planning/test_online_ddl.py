@@ -395,6 +395,34 @@ def test_migration_retries_after_a_lock_timeout_and_names_the_blocker(
     )
 
 
+@only_postgresql
+def test_table_that_grows_during_a_lock_wait_gets_its_index_online(
+    shop: Project,
+) -> None:
+    run("TRUNCATE shop_order, shop_brand CASCADE")
+    shop.add(
+        "shop", "0002_size", [m.AddField("Order", "size", IntegerField(null=True))]
+    )
+    shop.add("shop", "0003_index", CHANGES["index"])
+    statements: list[str] = []
+    other = connection.copy()
+    with closing(other), other.cursor() as cursor:
+        cursor.execute("BEGIN")
+        cursor.execute("LOCK TABLE shop_order IN ROW EXCLUSIVE MODE")
+
+        def finish_import() -> None:
+            other.connection.execute(
+                "INSERT INTO shop_order (number, price) "
+                "SELECT n, 1 FROM generate_series(1, 30000) AS n; COMMIT"
+            )
+
+        output = Output(Timer(0, finish_import))
+        with observed(statements.append):
+            call_command("migrate", stdout=output)
+        output.timer.join()
+    assert any("INDEX CONCURRENTLY" in statement for statement in statements)
+
+
 def test_lock_timeout_is_reset(shop: Project) -> None:
     """Neither the rest of the migration nor whoever uses the connection next has it."""
     limit = "@@lock_wait_timeout"

@@ -20,7 +20,7 @@ from tests.support import ROOT
 from tests.support.example_shop import Shop, follow_page, succeed
 from tests.support.plugin import require_module
 from tests.support.postgresql import connect, temporary_database
-from tests.support.processes import ForkServer
+from tests.support.processes import ForkServer, wait_until
 
 DATABASE = f"syzygy_tenants_{os.getpid()}"
 TENANTS = ["template", "acme", "globex"]
@@ -108,7 +108,7 @@ models.signals.post_migrate.connect(press_ctrl_c)
 CHANGE_SEARCH_PATH = """
 def change_search_path(app_config, **arguments):
     if app_config.label == "shop":
-        connection.cursor().execute("SELECT set_config('search_path', 'acme', false)")
+        connection.cursor().execute("SET SESSION SCHEMA 'acme'")
         with connection.cursor() as cursor:
             cursor.execute("SELECT current_schema()")
             print("The next query is in", *cursor.fetchone())
@@ -455,3 +455,27 @@ def test_interrupted_pool_ends_without_a_traceback(shop: Shop) -> None:
     assert "Traceback" not in output
     succeed(shop, "migrate")
     assert not find_tenants("name, phone")
+
+
+def test_tenants_are_kept_apart_if_only_django_has_receivers(shop: Shop) -> None:
+    """Then they share the most, and the search path is set only once for each."""
+    shop.write("tenants/models.py", "models.signals.post_migrate.disconnect(note)")
+    shop.write("config/settings.py", 'TENANT_APPS += ["django.contrib.contenttypes"]')
+    for tenant in TENANTS:
+        execute(
+            f"CREATE TABLE {tenant}.django_content_type "
+            "(LIKE public.django_content_type INCLUDING ALL)"
+        )
+    with connect(DATABASE) as report, ThreadPoolExecutor() as pool:
+        report.execute("BEGIN; SELECT FROM acme.shop_customer")
+        migrating = pool.submit(succeed, shop, "migrate --pre-deploy")
+        output = shop.folder.parent / "output"
+        wait_until(lambda: output.exists() and "for a lock" in output.read_text())
+        report.execute("COMMIT")
+        migrating.result()
+    assert find_tenants("name, phone") == find_tenants("name, email") == TENANTS
+    succeed(shop, "migrate")
+    assert not find_tenants("name, phone")
+    for tenant in TENANTS:
+        table = f"{tenant}.django_content_type"
+        assert ("customer",) in execute(f"SELECT model FROM {table}")

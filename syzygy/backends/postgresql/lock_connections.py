@@ -77,7 +77,7 @@ def _try_rollback(connection: BaseDatabaseWrapper) -> bool:
         return False
     try:
         # In autocommit mode, the method rollback() of psycopg2 does nothing.
-        with connection.cursor() as cursor:
+        with connection.wrap_database_errors, connection.cursor() as cursor:
             cursor.execute("ROLLBACK")
     except Error:
         return False

@@ -4,7 +4,6 @@ None of them reads the catalog of all tenants, as Django's introspection does to
 one table. The names of the journal's tables and columns are those of ``journal.py``.
 """
 
-import re
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -55,9 +54,6 @@ _TRY_LOCK = """
     SELECT pg_try_advisory_xact_lock(hashtext('syzygy migrate'),
         hashtext(current_schema()))
 """
-_MAY_SET_PATH = re.compile(
-    r"search_path|^\s*(SET SCHEMA|RESET|DISCARD)\b", re.IGNORECASE
-)
 
 
 class RolloutRow(NamedTuple):
@@ -145,7 +141,8 @@ class SearchPathFilter:
 
     django-tenants sends that statement before each query, unless the project has
     ``TENANT_LIMIT_SET_CALLS``. Omitting it is safe only if the connection keeps its
-    session, which it doesn't through a pooler, and if no other SQL sets the path.
+    session, which it doesn't through a pooler, and if the project's own SQL doesn't
+    run meanwhile.
     """
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
@@ -157,13 +154,14 @@ class SearchPathFilter:
     ) -> object:
         """Run a statement of the connection, or omit it."""
         text = str(sql)
+        if not text.startswith("SET search_path"):
+            return execute(sql, *args)
         if text == self._last_set and self._is_path_kept():
             return None
-        if _MAY_SET_PATH.search(text):
-            self._last_set = None
+        self._last_set = None
         result = execute(sql, *args)
-        # A rollback would revert the statement.
-        if text.startswith("SET search_path") and not self.connection.in_atomic_block:
+        # In a transaction, a rollback would revert the statement.
+        if not self.connection.in_atomic_block:
             self._last_set = text
         return result
 
