@@ -376,7 +376,7 @@ class Conversion:
 def _format_pairs(template: str, lefts: list[str], rights: list[str]) -> list[str]:
     """Fill a template, such as "{} = {}", with each pair of items of two lists."""
     pairs = zip(lefts, rights, strict=True)
-    return [template.format(left, right) for left, right in pairs]
+    return [template.format(*pair) for pair in pairs]
 
 
 def as_stored(side: Side, model: type[Model]) -> Side:
