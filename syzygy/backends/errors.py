@@ -21,6 +21,8 @@ _REJECTED_BY_MYSQL = {
     3819,  # A violated check constraint on MySQL.
     4025,  # A violated check constraint on MariaDB.
 }
+_DUPLICATE_FOREIGN_KEY = 1826
+_CANNOT_CREATE_TABLE = 1005
 
 # A table or a column doesn't exist.
 UNDEFINED_TABLE = {"42P01", 1146}
@@ -34,7 +36,6 @@ READ_ONLY = {"25006", 1290, 1792, 1836}
 # MySQL's errors for a statement that runs a second time: the object that it creates
 # already exists, or the object that it drops no longer exists.
 ALREADY_DONE = {1050, 1051, 1060, 1061, 1091}
-DUPLICATE_FOREIGN_KEY = 1826
 # The user is missing a privilege on a table, a column, a database or the server.
 ACCESS_DENIED = {"42501", 1142, 1143, 1044, 1227}
 
@@ -63,3 +64,12 @@ def is_caused_by_rows(error: Error) -> bool:
         return True
     code = get_code(error)
     return code in _RAISED_BY_TRIGGER or code in _REJECTED_BY_MYSQL
+
+
+def is_duplicate_foreign_key(error: Error) -> bool:
+    """Return whether MySQL or MariaDB already has a foreign key of that name."""
+    code = get_code(error)
+    if code == _CANNOT_CREATE_TABLE:
+        # MariaDB only passes on InnoDB's error number.
+        return "errno: 121" in get_reason(error)
+    return code == _DUPLICATE_FOREIGN_KEY

@@ -254,7 +254,7 @@ class _Progress:
                 self.finish()
                 # Ignore a duplicate: an earlier run may have restored one key of a join
                 # table.
-                if errors.get_code(error) != errors.DUPLICATE_FOREIGN_KEY:
+                if not errors.is_duplicate_foreign_key(error):
                     raise
 
     def _run_next_statement(self) -> None:

@@ -245,7 +245,7 @@ SOME = (
 )
 # There are many pairs, and most are alike.
 SOME = SOME + PAIRS[:: int(os.environ.get("SYZYGY_TEST_PAIRS", "8"))]
-if VENDOR == "sqlite" and django.VERSION < (6, 1):
+if VENDOR != "postgresql" and django.VERSION < (6, 1):
     # Django itself fails to apply this change.
     SOME = [change for change in SOME if change.id != "create-and-allow-pairs"]
 

@@ -351,7 +351,9 @@ def test_backfill_leaves_automatic_timestamps_alone(
 @only_mysql
 def test_account_of_the_sync_triggers_is_named(books: Books) -> None:
     books.deploy("'a', '12'", code=char())
-    if not vars(connection).get("mysql_is_mariadb"):  # As managed servers have it.
+    if not getattr(
+        connection, "mysql_is_mariadb", False
+    ):  # As managed servers have it.
         execute("SET SESSION sql_require_primary_key = 1")
     books.add(ADD, CONVERT, REMOVE)
     [(account,)] = query("SELECT current_user()")

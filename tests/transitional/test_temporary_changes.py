@@ -150,8 +150,13 @@ def test_old_code_ends_the_changes_of_a_withdrawn_release(
     assert read_status()["next"] == "Nothing."
     # Django gives some constraints another name when it creates them for an existing
     # column.
-    assert len(schema()) == len(schema("other"))
+    assert count_lines("default") == count_lines("other")
     assert count_restrictions("default") == count_restrictions("other")
+
+
+def count_lines(alias: str) -> int:
+    # On MariaDB, a check that is added to an existing column has a line of its own.
+    return sum("_check` CHECK" not in line for line in schema(alias))
 
 
 def count_restrictions(alias: str) -> list[int]:
