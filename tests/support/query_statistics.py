@@ -19,8 +19,15 @@ def is_counted() -> bool:
         if connection.vendor == "postgresql":
             cursor.execute("CREATE EXTENSION pg_stat_statements")
             counters = "pg_stat_statements"
-        else:  # Other tests may have filled the table.
-            cursor.execute(f"TRUNCATE {counters}")
+        else:
+            # Other tests may have filled the table. It isn't emptied without need,
+            # because a test in another process may be reading it.
+            cursor.execute(
+                "SELECT count(*) > @@performance_schema_digests_size * 0.8 "
+                f"FROM {counters}"
+            )
+            if cursor.fetchone()[0]:
+                cursor.execute(f"TRUNCATE {counters}")
         cursor.execute(f"SELECT 1 FROM {counters} LIMIT 1")
         return cursor.fetchone() is not None
     return False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any, NamedTuple
 
 import pytest
@@ -156,7 +157,7 @@ def test_old_code_ends_the_changes_of_a_withdrawn_release(
 
 def count_lines(alias: str) -> int:
     # On MariaDB, a check that is added to an existing column has a line of its own.
-    return sum("_check` CHECK" not in line for line in schema(alias))
+    return sum(not re.search("CONSTRAINT .* CHECK", line) for line in schema(alias))
 
 
 def count_restrictions(alias: str) -> list[int]:
