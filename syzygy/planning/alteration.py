@@ -350,12 +350,13 @@ class Alteration:
             return
         kind = "index" if build.is_index else "constraint"
         outcome = "reverted" if self.is_backward else "applied"
-        raise CommandError(
-            f"The {kind} {build.name} on {build.table} was built ahead as "
-            f"{build.temporary_name}, but is now missing or invalid. Another client "
-            f"may have dropped it. The migration wasn't {outcome}.\n"
-            f"Run migrate again to rebuild the {kind} online."
+        subject = f"The {kind} {build.name} on {build.table}"
+        problem = (
+            f"{subject} was built ahead as {build.temporary_name}, but is now missing "
+            "or invalid. Another client may have dropped it."
         )
+        advice = f"Run migrate again to rebuild the {kind} online."
+        raise CommandError(f"{problem} The migration wasn't {outcome}.\n{advice}")
 
     def _run_operations(self) -> ProjectState:
         journal = self.database.journal
