@@ -9,7 +9,7 @@ interrupted operation on MySQL has left to run.
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from copy import deepcopy
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from enum import Enum, auto
 from functools import cache
@@ -36,9 +36,6 @@ MigrationKey: TypeAlias = tuple[str, str]
 Definition: TypeAlias = dict[str, Any]
 # A row of one of the journal's tables, by the names of its columns.
 _Row: TypeAlias = Mapping[str, Any]
-
-# The number of rollouts whose timings are used for estimates.
-_TIMED_ROLLOUTS = 100
 
 
 class Status(Enum):
@@ -88,16 +85,6 @@ class Rollout:
     began: datetime
     ended: datetime | None
     migrations: dict[MigrationKey, Entry]
-
-
-@dataclass(frozen=True)
-class Timing:
-    """How long a slow step took. ``activity`` is its kind, such as "index build"."""
-
-    activity: str
-    table: str
-    rows: int
-    seconds: float
 
 
 class Kind(Enum):
@@ -480,28 +467,6 @@ class Journal:
         applied = MigrationRecorder(self.connection).applied_migrations()
         return _collect_migrations(rollouts).difference(applied)
 
-    # Timings.
-
-    def get_timings(self) -> list[Timing]:
-        """Return the timings of the last 100 rollouts, the newest first."""
-        if not self.exists():
-            return []
-        newest_first = self._rollouts().reverse()
-        timings: list[Timing] = []
-        for row in newest_first.values("timings")[:_TIMED_ROLLOUTS]:
-            timings += [Timing(**timing) for timing in reversed(row["timings"])]
-        return timings
-
-    def add_timing(self, timing: Timing) -> None:
-        """Add a timing to the newest rollout. Without a rollout, it isn't recorded."""
-        if not self.exists():
-            return
-        row = self._rollouts().values("id", "timings").last()
-        if row is None:
-            return
-        timings = [*row["timings"], asdict(timing)]
-        self._rollouts().filter(id=row["id"]).update(timings=timings)
-
     # Temporary changes.
 
     def get_changes(self) -> list[TemporaryChange]:
@@ -624,7 +589,6 @@ def _get_rollout_model() -> type[Model]:
         began = models.DateTimeField()
         ended = models.DateTimeField(null=True)
         migrations = models.JSONField()
-        timings = models.JSONField(default=list)
 
         class Meta:
             apps = Apps()

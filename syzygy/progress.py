@@ -23,15 +23,12 @@ POLL_SECONDS = 1.0
 
 
 @contextmanager
-def watching(
-    backend: Backend, table: str, expected_seconds: float | None
-) -> Iterator[None]:
+def watching(backend: Backend, table: str) -> Iterator[None]:
     """Report the progress of the statements that the block runs on ``table``.
 
-    A thread polls the server through its own connection. ``expected_seconds`` is the
-    estimated duration of the block, if there is an estimate.
+    A thread polls the server through its own connection.
     """
-    watcher = _Watcher(backend, table, expected_seconds)
+    watcher = _Watcher(backend, table)
     # The thread needs the context variable that says where say() prints.
     context = copy_context()
     thread = Thread(target=context.run, args=[watcher.run], daemon=True)
@@ -45,12 +42,9 @@ def watching(
 
 
 class _Watcher:
-    def __init__(
-        self, backend: Backend, table: str, expected_seconds: float | None
-    ) -> None:
+    def __init__(self, backend: Backend, table: str) -> None:
         self.backend = backend
         self.table = table
-        self.expected_seconds = expected_seconds
         self.work_id = backend.find_work_id(table)
         self.started_at = time.monotonic()
         self.has_ended = Event()
@@ -86,9 +80,6 @@ class _Watcher:
         if progress.fraction is not None:
             clauses.append(f"{progress.fraction:.0%}")
         elapsed_seconds = time.monotonic() - self.started_at
-        timing = f"{format_duration(elapsed_seconds)} so far"
-        if self.expected_seconds:
-            timing += f" of about {format_duration(self.expected_seconds)}"
-        clauses.append(timing)
+        clauses.append(f"{format_duration(elapsed_seconds)} so far")
         details = ", ".join(clauses)
         return f"{self.table}: {details}"

@@ -361,7 +361,7 @@ def _ends_with_slow_work(plan: list[PlannedStep], owner: MigrationKey) -> bool:
     for planned in reversed(plan):
         if planned.step.source:
             break
-        if planned.step.owner == owner and planned.slow_work:
+        if planned.step.owner == owner and planned.slowest_effect:
             return True
     return False
 

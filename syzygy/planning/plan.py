@@ -1,11 +1,9 @@
 """The plan of a command: its steps, and their effects on tables. No step is run."""
 
-import math
 import re
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
-from enum import Enum
 
 from django.core.management import CommandError
 from django.db import DatabaseError, connections
@@ -13,13 +11,12 @@ from django.db.migrations import Migration
 from django.db.migrations.exceptions import IrreversibleError
 
 from syzygy import sql
-from syzygy.backends.base import NO_LOCK, PROBE_TABLE, ROW_LOCKS, UNKNOWN_WORK, Backend
+from syzygy.backends.base import NO_LOCK, PROBE_TABLE, UNKNOWN_WORK, Backend
 from syzygy.backends.errors import get_reason
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Access, Blocks, Lock, Statement, TableSize, Work
 from syzygy.changes import get_change
 from syzygy.changes.base import Context
-from syzygy.journal import Timing
 from syzygy.planning.planner import Planner
 from syzygy.planning.steps import (
     Database,
@@ -78,51 +75,33 @@ class LongLock:
     is_refused: bool
 
 
-class Activity(Enum):
-    """A kind of slow work. Within a kind, the time for a row is roughly the same."""
-
-    BACKFILL = "backfill"
-    INDEX_BUILD = "index build"
-    REWRITE = "rewrite"
-    VALIDATION = "validation"
-    VERIFICATION = "verification"
-    # Python code, or a statement for which the plan assumes the worst.
-    UNKNOWN = "unknown"
-
-
-@dataclass(frozen=True)
-class SlowWork:
-    """The work that determines the duration of a step.
-
-    ``seconds`` is estimated from the timings in the journal. It is ``None`` if the
-    table is small, or if the journal has no timing for this activity.
-    """
-
-    activity: Activity
-    table: str
-    rows: int
-    is_large: bool
-    seconds: float | None
-
-
 @dataclass(frozen=True)
 class PlannedStep:
     """A step with its ``effects``, of which the first is the most important.
 
-    ``caveats`` are the reasons why the SQL may differ when the step runs. ``slow_work``
-    is set if the step reads all rows of an existing table.
+    ``caveats`` are the reasons why the SQL may differ when the step runs.
     """
 
     step: Step
     effects: Sequence[TableEffect]
     caveats: Sequence[str]
     long_locks: Sequence[LongLock] = ()
-    slow_work: SlowWork | None = None
 
     @property
     def is_refused(self) -> bool:
         """Whether ``migrate`` refuses the step, because of a long lock."""
         return any(lock.is_refused for lock in self.long_locks)
+
+    @property
+    def slowest_effect(self) -> TableEffect | None:
+        """The effect on the table with the most rows that is scanned or rewritten."""
+        rows_by_effect = {}
+        for effect in self.effects:
+            if effect.work and effect.size:
+                rows_by_effect[effect] = effect.size.rows
+        if not rows_by_effect:
+            return None
+        return max(rows_by_effect, key=lambda effect: rows_by_effect[effect])
 
 
 # Listing the steps of a command.
@@ -263,16 +242,9 @@ def assess(database: Database, step: Step) -> PlannedStep:
     effects.sort(key=lambda effect: _get_importance(effect, step), reverse=True)
     caveats = _find_caveats(database, step, effects)
     long_locks = _find_long_locks(database, step, effects)
-    slow_work = _find_slow_work(database, step, effects)
     if database.is_preview:
         step = replace(step, statements=_get_statements_as_sent(database, step))
-    return PlannedStep(
-        step=step,
-        effects=effects,
-        caveats=caveats,
-        long_locks=long_locks,
-        slow_work=slow_work,
-    )
+    return PlannedStep(step, effects, caveats, long_locks)
 
 
 def _find_effects(database: Database, step: Step) -> list[TableEffect]:
@@ -445,69 +417,6 @@ def _make_long_lock(
         sentence=f"{locked.table} is locked while {subject} is {verb}: {reason}.",
         is_refused=not is_accepted and is_above_lock_limit(scanned.size),
     )
-
-
-def _find_slow_work(
-    database: Database, step: Step, effects: Sequence[TableEffect]
-) -> SlowWork | None:
-    """Return the work on the table with the most rows that a step scans or rewrites."""
-    rows_by_effect = {}
-    for effect in effects:
-        if effect.work and effect.size:
-            rows_by_effect[effect] = effect.size.rows
-    if not rows_by_effect:
-        return None
-    slowest = max(rows_by_effect, key=lambda effect: rows_by_effect[effect])
-    rows = rows_by_effect[slowest]
-    activity = _get_activity(step, slowest)
-    seconds = None
-    if slowest.is_large:
-        seconds = _estimate_seconds(database, activity, rows)
-    return SlowWork(
-        activity=activity,
-        table=slowest.table,
-        rows=rows,
-        is_large=slowest.is_large,
-        seconds=seconds,
-    )
-
-
-def _get_activity(step: Step, effect: TableEffect) -> Activity:
-    if step.runs_python or effect.assumption:
-        return Activity.UNKNOWN
-    if step.kind is StepKind.CHECK:
-        return Activity.VERIFICATION
-    if effect.lock == ROW_LOCKS:
-        return Activity.BACKFILL
-    if effect.work is Work.REWRITE:
-        return Activity.REWRITE
-    if any(statement.matches(r"\b(INDEX|UNIQUE)\b") for statement in step.statements):
-        return Activity.INDEX_BUILD
-    return Activity.VALIDATION
-
-
-def _estimate_seconds(
-    database: Database, activity: Activity, rows: int
-) -> float | None:
-    """Return the duration for these rows, at the rate of an earlier step.
-
-    The rate is that of the step with the same activity and the most similar row count.
-    """
-    timings = [
-        timing
-        for timing in database.journal.get_timings()
-        if timing.activity == activity.value
-    ]
-    if not timings or not rows:
-        return None
-
-    def get_distance(timing: Timing) -> float:
-        # Twice as many rows and half as many rows are equally distant.
-        ratio = timing.rows / rows
-        return abs(math.log(ratio))
-
-    similar = min(timings, key=get_distance)
-    return similar.seconds * rows / similar.rows
 
 
 def _get_statements_as_sent(database: Database, step: Step) -> list[Statement]:

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from syzygy.backends.base import NO_LOCK
 from syzygy.backends.statements import Blocks, TableSize, Work
-from syzygy.output import format_bytes, format_duration
+from syzygy.output import format_bytes
 from syzygy.planning.plan import PlannedStep, TableEffect
 from syzygy.planning.steps import Step, StepKind
 
@@ -43,12 +43,6 @@ def _describe_step(planned: PlannedStep) -> Iterator[str]:
     if step.kind is not StepKind.JOURNAL:
         for effect in planned.effects:
             yield describe_effect(effect)
-    work = planned.slow_work
-    if work and work.seconds is not None:
-        seconds = max(work.seconds, 1)
-        duration = format_duration(seconds)
-        activity = work.activity.value
-        yield f"Takes about {duration}, at the rate of an earlier {activity}."
     for lock in planned.long_locks:
         yield f"WARNING: {lock.sentence}"
     if planned.is_refused:
@@ -119,15 +113,11 @@ def _step_as_json(planned: PlannedStep) -> dict[str, object]:
         main_effect = planned.effects[0]
     else:
         main_effect = TableEffect(table="", size=None, is_large=False)
-    seconds = None
-    if planned.slow_work:
-        seconds = planned.slow_work.seconds
     return {
         "migration": step.migration,
         "description": step.description,
         "kind": step.kind.value,
         **_effect_as_json(main_effect),
-        "seconds": seconds,
         "destructive": step.is_destructive,
         "sql": [statement.sql for statement in step.statements],
         "unknown": list(planned.caveats),

@@ -1,6 +1,5 @@
 """A long lock is refused or announced, and a slow step shows its progress."""
 
-import json
 from contextlib import closing
 from io import StringIO
 from threading import Thread
@@ -164,29 +163,6 @@ def test_terminal_gets_one_line_of_progress(
     stdout = Terminal()
     call_command("migrate", stdout=stdout, no_color=True)
     assert "0003_step...\n    shop_book: 0 of 2 rows\r\x1b[K OK\n" in stdout.getvalue()
-
-
-@only_postgresql
-def test_plan_estimates_from_an_earlier_step_of_the_same_kind(huge: Books) -> None:
-    execute("ANALYZE shop_book")
-    huge.add(ADD_INDEX)
-    assert "Takes about" not in migrate("--plan")
-    migrate()
-    [(text,)] = query("SELECT timings::text FROM syzygy_rollout")
-    [timing] = json.loads(text)
-    execute(
-        "UPDATE syzygy_rollout SET timings = jsonb_set(timings, '{0,seconds}', '60')"
-    )
-    execute(
-        "INSERT INTO shop_book (title) SELECT title FROM shop_book; ANALYZE shop_book"
-    )
-    huge.add(m.AddIndex("Book", Index(fields=["title"], name="by_title")), ADD_CHECK)
-    index, check = [step for step in read_plan() if step["scans"]]
-    # The server's estimate of the rows depends on when the session has reported its
-    # statistics.
-    assert index["seconds"] == pytest.approx(60 * index["rows"] / timing["rows"])
-    assert (timing["activity"], check["seconds"]) == ("index build", None)
-    assert "at the rate of an earlier index build." in migrate("--plan")
 
 
 @only_postgresql
