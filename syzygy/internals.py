@@ -13,7 +13,6 @@ from functools import partial
 from threading import RLock
 from typing import Any, TypeAlias
 from unittest.mock import patch
-from weakref import ReferenceType
 
 from asgiref.local import Local
 from django.db import connections, router
@@ -29,7 +28,6 @@ from django.db.migrations.utils import field_is_referenced
 from django.db.models import Field, Model
 from django.db.models.signals import ModelSignal
 from django.db.models.sql import Query
-from django.dispatch import Signal
 
 # A part of a statement, and its parameters.
 Fragment: TypeAlias = tuple[str, list[Any]]
@@ -89,16 +87,6 @@ def get_options(parser: ArgumentParser) -> list[Action]:
 def add_option(parser: ArgumentParser, option: Action) -> None:
     """Add an argument of another parser."""
     parser._add_action(option)
-
-
-def has_project_receivers(signal: Signal) -> bool:
-    """Return whether a signal has a receiver that isn't part of Django."""
-    for _, receiver, *_ in signal.receivers:
-        function = receiver() if isinstance(receiver, ReferenceType) else receiver
-        module = getattr(function, "__module__", None) or ""
-        if not module.startswith("django."):
-            return True
-    return False
 
 
 def create_empty_test_database(connection: BaseDatabaseWrapper) -> None:

@@ -6,14 +6,12 @@ tables. The journal holds names and parameters. The only SQL in it is what an
 interrupted operation on MySQL has left to run.
 """
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
-from copy import deepcopy
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from enum import Enum, auto
+from enum import Enum
 from functools import cache
-from typing import Any, NamedTuple, TypeAlias, TypedDict, TypeVar, cast
+from typing import Any, NamedTuple, TypeAlias, TypedDict
 
 from django.apps.registry import Apps
 from django.db import models, transaction
@@ -24,8 +22,6 @@ from django.utils import timezone
 
 from syzygy.backends import get_backend
 from syzygy.constants import Stage
-
-T = TypeVar("T")
 
 ROLLOUTS_TABLE = "syzygy_rollout"
 CHANGES_TABLE = "syzygy_temporary_change"
@@ -175,15 +171,6 @@ class TemporaryChange:
         return f"{place}: {kind.value}"
 
 
-class _Query(Enum):
-    """The queries whose results may be cached."""
-
-    EXISTS = auto()
-    OPEN_ROLLOUTS = auto()
-    LAST_ROLLOUT = auto()
-    CHANGES = auto()
-
-
 class Journal:
     """Reads and writes the journal of one database. Reading never creates tables."""
 
@@ -192,63 +179,15 @@ class Journal:
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self.connection = connection
         self._has_tables = False
-        self._is_caching = False
-        self._cache: dict[_Query, object] = {}
-
-    # Caching.
-
-    def caching(self) -> AbstractContextManager[None]:
-        """Repeat no query during the block, until this object writes to its table.
-
-        A command asks dozens of questions, which adds up with many tenants. The cache
-        doesn't notice the writes of other processes. So use :meth:`not_caching` while
-        waiting for another process, and while the project's own code runs.
-        """
-        return self._switching_cache(is_caching=True)
-
-    def not_caching(self) -> AbstractContextManager[None]:
-        """Suspend :meth:`caching` during the block, and discard what was cached."""
-        return self._switching_cache(is_caching=False)
-
-    @contextmanager
-    def _switching_cache(self, *, is_caching: bool) -> Iterator[None]:
-        was_caching = self._is_caching
-        self._is_caching = is_caching
-        self.clear_cache()
-        try:
-            yield
-        finally:
-            self._is_caching = was_caching
-            self.clear_cache()
-
-    def clear_cache(self) -> None:
-        """Discard what was cached, because another process may have written."""
-        self._cache.clear()
-
-    def _recall(self, query: _Query, read: Callable[[], T]) -> T:
-        if query in self._cache:
-            return cast("T", self._cache[query])
-        result = read()
-        # What a transaction has read may be rolled back.
-        if self._is_caching and not self.connection.in_atomic_block:
-            self._cache[query] = result
-        return result
-
-    def _invalidate(self, *queries: _Query) -> None:
-        for query in queries:
-            self._cache.pop(query, None)
 
     # The tables.
 
     def exists(self) -> bool:
         """Return whether the database has the journal's tables."""
         if not self._has_tables:
-            self._has_tables = self._recall(_Query.EXISTS, self._find_tables)
+            backend = get_backend(self.connection)
+            self._has_tables = backend.has_table(ROLLOUTS_TABLE)
         return self._has_tables
-
-    def _find_tables(self) -> bool:
-        backend = get_backend(self.connection)
-        return backend.has_table(ROLLOUTS_TABLE)
 
     def get_create_sql(self) -> list[str]:
         """Return the statements that create the missing tables.
@@ -274,7 +213,6 @@ class Journal:
 
     def create_tables(self, statements: Sequence[str]) -> None:
         """Run the statements that :meth:`get_create_sql` has returned."""
-        self.clear_cache()
         backend = get_backend(self.connection)
         backend.execute_all(statements)
 
@@ -288,7 +226,6 @@ class Journal:
             return
         if self._rollouts().exists() or self._changes().exists():
             return
-        self.clear_cache()
         backend = get_backend(self.connection)
         backend.execute_all(self.get_drop_sql())
         self._has_tables = False
@@ -308,11 +245,7 @@ class Journal:
 
     def get_open(self) -> list[Rollout]:
         """Return the rollouts that are neither complete nor undone, oldest first."""
-
-        def read() -> list[_Row]:
-            return self._read(self._rollouts().filter(ended=None))
-
-        rows = self._recall(_Query.OPEN_ROLLOUTS, read)
+        rows = self._read(self._rollouts().filter(ended=None))
         return [_to_rollout(row) for row in rows]
 
     def get_since(self, start: int | datetime) -> list[Rollout]:
@@ -325,14 +258,10 @@ class Journal:
 
     def get_last(self, before: int | None = None) -> Rollout | None:
         """Return the newest rollout, or the newest one before an id, if any."""
-
-        def read() -> list[_Row]:
-            newest_first = self._rollouts().reverse()
-            if before is not None:
-                newest_first = newest_first.filter(id__lt=before)
-            return self._read(newest_first[:1])
-
-        rows = self._recall(_Query.LAST_ROLLOUT, read) if before is None else read()
+        newest_first = self._rollouts().reverse()
+        if before is not None:
+            newest_first = newest_first.filter(id__lt=before)
+        rows = self._read(newest_first[:1])
         if not rows:
             return None
         return _to_rollout(rows[0])
@@ -382,7 +311,6 @@ class Journal:
     def add(self, status: Status, migrations: Mapping[MigrationKey, Entry]) -> Rollout:
         """Record a rollout that begins now, and return it."""
         self.ensure_tables()
-        self._invalidate(_Query.OPEN_ROLLOUTS, _Query.LAST_ROLLOUT)
         began = timezone.now()
         row = self._rollouts().create(
             status=status.value,
@@ -394,7 +322,6 @@ class Journal:
 
     def save(self, rollout: Rollout) -> None:
         """Write a changed rollout. Its end is set or cleared to match its status."""
-        self._invalidate(_Query.OPEN_ROLLOUTS, _Query.LAST_ROLLOUT)
         if rollout.status.is_closed:
             rollout.ended = timezone.now()
         else:
@@ -471,7 +398,7 @@ class Journal:
 
     def get_changes(self) -> list[TemporaryChange]:
         """Return the temporary changes, the oldest first."""
-        rows = self._recall(_Query.CHANGES, lambda: self._read(self._changes()))
+        rows = self._read(self._changes())
         return [_to_change(row) for row in rows]
 
     def find_change(self, key: ChangeKey) -> TemporaryChange | None:
@@ -484,7 +411,6 @@ class Journal:
     def add_change(self, change: TemporaryChange) -> TemporaryChange:
         """Record a temporary change, and return it with its id."""
         self.ensure_tables()
-        self._invalidate(_Query.CHANGES)
         row = self._changes().create(
             kind=change.key.kind.value,
             table_name=change.key.table,
@@ -496,7 +422,6 @@ class Journal:
 
     def save_change(self, change: TemporaryChange) -> None:
         """Write the owner, the definition and the status of a recorded change."""
-        self._invalidate(_Query.CHANGES)
         details = self._get_details(change)
         self._changes().filter(id=change.id).update(**details)
 
@@ -507,7 +432,6 @@ class Journal:
 
         Several processes may do this at once.
         """
-        self._invalidate(_Query.CHANGES)
         rows = self._changes().filter(id=change.id)
         with transaction.atomic(self.connection.alias):
             # Unlike select_for_update(), this also takes a lock on SQLite.
@@ -527,7 +451,6 @@ class Journal:
 
     def delete_change(self, change: TemporaryChange) -> None:
         """Forget a temporary change that has ended."""
-        self._invalidate(_Query.CHANGES)
         self._changes().filter(id=change.id).delete()
 
     def _get_details(self, change: TemporaryChange) -> dict[str, object]:
@@ -645,8 +568,7 @@ def _to_change(row: _Row) -> TemporaryChange:
     return TemporaryChange(
         key=ChangeKey(kind, row["table_name"], row["column_name"]),
         owner=(row["app"], row["migration"]),
-        # The row may be cached, and the caller may modify the definition.
-        definition=deepcopy(row["definition"]),
+        definition=row["definition"],
         status=ChangeStatus(row["status"]),
         since=row["since"],
         id=row["id"],

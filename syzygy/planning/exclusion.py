@@ -119,8 +119,7 @@ def holding(
     if not names and not backfilling:
         yield
         return
-    # The process that this one waits for writes to the journal.
-    with journal.not_caching(), work_locks(journal.connection, names):
+    with work_locks(journal.connection, names):
         # Read the ranges after taking the locks: "backfill --enqueue" may have added
         # ranges while this process was waiting.
         range_locks = _find_range_locks(journal, backfilling)

@@ -2,7 +2,6 @@
 
 import traceback
 from collections.abc import Iterable, Sequence
-from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 from django.core.management import CommandError
@@ -10,27 +9,17 @@ from django.db import Error, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
 from django.db.migrations.autodetector import MigrationAutodetector
-from django.db.models.signals import post_migrate, pre_migrate
 from django_tenants.utils import get_public_schema_name
 
-from syzygy import memo
 from syzygy.backends.errors import get_reason
-from syzygy.backends.postgresql import PostgreSQLBackend
-from syzygy.backends.postgresql.schemas import SearchPathFilter
 from syzygy.diagnosis import explained
-from syzygy.internals import has_project_receivers
 from syzygy.journal import Status
 from syzygy.management.commands import migrate
 from syzygy.planning.planner import Planner
 from syzygy.planning.usage import Losses, Name, Names
-from syzygy.signals import post_step, pre_step
-from syzygy.tenants.states import SharedState, can_share_models
 
 if TYPE_CHECKING:
     from django_tenants.postgresql_backend.base import DatabaseWrapper
-
-# The signals that are sent while a schema is migrated.
-_SIGNALS = (pre_migrate, pre_step, post_step, post_migrate)
 
 
 def get_connection(alias: str) -> "DatabaseWrapper":
@@ -79,25 +68,7 @@ class Command(migrate.Command):
         if awaited:
             dropped, defaults = awaited
             planner.awaited = Losses(_to_columns(dropped), _to_columns(defaults))
-        may_revert = planner.undo or planner.request.migration_name
-        if not may_revert and can_share_models(planner.loader):
-            planner.loader.state_class = SharedState
-            self._limit_set_calls(connection)
         return planner
-
-    def _limit_set_calls(self, connection: BaseDatabaseWrapper) -> None:
-        """Halve the number of queries, for migrations without custom code or SQL."""
-        if any(has_project_receivers(signal) for signal in _SIGNALS):
-            # A receiver may change the search path.
-            return
-        backend = PostgreSQLBackend(connection)
-        if not memo.recall(("pooled", connection.alias), backend.is_pooled, size=1):
-            wrapper = connection.execute_wrapper(SearchPathFilter(connection))
-            self._cleanup.enter_context(wrapper)
-
-    def _run_django(self, options: migrate.Options) -> None:
-        with ExitStack() as self._cleanup:
-            super()._run_django(options)
 
     def _migrate(self, options: migrate.Options) -> None:
         try:

@@ -163,5 +163,4 @@ def copy_models(state: ProjectState) -> ProjectState:
     Operations change such a state quickly, because they don't have to render any model.
     """
     models = {key: model.clone() for key, model in state.models.items()}
-    state_class = type(state)
-    return state_class(models, real_apps=state.real_apps)
+    return ProjectState(models, real_apps=state.real_apps)

@@ -77,21 +77,6 @@ def print_content_type(app_config, apps, **arguments):
 
 models.signals.post_migrate.connect(print_content_type)
 """
-END_IDLE_CONNECTIONS = """
-from django_tenants.signals import schema_migrated
-
-def end_idle_connections(schema_name, **arguments):
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "SELECT state, %s AND pg_terminate_backend(pid, 5000) "
-            "FROM pg_stat_activity WHERE datname = current_database() "
-            "AND query = 'ROLLBACK'",
-            [schema_name == "template"],
-        )
-        print("Between two schemas:", cursor.fetchall())
-
-schema_migrated.connect(end_idle_connections)
-"""
 PRESS_CTRL_C = """
 import os
 import signal
@@ -403,7 +388,6 @@ def test_rehearsal_needs_settings_with_all_apps_shared(shop: Shop) -> None:
 
 
 def test_tenants_with_other_pending_migrations_get_their_own_models(shop: Shop) -> None:
-    """Tenants share the models of equal states, but not if an option differs."""
     field = "models.CharField(max_length={})"
     add_migration(
         shop, "0004_a", f'migrations.AlterField("product", "name", {field.format(200)})'
@@ -430,18 +414,6 @@ def test_post_migrate_gets_the_content_types_of_its_own_tenant(shop: Shop) -> No
     assert re.findall(r"Content type (\d+)", output) == ["0", "1", "2"]
 
 
-def test_connection_of_the_lock_may_be_lost_between_two_tenants(shop: Shop) -> None:
-    shop.write("tenants/models.py", END_IDLE_CONNECTIONS)
-    output = succeed(shop, "migrate")
-    assert re.findall(r"Between two schemas: (.*)", output) == [
-        "[('idle', False)]",
-        "[('idle', True)]",
-        "[('idle', False)]",
-        "[('idle', False)]",
-    ]
-    assert not find_tenants("name, phone")
-
-
 def test_search_path_is_set_again_after_other_sql_has_changed_it(shop: Shop) -> None:
     shop.write("tenants/models.py", CHANGE_SEARCH_PATH)
     output = succeed(shop, "migrate --pre-deploy")
@@ -457,9 +429,7 @@ def test_interrupted_pool_ends_without_a_traceback(shop: Shop) -> None:
     assert not find_tenants("name, phone")
 
 
-def test_tenants_are_kept_apart_if_only_django_has_receivers(shop: Shop) -> None:
-    """Then they share the most, and the search path is set only once for each."""
-    shop.write("tenants/models.py", "models.signals.post_migrate.disconnect(note)")
+def test_tenants_are_kept_apart_after_a_lock_timeout(shop: Shop) -> None:
     shop.write("config/settings.py", 'TENANT_APPS += ["django.contrib.contenttypes"]')
     for tenant in TENANTS:
         execute(

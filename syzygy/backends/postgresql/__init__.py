@@ -1,7 +1,7 @@
 """The backend for PostgreSQL."""
 
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from typing import Any
 
 from django.db import DatabaseError, NotSupportedError, transaction
@@ -21,7 +21,6 @@ from syzygy.backends.base import (
 from syzygy.backends.editor import Editor
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import allowlist, locks, schemas, triggers
-from syzygy.backends.postgresql.lock_connections import lock_cursor
 from syzygy.backends.statements import Access, Statement, TableSize
 from syzygy.internals import Constraints
 
@@ -359,7 +358,7 @@ class PostgreSQLBackend(Backend):
                 for name in limits:
                     self.execute(f"SET LOCAL {name} = 0")
                 yield
-        elif self.is_pooled():
+        elif self._is_pooled():
             # A setting of the session could reach another client, so the limits stay.
             yield
         else:
@@ -378,7 +377,7 @@ class PostgreSQLBackend(Backend):
                 for name, milliseconds in limits.items():
                     self.execute(f"SET SESSION {name} = {milliseconds}")
 
-    def is_pooled(self) -> bool:
+    def _is_pooled(self) -> bool:
         """Return whether the connection leads through a pooler such as PgBouncer."""
         actual_pid = self.query_value("SELECT pg_backend_pid()")
         # A pooler makes up the process ID that it reports to the driver.
@@ -498,7 +497,8 @@ class PostgreSQLBackend(Backend):
             return execute(sql, *args)
 
         try_locks = self._get_try_locks_sql(names)
-        with lock_cursor(self) as cursor:
+        connection = self.copy_connection()
+        with closing(connection), connection.cursor() as cursor:
             while True:
                 cursor.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
                 cursor.execute(_DISABLE_IDLE_TIMEOUTS)

@@ -4,11 +4,9 @@ None of them reads the catalog of all tenants, as Django's introspection does to
 one table. The names of the journal's tables and columns are those of ``journal.py``.
 """
 
-from collections.abc import Callable
 from typing import NamedTuple
 
 from django.conf import settings
-from django.db.backends.base.base import BaseDatabaseWrapper
 
 from syzygy.backends.base import Backend
 
@@ -134,37 +132,3 @@ def try_migration_lock(backend: Backend) -> bool:
     The lock is held until the transaction ends.
     """
     return bool(backend.query_value(_TRY_LOCK))
-
-
-class SearchPathFilter:
-    """An execute wrapper that omits a ``SET search_path`` which changes nothing.
-
-    django-tenants sends that statement before each query, unless the project has
-    ``TENANT_LIMIT_SET_CALLS``. Omitting it is safe only if the connection keeps its
-    session, which it doesn't through a pooler, and if the project's own SQL doesn't
-    run meanwhile.
-    """
-
-    def __init__(self, connection: BaseDatabaseWrapper) -> None:
-        self.connection = connection
-        self._last_set: str | None = None
-
-    def __call__(
-        self, execute: Callable[..., object], sql: object, *args: object
-    ) -> object:
-        """Run a statement of the connection, or omit it."""
-        text = str(sql)
-        if not text.startswith("SET search_path"):
-            return execute(sql, *args)
-        if text == self._last_set and self._is_path_kept():
-            return None
-        self._last_set = None
-        result = execute(sql, *args)
-        # In a transaction, a rollback would revert the statement.
-        if not self.connection.in_atomic_block:
-            self._last_set = text
-        return result
-
-    def _is_path_kept(self) -> bool:
-        # django-tenants clears this attribute when the connection is closed.
-        return bool(getattr(self.connection, "search_path_set_schemas", None))

@@ -22,7 +22,6 @@ from django_tenants.migration_executors.base import MigrationExecutor
 
 from syzygy import internals, memo, replicas
 from syzygy.backends import get_backend
-from syzygy.backends.postgresql.lock_connections import reusing_lock_connections
 from syzygy.backends.postgresql.schemas import try_migration_lock
 from syzygy.checks import without_stages
 from syzygy.constants import Stage
@@ -111,11 +110,7 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
             name = self.schema_name or utils.get_public_schema_name()
             self._handle_one(name)
             return
-        with (
-            memo.remembering(),
-            internals.finding_history(_has_table),
-            reusing_lock_connections(),
-        ):
+        with memo.remembering(), internals.finding_history(_has_table):
             self._handle_many()
 
     # One schema.
