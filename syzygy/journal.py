@@ -93,7 +93,6 @@ class Kind(Enum):
     DROPPED_CONSTRAINT = "dropped constraint"
     DROPPED_UNIQUE_TOGETHER = "dropped unique_together"
     WIDENED_COLUMN = "widened column"
-    SHADOW_COLUMN = "shadow column"  # The other name of a renamed column.
     SYNC_TRIGGER = "sync trigger"
     # Of a column, or of a table if the name of the column is "".
     HELD_DROP = "held drop"
@@ -102,7 +101,7 @@ class Kind(Enum):
     PREBUILT_INDEX = "prebuilt index"
     PREBUILT_CONSTRAINT = "prebuilt constraint"
     PREBUILT_COLUMN = "prebuilt column"
-    RETYPED_COLUMN = "shadow column of a type change"
+    SHADOW_COLUMN = "shadow column of a type change"
     UNFINISHED_STATEMENT = "unfinished statement"
     # Its ranges of keys, and which of them are done.
     ENQUEUED_BACKFILL = "enqueued backfill"
@@ -110,7 +109,7 @@ class Kind(Enum):
     @property
     def is_prebuilt(self) -> bool:
         """Whether it is an object that is built ahead of its migration."""
-        return self.name.startswith("PREBUILT_") or self is Kind.RETYPED_COLUMN
+        return self.name.startswith("PREBUILT_") or self is Kind.SHADOW_COLUMN
 
     @property
     def is_transitional(self) -> bool:

@@ -21,8 +21,6 @@ from syzygy.internals import Constraints
 LARGE_TABLE_BYTES = 1_000_000
 # The prefix of the indexes and constraints that are built before their migration runs.
 PREBUILT_PREFIX = "syzygy_ahead_"
-# The prefix of the indexes on the shadow column of a renamed column.
-SHADOW_INDEX_PREFIX = "syzygy_copy_"
 # The name of the empty table on which a statement is tried.
 PROBE_TABLE = "syzygy_probe"
 
@@ -133,14 +131,10 @@ class Backend:
     # Whether an interrupted operation has to be completed, because the server can't
     # roll it back.
     resumes_operations = False
-    # Whether a trigger can fill a column before NOT NULL is checked.
-    has_before_triggers = True
     # Whether the catalog reports the maximum length and the precision of a column.
     has_sized_types = True
     # Whether Django's unique constraints look like unique indexes to its introspection.
     has_unique_constraints_as_indexes = True
-    # Whether a column can be renamed while a check constraint refers to it.
-    can_rename_checked_column = True
     # Whether COALESCE returns a JSON value as text.
     coalesces_json_to_text = False
     # Whether the query statistics list only the queries of the last few seconds.
@@ -304,25 +298,6 @@ class Backend:
             return False
         return self.get_lock_timeout() is not None
 
-    def get_exchange_sql(
-        self, editor: BaseDatabaseSchemaEditor, table: str, column: str, other: str
-    ) -> list[str]:
-        """Return the statements that exchange the names of two columns.
-
-        ``table``, ``column`` and ``other`` are quoted names.
-        """
-
-        def get_rename_sql(old_name: str, new_name: str) -> str:
-            parts = {"table": table, "old_column": old_name, "new_column": new_name}
-            return editor.sql_rename_column % parts
-
-        temporary_name = "syzygy_name"
-        return [
-            get_rename_sql(other, temporary_name),
-            get_rename_sql(column, other),
-            get_rename_sql(temporary_name, column),
-        ]
-
     def get_grant_sql(self, table: str) -> list[str]:
         """Return the SQL that copies the grants of ``django_migrations`` to a table."""
         return []
@@ -415,18 +390,6 @@ class Backend:
         If ``column`` is ``None``, return the views that use any part of the table.
         """
         return []
-
-    def find_obstacle_to_shadow_column(self, table: str, column: str) -> str | None:
-        """Return why a column can't get a shadow column, or ``None`` if it can.
-
-        The reason is a clause about the table, such as "it has row-level security".
-        """
-        # Outside of PostgreSQL, only a trigger can depend on the rows and the columns
-        # of a table.
-        for name in self.find_triggers(table):
-            if not name.startswith("syzygy_"):
-                return f"it has the trigger {name}"
-        return None
 
     # What a statement does.
 

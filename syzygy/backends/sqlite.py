@@ -17,7 +17,7 @@ from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.models import Field, Model
 
 from syzygy import internals
-from syzygy.backends.base import SHADOW_INDEX_PREFIX, Backend, Column, SyncedSide
+from syzygy.backends.base import Backend, Column, SyncedSide
 from syzygy.backends.editor import Editor
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Access, Blocks, Lock, Statement, TableSize, Work
@@ -178,8 +178,8 @@ class SQLiteEditor(Editor):
         """
         forecast = self.syzygy_options.forecast
         planned = forecast.get_statements(table)
-        adds_objects = any(_adds_object_to_keep(statement) for statement in planned)
-        if adds_objects or (planned and has_extras):
+        adds_trigger = any(other.matches("^CREATE TRIGGER") for other in planned)
+        if adds_trigger or (planned and has_extras):
             caveat = f"the triggers and indexes of {table} are looked up later"
             forecast.add_caveat(caveat)
 
@@ -207,8 +207,6 @@ class SQLiteEditor(Editor):
         self, model: type[Model], name: str, unknown_columns: list[_UnknownColumn]
     ) -> bool:
         """Return whether an index has to be restored after its table is copied."""
-        if name.startswith(SHADOW_INDEX_PREFIX):
-            return True
         if not self.syzygy_options.is_temporary:
             return False
         if name in _get_declared_names(model):
@@ -255,7 +253,6 @@ class SQLiteBackend(Backend):
     """See :class:`~syzygy.backends.base.Backend` for what each method does."""
 
     editor_class = SQLiteEditor
-    has_before_triggers = False
     has_sized_types = False
     sql_is_same = "{} IS {}"
     sql_assign = "{} = {}"
@@ -432,11 +429,6 @@ def _get_declared_names(model: type[Model]) -> set[str]:
     options = model._meta
     declarations = [*options.indexes, *options.constraints]
     return {declaration.name for declaration in declarations}
-
-
-def _adds_object_to_keep(statement: Statement) -> bool:
-    """Return whether a statement may create a trigger or a shadow column's index."""
-    return statement.matches("^CREATE TRIGGER") or SHADOW_INDEX_PREFIX in statement.sql
 
 
 def _lock_all(paths: Sequence[Path], held_locks: ExitStack) -> bool:

@@ -17,8 +17,6 @@ DeleteModel       drops its foreign keys    its rows don't prevent   drops the t
 AlterField        widens the column         it accepts the values    alters the column
                                             of both releases
 RemoveConstraint  drops the constraint
-RenameField       adds a shadow column      sync triggers keep both  drops the shadow
-                                            columns equal            column
 ConvertFields     adds and backfills the    sync triggers compute    drops the old
                   new fields                each side                fields
 ================  ========================  =======================  =================
@@ -39,6 +37,7 @@ from syzygy.changes.base import (
     LocatedOperation,
     PlannedRollout,
     Relaxation,
+    follow_renamed_fields,
     follow_renamed_models,
 )
 from syzygy.changes.constraints import (
@@ -50,7 +49,6 @@ from syzygy.changes.convert_fields import ConvertFieldsChange
 from syzygy.changes.data import RunSQLChange
 from syzygy.changes.models import CreateModelChange, DeleteModelChange
 from syzygy.changes.remove_field import RemoveFieldChange
-from syzygy.changes.rename_field import RenameFieldChange, follow_renamed_fields
 from syzygy.operations import ConvertFields
 from syzygy.stages.fields import ModelKey
 from syzygy.stages.ordering import flatten
@@ -61,7 +59,6 @@ _CHANGES: dict[type[Operation], type[Change]] = {
     ops.AddField: AddFieldChange,
     ops.RemoveField: RemoveFieldChange,
     ops.AlterField: AlterFieldChange,
-    ops.RenameField: RenameFieldChange,
     ConvertFields: ConvertFieldsChange,
     ops.AddConstraint: AddConstraintChange,
     ops.RemoveConstraint: RemoveConstraintChange,

@@ -8,7 +8,6 @@ from django.db.migrations.state import StateApps
 from django.db.models import NOT_PROVIDED
 
 from syzygy.changes.base import Change, Context, PlannedRollout, Relaxation, with_field
-from syzygy.journal import Kind
 from syzygy.operations import ConvertFields, RevertConversion
 from syzygy.rows import batches
 from syzygy.stages.fields import change, get_column
@@ -19,7 +18,6 @@ from syzygy.transitional.defaults import (
     needs_distinct_values,
     with_default,
 )
-from syzygy.transitional.differences import get_table_name
 from syzygy.transitional.parts import Parts, field_key
 
 
@@ -29,11 +27,6 @@ class AddFieldChange(Change):
     operation: AddField
 
     def validate(self, rollout: PlannedRollout) -> None:
-        """Refuse a name that another column still occupies during the rollout."""
-        self._refuse_name_of_removed_field(rollout)
-        self._refuse_name_of_shadow_column(rollout)
-
-    def _refuse_name_of_removed_field(self, rollout: PlannedRollout) -> None:
         """Refuse a column that another field still uses.
 
         The order of migrations only considers the names of fields, not ``db_column``.
@@ -61,27 +54,6 @@ class AddFieldChange(Change):
                     f"{column} belongs to the field {name}. Nothing was applied.\n"
                     "Give the new field another db_column, or add it in a later "
                     "rollout."
-                )
-
-    def _refuse_name_of_shadow_column(self, rollout: PlannedRollout) -> None:
-        operation = self.operation
-        schema = rollout.schema
-        declared = schema.models
-        model_state = declared.models.get(self.model)
-        if model_state is None:
-            return
-        table = get_table_name(model_state)
-        column = get_column(operation.name, operation.field)
-        for row in schema.journal.get_changes():
-            key = row.key
-            if key.kind is not Kind.SHADOW_COLUMN or key.table != table:
-                continue
-            has_same_column = key.column == column
-            has_same_name = row.definition["field"] == operation.name
-            if has_same_column or has_same_name:
-                raise CommandError(
-                    f"{operation.describe()}: a renamed field of the model still has "
-                    f"the shadow column {key.column}. Nothing was applied."
                 )
 
     def relax(self, relaxation: Relaxation) -> Parts:

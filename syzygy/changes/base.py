@@ -1,21 +1,27 @@
 """The base class of all changes, and the arguments of its methods."""
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.migrations import AddField, AlterField, Migration, RenameModel
+from django.db.migrations import (
+    AddField,
+    AlterField,
+    Migration,
+    RenameField,
+    RenameModel,
+)
 from django.db.migrations.operations.base import Operation
+from django.db.migrations.operations.fields import FieldOperation
 from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import Field
 
 from syzygy.constants import Stage
 from syzygy.operations import LocatedConversion
 from syzygy.stages.fields import ModelKey, find_field
-from syzygy.stages.ordering import flatten
-from syzygy.stages.rules import ReleaseChanges, model_key
+from syzygy.stages.rules import model_key
 from syzygy.transitional.parts import PartKey, Parts, field_key, get_relaxed_field
 from syzygy.transitional.schema import TransitionalSchema
 
@@ -31,19 +37,7 @@ class PlannedRollout:
     migrations: Sequence[Migration]
     # The models while both releases run.
     state: ProjectState
-    # How the new release differs from the old release.
-    new: ReleaseChanges
     is_backward: bool
-
-    def get_operations(self, model: ModelKey) -> list[Operation]:
-        """Return the operations that change a model."""
-        operations = []
-        for migration in self.migrations:
-            for operation in flatten(migration.operations):
-                changed_model = model_key(operation, migration.app_label)
-                if changed_model == model:
-                    operations.append(operation)
-        return operations
 
 
 @dataclass(frozen=True)
@@ -194,3 +188,31 @@ def _find_model_renames(
             forwards.append((located.model, new_model))
     backwards = [(new, old) for old, new in reversed(forwards)]
     return forwards + backwards
+
+
+def follow_renamed_fields(
+    operations: Sequence[LocatedOperation], state: ProjectState
+) -> None:
+    """Make operations refer to each renamed field by the name that it has in a state.
+
+    The operations are modified in place.
+    """
+    for located in operations:
+        rename = located.operation
+        if not isinstance(rename, RenameField):
+            continue
+        fields = state.models[located.model].fields
+        replacements = {}
+        if rename.old_name not in fields:
+            replacements[rename.old_name] = rename.new_name
+        if rename.new_name not in fields:
+            replacements[rename.new_name] = rename.old_name
+        for other in operations:
+            if other.model == located.model:
+                _replace_name(other.operation, replacements)
+
+
+def _replace_name(operation: Operation, replacements: Mapping[str, str]) -> None:
+    name = getattr(operation, "name", "")
+    if name in replacements:
+        cast("FieldOperation", operation).name = replacements[name]

@@ -22,7 +22,7 @@ from syzygy.lint.reporters import Finding
 from syzygy.lint.source import read_lines
 from syzygy.lint.subject import Subject
 from syzygy.stages.ordering import is_schema_only
-from syzygy.stages.rules import DECLARED, OPAQUE, UNKNOWN, model_key
+from syzygy.stages.rules import DECLARED, OPAQUE, UNKNOWN, describe_failure, model_key
 
 Check: TypeAlias = Callable[[Subject], Iterator[Finding]]
 CHECKS: dict[str, Check] = {}
@@ -368,6 +368,43 @@ def _suggest_backfill(operation: AlterField, goal: str) -> str:
     return (
         f"{goal} in an earlier migration, with syzygy.operations:\n"
         f'Backfill("{operation.model_name}", "{operation.name}", value=...)'
+    )
+
+
+@check("staged-rename")
+def check_staged_rename(subject: Subject) -> Iterator[Finding]:
+    """A rename that declares a stage breaks one of the two releases.
+
+    If it runs before the rollout, the old release fails on the table until it is
+    replaced. If it runs after the rollout, the new release fails on the table until
+    ``migrate`` has run.
+
+    Bad::
+
+        operations = [
+            operations.RenameField("product", "stock", "rest", Stage.PRE_DEPLOY),
+        ]
+
+    Good, because ``rest = IntegerField(db_column="stock")`` keeps the name of the
+    column::
+
+        operations = [
+            migrations.AlterField(
+                "product", "stock", models.IntegerField(db_column="stock")
+            ),
+            migrations.RenameField("product", "stock", "rest"),
+        ]
+    """
+    verdict = subject.verdict
+    # check_unsafe() reports a rename that declares no stage.
+    if not verdict.safe or not verdict.renamed_tables:
+        return
+    stage = verdict.stage
+    if subject.judged.verdict.is_declared:  # The migration overrules its operations.
+        stage = subject.judged.verdict.stage
+    yield Finding(
+        reason=describe_failure(verdict.renamed_tables, stage),
+        fix="If that release uses the table, keep the name with db_column or db_table.",
     )
 
 

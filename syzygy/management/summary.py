@@ -18,7 +18,7 @@ from syzygy.planning.long_locks import describe_postponed_locks
 from syzygy.planning.planner import Planner
 from syzygy.planning.undo import LAST, Undo
 from syzygy.rows.violations import describe_violations
-from syzygy.stages.rules import FALLBACK
+from syzygy.stages.rules import FALLBACK, describe_failure
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.skipping import Skipped
 from syzygy.stages.split import get_key
@@ -67,6 +67,7 @@ class Summary:
         if self._is_pre_deploy:
             if not is_preview:
                 self._print_fallbacks()
+            self._print_renames()
             self._print_postponed_migrations()
         else:
             self._print_changes_of_newer_release()
@@ -155,6 +156,32 @@ class Summary:
                 f"{migration} runs {verdict.stage} by a fallback in the settings:\n"
                 f"  {verdict.reason}"
             )
+
+    def _print_renames(self) -> None:
+        """Print the tables on which a release fails because of a rename."""
+        running: set[Operation] = set()
+        for migration in self._schedule.running:
+            running.update(migration.operations)
+        for judged in self._schedule.judged:
+            for operation, verdict in judged.operations:
+                if not verdict.renamed_tables:
+                    continue
+                failure = self._describe_failure(
+                    verdict.renamed_tables, is_postponed=operation not in running
+                )
+                self._print_warning(
+                    f"WARNING: {judged.migration}: {operation.describe()}. {failure}"
+                )
+
+    def _describe_failure(self, tables: Sequence[str], *, is_postponed: bool) -> str:
+        """Return which release fails on the tables of a rename, and how long."""
+        if not self._schedule.is_backward:
+            stage = Stage.POST_DEPLOY if is_postponed else Stage.PRE_DEPLOY
+            return describe_failure(tables, stage)
+        names = ", ".join(tables)
+        if is_postponed:
+            return f"The old release fails on {names} until the undo is finished."
+        return f"The new release fails on {names} until it is replaced."
 
     def _print_postponed_migrations(self) -> None:
         """Print the migrations that the next ``migrate`` applies or reverts."""

@@ -5,33 +5,28 @@ statements that are safe now. ``migrate`` later finds the prebuilt objects in th
 journal, as it does after an interruption.
 """
 
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from django.core.management import CommandError
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.migrations import Migration, RenameField
+from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
 from syzygy.backends.base import ROW_LOCKS
 from syzygy.backends.postgresql import shadow_columns
 from syzygy.backends.statements import Access, QuotedColumn, Statement, Work, unquote
-from syzygy.changes.rename_field import select_renamed
 from syzygy.constants import Stage
-from syzygy.exceptions import StageError
 from syzygy.journal import MigrationKey
 from syzygy.operations import Backfill
 from syzygy.output import format_migration
-from syzygy.planning import conflicts, exclusion, renames
+from syzygy.planning import conflicts, exclusion
 from syzygy.planning.collecting import CollectedSQL
 from syzygy.planning.online import Preparation
 from syzygy.planning.plan import PlannedStep, make_plan
 from syzygy.planning.planner import Planner, Request
-from syzygy.planning.pre_deploy import PreDeployPlanner
 from syzygy.planning.steps import Database, Record, Source, Step, StepKind, Steps
 from syzygy.rows.ranges import find_entry
-from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import Effect, find_blockers, flatten, get_effect
 from syzygy.stages.split import get_key
 
@@ -98,7 +93,8 @@ class AheadPlanner:
         schedule = self.planner.schedule
         if not self.database.is_in_use or not schedule.plan:
             return
-        plan = self._make_plan()
+        # Another deployment may be halfway through its temporary changes.
+        plan = make_plan(self.planner, validates=False)
         # The data migrations that consist of backfills, all of which are done ahead.
         backfilled: list[Migration] = []
         for position, planned in enumerate(plan):
@@ -108,8 +104,6 @@ class AheadPlanner:
             migration = migration_run.migration
             if not _is_data_migration(migration):
                 job = self._plan_preparation(migration, plan, position, backfilled)
-                if not backfilled and not job.preparation:
-                    self._add_shadow_columns(job)
                 if job.preparation or job.remarks:
                     yield job
                 continue
@@ -123,15 +117,6 @@ class AheadPlanner:
                 job.remarks.append("The later migrations are left for migrate too.")
             yield job
             return
-
-    def _make_plan(self) -> list[PlannedStep]:
-        """Return the plan of ``migrate``."""
-        state = self.planner.get_state()
-        schema = self.database.read_schema(state)
-        applied = self.loader.applied_migrations
-        renames.refuse_stale_shadows(schema, self.planner.order, applied)
-        # Another deployment may be halfway through its temporary changes.
-        return make_plan(self.planner, validates=False)
 
     # Schema migrations.
 
@@ -205,47 +190,6 @@ class AheadPlanner:
         if preparation.obstacle and not job.remarks:
             # The plan hasn't foreseen this obstacle.
             job.remarks.append(f"A part is left for migrate: {preparation.obstacle}.")
-
-    def _add_shadow_columns(self, job: Job) -> None:
-        """Let the job of the last renaming migration add all renames' shadow columns.
-
-        ``migrate --pre-deploy`` begins with the same steps. They are done ahead only on
-        PostgreSQL. On other databases, a concurrent ``migrate`` would mistake them for
-        interrupted steps.
-        """
-        if not _renames_field(job.migration):
-            return
-        if not self.database.backend.builds_online:
-            return
-        planner = PreDeployPlanner(self.connection, Request())
-        try:
-            targets = planner.loader.graph.leaf_nodes()
-            planner.select(targets)
-            rollout = planner.read_rollout()
-        except (CommandError, StageError):
-            job.leave('"migrate --pre-deploy" would refuse this release')
-            return
-        declared = rollout.schema.models
-        owners = set()
-        tables = set()
-        for renamed in select_renamed(rollout):
-            owners.add(renames.find_owner(rollout, renamed))
-            tables.add(get_table(renamed.model, declared.models))
-        if self._find_last(owners) != job.key:
-            return
-        if any(self.database.is_large(table) for table in tables):
-            job.preparation = partial(
-                renames.add_shadow_columns, planner.database, rollout, is_ahead=True
-            )
-            job.locks = {exclusion.name_table_lock(table) for table in tables}
-
-    def _find_last(self, keys: Container[MigrationKey]) -> MigrationKey | None:
-        """Return the migration in ``keys`` that runs last."""
-        for migration in reversed(self.planner.order):
-            key = get_key(migration)
-            if key in keys:
-                return key
-        return None
 
     # Data migrations.
 
@@ -345,11 +289,6 @@ def _is_data_migration(migration: Migration) -> bool:
         get_effect(operation, migration.app_label) is not Effect.KNOWN
         for operation in flatten(migration.operations)
     )
-
-
-def _renames_field(migration: Migration) -> bool:
-    operations = flatten(migration.operations)
-    return any(isinstance(operation, RenameField) for operation in operations)
 
 
 def _ends_with_slow_work(plan: list[PlannedStep], owner: MigrationKey) -> bool:

@@ -163,7 +163,7 @@ class Builder:
     def add_shadow_column(self, shadow: ShadowColumn) -> Steps:
         """Add a shadow column and its sync trigger, unless an earlier run has."""
         entry = self.prebuilt.make_entry(
-            kind=Kind.RETYPED_COLUMN,
+            kind=Kind.SHADOW_COLUMN,
             table=unquote(shadow.table),
             name=shadow.name,
             definition={"name": unquote(shadow.column)},

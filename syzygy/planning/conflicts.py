@@ -95,7 +95,7 @@ def invalidates_object(
     if redefines_table(editor, statement, table):
         # An index would be adopted on the wrong column, and a trigger would fail.
         return True
-    if kind is Kind.RETYPED_COLUMN:
+    if kind is Kind.SHADOW_COLUMN:
         if statement.table != table:
             return False
         original = entry.definition["name"]

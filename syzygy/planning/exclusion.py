@@ -14,7 +14,7 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 from syzygy.constants import Stage
-from syzygy.journal import Journal, Kind, MigrationKey
+from syzygy.journal import Journal, MigrationKey
 from syzygy.lock import work_locks
 from syzygy.operations import Backfill
 from syzygy.output import format_migration
@@ -144,29 +144,12 @@ def _find_all_table_locks(planner: Planner, state: ProjectState) -> set[str]:
     database = planner.database
     obsolete = planner.find_obsolete_prebuilt()
     names = {name_table_lock(change.key.table) for change in obsolete}
-    if planner.is_last_release or planner.schedule.planned:
-        names.update(_find_shadow_locks(planner, state))
     affected = list(_find_affected(planner))
     may_build_online = bool(affected) and database.backend.backfills_online
     if may_build_online and database.has_large_table():
         for migration in affected:
             names.update(find_table_locks(migration, state))
     return names
-
-
-def _find_shadow_locks(planner: Planner, state: ProjectState) -> set[str]:
-    """Return the locks of the tables that may lose the shadow column of a rename."""
-    database = planner.database
-    kinds = {change.key.kind for change in database.journal.get_changes()}
-    if Kind.SHADOW_COLUMN not in kinds:
-        return set()
-    schema = database.read_schema(state)
-    if planner.is_last_release:
-        dropped = list(schema.shadows)
-    else:
-        dropped = list(planner.find_obsolete_shadows(schema))
-    changes = [schema.shadows[renamed] for renamed in dropped]
-    return {name_table_lock(change.key.table) for change in changes}
 
 
 def _has_backfill(migration: Migration) -> bool:

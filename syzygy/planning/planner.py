@@ -30,7 +30,6 @@ from syzygy.planning import (
     ownership,
     prebuilt,
     relaxing,
-    renames,
     resume,
     temporary,
     usage,
@@ -58,11 +57,10 @@ from syzygy.transitional.defaults import has_own_values
 from syzygy.transitional.differences import find_differences
 from syzygy.transitional.parts import PartKey, Parts, copy_models, field_key
 from syzygy.transitional.recording import select_local, select_staying
-from syzygy.transitional.schema import AppOperation, Renamed, TransitionalSchema
+from syzygy.transitional.schema import AppOperation, TransitionalSchema
 
-# Steps, and the state or the schema that the database has after them.
+# Steps, and the state that the database has after them.
 StepsToState = Generator[Step | Record | Begin, None, ProjectState]
-StepsToSchema = Generator[Step | Record | Begin, None, TransitionalSchema]
 
 
 @dataclass(frozen=True)
@@ -345,7 +343,6 @@ class Planner:
         yield from self._check(schema)
         yield from self._begin()
         yield Record(schema.settle_journal)
-        schema = yield from self._drop_obsolete_shadows(schema)
         yield from self._prepare(schema)
         if self.schedule.plan:
             yield from self._run_migrations(declared=state, actual=schema.state)
@@ -363,8 +360,6 @@ class Planner:
         """
         self._refuse_squash_of_unfinished()
         self._refuse_held_target()
-        applied = self.loader.applied_migrations
-        renames.refuse_stale_shadows(schema, self.order, applied)
         schema.check_journal()
         self._refuse_irreversible()
         adopted_tables.refuse_lost_changes(schema, self.schedule, self.get_state)
@@ -447,7 +442,7 @@ class Planner:
         parts = self._find_strict_parts(schema)
         plan = self.schedule.plan
         restorations = schema.compare(parts)
-        changes_schema = plan or schema.shadows or any(restorations)
+        changes_schema = plan or any(restorations)
         if not changes_schema:
             return usage.Losses(dropped=set(), defaults=set())
         final_state = self.get_state(plan)
@@ -507,18 +502,11 @@ class Planner:
 
     def _prepare(self, schema: TransitionalSchema) -> Steps:
         """Yield the steps that come before the migrations."""
-        if self.schedule.is_backward:
+        if self.schedule.is_backward or not self.schedule.plan:
             return
-        database = self.database
-        # No release uses the old names any more, or inserts rows without new fields.
-        shadows = self._find_own_shadows(schema)
-        yield from renames.drop_shadow_columns(
-            database, schema, shadows, is_contract=True
-        )
-        if not self.schedule.plan:
-            return
+        # No release inserts rows without the new fields any more.
         yield from temporary.fill_unique_fields(
-            database, schema, schema.changed_keys, is_optional=False
+            self.database, schema, schema.changed_keys, is_optional=False
         )
         # Data migrations may overtake a held migration, and then omit its columns.
         yield from self._relax_for_held(schema)
@@ -539,11 +527,6 @@ class Planner:
             database, schema, parts, is_optional=False
         )
         self.violated = yield from temporary.restore(database, schema, parts)
-        # On the way back, the shadow columns have the names of the newer release.
-        shadows = self._find_own_shadows(schema)
-        yield from renames.drop_shadow_columns(
-            database, schema, shadows, is_contract=False
-        )
         forget_ended = partial(schema.forget_ended, is_own=owned.owns)
         yield Record(forget_ended)
         yield from self._drop_abandoned_prebuilt(schema, owned)
@@ -593,36 +576,6 @@ class Planner:
                 obsolete.append(change)
         return obsolete
 
-    def find_obsolete_shadows(self, schema: TransitionalSchema) -> list[Renamed]:
-        """Return the renamed fields whose shadow columns this command invalidates.
-
-        ``backfill`` has added these columns for a later release. No release uses them,
-        because no rollout has their migrations.
-        """
-        if not schema.shadows:
-            return []
-        in_use = self._get_planned_keys()
-        in_use.update(self.loader.applied_migrations)
-        in_use.update(self.journal.get_open_migrations())
-        is_backward = self.schedule.is_backward
-        obsolete = []
-        for renamed, change in schema.shadows.items():
-            if not change.ahead or change.owner in in_use:
-                continue
-            if is_backward or renames.is_changed_by(self.order, renamed):
-                obsolete.append(renamed)
-        return obsolete
-
-    def _drop_obsolete_shadows(self, schema: TransitionalSchema) -> StepsToSchema:
-        """Yield the steps that drop obsolete shadow columns. Return the new schema."""
-        obsolete = self.find_obsolete_shadows(schema)
-        if not obsolete:
-            return schema
-        yield from renames.drop_shadow_columns(
-            self.database, schema, obsolete, is_contract=False
-        )
-        return self.database.read_schema(schema.models)
-
     def _drop_withdrawn_triggers(self, owned: Ownership) -> Steps:
         """Drop the sync triggers of abandoned conversions.
 
@@ -630,16 +583,9 @@ class Planner:
         """
         database = self.database
         backend = database.backend
-        recorded = self.journal.get_changes()
-        renaming_migrations = {
-            change.owner for change in recorded if change.key.kind is Kind.SHADOW_COLUMN
-        }
-        for change in recorded:
+        for change in self.journal.get_changes():
             kind, table, trigger_name = change.key
             if kind is not Kind.SYNC_TRIGGER or not owned.owns(change):
-                continue
-            if change.owner in renaming_migrations:
-                # The triggers of a rename are dropped with its shadow column.
                 continue
             # In a preview, an earlier step may have dropped the triggers.
             may_exist = database.forecast.triggers.get(trigger_name, True)
@@ -703,14 +649,6 @@ class Planner:
             for migration in self.history.get_all_in_order()
             if migration in pending and get_key(migration) in staying
         ]
-
-    def _find_own_shadows(self, schema: TransitionalSchema) -> list[Renamed]:
-        """Return the renamed fields whose shadow columns this command may drop."""
-        if not schema.shadows:
-            return []
-        owned = self._get_ownership()
-        shadows = schema.shadows.items()
-        return [renamed for renamed, change in shadows if owned.owns(change)]
 
     # Applying migrations.
 
@@ -984,11 +922,9 @@ class Planner:
         # The schemas with the migration, and without it.
         current = database.read_schema(migration.mutate_state(state))
         earlier = current.carry_back(migration, state)
-        yield from self._drop_orphaned_shadows(current, earlier)
 
         # Reverting the migration leaves the same schema as postponing it.
-        models = earlier.get_state_without_shadows()
-        relaxed_parts = changes.relax([migration], models, self.connection)
+        relaxed_parts = changes.relax([migration], earlier.state, self.connection)
         earlier.assume(relaxed_parts)
         returning_fields = self._relax_returning_fields(migration, state)
         earlier.assume(returning_fields)
@@ -1008,20 +944,6 @@ class Planner:
         yield from alteration.steps()
         reverted = database.read_schema(state)
         yield Record(reverted.settle_journal)
-
-    def _drop_orphaned_shadows(
-        self, current: TransitionalSchema, earlier: TransitionalSchema
-    ) -> Steps:
-        """Drop the shadow columns of fields that the reverted migration has added."""
-        remaining = earlier.shadows.values()
-        orphaned = [
-            renamed
-            for renamed, change in current.shadows.items()
-            if change not in remaining
-        ]
-        yield from renames.drop_shadow_columns(
-            self.database, current, orphaned, is_contract=False
-        )
 
     def _make_reverting_adapter(
         self,

@@ -1,6 +1,6 @@
 """The steps of ``migrate --pre-deploy``, which make the transitional schema."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
@@ -15,13 +15,13 @@ from syzygy.constants import Stage
 from syzygy.exceptions import StageError
 from syzygy.journal import Kind, Status, TemporaryChange
 from syzygy.output import format_database_options
-from syzygy.planning import holds, prebuilt, relaxing, renames, temporary
+from syzygy.planning import holds, prebuilt, relaxing, temporary
 from syzygy.planning.planner import Planner, StepsToState
 from syzygy.planning.steps import Step, StepKind, Steps
 from syzygy.planning.undo import check_columns
 from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import ADDITIONS, Key, find_blockers, flatten
-from syzygy.stages.rules import ReleaseChanges, model_key
+from syzygy.stages.rules import model_key
 from syzygy.stages.schedule import Plan, refuse_destructive_sql
 from syzygy.stages.split import get_key, is_applied
 from syzygy.transitional.schema import TransitionalSchema
@@ -155,36 +155,24 @@ class PreDeployPlanner(Planner):
         if not self.schedule.planned:
             return
         try:
-            rollout = self._get_rollout(schema, self.schedule.planned)
+            rollout = self._get_rollout(schema)
             changes.validate(rollout)
         except CommandError as refusal:
             self.note_forgotten_migrate(refusal)
             raise
 
-    def read_rollout(self) -> PlannedRollout:
-        """Return the rollout of the schedule. Raises ``CommandError`` if refused."""
-        schema = self.database.read_schema(self.get_state())
-        self.validate(schema)
-        return self._get_rollout(schema, self.schedule.planned)
-
-    def _get_rollout(
-        self, schema: TransitionalSchema, migrations: Sequence[Migration]
-    ) -> PlannedRollout:
+    def _get_rollout(self, schema: TransitionalSchema) -> PlannedRollout:
         schedule = self.schedule
-        release_changes = ReleaseChanges()
-        if schedule.judged:
-            release_changes = schedule.judged[-1].release_changes
         return PlannedRollout(
             schema=schema,
-            migrations=migrations,
+            migrations=schedule.planned,
             state=self.get_state(schedule.plan),
-            new=release_changes,
             is_backward=schedule.is_backward,
         )
 
     def _check(self, schema: TransitionalSchema) -> Steps:
         if self._has_rollout():
-            rollout = self._get_rollout(schema, self.schedule.planned)
+            rollout = self._get_rollout(schema)
             self.synchronizer.select(rollout)
         yield from self.synchronizer.check_rows()
 
@@ -231,23 +219,12 @@ class PreDeployPlanner(Planner):
         schedule = self.schedule
         obsolete = self.find_obsolete_prebuilt()
         yield from prebuilt.drop_prebuilt(self.database, obsolete)
-        if schedule.judged:
-            earlier = None
-            if schedule.is_backward:
-                earlier = self._get_state_without_planned()
-            rollout = self._get_rollout(schema, schedule.planned)
-            yield from renames.add_shadow_columns(self.database, rollout, earlier)
         if schedule.plan and not schedule.is_backward:
             # The data migrations that run now may omit the columns that are about to be
             # dropped.
             yield from self._relax(schema)
 
     def _finish(self, schema: TransitionalSchema) -> Steps:
-        schedule = self.schedule
-        if schedule.is_backward and schedule.judged:
-            # A renamed field may be back.
-            rollout = self._get_rollout(schema, schedule.postponed)
-            yield from renames.add_shadow_columns(self.database, rollout)
         yield from self._relax(schema)
 
     def _relax(self, schema: TransitionalSchema) -> Steps:

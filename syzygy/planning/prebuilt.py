@@ -147,7 +147,7 @@ class PrebuiltObjects:
         for entry in leftovers:
             if is_obsolete(entry) or self._is_invalidated(entry, statements):
                 invalid.append(entry)
-                if entry.key.kind is Kind.RETYPED_COLUMN:
+                if entry.key.kind is Kind.SHADOW_COLUMN:
                     owners_of_shadows.add(entry.owner)
         # The foreign key of another table may refer to a shadow column.
         for entry in leftovers:

@@ -72,25 +72,21 @@ _WORDINGS = {
     Kind.WIDENED_COLUMN: _Wording(
         creation="widen {}", removal="restore the type of {}"
     ),
-    Kind.SHADOW_COLUMN: _Wording(
-        creation="add the shadow column {}", removal="drop the shadow column {}"
-    ),
 }
 
 
-def alter(  # noqa: PLR0913 - the last two are optional
+def alter(
     database: Database,
     schema: TransitionalSchema,
     alteration: AppOperation,
     owner: MigrationKey | None,
     *,
-    description: str = "",
     only_ends_changes: bool = False,
 ) -> Steps:
     """Yield the steps that run an operation and record it, and update ``schema``.
 
     ``owner`` is the migration that the operation is for. It owns any new temporary
-    change, unless ``only_ends_changes`` is true. The default ``description`` names the
+    change, unless ``only_ends_changes`` is true. The step's description names the
     temporary changes that the operation creates and removes.
     """
     operation = alteration.operation
@@ -99,8 +95,7 @@ def alter(  # noqa: PLR0913 - the last two are optional
     before = schema.differences
     new_state = migration.mutate_state(schema.state)
     after = find_differences(schema.models, new_state)
-    if not description:
-        description = _describe(before, after) or operation.describe()
+    description = _describe(before, after) or operation.describe()
     yield from Alteration(
         database=database,
         description=description,

@@ -19,7 +19,7 @@ from django.db.models import Model
 from django.utils import timezone
 
 from syzygy.backends import get_backend
-from syzygy.journal import Entry, Journal, Kind, Rollout, Status
+from syzygy.journal import Entry, Journal, Rollout, Status
 from syzygy.loader import Loader
 from syzygy.output import format_database_options, format_migration, format_time
 from syzygy.stages.ordering import Key, may_overtake
@@ -215,11 +215,6 @@ def check_columns(loader: Loader, models: ProjectState) -> None:
     newer_migrations = _find_newer_migrations(loader)
     if not newer_migrations:
         return
-    tables_with_shadow_columns = {
-        change.key.table
-        for change in Journal(connection).get_changes()
-        if change.key.kind is Kind.SHADOW_COLUMN
-    }
     for model in models.apps.get_models():
         app_label = model._meta.app_label
         table = model._meta.db_table
@@ -227,9 +222,7 @@ def check_columns(loader: Loader, models: ProjectState) -> None:
             continue
         if not Operation().allow_migrate_model(connection.alias, model):
             continue
-        problem = _find_column_problem(
-            connection, model, has_shadow_columns=table in tables_with_shadow_columns
-        )
+        problem = _find_column_problem(connection, model)
         if problem:
             newer_migration = newer_migrations[app_label]
             raise CommandError(
@@ -237,6 +230,7 @@ def check_columns(loader: Loader, models: ProjectState) -> None:
                 f"has applied {newer_migration}, which this release doesn't have.\n"
                 "To roll back, first run this with the newer release: "
                 "migrate --pre-deploy --undo\n"
+                "To revert a rename, then also run: migrate --undo\n"
                 "If other migrations have replaced that migration: "
                 f"migrate {app_label} --prune"
             )
@@ -259,7 +253,7 @@ def _find_newer_migrations(loader: Loader) -> dict[str, str]:
 
 
 def _find_column_problem(
-    connection: BaseDatabaseWrapper, model: type[Model], *, has_shadow_columns: bool
+    connection: BaseDatabaseWrapper, model: type[Model]
 ) -> str | None:
     """Return why an INSERT with the columns of a model would fail, or ``None``."""
     backend = get_backend(connection)
@@ -269,10 +263,7 @@ def _find_column_problem(
     declared = {str(field.column) for field in model._meta.local_concrete_fields}
     dropped = declared - columns.keys()
     if dropped:
-        return f"the column {min(dropped)} was dropped"
-    # Sync triggers compute a renamed column from its shadow column.
-    if has_shadow_columns:
-        return None
+        return f"the column {min(dropped)} was dropped or renamed"
     required = {
         name
         for name, column in columns.items()

@@ -1,8 +1,7 @@
 """Two sets of columns in one table, of which each is computed from the other.
 
 The old release knows one side of a conversion, the new release the other. Sync triggers
-compute whichever side a release doesn't write, from Django's expressions. A renamed
-column and its shadow column are the simplest case.
+compute whichever side a release doesn't write, from Django's expressions.
 """
 
 from collections.abc import Collection, Mapping

@@ -32,7 +32,6 @@ class Purpose(Enum):
     NEW = "new"  # The old release doesn't know the column.
     LEAVING = "leaving"  # The new release doesn't know the column.
     EARLY = "early"  # A postponed migration declares this db_default.
-    SHADOW = "copy"  # It is the shadow column of a renamed column.
 
 
 # Stands for NULL as a temporary default, where None would mean "no default". NULL tells

@@ -3,7 +3,7 @@
 :func:`find_differences` returns how the state of the database differs from the declared
 models. :func:`build_parts` does the reverse, from the rows of the journal. Neither
 reads a database. Differences are identified by table and column, so they outlast the
-renaming of a field.
+renaming of a field that keeps its column.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 
 from django.db import connection, models
 from django.db.backends.utils import truncate_name
-from django.db.migrations import Migration, RenameField, RenameModel
+from django.db.migrations import AddField, Migration, RenameField, RenameModel
 from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import Field
 
@@ -30,7 +30,6 @@ from syzygy.transitional.parts import (
     PartKey,
     PartName,
     Parts,
-    field_key,
     get_relaxed_field,
     get_state_field,
     with_type,
@@ -52,8 +51,7 @@ class Difference:
 
     - a temporary default: its ``purpose``, and ``is_null`` if its value is NULL;
     - a widened column: the internal ``type`` of the field, its sizes, and for an array
-      the same about its ``base_field``;
-    - a shadow column: the name of its ``field``, and the ``original`` column.
+      the same about its ``base_field``.
     """
 
     model: ModelKey
@@ -102,10 +100,7 @@ def _compare_models(
 ) -> Iterator[_TableDifference]:
     for name, field in actual.fields.items():
         declared_field = declared.fields.get(name)
-        if declared_field is None:
-            if get_purpose(field) is Purpose.SHADOW:
-                yield _describe_shadow_column(name, field, actual)
-        elif field is not declared_field:
+        if declared_field is not None and field is not declared_field:
             yield from _compare_fields(name, declared_field, field)
 
     enforced = {constraint.name for constraint in actual.options["constraints"]}
@@ -143,23 +138,6 @@ def _describe_default(field: Field) -> Definition:
     """Return the definition of a temporary default."""
     purpose = get_purpose(field) or Purpose.EARLY
     return {"purpose": purpose.value, "is_null": is_null_default(field)}
-
-
-def _describe_shadow_column(
-    name: str, shadow: Field, model: ModelState
-) -> _TableDifference:
-    # make_shadow_field() has stored both names, because the fields may exchange them.
-    both_names = vars(shadow)["both_names"]
-    [original_name] = set(both_names) - {name}
-    original = model.fields.get(original_name)
-    if original is None:  # The field has since been renamed.
-        original = change(shadow, db_column=None)
-    original_column = get_column(original_name, original)
-    return _TableDifference(
-        kind=Kind.SHADOW_COLUMN,
-        column=get_column(name, shadow),
-        definition={"field": name, "original": original_column},
-    )
 
 
 def _describe_type(field: Field) -> Definition:
@@ -233,53 +211,56 @@ def _locate_in_model(model: ModelState, key: ChangeKey) -> PartName | None:
 
 
 def find_earlier_place(
-    key: ChangeKey, migration: Migration, before: ProjectState, after: ProjectState
+    key: ChangeKey, part: PartKey, migration: Migration, before: ProjectState
 ) -> ChangeKey:
     """Return the key of a change with its table and column from before a migration.
 
-    ``before`` and ``after`` are the states around the migration, and ``key`` has the
-    names in ``after``. It is returned unchanged if the model is new.
+    ``key`` and its ``part`` have the names after the migration, and ``before`` is the
+    state before it. The key is returned unchanged if the model or the field is new.
     """
-    part = locate(after, key)
-    if part is None:  # A shadow column has no field in the models.
-        model = _get_model_of_table(after, key.table)
-        part = field_key(model, name="")
-    earlier_part = _get_earlier_key(part, migration)
-    model_state = before.models.get(earlier_part.model)
-    if model_state is None:
+    if part.app_label != migration.app_label:
         return key
-    table = get_table_name(model_state)
+    earlier_part = _get_earlier_key(part, key.kind, migration)
+    if earlier_part is None or earlier_part.model not in before.models:
+        return key
+    model_state = before.models[earlier_part.model]
+    name = earlier_part.name
     column = key.column
-    is_field_renamed = earlier_part.name != part.name
-    if is_field_renamed and earlier_part.name in model_state.fields:
+    if key.kind is Kind.DROPPED_UNIQUE_TOGETHER:
+        column = _join_columns(model_state, name)
+    elif name in model_state.fields:
         field = get_state_field(before, earlier_part)
         column = get_column(earlier_part.field_name, field)
-    return ChangeKey(key.kind, table, column)
+    return ChangeKey(key.kind, get_table_name(model_state), column)
 
 
-def _get_model_of_table(state: ProjectState, table: str) -> ModelKey:
-    owners: list[ModelKey] = []
-    for model, model_state in state.models.items():
-        if get_table_name(model_state) == table:
-            owners.append(model)
-    return owners[0]
+def _get_earlier_key(part: PartKey, kind: Kind, migration: Migration) -> PartKey | None:
+    """Return the key that a part has before a migration renames its model or fields.
 
-
-def _get_earlier_key(part: PartKey, migration: Migration) -> PartKey:
-    """Return the key that a part has before a migration renames its model or field."""
+    Return ``None`` if the part is a field that the migration adds.
+    """
     app_label, model_name, name = part
-    if app_label != migration.app_label:
-        return part
     operations = list(flatten(migration.operations))
     for operation in reversed(operations):
         if isinstance(operation, RenameModel):
             if operation.new_name_lower == model_name:
                 model_name = operation.old_name_lower
+        elif isinstance(operation, AddField):
+            if operation.model_name_lower == model_name and operation.name == name:
+                return None
         elif isinstance(operation, RenameField):
             is_same_model = operation.model_name_lower == model_name
-            if is_same_model and operation.new_name == name:
-                name = operation.old_name
+            if is_same_model and kind is not Kind.DROPPED_CONSTRAINT:
+                name = _revert_rename(name, operation)
     return PartKey(app_label, model_name, name)
+
+
+def _revert_rename(name: PartName, rename: RenameField) -> PartName:
+    """Return the name of a field, or an entry of ``unique_together``, as it was."""
+    old_names = {rename.new_name: rename.old_name}
+    if isinstance(name, str):
+        return old_names.get(name, name)
+    return tuple(old_names.get(field_name, field_name) for field_name in name)
 
 
 def build_parts(

@@ -149,10 +149,7 @@ def _is_up_to_date(row: TemporaryChange, difference: Difference) -> bool:
     """Return whether a row of the journal already records a difference as done."""
     if row.status is not ChangeStatus.DONE:
         return False
-    definition = dict(row.definition)
-    # No state shows whether the "backfill" command has made the change.
-    definition.pop("ahead", None)
-    return definition == difference.definition
+    return row.definition == difference.definition
 
 
 def _inherit(

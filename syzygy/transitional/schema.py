@@ -5,12 +5,11 @@ from dataclasses import replace
 from typing import NamedTuple, Self
 
 from django.core.management import CommandError
-from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
-from django.db.models import NOT_PROVIDED, BaseConstraint, Field, Index
+from django.db.models import BaseConstraint, Field
 
 from syzygy.backends import get_backend
 from syzygy.journal import (
@@ -21,14 +20,11 @@ from syzygy.journal import (
     Kind,
     TemporaryChange,
 )
-from syzygy.stages.fields import ModelKey, change
+from syzygy.stages.fields import change
 from syzygy.transitional import catalog
 from syzygy.transitional.defaults import (
-    NULL,
-    Purpose,
     get_purpose,
     is_null_default,
-    with_default,
 )
 from syzygy.transitional.differences import (
     Differences,
@@ -50,35 +46,6 @@ from syzygy.transitional.parts import (
 _UNCERTAIN = {ChangeStatus.INTENDED, ChangeStatus.ENDING}
 
 
-class Renamed(NamedTuple):
-    """A renamed field whose column has two names."""
-
-    model: ModelKey
-    # The name of the field in the applied migrations.
-    name: str
-    # The field's other name, which belongs to the shadow column.
-    shadow_name: str
-
-    @property
-    def app_label(self) -> str:
-        """The label of the model's app."""
-        return self.model[0]
-
-    @property
-    def names(self) -> set[str]:
-        """Both names of the field."""
-        return {self.name, self.shadow_name}
-
-
-class _PlacedRow(NamedTuple):
-    """A row of the journal, and the place of its change in a schema's ``models``."""
-
-    row: TemporaryChange
-    # The row's key, with the names of the table and the column that the models have.
-    # It differs from the row's own key if a rename is about to be reverted.
-    place: ChangeKey
-
-
 class AppOperation(NamedTuple):
     """An operation that alters the transitional schema, with the label of its app."""
 
@@ -94,7 +61,6 @@ class TransitionalSchema:
     - ``models`` is the state as the applied migrations declare it.
     - ``state`` is the state as the database has it.
     - ``changes`` has each temporary change with the key of its field or constraint.
-    - ``shadows`` has the journal's row for each renamed column that has two names.
     - ``known_defaults`` has the temporary defaults that the running command has set, by
       table and column. The other defaults are read from the catalog.
     """
@@ -112,18 +78,15 @@ class TransitionalSchema:
         self.models = models
         self.state = models
         self.changes: list[tuple[PartKey, TemporaryChange]] = []
-        self.shadows: dict[Renamed, TemporaryChange] = {}
 
     # Building the state from the journal.
 
     def read_journal(self) -> Self:
         """Add the temporary changes in effect to ``state``, and return the schema."""
-        placed_rows = [
-            _PlacedRow(row, place=row.key)
-            for row in self._read_rows()
-            if self._is_in_effect(row)
-        ]
-        self._include(placed_rows)
+        for row in self._read_rows():
+            if self._is_in_effect(row):
+                self._include(row, place=row.key)
+        self._build_state()
         return self
 
     def carry_back(self, migration: Migration, models: ProjectState) -> Self:
@@ -133,13 +96,10 @@ class TransitionalSchema:
         """
         schema_class = type(self)
         earlier = schema_class(self.journal, models, self.known_defaults)
-        placed_rows = []
-        for row in self._get_included_rows():
-            place = find_earlier_place(
-                row.key, migration, before=models, after=self.models
-            )
-            placed_rows.append(_PlacedRow(row, place))
-        earlier._include(placed_rows, exchanged=self.shadows)  # noqa: SLF001
+        for key, row in self.changes:
+            place = find_earlier_place(row.key, key, migration, before=models)
+            earlier._include(row, place)  # noqa: SLF001
+        earlier._build_state()  # noqa: SLF001
         return earlier
 
     def _read_rows(self) -> list[TemporaryChange]:
@@ -147,69 +107,21 @@ class TransitionalSchema:
         rows = self.journal.get_changes()
         return [row for row in rows if row.key.kind.is_transitional]
 
-    def _get_included_rows(self) -> list[TemporaryChange]:
-        """Return the temporary changes that ``state`` includes."""
-        rows = [row for _, row in self.changes]
-        rows.extend(self.shadows.values())
-        return rows
+    def _include(self, row: TemporaryChange, place: ChangeKey) -> None:
+        """Add a row to ``changes``, unless no model has a part for it.
 
-    def _include(
-        self, rows: Iterable[_PlacedRow], exchanged: Iterable[Renamed] = ()
-    ) -> None:
-        """Add changes to ``state``, except for those that no model has a part for.
-
-        ``exchanged`` are the fields whose rename may be reverted.
+        ``place`` is the row's key with the names that ``models`` has for the table and
+        the column. It differs from the row's key if a rename is about to be reverted.
         """
-        shadow_rows = []
-        for placed in rows:
-            kind = placed.place.kind
-            if kind is Kind.SHADOW_COLUMN:
-                shadow_rows.append(placed)
-            elif kind is not Kind.SYNC_TRIGGER:
-                key = self._locate(placed.place)
-                if key is not None:
-                    self.changes.append((key, placed.row))
+        if place.kind is Kind.SYNC_TRIGGER:
+            return
+        key = self._locate(place)
+        if key is not None:
+            self.changes.append((key, row))
+
+    def _build_state(self) -> None:
         parts = self._build_parts(self.changes)
         self.assume(parts)
-        # Shadow fields come last, because they copy the fields with their changes.
-        for placed in shadow_rows:
-            self._include_shadow(placed, exchanged)
-
-    def _include_shadow(self, placed: _PlacedRow, exchanged: Iterable[Renamed]) -> None:
-        row, place = placed
-        shadow_name = row.definition["field"]
-        original_place = _get_original_place(row, place)
-        original = self._locate(original_place)
-        if original is not None:
-            self._add_shadow(original, shadow_name, row)
-            return
-        # Reverting the RenameField exchanges the names of the column and its shadow
-        # column.
-        original = self._locate(place)
-        if original is None:
-            return
-        for renamed in exchanged:
-            if renamed.shadow_name == shadow_name:
-                self._add_shadow(original, renamed.name, row)
-
-    def _add_shadow(
-        self, original: PartKey, shadow_name: str, row: TemporaryChange
-    ) -> None:
-        """Add a shadow field for the field ``original`` to ``state``."""
-        name = original.field_name
-        field = get_state_field(self.state, original)
-        shadow = make_shadow_field(field, name, shadow_name, self.connection)
-        self.state = self.state.clone()
-        move_indexes(self.state, original.model, old_name=shadow_name, new_name=name)
-        self.state.add_field(
-            app_label=original.app_label,
-            model_name=original.model_name,
-            name=shadow_name,
-            field=shadow,
-            preserve_default=True,
-        )
-        renamed = Renamed(original.model, name, shadow_name)
-        self.shadows[renamed] = row
 
     def _locate(self, place: ChangeKey) -> PartKey | None:
         """Return the part that a change affects, if the models declare that part."""
@@ -242,13 +154,8 @@ class TransitionalSchema:
 
     def _find_discrepancy(self, row: TemporaryChange) -> str | None:
         """Return how the catalog contradicts a row, or ``None`` if it doesn't."""
-        kind = row.key.kind
-        if kind is Kind.SYNC_TRIGGER:
+        if row.key.kind is Kind.SYNC_TRIGGER:
             # If a trigger is missing, the verification finds the rows that it missed.
-            return None
-        if kind is Kind.SHADOW_COLUMN:
-            if not self._has_column(row.key):
-                return "the column doesn't exist"
             return None
         key = self._locate(row.key)
         if key is None:
@@ -264,7 +171,7 @@ class TransitionalSchema:
     def check_journal(self) -> None:
         """Raise ``CommandError`` if the catalog disagrees with the journal."""
         problems = {}  # By the ID of the row.
-        for row in self._get_included_rows():
+        for _, row in self.changes:
             if row.status is not ChangeStatus.DONE:
                 continue
             discrepancy = self._find_discrepancy(row)
@@ -292,9 +199,7 @@ class TransitionalSchema:
                 continue
             if not self._is_in_effect(row):
                 self.journal.delete_change(row)
-                continue
-            is_shadow = row in self.shadows.values()
-            if is_shadow or self._is_declared(row):
+            elif self._is_declared(row):
                 confirmed = replace(row, status=ChangeStatus.DONE)
                 self.journal.save_change(confirmed)
 
@@ -322,12 +227,6 @@ class TransitionalSchema:
             return not self.backend.has_sync_triggers(trigger_name)
         if key in differences or not is_own(row):
             return False
-        if key.kind is Kind.SHADOW_COLUMN:
-            # The models may have a field for this column although the change hasn't
-            # ended, if an unknown migration has renamed the original column.
-            if _get_original_place(row, key) in differences:
-                return True
-            return not self._has_column(key)
         if not self._has_column(key):
             return True
         # If the models have the part, and it doesn't differ, the change is gone.
@@ -362,14 +261,6 @@ class TransitionalSchema:
             declared = get_part(self.models, key)
             parts[key] = still_relaxed.get(key, declared)
         return parts
-
-    def get_state_without_shadows(self) -> ProjectState:
-        """Return ``state`` with only one name for each renamed column."""
-        state = self.state.clone()
-        for renamed in self.shadows:
-            app_label, model_name = renamed.model
-            state.remove_field(app_label, model_name, renamed.shadow_name)
-        return state
 
     def assume(self, parts: Parts) -> None:
         """Update ``state`` as if the database had these parts."""
@@ -416,12 +307,6 @@ class TransitionalSchema:
         return ops.AlterUniqueTogether(key.model_name, unique_sets)
 
 
-def _get_original_place(shadow_row: TemporaryChange, place: ChangeKey) -> ChangeKey:
-    """Return the place of a shadow column, but with the original column's name."""
-    original_column = shadow_row.definition["original"]
-    return place._replace(column=original_column)
-
-
 def _get_alterations(
     key: PartKey, current: Field, target: Field
 ) -> Iterator[Operation]:
@@ -449,49 +334,3 @@ def _get_signature(field: Field) -> tuple[object, ...]:
         db_default = (purpose, is_null_default(field))
     options = {**options, "default": None, "db_default": db_default}
     return path, args, options
-
-
-def make_shadow_field(
-    field: Field, name: str, shadow_name: str, connection: BaseDatabaseWrapper
-) -> Field:
-    """Return the field of a shadow column for the field called ``name``."""
-    shadow = change(
-        field,
-        both_names=(name, shadow_name),
-        db_column=None,
-        db_constraint=False,
-        db_default=NOT_PROVIDED,
-        db_index=False,
-        null=True,
-        related_name="+",
-        unique=False,
-    )
-    return with_default(shadow, connection, Purpose.SHADOW, NULL)
-
-
-def move_index(index: Index, names: Mapping[str, str]) -> Index:
-    """Return an index with its fields replaced according to ``names``.
-
-    An index that has none of these fields is returned unchanged.
-    """
-    replacements = {}
-    for name, other_name in names.items():
-        replacements[name] = other_name
-        replacements[f"-{name}"] = f"-{other_name}"  # In descending order.
-    fields = [replacements.get(name, name) for name in index.fields]
-    if fields == index.fields:
-        return index
-    _, _, options = index.deconstruct()
-    options = {**options, "name": index.name, "fields": fields}
-    index_class = type(index)
-    return index_class(**options)
-
-
-def move_indexes(
-    state: ProjectState, model: ModelKey, old_name: str, new_name: str
-) -> None:
-    """Update a model's indexes for a field's new name, because Django doesn't."""
-    options = state.models[model].options
-    indexes = options["indexes"]
-    names = {old_name: new_name}
-    options["indexes"] = [move_index(index, names) for index in indexes]

@@ -9,7 +9,6 @@ from typing import Any
 
 from django.core.management import CommandError
 from django.db import DatabaseError, ProgrammingError
-from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.models import CharField, Field, TextField
 
 from syzygy.backends import errors
@@ -161,11 +160,7 @@ class MySQLBackend(Backend):
         """Whether the server is MariaDB."""
         return server.is_mariadb(self.connection)
 
-    # In the base class, the next two are writable attributes. Nothing assigns to them.
-    @property
-    def can_rename_checked_column(self) -> bool:  # type: ignore[override]
-        return self.is_mariadb
-
+    # In the base class, this is a writable attribute. Nothing assigns to it.
     @property
     def sql_random_uuid(self) -> Mapping[str, str]:  # type: ignore[override]
         if self.is_mariadb and server.get_version(self.connection) < (10, 10):
@@ -185,17 +180,6 @@ class MySQLBackend(Backend):
             milliseconds = round(timeout * 1000)
             sql = f"SELECT /*+ MAX_EXECUTION_TIME({milliseconds}) */ {count}"
         return int(self.query_value(sql))
-
-    def get_exchange_sql(
-        self, editor: BaseDatabaseSchemaEditor, table: str, column: str, other: str
-    ) -> list[str]:
-        # A single statement is atomic, although DDL has no transactions.
-        statement = (
-            f"ALTER TABLE {table} "
-            f"RENAME COLUMN {column} TO {other}, "
-            f"RENAME COLUMN {other} TO {column}"
-        )
-        return [statement]
 
     def read_definition(self, statement: str) -> str:
         match = _CHANGED_TABLE.search(statement)

@@ -20,7 +20,7 @@ from syzygy.backends.base import (
 )
 from syzygy.backends.editor import Editor
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.postgresql import allowlist, locks, schemas, triggers
+from syzygy.backends.postgresql import locks, schemas, triggers
 from syzygy.backends.statements import Access, Statement, TableSize
 from syzygy.internals import Constraints
 
@@ -335,11 +335,6 @@ class PostgreSQLBackend(Backend):
     def find_views(self, table: str, column: str | None) -> list[str]:
         views = self.query_values(_FIND_VIEWS, self.quote(table), column, column)
         return sorted(views)
-
-    def find_obstacle_to_shadow_column(self, table: str, column: str) -> str | None:
-        return allowlist.find_obstacle_to_copy(
-            self, table=self.quote(table), column=self.quote(column)
-        )
 
     def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
         return locks.analyze(self, statement, forecast)

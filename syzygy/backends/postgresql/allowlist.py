@@ -1,9 +1,9 @@
 """Decides from the catalog whether a table may get a shadow column.
 
-A shadow column adds a column to a table, updates every row, and on a change of type
-replaces the original column. That is safe only for the objects that are listed here.
-Anything else that the catalog shows, including kinds of objects that a future server
-introduces, is an obstacle.
+A shadow column adds a column to a table, updates every row, and replaces the original
+column. That is safe only for the objects that are listed here. Anything else that the
+catalog shows, including kinds of objects that a future server introduces, is an
+obstacle.
 """
 
 from collections.abc import Collection
@@ -181,33 +181,24 @@ class _Dependent(NamedTuple):
     constraint: str | None
 
 
-def find_obstacle_to_copy(backend: Backend, table: str, column: str) -> str | None:
-    """Return why a column can't get a shadow column beside it, or ``None`` if it can.
-
-    ``table`` and ``column`` are quoted names. The reason is a clause about the table,
-    such as "it has row-level security".
-    """
-    reason = backend.query_value(_FIND_TABLE_PROPERTIES, column, table)
-    if reason is not None:
-        return str(reason)
-    for dependent in _find_dependents(backend, table, column):
-        if dependent.kind not in _UNAFFECTED:
-            return f"{dependent.description} depends on it"
-    return None
-
-
 def find_obstacle_to_replacement(
     backend: Backend, table: str, column: str, dropped: Collection[str]
 ) -> str | None:
     """Return why a shadow column can't replace a column, or ``None`` if it can.
 
-    ``dropped`` has the names of the constraints that the migration drops before it
-    changes the column. Django drops and recreates the foreign keys itself.
+    ``table`` and ``column`` are quoted names. ``dropped`` has the names of the
+    constraints that the migration drops before it changes the column. Django drops and
+    recreates the foreign keys itself. The reason is a clause about the table, such as
+    "it has row-level security".
     """
-    obstacle = find_obstacle_to_copy(backend, table, column)
-    if obstacle:
-        return obstacle
-    for dependent in _find_dependents(backend, table, column):
+    reason = backend.query_value(_FIND_TABLE_PROPERTIES, column, table)
+    if reason is not None:
+        return str(reason)
+    dependents = _find_dependents(backend, table, column)
+    for dependent in dependents:
+        if dependent.kind not in _UNAFFECTED:
+            return f"{dependent.description} depends on it"
+    for dependent in dependents:
         is_carried_over = dependent.kind in _CARRIED_OVER
         is_dropped = dependent.constraint in dropped
         if dependent.uses_column and not (is_carried_over or is_dropped):
