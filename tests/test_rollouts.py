@@ -11,8 +11,7 @@ from django.db.models import BigAutoField, IntegerField
 from django.db.models.functions import Cast
 from django.utils import timezone
 
-from syzygy import Stage
-from syzygy.operations import ConvertFields, RenameField
+from syzygy.operations import ConvertFields
 from tests.support.books import (
     Books,
     applied,
@@ -21,6 +20,7 @@ from tests.support.books import (
     migrate,
     only_postgresql,
     query,
+    rename_by_conversion,
 )
 from tests.support.fields import char
 
@@ -165,7 +165,7 @@ def test_postponed_migration_belongs_to_the_rollout_that_postponed_it(
 def test_undo_keeps_the_temporary_changes_of_an_earlier_rollout(books: Books) -> None:
     books.deploy(code=char(), pages=IntegerField(null=True))
     books.add(m.AddField("Book", "size", IntegerField(default=3)))
-    books.add(RenameField("Book", "pages", "length", Stage.PRE_DEPLOY))
+    books.add(*rename_by_conversion("pages", "length", IntegerField(null=True)))
     books.add(m.RemoveField("Book", "code"))
     migrate(PRE)
     add_nullable(books, "weight")

@@ -381,9 +381,7 @@ def check_staged_rename(subject: Subject) -> Iterator[Finding]:
 
     Bad::
 
-        operations = [
-            operations.RenameField("product", "stock", "rest", Stage.PRE_DEPLOY),
-        ]
+        operations = [RenameField("product", "stock", "rest", Stage.PRE_DEPLOY)]
 
     Good, because ``rest = IntegerField(db_column="stock")`` keeps the name of the
     column::

@@ -56,7 +56,7 @@ from syzygy.stages.split import get_first_part_key, get_key
 from syzygy.transitional.defaults import has_own_values
 from syzygy.transitional.differences import find_differences
 from syzygy.transitional.parts import PartKey, Parts, copy_models, field_key
-from syzygy.transitional.recording import select_local, select_staying
+from syzygy.transitional.recording import select_local, select_staying, with_origins
 from syzygy.transitional.schema import AppOperation, TransitionalSchema
 
 # Steps, and the state that the database has after them.
@@ -790,7 +790,9 @@ class Planner:
 
         differences = find_differences(self._declared, state)
         before = select_staying(differences, original)
-        after = adapter.differences
+        after = with_origins(
+            before, adapter.differences, original, self._declared, is_backward=False
+        )
         alteration.before = before
         alteration.after = after
         new_keys = after.keys() - before.keys()
@@ -934,11 +936,15 @@ class Planner:
         if find_conversions([adapted]):
             later_state = adapted.mutate_state(earlier.state)
             yield from self.synchronizer.verify(adapted, later_state)
+        before = current.differences
+        after = with_origins(
+            before, earlier.differences, migration, state, is_backward=True
+        )
         alteration = replace(
             self._make_alteration(migration, earlier.state, is_backward=True),
             migration=adapted,
-            before=current.differences,
-            after=earlier.differences,
+            before=before,
+            after=after,
             is_destructive=adapter.destroys_data,
         )
         yield from alteration.steps()

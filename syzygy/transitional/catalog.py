@@ -107,13 +107,13 @@ def _read_table(backend: Backend, model: type[Model]) -> Table:
 def _is_unique(backend: Backend, model: type[Model], names: Iterable[str]) -> bool:
     """Return whether the columns of these fields have a unique constraint.
 
-    The constraints in ``Meta.constraints``, and those of Syzygy, don't count.
+    The constraints in ``Meta.constraints`` don't count.
     """
     columns = [get_model_column(model, name) for name in names]
     table = _read_table(backend, model)
     declared_names = {constraint.name for constraint in model._meta.constraints}
     for name, constraint in table.constraints.items():
-        if name in declared_names or name.startswith("syzygy_"):
+        if name in declared_names:
             continue
         if not constraint["unique"] or constraint["columns"] != columns:
             continue

@@ -52,10 +52,13 @@ class Difference:
     - a temporary default: its ``purpose``, and ``is_null`` if its value is NULL;
     - a widened column: the internal ``type`` of the field, its sizes, and for an array
       the same about its ``base_field``.
+
+    ``origin`` is the key that the change had before its table or column was renamed.
     """
 
     model: ModelKey
     definition: Definition
+    origin: ChangeKey | None = None
 
 
 Differences = dict[ChangeKey, Difference]

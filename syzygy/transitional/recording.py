@@ -22,7 +22,13 @@ from syzygy.journal import (
     TemporaryChange,
 )
 from syzygy.stages.fields import ModelKey
-from syzygy.transitional.differences import Difference, Differences
+from syzygy.transitional.differences import (
+    Difference,
+    Differences,
+    find_earlier_place,
+    locate,
+)
+from syzygy.transitional.parts import copy_models
 
 
 def select_local(
@@ -72,6 +78,41 @@ def _find_moved_models(migration: Migration) -> set[ModelKey]:
     return moved
 
 
+def with_origins(
+    before: Differences,
+    after: Differences,
+    migration: Migration,
+    models: ProjectState,
+    *,
+    is_backward: bool,
+) -> Differences:
+    """Return the differences ``after`` a step, with an ``origin`` for renamed ones.
+
+    When a table or a column is renamed, each of its temporary changes ends under one
+    name, and begins under the other. The step applies or reverts ``migration``, and
+    ``models`` is the state without that migration.
+    """
+    ending_keys = before.keys() - after.keys()
+    new_keys = after.keys() - before.keys()
+    if not ending_keys or not new_keys:
+        return after
+    later_models = migration.mutate_state(copy_models(models), preserve=False)
+    later_keys = ending_keys if is_backward else new_keys
+    differences = dict(after)
+    for later_key in later_keys:
+        part = locate(later_models, later_key)
+        if part is None:
+            continue
+        earlier_key = find_earlier_place(later_key, part, migration, before=models)
+        if is_backward:
+            origin, key = later_key, earlier_key
+        else:
+            origin, key = earlier_key, later_key
+        if key in new_keys:
+            differences[key] = replace(after[key], origin=origin)
+    return differences
+
+
 @contextmanager
 def recorded(
     journal: Journal,
@@ -98,7 +139,7 @@ def recorded(
     for key, difference in after.items():
         if owner and key not in rows and key not in before:
             row = TemporaryChange(key, owner, difference.definition, outcome)
-            new.append(_inherit(row, ending))
+            new.append(_inherit(row, difference, ending))
 
     connection = journal.connection
     if connection.in_atomic_block and connection.features.can_rollback_ddl:
@@ -153,15 +194,10 @@ def _is_up_to_date(row: TemporaryChange, difference: Difference) -> bool:
 
 
 def _inherit(
-    row: TemporaryChange, ending: Sequence[TemporaryChange]
+    row: TemporaryChange, difference: Difference, ending: Sequence[TemporaryChange]
 ) -> TemporaryChange:
-    """Return a new row, with the owner and the age of the ending row that it continues.
-
-    When a table is renamed, each of its changes ends under the old name of the table,
-    and begins under the new name.
-    """
+    """Return a new row, with the owner and the age of the row that it continues."""
     for earlier in ending:
-        moved_key = earlier.key._replace(table=row.key.table)
-        if moved_key == row.key and earlier.definition == row.definition:
+        if earlier.key == difference.origin and earlier.definition == row.definition:
             return replace(row, owner=earlier.owner, since=earlier.since)
     return row

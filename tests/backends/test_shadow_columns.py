@@ -24,8 +24,6 @@ from django.db.models import (
     UniqueConstraint,
 )
 
-from syzygy import Stage
-from syzygy.operations import RenameField
 from tests.support.books import (
     FREEZING_RULE,
     FREEZING_TRIGGER,
@@ -262,18 +260,6 @@ def test_column_is_kept_whose_migration_was_completed_by_hand(large: Books) -> N
     large.add(m.AddField("Book", "note", char(null=True)))
     migrate("shop", "0003")
     assert column("code") == ["a", "b"]
-
-
-def test_column_of_a_table_with_a_trigger_is_not_renamed_online(books: Books) -> None:
-    books.deploy("'a', 1", n=IntegerField())
-    execute(FREEZING_TRIGGER)
-    before = schema()
-    books.add(RenameField("Book", "title", "name", Stage.PRE_DEPLOY))
-    with pytest.raises(CommandError, match=r"can't have two names .* trigger frozen"):
-        migrate(PRE)
-    assert schema() == before
-    migrate()
-    assert column("name") == ["a"]
 
 
 @only_postgresql

@@ -1,30 +1,34 @@
-"""Fields get other names while both releases run. SYZYGY_TEST_DB names the database."""
+"""Columns and tables get other names. SYZYGY_TEST_DB names the database."""
 
 from __future__ import annotations
 
-from contextlib import closing
-from threading import Event, Thread
 from typing import Any
 
 import pytest
+from django.core.management import CommandError
 from django.db import connection
 from django.db import migrations as m
 from django.db.models import (
-    CASCADE,
-    BigIntegerField,
-    ForeignKey,
-    Index,
+    BigAutoField,
+    F,
     IntegerField,
     JSONField,
+    ManyToManyField,
 )
 
 from syzygy.constants import Stage
-from syzygy.operations import RenameField
-from tests.support.changes import develop
+from syzygy.journal import Journal
+from syzygy.operations import AlterField, ConvertFields, RenameField, RenameModel
+from tests.support.books import Books, applied, column, execute, migrate
 from tests.support.fields import char
 from tests.support.kills import run_killed
 from tests.support.project import Project
-from tests.support.rollout import Rollout, migrate, values
+from tests.support.rollout import Rollout, values
+from tests.support.schema import schema
+
+PRE = "--pre-deploy"
+OLD_FAILS = "The old release fails on shop_book until it is replaced."
+NEW_FAILS = 'The new release fails on shop_book until "migrate" has run.'
 
 
 @pytest.fixture(autouse=True)
@@ -32,250 +36,217 @@ def _few_apps(settings: Any, database: None) -> None:
     settings.INSTALLED_APPS = ["syzygy", "tests.shop", "tests.press"]
 
 
-NAMES = [("number", "code"), ("note", "text"), ("parent", "origin"), ("size", "width")]
-
-
-@pytest.mark.parametrize("is_own", [True, False])
-def test_each_release_has_its_own_names(
-    project: Project, is_own: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: not is_own)
-    fields = {
-        "number": IntegerField(unique=True),
-        "note": char(100, null=True, db_index=True),
-        "parent": ForeignKey("self", CASCADE, null=True),
-        "size": IntegerField(default=3),
-    }
-    by_size, by_width = (Index(fields=[f"-{name}"], name="by_it") for name in NAMES[-1])
-    options: Any = {"unique_together": {("size", "number")}, "indexes": [by_size]}
-    others: list[Any] = [
-        m.RemoveIndex("product", "by_it"),
-        m.AddIndex("product", by_width),
-    ]
-    if connection.vendor == "mysql":  # Django fails there, beside a foreign key.
-        del options["indexes"], others[:]
-    if connection.vendor != "sqlite":
-        others.append(
-            m.AlterField("product", "width", BigIntegerField("how wide", default=3))
-        )
-    both = Rollout(
-        project, fields, [{"number": 1, "note": "a"}, {"number": 2}], options
-    )
-    kind: Any = RenameField if is_own else m.RenameField
-    stage = {"stage": Stage.PRE_DEPLOY} if is_own else {}
-    both.develop(
-        *(kind("product", *names, **stage) for names in NAMES),
-        *others,
-        m.AddField("product", "more", IntegerField(default=1)),
-    )
-    old, new = both.old, both.new
-
-    def write() -> None:
-        """Let both releases insert, update and upsert."""
-        old.all().delete()
-        first = old.create(number=1, note="a")
-        second = new.create(code=2, text=None, origin_id=first.pk, width=4)
-        old.filter(pk=second.pk).update(note="b")
-        new.filter(pk=first.pk).update(text="B", code=5)
-        for row in [*old.all(), *new.all()]:
-            row.save()
-        my = connection.vendor == "mysql"
-        for rows, name, size in ((old, "number", "size"), (new, "code", "width")):
-            rows.bulk_create(
-                [
-                    rows.model(**{name: 2, size: 7}),
-                    rows.model(**{name: rows.count() + 9}),
-                ],
-                update_conflicts=True,
-                update_fields=[size],
-                unique_fields=None if my else [name],
-            )
-        expected = [(5, "B", None, 3), (2, "b", first.pk, 7), (11, None, None, 3)]
-        expected += [(12, None, None, 3)]
-        assert values(old, "number", "note", "parent", "size") == expected
-        assert values(new, "code", "text", "origin", "width") == expected
-
-    both.begin()
-    assert values(new, "code", "text") == [(1, "a"), (2, None)]
-    write()
-    both.begin()
-    write()
-    found = values(new, "code", "text", "origin", "width")
-    both.end()
-    assert values(new, "code", "text", "origin", "width") == found
-    both.begin_undo()
-    write()
-    both.begin_undo()
-    write()
-    both.end_undo()
-    assert values(old, "number", "note", "parent", "size") == found[:0] + values(
-        old, "number", "note", "parent", "size"
-    )
-    old.create(number=77)
-
-
-def test_renamed_json_field_keeps_its_values_and_nulls(project: Project) -> None:
-    """Django takes None for a value of JSON, not for a row that is yet to fill."""
-    rows: list[Any] = [{"data": {"é": "' \\ \""}}, {"data": [1, None]}]
-    both = Rollout(project, {"data": JSONField(null=True)}, [*rows, {"data": None}])
-    both.develop(RenameField("product", "data", "info", stage=Stage.PRE_DEPLOY))
-    both.begin()
-    both.old.create(data=7)
-    both.new.create(info={"a": 1})
-    assert values(both.old, "data") == values(both.new, "info")
-    assert values(both.new, "info") == [
-        *(row["data"] for row in rows),
-        None,
-        7,
-        {"a": 1},
-    ]
-    both.end()
-
-
-def test_field_and_its_model_are_renamed_in_one_rollout(
-    project: Project, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def third_party(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
-    both = Rollout(project, {"number": IntegerField()}, [{"number": 1}])
-    both.develop(m.RenameField("product", "number", "code"))
-    new = both.new
-    both.state = develop(
-        project,
-        both.state,
-        [
-            m.AlterModelTable("product", "shop_product"),
-            m.RenameModel("Product", "Item"),
-        ],
-    )
-    both.begin()
-    both.old.create(number=2)
-    new.create(code=3)
-    assert values(both.old, "number") == values(new, "code") == [1, 2, 3]
-    both.end()
-    both.begin_undo()
-    both.old.create(number=4)
-    assert values(both.old, "number") == values(new, "code") == [1, 2, 3, 4]
-    both.end_undo()
 
 
-def test_both_names_work_if_the_migration_is_split(
-    project: Project, monkeypatch: pytest.MonkeyPatch
+def read_columns() -> set[str]:
+    with connection.cursor() as cursor:
+        columns = connection.introspection.get_table_description(cursor, "shop_book")
+    return {each.name for each in columns} - {"id", "title"}
+
+
+def assert_no_temporary_changes() -> None:
+    assert not Journal(connection).get_changes()
+
+
+def test_pre_deploy_rename_runs_before_the_rollout_and_is_reverted_last(
+    books: Books,
 ) -> None:
-    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
-    before, after = (Index(fields=[name], name="by_it") for name in ("number", "code"))
-    index = [m.RemoveIndex("product", "by_it"), m.AddIndex("product", after)]
-    if connection.vendor == "mysql":  # Django fails there.
-        index.clear()
-    fields = {"number": IntegerField(), "note": char(100)}
-    both = Rollout(project, fields, [{"number": 1}], {"indexes": [before]})
-    renamed, removed = (
-        m.RenameField("product", "number", "code"),
-        m.RemoveField("product", "note"),
-    )
-    both.develop(renamed, *index, removed)
-    both.begin()
-    both.old.create(number=2)
-    both.new.create(code=3)
-    assert values(both.old, "number") == values(both.new, "code") == [1, 2, 3]
-    both.end()
-    both.begin_undo()
-    both.old.create(number=4)
-    assert values(both.old, "number") == values(both.new, "code") == [1, 2, 3, 4]
-    both.end_undo()
+    books.deploy("'a', 1", n=IntegerField())
+    before = schema()
+    books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
+    assert OLD_FAILS in migrate(PRE, "--plan")
+    assert OLD_FAILS in migrate(PRE)
+    assert_no_temporary_changes()
+    books.assert_same_as_django()
+    migrate()
+
+    assert "old release fails on shop_book until the undo" in migrate(PRE, "--undo")
+    assert read_columns() == {"size"}
+    migrate("--undo")
+    assert schema() == before
+    assert column("n") == [1]
 
 
-def test_killed_rename_resumes_at_every_statement(project: Project) -> None:
-    """The next run goes on."""
-    fields = {
-        "number": IntegerField(unique=True),
-        "parent": ForeignKey("self", CASCADE, null=True),
-    }
-    both = Rollout(project, fields, [{"number": 1}, {"number": 2, "parent_id": 1}])
-    both.develop(
-        *(
-            RenameField("product", *names, stage=Stage.PRE_DEPLOY)
-            for names in NAMES[::2]
-        ),
-        m.AddField("product", "more", IntegerField(default=1)),
-    )
+def test_post_deploy_rename_runs_after_the_rollout_and_is_reverted_first(
+    books: Books,
+) -> None:
+    books.deploy("'a', 1", n=IntegerField())
+    before = schema()
+    books.add(RenameField("Book", "n", "size", Stage.POST_DEPLOY))
+    assert NEW_FAILS in migrate(PRE)
+    assert schema() == before
+    migrate()
+    books.assert_same_as_django()
 
-    def write(number: int) -> None:
-        both.old.create(number=number, parent_id=1)
-        both.new.create(code=number + 1, origin_id=2)
-        assert values(both.old, "number", "parent") == values(
-            both.new, "code", "origin"
-        )
-        assert values(both.old, "number", "parent")[-2:] == [
-            (number, 1),
-            (number + 1, 2),
-        ]
-
-    run_killed(project, "shop", "--pre-deploy")
-    write(3)
-    run_killed(project, "shop")
-    both.end()
-    undo = "--undo", both.time.isoformat()
-    run_killed(project, *undo, "--pre-deploy")
-    write(5)
-    run_killed(project, *undo)
-    both.end_undo()
-    assert values(both.old, "number", "parent")[-1] == (6, 2)
+    output = migrate(PRE, "--undo")
+    assert "The new release fails on shop_book until it is replaced." in output
+    assert schema() == before
 
 
-@pytest.mark.skipif(
-    connection.vendor == "sqlite", reason="It has one writer at a time."
+def test_old_release_is_told_how_to_revert_a_rename(books: Books) -> None:
+    books.deploy(n=IntegerField())
+    books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
+    migrate(PRE)
+    books.project.path("shop", "0002_step").unlink()
+    with pytest.raises(CommandError, match=r"(?s)n was dropped or renamed.*a rename"):
+        migrate(PRE)
+
+
+@pytest.mark.usefixtures("third_party")
+def test_third_party_rename_runs_by_the_fallback(books: Books, settings: Any) -> None:
+    books.deploy("'a', 1", n=IntegerField())
+    books.add(m.RenameField("Book", "n", "size"))
+    settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
+    with pytest.raises(CommandError, match="no stage is safe"):
+        migrate(PRE)
+    settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = Stage.POST_DEPLOY
+    assert NEW_FAILS in migrate(PRE)
+    assert read_columns() == {"n"}
+    del settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK
+    output = migrate(PRE)
+    assert "runs pre-deploy by a fallback" in output
+    assert OLD_FAILS in output
+    books.assert_same_as_django()
+
+
+@pytest.mark.usefixtures("third_party")
+def test_third_party_rename_does_not_advance_a_removal(books: Books) -> None:
+    books.deploy("'a', 1, 'x'", n=IntegerField(), code=char())
+    books.add(m.RenameField("Book", "n", "size"), m.RemoveField("Book", "code"))
+    assert OLD_FAILS in migrate(PRE)
+    assert read_columns() == {"size", "code"}
+    books.execute_in_both("DELETE FROM shop_book")
+    migrate()
+    books.assert_same_as_django()
+
+
+@pytest.mark.usefixtures("third_party")
+@pytest.mark.parametrize(
+    ("operation", "tables"),
+    [
+        (m.RenameField("Book", "tags", "labels"), "shop_book_tags"),
+        (m.RenameModel("Tag", "Label"), "shop_tag, shop_book_tags"),
+        (m.AlterModelTable("Tag", "tags"), "shop_tag"),
+    ],
+    ids=["join-table", "model", "table"],
 )
-def test_releases_keep_writing_while_a_rename_is_applied_and_reverted(
-    project: Project,
+def test_warning_names_the_renamed_tables(
+    books: Books, operation: Any, tables: str
 ) -> None:
-    fields = {
-        "number": IntegerField(),
-        "parent": ForeignKey("self", CASCADE, null=True),
-    }
-    both = Rollout(project, fields, [{"number": n} for n in range(300)])
-    both.develop(
-        *(
-            RenameField("product", *names, stage=Stage.PRE_DEPLOY)
-            for names in NAMES[::2]
-        )
+    books.deploy()
+    books.add(
+        m.CreateModel("Tag", [("id", BigAutoField(primary_key=True))]),
+        m.AddField("Book", "tags", ManyToManyField("shop.Tag")),
     )
+    migrate()
+    books.add(operation)
+    assert f"The old release fails on {tables} until it is replaced." in migrate(PRE)
 
-    def run(work: Any, *names: str) -> None:
-        """Write by these names while it works."""
-        errors, done, count = [], Event(), [0]
-        one, other = names
 
-        def write() -> None:
-            with closing(connection.copy()) as mine, mine.cursor() as cursor:
-                while not done.is_set():
-                    count[0] += 1
-                    insert = (
-                        f"INSERT INTO shop_product ({one}, {other}) "
-                        f"VALUES ({count[0]}, 1)"
-                    )
-                    update = (
-                        f"UPDATE shop_product SET {one} = {one} + 1 "
-                        f"WHERE id = {count[0] % 300}"
-                    )
-                    for sql in (insert, update):
-                        try:
-                            cursor.execute(sql)
-                        except Exception as error:  # noqa: BLE001
-                            errors.append(str(error))
+@pytest.mark.parametrize(
+    ("rename", "table", "name"),
+    [
+        (RenameField("Book", "n", "size", Stage.PRE_DEPLOY), "shop_book", "size"),
+        (RenameModel("Book", "Novel", Stage.PRE_DEPLOY), "shop_novel", "n"),
+        (
+            AlterField(
+                "Book", "n", IntegerField(default=3, db_column="size"), Stage.PRE_DEPLOY
+            ),
+            "shop_book",
+            "size",
+        ),
+    ],
+    ids=["field", "model", "db_column"],
+)
+def test_temporary_default_follows_a_rename(
+    books: Books, rename: Any, table: str, name: str
+) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "n", IntegerField(default=3)))
+    migrate(PRE)
+    books.add(rename)
+    migrate(PRE)
+    execute(f"INSERT INTO {table} (title) VALUES ('b')")
+    [change] = Journal(connection).get_changes()
+    assert change.describe() == f"{table}.{name}: temporary default"
 
-        thread = Thread(target=write)
-        thread.start()
-        work()
-        done.set()
-        thread.join()
-        assert not errors
-        assert count[0] > 5
+    # The first rollout is still open, and needs its default.
+    migrate("--undo")
+    assert applied() == ["0001", "0002"]
+    execute("INSERT INTO shop_book (title) VALUES ('c')")
+    assert column("n") == [3, 3, 3]
 
-    old, new = ("number", "parent_id"), ("code", "origin_id")
-    run(both.begin, *old)
-    assert values(both.old, "number", "parent") == values(both.new, "code", "origin")
-    run(migrate, *new)
-    run(both.begin_undo, *new)
-    assert values(both.old, "number", "parent") == values(both.new, "code", "origin")
-    run(lambda: migrate("--undo", both.time.isoformat()), *old)
+    migrate(PRE)
+    migrate()
+    assert_no_temporary_changes()
+    migrate("shop", "0002")
+    books.project.path("shop", "0003_step").unlink()
+    execute("DELETE FROM shop_book WHERE title <> 'a'")
+    books.assert_same_as_django()
+
+
+@pytest.mark.parametrize(
+    "later",
+    [
+        m.RemoveField("Book", "size"),
+        m.AlterUniqueTogether("Book", {("size", "code")}),
+    ],
+    ids=["removal", "unique_together"],
+)
+def test_undo_ends_the_temporary_changes_of_a_renamed_column(
+    books: Books, later: Any
+) -> None:
+    options = {}
+    if isinstance(later, m.AlterUniqueTogether):
+        options = {"unique_together": {("n", "title")}}
+    books.deploy("'a', 1, 'x'", n=IntegerField(), code=char(), options=options)
+    books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
+    books.add(later)
+    migrate(PRE)
+    assert Journal(connection).get_changes()
+    migrate("--undo")
+    assert_no_temporary_changes()
+    for name in ("0002_step", "0003_step"):
+        books.project.path("shop", name).unlink()
+    books.assert_same_as_django()
+
+
+def test_killed_rename_of_a_column_with_a_temporary_default_resumes(
+    books: Books,
+) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "n", IntegerField(default=3)))
+    migrate(PRE)
+    books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
+    run_killed(books.project, "shop", PRE)
+    migrate()
+    assert_no_temporary_changes()
+    books.assert_same_as_django()
+
+
+def test_conversion_renames_columns_while_both_releases_write(project: Project) -> None:
+    fields = {"name": char(), "data": JSONField(null=True)}
+    both = Rollout(project, fields, [{"name": "a", "data": [1, None]}, {"name": "b"}])
+    both.develop(
+        m.AddField("product", "title", char(default=""), preserve_default=False),
+        m.AddField("product", "info", JSONField(null=True)),
+        ConvertFields("product", {"title": F("name")}, {"name": F("title")}),
+        ConvertFields("product", {"info": F("data")}, {"data": F("info")}),
+        m.RemoveField("product", "name"),
+        m.RemoveField("product", "data"),
+    )
+    both.begin()
+    both.old.create(name="c", data=7)
+    both.new.create(title="d", info={"é": "' \\ \""})
+    both.old.filter(name="a").update(name="A")
+    both.new.filter(title="b").update(title="B")
+    rows = [("A", [1, None]), ("B", None), ("c", 7), ("d", {"é": "' \\ \""})]
+    assert values(both.old, "name", "data") == rows
+    both.end()
+    assert values(both.new, "title", "info") == rows
+    both.begin_undo()
     both.end_undo()
+    assert values(both.old, "name", "data") == rows

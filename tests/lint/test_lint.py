@@ -29,7 +29,7 @@ from tests.support.project import Project
 HEADER = """\
 from django.db import migrations, models
 from syzygy import Stage
-from syzygy.operations import Backfill, ConvertFields
+from syzygy.operations import Backfill, ConvertFields, RenameField, RenameModel
 {more}
 fill = print
 class Migration(migrations.Migration):
@@ -600,3 +600,35 @@ def test_pre_deploy_refuses_a_migration_with_an_error_unless_it_is_ignored(
     write(shop, f"stage = Stage.PRE_DEPLOY  # syzygy: ignore[wrong-stage]\n{remove}")
     call_command("migrate", "shop", "--pre-deploy", verbosity=0)
     assert "0 migrations checked." in run()
+
+
+@pytest.mark.parametrize(
+    ("operation", "warning"),
+    [
+        (
+            'RenameField("product", "name", "title", Stage.PRE_DEPLOY)',
+            "The old release fails on shop_product until it is replaced.",
+        ),
+        (
+            'RenameField("product", "name", "title", Stage.POST_DEPLOY)',
+            'The new release fails on shop_product until "migrate" has run.',
+        ),
+        (
+            'RenameModel("Product", "Item", Stage.PRE_DEPLOY)',
+            "The old release fails on shop_product until it is replaced.",
+        ),
+        ('RenameModel("Brand", "Label", Stage.PRE_DEPLOY)', None),  # It has db_table.
+        (
+            'migrations.AddField("product", "a", models.IntegerField(null=True)), '
+            'RenameField("product", "a", "b", Stage.PRE_DEPLOY)',
+            None,
+        ),
+    ],
+)
+def test_staged_rename_gets_a_warning_if_it_breaks_a_release(
+    shop: Project, operation: str, warning: str | None
+) -> None:
+    write(shop, f"operations = [{operation}]")
+    report = run("--since", "HEAD")
+    assert ("warning[staged-rename]" in report) == bool(warning)
+    assert warning is None or warning in report

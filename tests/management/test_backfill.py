@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from io import StringIO
 from pathlib import Path
 from typing import Any
@@ -29,7 +28,6 @@ from django.db.models import (
     UniqueConstraint,
 )
 
-from syzygy import Stage, operations
 from syzygy.journal import Journal
 from syzygy.operations import Backfill
 from tests.support.books import (
@@ -52,7 +50,7 @@ POSITIVE = m.AddConstraint(
 )
 REQUIRED = m.AlterField("Book", "n", IntegerField(default=7))
 WIDER = m.AlterField("Book", "n", BigIntegerField(null=True))
-RENAME = operations.RenameField("Book", "n", "pages", stage=Stage.PRE_DEPLOY)
+
 CODE = m.RunSQL("UPDATE shop_book SET n = n", "")
 INSERT = "INSERT INTO shop_book (title, n) VALUES ('new', {})"
 # It waits in the first row until the test removes the file "stop".
@@ -354,34 +352,6 @@ def test_naming_the_last_applied_migration_gives_up_what_was_built(
     large.assert_same_as_django()
 
 
-@only_postgresql
-def test_renamed_column_gets_both_names_ahead(large: Books) -> None:
-    large.add(RENAME)
-    assert "Backfill shop_book.pages... OK" in backfill()
-    assert migrate("--status").endswith("Next: Nothing.\n")
-    with in_other_release(large, m.RemoveField("Book", "k")):
-        assert "relaxed" not in migrate("--pre-deploy") + migrate()
-    large.execute_in_both(INSERT.format(3))
-    assert "Backfill" not in migrate("--pre-deploy")
-    assert column("n") == column("pages") == [1, None, 3]
-    migrate()
-    large.assert_same_as_django()
-
-
-@only_postgresql
-@pytest.mark.parametrize(
-    "operation", [WIDER, m.RemoveField("Book", "n")], ids=["alter", "remove"]
-)
-def test_other_name_is_dropped_if_another_release_changes_the_column(
-    large: Books, operation: Any
-) -> None:
-    large.add(RENAME)
-    backfill()
-    with in_other_release(large, operation):
-        deploy()
-        large.assert_same_as_django()
-
-
 def test_backfill_operation_runs_only_once_it_is_postponed(large: Books) -> None:
     large.add(Backfill("Book", "n", F("k")), atomic=False)
     where = Backfill("Book", "k", 0, where=Q(k=5))
@@ -462,22 +432,6 @@ def test_deployment_that_alters_the_table_waits_for_the_build(books: Books) -> N
 def replace_pending_migration(books: Books, operation: Any) -> None:
     books.project.path("shop", "0002_step").unlink()
     books.project.add("shop", "0002_regenerated", [operation])
-
-
-@only_postgresql
-def test_shadow_column_of_a_replaced_rename_is_refused(large: Books) -> None:
-    large.add(RENAME)
-    backfill()
-    replace_pending_migration(
-        large, operations.RenameField("Book", "k", "pages", Stage.PRE_DEPLOY)
-    )
-    for command in (backfill, partial(migrate, "--pre-deploy")):
-        with pytest.raises(CommandError, match="this release has no such rename"):
-            command()
-    migrate("shop", "0001")
-    migrate("--pre-deploy")
-    migrate()
-    large.assert_same_as_django()
 
 
 @only_postgresql

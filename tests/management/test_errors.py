@@ -11,11 +11,9 @@ from django.db import ProgrammingError, connection
 from django.db import migrations as m
 from django.db.models import BigAutoField, Func, IntegerField, UniqueConstraint
 
-from syzygy import Stage
-from syzygy.operations import Backfill, RenameField
+from syzygy.operations import Backfill
 from syzygy.rows import batches
 from tests.support.books import (
-    FREEZING_TRIGGER,
     Books,
     applied,
     column,
@@ -24,6 +22,7 @@ from tests.support.books import (
     only_mysql,
     only_servers,
     query,
+    rename_by_conversion,
 )
 from tests.support.fields import char
 
@@ -209,8 +208,8 @@ class Migration(migrations.Migration):  # syzygy: ignore[rehearsal]
     assert_rehearsal_fails_as_migrate_does("undeclared-stage")
 
 
-def test_rehearsal_fails_for_a_trigger_of_the_real_database(books: Books) -> None:
-    books.deploy(n=IntegerField())
-    execute(FREEZING_TRIGGER)
-    books.add(RenameField("Book", "title", "name", Stage.PRE_DEPLOY))
-    assert_rehearsal_fails_as_migrate_does("trigger frozen")
+def test_rehearsal_fails_for_a_column_of_the_real_database(books: Books) -> None:
+    books.deploy()
+    execute("ALTER TABLE shop_book ADD name varchar(10)")
+    books.add(*rename_by_conversion("title", "name", char(default="")))
+    assert_rehearsal_fails_as_migrate_does("the old release also has name")

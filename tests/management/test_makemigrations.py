@@ -334,7 +334,7 @@ def test_at_a_terminal_the_developer_can_insist(
     assert get_migration_stage(migration) is PRE
 
 
-def test_on_postgresql_the_column_may_be_renamed_too(
+def test_question_about_a_rename_says_which_release_fails(
     develop: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[str] = []
@@ -348,7 +348,9 @@ def test_on_postgresql_the_column_may_be_renamed_too(
     monkeypatch.setattr("builtins.input", lambda *args: "y")
     with pytest.raises(CommandError):
         develop({"Product.name": char()}, TITLE, interactive=True)
-    assert asked[1].startswith("Rename the column as well.")
+    assert len(asked) == 3
+    assert "The old release fails on shop_product until it is replaced" in asked[1]
+    assert 'The new release fails on shop_product until "migrate"' in asked[2]
 
 
 def test_a_unique_field_with_a_function_needs_no_answer(

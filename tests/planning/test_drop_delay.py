@@ -213,9 +213,7 @@ def test_code_without_the_migration_never_drops(books: Books) -> None:
     books.assert_same_as_django()
 
 
-def test_conversions_and_renames_are_not_delayed(books: Books) -> None:
-    books.add(RenameField("Book", "title", "name", Stage.PRE_DEPLOY))
-    roll_out()
+def test_conversions_are_not_delayed(books: Books) -> None:
     conversion = ConvertFields("Book", {"isbn": F("code")}, {"code": F("isbn")})
     books.add(m.AddField("Book", "isbn", char(null=True)), conversion, REMOVE_CODE)
     roll_out()

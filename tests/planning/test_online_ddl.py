@@ -36,8 +36,7 @@ from django.db.models import (
 )
 from django.utils import timezone
 
-from syzygy import Stage, signals
-from syzygy.operations import RenameField
+from syzygy import signals
 from tests.settings import VENDOR
 from tests.support.books import only_postgresql
 from tests.support.fields import brand, char
@@ -295,33 +294,6 @@ def test_type_and_not_null_change_together_as_with_django(shop: Project) -> None
     shop.add("shop", "0002_change", CHANGES["type-and-not-null"])
     migrate()
     assert schema() == schema_of_django()
-
-
-@only_postgresql
-def test_each_release_has_its_own_name(
-    shop: Project, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A package renames fields: there and back, both names lead to the same values."""
-    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
-    names = [("number", "amount"), ("note", "text"), ("old_brand", "brand")]
-    shop.add("shop", "0002_names", [m.RenameField("Order", *each) for each in names])
-    for target in ("0002_names", "0001_initial"):
-        migrate_in_pieces("shop", target, "--pre-deploy")
-        # New processes may start, though the old names are there.
-        if target == "0002_names":
-            migrate("--check", "--pre-deploy")
-        for one, other in (("number", "amount"), ("amount", "number")):
-            insert = f"INSERT INTO shop_order ({one}, price) VALUES (-7, 1)"
-            assert run(f"{insert} RETURNING {other}") == (-7,)
-            update = f"UPDATE shop_order SET {one} = {one} + 1 WHERE {other} = -7"
-            assert run(f"{update} RETURNING {other}") == (-6,)
-        same = (
-            "number = amount "
-            "AND (note, old_brand_id) IS NOT DISTINCT FROM (text, brand_id)"
-        )
-        assert run(f"SELECT count(*) FROM shop_order WHERE NOT ({same})") == (0,)
-        migrate_in_pieces("shop", target)
-        assert schema() == schema_of_django(("shop", target))
 
 
 @only_postgresql
@@ -614,29 +586,6 @@ def test_abandoned_shadow_column_does_not_break_a_later_rename(shop: Project) ->
 
 
 @only_postgresql
-def test_open_connection_can_insert_after_a_renamed_column_changes_its_type(
-    shop: Project,
-) -> None:
-    """PostgreSQL has prepared the session's trigger for the old type.
-
-    It would refuse each INSERT.
-    """
-    insert = "INSERT INTO shop_order (number, price, weight) VALUES (1, 1, 1)"
-    rename = RenameField("Order", "weight", "mass", Stage.PRE_DEPLOY)
-    shop.add("shop", "0002_name", [rename])
-    migrate("--pre-deploy")
-    with closing(connection.copy()) as other, other.cursor() as cursor:
-        cursor.execute(insert)
-        shop.add(
-            "shop",
-            "0003_type",
-            [m.AlterField("Order", "mass", BigIntegerField(null=True))],
-        )
-        migrate("--pre-deploy")
-        cursor.execute(insert)
-
-
-@only_postgresql
 def test_type_of_a_column_in_another_schema_is_changed(shop: Project) -> None:
     """The table isn't found by its name, so its columns are altered uninspected."""
     run("CREATE SCHEMA far")
@@ -671,40 +620,6 @@ def test_column_of_an_abandoned_migration_does_not_block_a_field_of_its_name(
     )
     migrate()
     assert schema() == schema_of_django()
-
-
-@only_postgresql
-@pytest.mark.parametrize(
-    ("change", "names", "refusal"),
-    [
-        (
-            "SET DEFAULT 'x'",
-            [("number", "amount"), ("note", "text")],
-            "it has a DEFAULT",
-        ),
-        ("DROP DEFAULT", [("note", "text"), ("text", "remark")], "it is renamed twice"),
-    ],
-)
-def test_nothing_is_renamed_if_one_column_cannot_have_two_names(
-    shop: Project,
-    monkeypatch: pytest.MonkeyPatch,
-    change: str,
-    names: Any,
-    refusal: str,
-) -> None:
-    """If one of two columns can't have two names, nothing is applied to either."""
-    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
-    run(f"ALTER TABLE shop_order ALTER note {change}")
-    new = m.AddField("Brand", "new", IntegerField(null=True))
-    shop.add(
-        "shop", "0002_names", [new, *(m.RenameField("Order", *each) for each in names)]
-    )
-    before = schema()
-    with pytest.raises(
-        CommandError, match=f"shop_order.note can't have two names .*: {refusal}"
-    ):
-        migrate("--pre-deploy")
-    assert schema() == before
 
 
 @only_postgresql

@@ -15,8 +15,7 @@ from django.db import connection
 from django.db import migrations as m
 from django.db.models import BigIntegerField, Index, IntegerField, UUIDField
 
-from syzygy import Stage, signals
-from syzygy.operations import RenameField
+from syzygy import signals
 from tests.support.books import (
     Books,
     applied,
@@ -25,6 +24,7 @@ from tests.support.books import (
     migrate,
     only_postgresql,
     only_servers,
+    rename_by_conversion,
 )
 from tests.support.fields import char
 from tests.support.planned import migrate_as_planned, read_plan
@@ -70,12 +70,12 @@ def test_each_stage_and_its_undo_run_as_planned(books: Books) -> None:
 
 def test_plan_and_check_see_steps_without_a_pending_migration(books: Books) -> None:
     books.deploy("'a', 'x'", code=char())
-    books.add(RenameField("Book", "code", "isbn", Stage.PRE_DEPLOY))
+    books.add(ADD_STOCK)
     assert has_pending_changes(PRE)
     migrate_as_planned(PRE, verbosity=0)
     assert not has_pending_changes(PRE)
     assert has_pending_changes()
-    assert "shop.0002_step: Drop the shadow column shop_book.code" in migrate("--plan")
+    assert "shop.0002_step: Drop the temporary default of" in migrate("--plan")
     migrate_as_planned(verbosity=0)
     assert not has_pending_changes()
 
@@ -110,8 +110,8 @@ def test_user_who_may_only_read_gets_the_same_answers(
 ) -> None:
     books.deploy("'a', 'x'", code=char())
     books.count_as_large()
-    books.add(RenameField("Book", "code", "isbn", Stage.PRE_DEPLOY))
     books.add(ADD_STOCK)
+    books.add(*rename_by_conversion("code", "isbn", char(default="")))
     expected = describe(read_plan(PRE))
     with as_reader(monkeypatch):
         assert describe(read_plan(PRE)) == expected

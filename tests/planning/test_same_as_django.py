@@ -327,7 +327,7 @@ def test_constraint_that_is_added_again_waits_for_the_rollout(books: Books) -> N
     books.assert_same_as_django()
 
 
-def test_field_that_is_renamed_in_python_and_then_removed_gets_no_copy(
+def test_field_is_renamed_in_python_and_then_removed(
     books: Books,
 ) -> None:
     books.deploy("'a', 1", pages=IntegerField())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import uuid
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -10,6 +11,8 @@ from django.core.management import CommandError, call_command
 from django.db import connection
 from django.db import migrations as m
 from django.db.models import (
+    AutoField,
+    BigAutoField,
     BinaryField,
     BooleanField,
     Case,
@@ -27,7 +30,7 @@ from django.db.models.functions import Cast, NullIf
 from django.utils import timezone
 
 from syzygy import Stage
-from syzygy.operations import Backfill, ConvertFields, RenameField, RenameModel
+from syzygy.operations import Backfill, ConvertFields
 from tests.settings import VENDOR
 from tests.support.books import (
     FREEZING_RULE,
@@ -42,6 +45,7 @@ from tests.support.books import (
     only_mysql,
     only_postgresql,
     query,
+    rename_by_conversion,
 )
 from tests.support.fields import char
 from tests.support.schema import schema
@@ -124,13 +128,11 @@ def test_conversion_is_refused_if_a_policy_may_hide_rows(
 
 
 @only_postgresql
-@pytest.mark.parametrize("is_rename", [False, True])
 def test_policy_that_is_created_during_the_rollout_prevents_the_drop(
-    books: Books, is_rename: bool
+    books: Books,
 ) -> None:
     books.deploy("'a', '12'", code=char())
-    rename = RenameField("Book", "code", "isbn", Stage.PRE_DEPLOY)
-    books.add(*([rename] if is_rename else [ADD, CONVERT, REMOVE]))
+    books.add(ADD, CONVERT, REMOVE)
     with books.as_owner():
         migrate(PRE)
         execute(HIDING_POLICY)
@@ -139,13 +141,9 @@ def test_policy_that_is_created_during_the_rollout_prevents_the_drop(
     assert column("code") == ["12"]
 
 
-@pytest.mark.parametrize("is_rename", [False, True])
-def test_write_that_the_sync_triggers_have_missed_is_named(
-    books: Books, is_rename: bool
-) -> None:
+def test_write_that_the_sync_triggers_have_missed_is_named(books: Books) -> None:
     books.deploy("'a', '12'", "'b', '13'", code=char())
-    rename = RenameField("Book", "code", "n", Stage.PRE_DEPLOY)
-    books.add(*([rename] if is_rename else [ADD, CONVERT, REMOVE]))
+    books.add(ADD, CONVERT, REMOVE)
     migrate(PRE)
     drop_sync_triggers()
     execute("UPDATE shop_book SET code = '14' WHERE id = 2")
@@ -328,9 +326,8 @@ def test_backfill_of_a_new_table_ignores_its_policy(books: Books) -> None:
     [
         [m.AddField("Book", "reference", UUIDField(default=uuid.uuid4, unique=True))],
         [ADD, CONVERT, REMOVE],
-        [RenameField("Book", "code", "isbn", Stage.PRE_DEPLOY)],
     ],
-    ids=["unique-field", "conversion", "rename"],
+    ids=["unique-field", "conversion"],
 )
 def test_backfill_leaves_automatic_timestamps_alone(
     books: Books, operations: list[Any]
@@ -360,21 +357,13 @@ def test_account_of_the_sync_triggers_is_named(books: Books) -> None:
     assert f"run as the account {account}" in migrate(PRE)
 
 
-def test_renamed_column_gets_no_default_during_the_rollout(books: Books) -> None:
-    """The old release omits the new name, so the default would replace its value."""
+def test_migrating_another_app_keeps_the_sync_triggers(books: Books) -> None:
     books.deploy("'a', '12'", code=char())
-    books.add(RenameField("Book", "code", "isbn", Stage.PRE_DEPLOY))
-    books.add(m.AlterField("Book", "isbn", char(db_default="none")))
-    with pytest.raises(CommandError, match="gets a db_default in the same rollout"):
-        migrate(PRE)
-
-
-def test_migrating_another_app_keeps_both_names_of_a_column(books: Books) -> None:
-    books.deploy("'a', '12'", code=char())
-    books.add(RenameField("Book", "code", "isbn", Stage.PRE_DEPLOY))
+    books.add(*rename_by_conversion("code", "isbn", char(default="")))
     migrate(PRE)
     migrate("press")
-    assert column("code") == column("isbn") == ["12"]
+    execute("UPDATE shop_book SET code = '13'")
+    assert column("isbn") == ["13"]
 
 
 @both_pipelines
@@ -442,24 +431,46 @@ def test_condition_is_an_expression_of_a_conversion(books: Books) -> None:
 
 
 @pytest.mark.parametrize("field", [BinaryField(null=True), TextField(null=True)])
-def test_large_value_is_renamed_and_converted(books: Books, field: Any) -> None:
+def test_large_value_is_converted(books: Books, field: Any) -> None:
     books.deploy("'a', 'x'", data=field)
-    books.add(RenameField("Book", "data", "blob_1", Stage.PRE_DEPLOY))
-    migrate(PRE)
-    migrate()
-    convert = ConvertFields("Book", {"blob_2": F("blob_1")}, {"blob_1": F("blob_2")})
-    books.add(
-        m.AddField("Book", "blob_2", field), convert, m.RemoveField("Book", "blob_1")
-    )
+    books.add(*rename_by_conversion("data", "content", field))
     migrate(PRE)
     migrate()
     books.assert_same_as_django()
 
 
-def test_sync_triggers_are_dropped_after_their_table_was_renamed(books: Books) -> None:
+def test_sync_triggers_are_dropped_after_their_table_was_renamed(
+    books: Books, settings: Any
+) -> None:
     books.deploy("'a', '12'", code=char())
-    books.add(RenameField("Book", "code", "isbn", Stage.PRE_DEPLOY))
-    books.add(RenameModel("Book", "Novel", Stage.PRE_DEPLOY))
+    addition, *contraction = rename_by_conversion("code", "isbn", char(default=""))
+    books.add(addition)
+    books.add(m.AlterModelTable("Book", "shop_novel"), *contraction)
+    settings.MIGRATION_STAGES_OVERRIDE = {"shop.0003_step": Stage.POST_DEPLOY}
     migrate(PRE)
     migrate()
     execute("INSERT INTO shop_novel (title, isbn) VALUES ('b', '13')")
+
+
+@only_postgresql
+def test_open_connection_can_insert_after_a_source_column_changes_its_type(
+    books: Books,
+) -> None:
+    """PostgreSQL has prepared the session's sync trigger for the old type."""
+    books.deploy(a=IntegerField())
+    books.add(m.AlterField("Book", "id", AutoField(primary_key=True)))
+    migrate()
+    books.add(
+        m.AddField("Book", "b", IntegerField(default=0)),
+        ConvertFields("Book", {"b": F("a") + F("id")}, {"a": F("b") - F("id")}),
+        m.RemoveField("Book", "a"),
+    )
+    migrate(PRE)
+    insert = "INSERT INTO shop_book (title, a) VALUES ('a', 10)"
+    with closing(connection.copy()) as other, other.cursor() as cursor:
+        cursor.execute(insert)
+        books.add(m.AlterField("Book", "id", BigAutoField(primary_key=True)))
+        migrate(PRE)
+        assert "0004" in applied()
+        cursor.execute(insert)
+    assert column("b") == [11, 12]

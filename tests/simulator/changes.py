@@ -420,7 +420,10 @@ class HandWritten(FieldChange):
 
 @dataclass(frozen=True)
 class RenameColumn(HandWritten):
-    """Rename a field and its column, with Syzygy's ``RenameField``."""
+    """Rename a field and its column, with Syzygy's ``RenameField``.
+
+    That breaks the old release, so the simulation stops it first.
+    """
 
     new_name: str
 
@@ -438,6 +441,23 @@ class RenameColumn(HandWritten):
                 for rule in model.get_rules(self.name)
             )
         )
+        rename_field(model, self.name, self.new_name)
+
+
+@dataclass(frozen=True)
+class RenameByConversion(HandWritten):
+    """Rename a field and its column while both releases run, with ``ConvertFields``."""
+
+    new_name: str
+
+    def apply(self, design: Design) -> None:
+        field = self.get_field(design)
+        model = self.get_model(design)
+        require(field.kind in SCALARS and field.db_column is None)
+        require(field.db_default is None and not field.unique)
+        require(not model.get_rules(self.name) and not model.is_generating(self.name))
+        require(model.is_name_free(self.new_name))
+        field.is_converted = True
         rename_field(model, self.name, self.new_name)
 
 
@@ -517,6 +537,7 @@ CHANGE_CLASSES: list[type[Change]] = [
     FillWithRunPython,
     ForbidNull,
     RemoveField,
+    RenameByConversion,
     RenameColumn,
     RenameKeepingColumn,
     Resize,

@@ -148,7 +148,7 @@ COPIES = Theme(
         changes.ForbidNull: 1,
         changes.WidenKey: 1,
         changes.Resize: 4,
-        changes.RenameColumn: 3,
+        changes.RenameByConversion: 3,
         changes.ChangeType: 2,
         changes.ConvertByHand: 4,
         changes.FillWithBackfill: 2,
@@ -301,7 +301,12 @@ class Team:
                 return change
 
     def _remember(self, change: Change) -> None:
-        if isinstance(change, changes.RenameColumn | changes.RenameKeepingColumn):
+        if isinstance(
+            change,
+            changes.RenameByConversion
+            | changes.RenameColumn
+            | changes.RenameKeepingColumn,
+        ):
             self.recent = FieldChange(change.model, change.new_name)
         elif isinstance(change, changes.ConvertByHand):
             self.recent = FieldChange(change.model, change.target)
@@ -347,6 +352,7 @@ class Team:
                 "other_name": other_name,
             },
             changes.RenameKeepingColumn: {"new_name": other_name},
+            changes.RenameByConversion: {"new_name": other_name},
             changes.RenameColumn: {"new_name": other_name},
             changes.ConvertByHand: {"target": other_name},
             changes.FillWithRunPython: filling,

@@ -4,9 +4,11 @@ import logging
 import re
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from itertools import chain
 from pathlib import Path
 
 from tests.simulator import extras
+from tests.simulator.changes import RenameColumn
 from tests.simulator.commands import Command, Report, Status, run_command
 from tests.simulator.databases import Database, Schema
 from tests.simulator.history import Extra, History, Pipeline, PullRequest, Rollout
@@ -143,7 +145,10 @@ class Simulation:
             Pipeline.ABANDONED_UNDO: self._abandon_and_undo,
         }
         try:
-            pipelines[rollout.pipeline]()
+            if _renames_column(rollout):
+                self._deploy_rename(rollout)
+            else:
+                pipelines[rollout.pipeline]()
         except Refusal:
             self.refusals += 1
             self._deploy_with_downtime()
@@ -194,6 +199,20 @@ class Simulation:
         self._check_success(report)
         self._start("new", self.latest)
         self._check_complete()
+        self._promote_new_release()
+
+    def _deploy_rename(self, rollout: Rollout) -> None:
+        """Run both stages without the old release, which a renamed column breaks."""
+        self.traffic.stop("old")
+        if rollout.pipeline is Pipeline.KILLED:
+            command = self._make_command(["migrate", "--pre-deploy"])
+            self._run(replace(command, kill_at=rollout.kill_pre_deploy_at))
+        self._pre_deploy()
+        self._start("new", self.latest)
+        self.traffic.serve()
+        self._correct_rows()
+        if rollout.pipeline is not Pipeline.FORGOTTEN:
+            self._post_deploy()
         self._promote_new_release()
 
     def _deploy_by_hand(self) -> None:
@@ -474,6 +493,11 @@ class Simulation:
             raise Stop(
                 Outcome.COMMAND, f"{self.traffic.step}: {status}: {report.error}"
             )
+
+
+def _renames_column(rollout: Rollout) -> bool:
+    changes = chain.from_iterable(rollout.pull_requests)
+    return any(isinstance(change, RenameColumn) for change in changes)
 
 
 def _describe(command: Command) -> str:

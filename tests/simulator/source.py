@@ -1,6 +1,7 @@
 """The source of the simulated project: its models, and hand-written migrations."""
 
 from collections import defaultdict
+from dataclasses import replace
 
 from tests.simulator import changes
 from tests.simulator.changes import CONVERSION_OFFSET, Change, DeclaredStage
@@ -28,10 +29,13 @@ from django.utils import timezone
 """
 
 MIGRATION = """\
+import decimal
+import uuid
 from functools import partial
 
 from django.db import migrations, models
 from django.db.models.functions import Coalesce
+from django.utils import timezone
 
 import data_migrations
 from syzygy import Stage, operations
@@ -201,6 +205,8 @@ def render_migration(change: Change, before: Design, dependency: str) -> str:
         case changes.RenameColumn(name=name, new_name=new_name):
             arguments = f"{model!r}, {name!r}, {new_name!r}, stage=Stage.PRE_DEPLOY"
             operations = f"operations.RenameField({arguments})"
+        case changes.RenameByConversion():
+            operations = _render_rename(change, before.models[change.model])
         case changes.ConvertByHand():
             operations = _render_conversion(change, before.models[change.model])
         case changes.FillWithBackfill(name=name, value=value, stage=stage):
@@ -231,6 +237,22 @@ def _render_stage(stage: DeclaredStage) -> str:
 def _render_run_python(function: str, arguments: str) -> str:
     code = f"partial(data_migrations.{function}, {arguments})"
     return f"migrations.RunPython({code}, migrations.RunPython.noop)"
+
+
+def _render_rename(change: changes.RenameByConversion, model: Model) -> str:
+    field = model.fields[change.name]
+    needs_one_off_default = not field.null and field.default is None
+    if needs_one_off_default:
+        field = replace(field, default=1)
+    model_name = model.name.lower()
+    return (
+        f"migrations.AddField({model_name!r}, {change.new_name!r}, "
+        f"{_render_field(field)}, preserve_default={not needs_one_off_default}), "
+        f"operations.ConvertFields({model_name!r}, "
+        f"forwards={{{change.new_name!r}: models.F({change.name!r})}}, "
+        f"backwards={{{change.name!r}: models.F({change.new_name!r})}}), "
+        f"migrations.RemoveField({model_name!r}, {change.name!r})"
+    )
 
 
 def _render_conversion(change: changes.ConvertByHand, model: Model) -> str:

@@ -17,9 +17,10 @@ from django.db import connection, connections
 from django.db import migrations as m
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.recorder import MigrationRecorder
-from django.db.models import BigAutoField, Field
+from django.db.models import BigAutoField, F, Field
 
 from syzygy.backends import base
+from syzygy.operations import ConvertFields
 from tests.settings import VENDOR
 from tests.support.fields import char
 from tests.support.project import Project
@@ -104,6 +105,15 @@ def applied() -> list[str]:
     """Return the numbers of the applied migrations."""
     records = MigrationRecorder(connection).applied_migrations()
     return sorted(name[:4] for _, name in records)
+
+
+def rename_by_conversion(old_name: str, new_name: str, field: Field) -> list[Any]:
+    """Return the operations that rename a column of the books while it is in use."""
+    return [
+        m.AddField("Book", new_name, field),
+        ConvertFields("Book", {new_name: F(old_name)}, {old_name: F(new_name)}),
+        m.RemoveField("Book", old_name),
+    ]
 
 
 class Books:

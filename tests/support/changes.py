@@ -71,7 +71,7 @@ from django.db.models.functions import Now
 from django.utils import timezone
 
 from syzygy import Stage
-from syzygy.operations import AlterField, RenameField
+from syzygy.operations import AlterField
 from syzygy.stages.fields import find_common
 from tests.support.fields import brand, char, money, refer
 
@@ -589,9 +589,6 @@ CHANGES = [
     change("together-then-another", SIZE | {"Product.note": char()},
            {"Product": TOGETHER},
            {"Product": {"unique_together": {("name", "note")}}}, refused="lifts"),
-    change("rename-then-remove-it", {"Product.note": char()},
-           [RenameField("product", "note", "text", Stage.PRE_DEPLOY)],
-           {"Product.text": None}, refused="two names"),
     change("create-and-allow-pairs", {}, [
         m.CreateModel("Deal", [
             ("id", BigAutoField(primary_key=True)),

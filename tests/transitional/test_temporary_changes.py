@@ -25,9 +25,8 @@ from django.db.models import (
 )
 from django.db.models.functions import Cast
 
-from syzygy import Stage
 from syzygy.lock import migration_lock
-from syzygy.operations import ConvertFields, RenameField
+from syzygy.operations import ConvertFields
 from tests.support.books import (
     Books,
     applied,
@@ -185,16 +184,6 @@ def test_withdrawn_conversion_loses_its_triggers(
     assert "n" not in {each["column"] for each in read_status()["temporary"]}
 
 
-def test_withdrawn_rename_keeps_both_names(books: Books) -> None:
-    books.deploy("'a', 1", n=IntegerField())
-    books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
-    migrate(PRE)
-    withdraw(books, 2)
-    migrate("shop", "0001")
-    execute("INSERT INTO shop_book (title, n) VALUES ('old', 2)")
-    assert column("n") == column("size") == [1, 2]
-
-
 def test_rows_that_violate_a_restored_constraint_keep_it_on_record(
     books: Books,
 ) -> None:
@@ -219,21 +208,6 @@ def test_target_keeps_what_its_postponed_ancestor_has_relaxed(books: Books) -> N
     migrate("shop", "0003")
     assert applied() == ["0001", "0003"]
     execute("INSERT INTO shop_book (title) VALUES ('a')")
-
-
-def test_name_of_a_renamed_column_is_taken_until_its_rollout_is_complete(
-    books: Books,
-) -> None:
-    books.deploy(n=IntegerField())
-    books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
-    migrate(PRE)
-    books.add(m.AddField("Book", "n", char(null=True)))
-    with pytest.raises(
-        CommandError, match=r"shadow column n\..*\nRollout 1 isn't complete"
-    ):
-        migrate(PRE)
-    migrate()
-    books.assert_same_as_django()
 
 
 def test_faked_migration_leaves_nothing_on_record(books: Books) -> None:

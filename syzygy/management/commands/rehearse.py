@@ -64,7 +64,7 @@ class Command(Interruptible):
             deployed = find_deployed(alias, options["since"])
             rehearsal = rehearse(alias, deployed, revert=options["revert"])
             if options["since"] is None:
-                # The real database may have triggers or policies that no migration
+                # The real database may have columns or policies that no migration
                 # creates.
                 rehearsal.add_refusal(find_refusal(connections[alias]))
             rehearsal.findings += find_missing_migrations()
