@@ -165,8 +165,9 @@ def test_postponed_migration_belongs_to_the_rollout_that_postponed_it(
 def test_undo_keeps_the_temporary_changes_of_an_earlier_rollout(books: Books) -> None:
     books.deploy(code=char(), pages=IntegerField(null=True))
     books.add(m.AddField("Book", "size", IntegerField(default=3)))
-    books.add(*rename_by_conversion("pages", "length", IntegerField(null=True)))
-    books.add(m.RemoveField("Book", "code"))
+    addition, *rest = rename_by_conversion("pages", "length", IntegerField(null=True))
+    books.add(addition)
+    books.add(*rest, m.RemoveField("Book", "code"))
     migrate(PRE)
     add_nullable(books, "weight")
     migrate(PRE)

@@ -447,6 +447,7 @@ def test_sync_triggers_are_dropped_after_their_table_was_renamed(
     books.add(addition)
     books.add(m.AlterModelTable("Book", "shop_novel"), *contraction)
     settings.MIGRATION_STAGES_OVERRIDE = {"shop.0003_step": Stage.POST_DEPLOY}
+    books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
     migrate(PRE)
     migrate()
     execute("INSERT INTO shop_novel (title, isbn) VALUES ('b', '13')")
