@@ -27,7 +27,7 @@ from tests.support import ROOT
 
 REGRESSIONS = ROOT / "tests" / "simulator" / "regressions.jsonl"
 # Together these have every type of change. In CI, each batch runs on one database.
-SEEDS = ["1,18,19", "36,39,61", "23,28,33", "66,70,78"]
+SEEDS = ["1,18,19", "36,39,61", "23,28,33", "68,70,78"]
 
 
 def simulate(*arguments: str) -> None:
