@@ -19,12 +19,11 @@ from django.db import connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.backends.dummy.base import DatabaseWrapper as DummyDatabaseWrapper
-from django.db.migrations import Migration, state
+from django.db.migrations import Migration
 from django.db.migrations.autodetector import MigrationAutodetector
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
-from django.db.migrations.utils import field_is_referenced
 from django.db.models import Field, Model
 from django.db.models.signals import ModelSignal
 from django.db.models.sql import Query
@@ -330,19 +329,6 @@ def finding_history(
     # _patched() would hold the _patching lock. If a process pool forked from another
     # thread meanwhile, the child process could never acquire that lock.
     return patch.object(MigrationRecorder, "has_table", has_history)
-
-
-def skipping_reference_search() -> AbstractContextManager[None]:
-    """Skip Django's search for references to a field in a state that isn't rendered.
-
-    Django searches all models for each AlterField, which takes a tenth of the time of a
-    command.
-    """
-
-    def is_referenced(project: ProjectState, *args: Any) -> bool:
-        return "apps" in vars(project) and field_is_referenced(project, *args)
-
-    return _patched(state, "field_is_referenced", is_referenced)
 
 
 @contextmanager

@@ -53,6 +53,7 @@ from syzygy.operations import ConvertFields
 from syzygy.stages.fields import ModelKey
 from syzygy.stages.ordering import flatten
 from syzygy.stages.rules import model_key
+from syzygy.states import get_model
 from syzygy.transitional.parts import Parts
 
 _CHANGES: dict[type[Operation], type[Change]] = {
@@ -118,10 +119,12 @@ def relax(
     located_operations.sort(key=_is_conversion)
 
     relaxation = Relaxation(connection, models)
+    model_keys = {located.model for located in located_operations}
+    model_classes = {key: get_model(models, key) for key in model_keys}
     for located in located_operations:
         operation = located.operation
-        app_label, model_name = located.model
-        model = models.apps.get_model(app_label, model_name)
+        app_label, _ = located.model
+        model = model_classes[located.model]
         if operation.allow_migrate_model(connection.alias, model):
             change = get_change(operation, app_label, located.model)
             relaxed_parts = change.relax(relaxation)

@@ -11,8 +11,8 @@ from syzygy.changes import get_change
 from syzygy.changes.base import Change, Context
 from syzygy.constants import Stage
 from syzygy.stages.rules import model_key
+from syzygy.states import copy_models
 from syzygy.transitional.differences import Differences, find_differences
-from syzygy.transitional.parts import copy_models
 
 
 class Adapter:

@@ -4,19 +4,18 @@ import re
 from collections.abc import Iterable
 from copy import copy
 
-from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
-from django.db.migrations.state import ProjectState, StateApps
+from django.db.migrations.state import ProjectState
 from django.db.models import NOT_PROVIDED
 
 from syzygy.changes.base import Change, Context
 from syzygy.journal import Kind
 from syzygy.sql import ChangeKind, get_scripts, schema_changes, statements
 from syzygy.stages.fields import change, get_column
+from syzygy.states import copy_models, with_own_state
 from syzygy.transitional.differences import find_differences
-from syzygy.transitional.parts import copy_models
 
 # A name, with or without quotes.
 _NAME = r"""["`]?(\w+)["`]?"""
@@ -135,20 +134,6 @@ def _bind_operation(
         nested = operation.database_operations
         bound.database_operations = _bind_operations(nested, app_label, state)
         return bound
-    if isinstance(operation, ops.RunPython):
-        return _bind_run_python(operation, state)
+    if isinstance(operation, ops.RunPython) and operation.code is not operation.noop:
+        return with_own_state(operation, state)
     return operation
-
-
-def _bind_run_python(operation: ops.RunPython, state: ProjectState) -> ops.RunPython:
-    code = operation.code
-    if code is ops.RunPython.noop:
-        return operation
-    historical_state = copy_models(state)
-
-    def run(apps: StateApps, schema_editor: BaseDatabaseSchemaEditor) -> None:
-        code(historical_state.apps, schema_editor)
-
-    bound = copy(operation)
-    bound.code = run
-    return bound

@@ -12,7 +12,7 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 from django.db.models import Expression
 
-from syzygy import conf, internals
+from syzygy import conf, internals, states
 from syzygy.backends import timeouts
 from syzygy.backends.editor import EditorOptions
 from syzygy.backends.statements import Statement
@@ -66,16 +66,13 @@ class Alteration:
         if self.is_backward:
             return self.state
         if self._result is None:
-            self._result = self.migration.mutate_state(self.state)
+            self._result = states.advance(self.state, self.migration)
         return self._result
 
     def steps(self) -> Steps:
         """Yield the steps that do the slow work, and then the migration's own step."""
         database = self.database
         backend = database.backend
-        # Render the models at the same point in a preview and in a run. The order of
-        # rendering decides the order of the columns on SQLite.
-        self.state.apps  # noqa: B018
         yield from forget_adopted_columns(database, self._is_declared)
         obstacle = self._find_obstacle()
         has_large_table = database.is_in_use and database.has_large_table()
@@ -148,8 +145,7 @@ class Alteration:
             state = self.get_resulting_state()
             if key not in state.models:
                 continue
-            app_label, model_name = key
-            model = state.apps.get_model(app_label, model_name)
+            model = states.get_model(state, key)
             if operation.allow_migrate_model(alias, model):
                 tables.add(model._meta.db_table)
         return tables
@@ -323,12 +319,17 @@ class Alteration:
         transaction = backend.migration_transaction if is_atomic else nullcontext
 
         def attempt() -> None:
+            # Before the first statement, so that no table is locked meanwhile.
+            prepared = states.prepare(
+                self.migration, self.state, renders_for_python=self.database.is_in_use
+            )
             with internals.closing_abandoned_transaction(connection), transaction():
                 self._check_builds(preparation)
                 for statement in prologue:
                     backend.execute_ddl(statement)
-                self._result = self._run_operations()
+                returned_state = self._run_operations(prepared)
                 preparation.prebuilt.forget_adopted()
+            self._result = prepared.result or returned_state
 
         if self._new_changes:
             self.database.journal.ensure_tables()
@@ -358,7 +359,7 @@ class Alteration:
         advice = f"Run migrate again to rebuild the {kind} online."
         raise CommandError(f"{problem} The migration wasn't {outcome}.\n{advice}")
 
-    def _run_operations(self) -> ProjectState:
+    def _run_operations(self, prepared: states.PreparedMigration) -> ProjectState:
         journal = self.database.journal
         if self.claim:
             self.claim()
@@ -367,7 +368,7 @@ class Alteration:
             # Reverse SQL and custom operations don't follow the state, so the catalog
             # has to confirm the temporary changes.
             outcome = ChangeStatus.INTENDED
-        migration = copy(self.migration)
+        migration = copy(prepared.migration)
         originals = migration.operations
         with (
             recorded(journal, self.before, self.after, self._owner_of_changes, outcome),
@@ -375,9 +376,9 @@ class Alteration:
         ):
             migration.operations = list(operations)
             if self.run_and_record:
-                return self.run_and_record(self.state.clone(), migration)
+                return self.run_and_record(prepared.state, migration)
             with self.database.connection.schema_editor() as editor:
-                return migration.apply(self.state.clone(), editor)
+                return migration.apply(prepared.state, editor)
 
 
 def _adds_expression(operation: Operation) -> bool:

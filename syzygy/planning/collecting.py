@@ -14,7 +14,7 @@ from django.db.migrations import Migration, RunPython, RunSQL, SeparateDatabaseA
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
-from syzygy import internals
+from syzygy import internals, states
 from syzygy.backends.base import ROW_LOCKS
 from syzygy.backends.editor import EditorOptions
 from syzygy.backends.errors import get_reason
@@ -64,15 +64,16 @@ class Collector:
 
         In both directions, ``state`` is the state without the migration.
         """
-        guarded = self._guard_migration(migration)
+        prepared = states.prepare(migration, state, renders_for_python=False)
+        guarded = self._guard_migration(prepared.migration)
         with (
             self.backend.collecting(self.options) as editor,
             internals.filtering_constraints(self.connection, self._look_up_constraints),
         ):
             if is_backward:
-                guarded.unapply(state.clone(), editor)
+                guarded.unapply(prepared.state, editor)
             else:
-                guarded.apply(state.clone(), editor)
+                guarded.apply(prepared.state, editor)
         return self.result
 
     def _look_up_constraints(
@@ -123,8 +124,9 @@ class Collector:
         *,
         is_backward: bool,
     ) -> None:
+        state = states.get_state_before(operation) or from_state
         if isinstance(operation, RunPython):
-            self._note_python(operation, app_label, from_state, is_backward=is_backward)
+            self._note_python(operation, app_label, state, is_backward=is_backward)
             return
         if _runs_custom_code(operation, app_label):
             class_name = type(operation).__name__
@@ -133,7 +135,7 @@ class Collector:
             return
         if isinstance(operation, ConvertFields) and not operation.is_schema_only:
             model = app_label, operation.model_name_lower
-            self._note_backfill(model, from_state)
+            self._note_backfill(model, state)
         # Some of Django's operations change their own attributes while they run.
         disposable = copy(operation)
         if is_backward:

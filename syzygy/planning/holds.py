@@ -42,7 +42,7 @@ from syzygy.stages.decision import judge_migrations
 from syzygy.stages.fields import ModelKey
 from syzygy.stages.ordering import Key, find_blockers, flatten
 from syzygy.stages.split import get_key
-from syzygy.transitional.parts import copy_models
+from syzygy.states import copy_models, get_model
 
 
 @dataclass(frozen=True)
@@ -326,7 +326,7 @@ class _DropCollector:
         """Return a model, unless this plan creates it, or its table isn't migrated."""
         if model_key in self.new_models:
             return None
-        model: type[Model] = state.apps.get_model(*model_key)
+        model = get_model(state, model_key)
         if not operation.allow_migrate_model(self.alias, model):
             return None
         return model

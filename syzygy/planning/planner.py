@@ -53,9 +53,10 @@ from syzygy.stages.ordering import Key, flatten
 from syzygy.stages.rules import Verdict
 from syzygy.stages.schedule import Plan, Schedule, make_schedule
 from syzygy.stages.split import get_first_part_key, get_key
+from syzygy.states import advance, copy_models
 from syzygy.transitional.defaults import has_own_values
 from syzygy.transitional.differences import find_differences
-from syzygy.transitional.parts import PartKey, Parts, copy_models, field_key
+from syzygy.transitional.parts import PartKey, Parts, field_key
 from syzygy.transitional.recording import select_local, select_staying, with_origins
 from syzygy.transitional.schema import AppOperation, TransitionalSchema
 
@@ -684,7 +685,6 @@ class Planner:
 
     def _apply(self, migration: Migration, state: ProjectState) -> StepsToState:
         """Yield the steps that apply a migration, or the rest of it."""
-        _render(state)
         is_soft_applied = False
         if self.request.fakes_initial:
             is_soft_applied, _ = self.history.detect_soft_applied(state, migration)
@@ -894,10 +894,8 @@ class Planner:
         state = self.get_state(self.schedule.plan)
         states = {}
         for migration in in_order:
-            if self.undo or not self.request.is_fake:
-                _render(state)
             states[migration] = state
-            state = migration.mutate_state(state)
+            state = advance(state, migration)
         return states
 
     def _fakes_reverting(self, migration: Migration) -> bool:
@@ -922,7 +920,7 @@ class Planner:
         """
         database = self.database
         # The schemas with the migration, and without it.
-        current = database.read_schema(migration.mutate_state(state))
+        current = database.read_schema(advance(state, migration))
         earlier = current.carry_back(migration, state)
 
         # Reverting the migration leaves the same schema as postponing it.
@@ -934,7 +932,7 @@ class Planner:
         adapter = self._make_reverting_adapter(state, current, earlier)
         adapted = adapter.adapt(migration)
         if find_conversions([adapted]):
-            later_state = adapted.mutate_state(earlier.state)
+            later_state = advance(earlier.state, adapted)
             yield from self.synchronizer.verify(adapted, later_state)
         before = current.differences
         after = with_origins(
@@ -1025,11 +1023,6 @@ def _find_accepting_long_locks(loader: Loader) -> set[Key]:
         for key, migration in loader.disk_migrations.items()
         if getattr(migration, "allow_long_locks", False)
     }
-
-
-def _render(state: ProjectState) -> None:
-    """Render all models once, so that each operation renders only what it changes."""
-    state.apps  # noqa: B018
 
 
 def _make_journal_step(

@@ -25,8 +25,9 @@ from syzygy.planning.steps import (
 )
 from syzygy.rows import batches
 from syzygy.rows.fields import get_field
-from syzygy.rows.violations import find_rounded
+from syzygy.rows.violations import find_rounded, loses_decimal_places
 from syzygy.stages.fields import change, find_field
+from syzygy.states import advance
 from syzygy.transitional.defaults import has_own_values
 from syzygy.transitional.differences import Differences, find_differences
 from syzygy.transitional.parts import (
@@ -93,7 +94,7 @@ def alter(
     migration = Migration("columns", alteration.app_label)
     migration.operations = [operation]
     before = schema.differences
-    new_state = migration.mutate_state(schema.state)
+    new_state = advance(schema.state, migration)
     after = find_differences(schema.models, new_state)
     description = _describe(before, after) or operation.describe()
     yield from Alteration(
@@ -217,6 +218,8 @@ class _Restorer:
         """Yield a step that fails if the server would silently round any value."""
         app_label, operation = alteration
         if not isinstance(operation, AlterField):
+            return
+        if not loses_decimal_places(self._get_current_field(), operation.field):
             return
         apps = self.schema.state.apps
         model = apps.get_model(app_label, operation.model_name)

@@ -26,6 +26,7 @@ from syzygy.backends.errors import ACCESS_DENIED, get_code, get_reason
 from syzygy.backends.queries import parse_query
 from syzygy.output import say
 from syzygy.planning.steps import Database, Step, StepKind, Steps
+from syzygy.states import ModelKey, get_models
 from syzygy.transitional.parts import Parts
 from syzygy.transitional.schema import TransitionalSchema
 
@@ -74,13 +75,17 @@ def find_losses(
     ``parts`` has the columns that become as strict as they are declared. A column that
     no longer allows NULL also loses its default.
     """
-    columns_before = _find_columns(schema.state).keys()
-    required_before = _find_required_columns(schema.state)
     strict_schema = copy(schema)
     strict_schema.assume(parts)
-    newly_required = _find_required_columns(strict_schema.state) - required_before
+    changed = _find_changed_models(schema.state, after)
+    changed.update(key.model for key in parts)
 
-    columns_after = _find_columns(after).keys()
+    columns_before = _find_columns(schema.state, changed).keys()
+    required_before = _find_required_columns(schema.state, changed)
+    required_after = _find_required_columns(strict_schema.state, changed)
+    newly_required = required_after - required_before
+
+    columns_after = _find_columns(after, changed).keys()
     tables_after = {name.table for name in columns_after}
     dropped = set()
     for name in columns_before - columns_after:
@@ -92,10 +97,24 @@ def find_losses(
     return Losses(dropped=dropped, defaults=newly_required & kept_columns)
 
 
-def _find_columns(state: ProjectState) -> dict[Name, Field]:
-    """Return the field of each column of the managed models and their join tables."""
+def _find_changed_models(before: ProjectState, after: ProjectState) -> set[ModelKey]:
+    """Return the models that may differ between two states."""
+    changed = set(before.models.keys() ^ after.models.keys())
+    for key in before.models.keys() & after.models.keys():
+        old, new = before.models[key], after.models[key]
+        # States share the objects of the fields that no operation has replaced.
+        has_same_fields = old.fields.keys() == new.fields.keys() and all(
+            field is new.fields[name] for name, field in old.fields.items()
+        )
+        if not has_same_fields or old.options != new.options:
+            changed.add(key)
+    return changed
+
+
+def _find_columns(state: ProjectState, keys: Iterable[ModelKey]) -> dict[Name, Field]:
+    """Return the field of each column of these models and their join tables."""
     columns = {}
-    for model in state.apps.get_models(include_auto_created=True):
+    for model in get_models(state, keys):
         options = model._meta
         if not options.managed:
             continue
@@ -107,16 +126,16 @@ def _find_columns(state: ProjectState) -> dict[Name, Field]:
 
 def find_names(state: ProjectState) -> Names:
     """Return the tables and the columns of the models."""
-    columns = set(_find_columns(state))
+    columns = set(_find_columns(state, state.models))
     tables = {Name(column.table) for column in columns}
     return columns | tables
 
 
-def _find_required_columns(state: ProjectState) -> Names:
+def _find_required_columns(state: ProjectState, keys: Iterable[ModelKey]) -> Names:
     """Return the columns that an INSERT can't omit."""
     return {
         name
-        for name, field in _find_columns(state).items()
+        for name, field in _find_columns(state, keys).items()
         if not field.null and not field.has_db_default()
     }
 

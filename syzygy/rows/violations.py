@@ -98,18 +98,22 @@ def find_rounded(old_field: Field, new_field: Field, rows: Rows) -> Rows | None:
     Databases round these values without an error. Returns ``None`` if the change
     doesn't reduce the decimal places.
     """
-    if not _is_decimal(old_field) or not _is_decimal(new_field):
+    if not loses_decimal_places(old_field, new_field):
         return None
-    old_places = _get_decimal_places(old_field)
     new_places = _get_decimal_places(new_field)
-    if new_places >= old_places:
-        return None
     name = old_field.name
     rounded_value = Round(name, precision=new_places)
     is_null = Q((name, None))
     is_exact = Q((name, rounded_value))
     rounded_rows = rows.exclude(is_null).exclude(is_exact)
     return rounded_rows.values("pk")
+
+
+def loses_decimal_places(old_field: Field, new_field: Field) -> bool:
+    """Return whether a change gives a decimal field fewer decimal places."""
+    if not _is_decimal(old_field) or not _is_decimal(new_field):
+        return False
+    return _get_decimal_places(new_field) < _get_decimal_places(old_field)
 
 
 def _is_decimal(field: Field) -> bool:

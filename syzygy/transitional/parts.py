@@ -155,12 +155,3 @@ def get_unique_together(state: ProjectState, model: ModelKey) -> UniqueSets:
 def get_model_column(model: type[Model], name: str) -> str:
     """Return the column of a concrete field of a model class."""
     return get_column(get_field(model, name))
-
-
-def copy_models(state: ProjectState) -> ProjectState:
-    """Return a copy of a state without its rendered models.
-
-    Operations change such a state quickly, because they don't have to render any model.
-    """
-    models = {key: model.clone() for key, model in state.models.items()}
-    return ProjectState(models, real_apps=state.real_apps)

@@ -22,13 +22,13 @@ from syzygy.journal import (
     TemporaryChange,
 )
 from syzygy.stages.fields import ModelKey
+from syzygy.states import advance, get_model
 from syzygy.transitional.differences import (
     Difference,
     Differences,
     find_earlier_place,
     locate,
 )
-from syzygy.transitional.parts import copy_models
 
 
 def select_local(
@@ -48,7 +48,7 @@ def _is_local(
     if model not in state.models:
         # The model only exists in the database operations of SeparateDatabaseAndState.
         return True
-    model_class = state.apps.get_model(*model)
+    model_class = get_model(state, model)
     return Operation().allow_migrate_model(connection.alias, model_class)
 
 
@@ -96,7 +96,7 @@ def with_origins(
     new_keys = after.keys() - before.keys()
     if not ending_keys or not new_keys:
         return after
-    later_models = migration.mutate_state(copy_models(models), preserve=False)
+    later_models = advance(models, migration)
     later_keys = ending_keys if is_backward else new_keys
     differences = dict(after)
     for later_key in later_keys:

@@ -21,6 +21,7 @@ from syzygy.journal import (
     TemporaryChange,
 )
 from syzygy.stages.fields import change
+from syzygy.states import copy_models, get_model
 from syzygy.transitional import catalog
 from syzygy.transitional.defaults import (
     get_purpose,
@@ -160,7 +161,7 @@ class TransitionalSchema:
         key = self._locate(row.key)
         if key is None:
             return None
-        model = self.models.apps.get_model(*key.model)
+        model = get_model(self.models, key.model)
         return catalog.find_discrepancy(self.backend, row, model, key.name)
 
     def _has_column(self, key: ChangeKey) -> bool:
@@ -265,7 +266,7 @@ class TransitionalSchema:
     def assume(self, parts: Parts) -> None:
         """Update ``state`` as if the database had these parts."""
         if any(self.compare(parts)):
-            self.state = self.state.clone()
+            self.state = copy_models(self.state)
         for app_label, operation in self.compare(parts):
             operation.state_forwards(app_label, self.state)
 
