@@ -71,8 +71,6 @@ _METHODS_OF_OPERATION = (
     "database_forwards",
     "state_forwards",
 )
-# The attributes with which a relation or a composite primary key names other fields.
-_FIELD_REFERENCES = ("field_names", "from_fields", "to_fields")
 _OPTIONS_OF_OUTLINE = ("db_table", "db_tablespace", "managed", "proxy", "swappable")
 
 
@@ -112,7 +110,7 @@ class State(ProjectState):
         """
         for model in self.models.values():
             for name, field in model.fields.items():
-                if any(_get_named_fields(field)):
+                if _get_named_fields(field):
                     model.fields[name] = deepcopy(field)
         super().rename_field(*args, **options)
 
@@ -444,12 +442,15 @@ def _find_named_fields(models: Iterable[ModelState]) -> set[str]:
     return names
 
 
-def _get_named_fields(field: Field) -> Iterator[str]:
-    for attribute in _FIELD_REFERENCES:
-        for name in getattr(field, attribute, ()):
-            # These two stand for the primary key, and for the foreign key itself.
-            if name not in {None, "self"}:
-                yield name
+def _get_named_fields(field: Field) -> set[str]:
+    """Return the fields that a relation or a composite primary key names."""
+    names = {
+        *getattr(field, "field_names", ()),
+        *getattr(field, "from_fields", ()),
+        *getattr(field, "to_fields", ()),
+    }
+    # These two stand for the primary key, and for the foreign key itself.
+    return names - {None, "self"}
 
 
 def _get_targets(model: ModelState) -> Iterator[ModelKey]:
@@ -488,8 +489,23 @@ def _reduce(state: ProjectState, keys: set[ModelKey]) -> ProjectState:
 
 def _collect_models(state: ProjectState, keys: list[ModelKey]) -> list[ModelState]:
     """Return these models, and as much of other models as their classes need."""
-    models = _collect_whole_models(state, keys)
-    named = _find_named_fields(state.models.values())
+    whole_models = _collect_whole_models(state, keys)
+    named = _find_named_fields(whole_models.values())
+    while True:
+        models = _with_outlines(state, whole_models, named)
+        # The key of an outline may in turn name a field of another outline.
+        now_named = _find_named_fields(models.values())
+        if now_named == named:
+            # Django pairs the reverse relations of two states by their order.
+            return [models[key] for key in sorted(models)]
+        named = now_named
+
+
+def _with_outlines(
+    state: ProjectState, whole_models: dict[ModelKey, ModelState], named: set[str]
+) -> dict[ModelKey, ModelState]:
+    """Return these models, and the outlines without which they can't be rendered."""
+    models = dict(whole_models)
     pending = [key for model in models.values() for key in _get_targets(model)]
     while pending:
         key = pending.pop()
@@ -497,8 +513,7 @@ def _collect_models(state: ProjectState, keys: list[ModelKey]) -> list[ModelStat
         if model and key not in models:
             models[key] = _make_outline(model, named)
             pending += _get_targets(models[key])
-    # Django pairs the reverse relations of two states by their order.
-    return [models[key] for key in sorted(models)]
+    return models
 
 
 def _collect_whole_models(

@@ -77,14 +77,12 @@ def find_losses(
     """
     strict_schema = copy(schema)
     strict_schema.assume(parts)
+    restored = {key.model for key in parts}
+    required_before = _find_required_columns(schema.state, restored)
+    required_after = _find_required_columns(strict_schema.state, restored)
+
     changed = _find_changed_models(schema.state, after)
-    changed.update(key.model for key in parts)
-
     columns_before = _find_columns(schema.state, changed).keys()
-    required_before = _find_required_columns(schema.state, changed)
-    required_after = _find_required_columns(strict_schema.state, changed)
-    newly_required = required_after - required_before
-
     columns_after = _find_columns(after, changed).keys()
     tables_after = {name.table for name in columns_after}
     dropped = set()
@@ -93,8 +91,9 @@ def find_losses(
             dropped.add(name)
         else:
             dropped.add(Name(name.table))
-    kept_columns = columns_before & columns_after
-    return Losses(dropped=dropped, defaults=newly_required & kept_columns)
+    dropped_columns = columns_before - columns_after
+    newly_required = required_after - required_before
+    return Losses(dropped=dropped, defaults=newly_required - dropped_columns)
 
 
 def _find_changed_models(before: ProjectState, after: ProjectState) -> set[ModelKey]:
