@@ -96,6 +96,17 @@ def below_open_line() -> Iterator[None]:
         output.is_line_open = False
 
 
+@contextmanager
+def erasing_progress() -> Iterator[None]:
+    """Let the block use :func:`show_progress` outside of a step."""
+    try:
+        yield
+    finally:
+        output = _current.get()
+        if output is not None:
+            output.erase_progress()
+
+
 def say(message: str) -> None:
     """Print a message at once, at any verbosity."""
     output = _current.get()

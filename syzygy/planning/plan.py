@@ -17,6 +17,7 @@ from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Access, Blocks, Lock, Statement, TableSize, Work
 from syzygy.changes import get_change
 from syzygy.changes.base import Context
+from syzygy.output import erasing_progress, show_progress
 from syzygy.planning.planner import Planner
 from syzygy.planning.steps import (
     Database,
@@ -114,8 +115,12 @@ def make_plan(planner: Planner, *, validates: bool = True) -> list[PlannedStep]:
     the command would be refused, unless ``validates`` is false.
     """
     preview = planner.for_preview()
-    with closing(_preview(preview, validates=validates)) as steps:
-        return [assess(preview.database, step) for step in steps]
+    plan = []
+    with closing(_preview(preview, validates=validates)) as steps, erasing_progress():
+        for step in steps:
+            show_progress(f"Planning {step.migration or step.description}")
+            plan.append(assess(preview.database, step))
+    return plan
 
 
 def has_pending_changes(planner: Planner) -> bool:

@@ -42,6 +42,7 @@ class Thing{number}(models.Model):
     hub = models.ForeignKey("Hub", models.CASCADE)
     other = models.ForeignKey("Thing{other}", models.CASCADE, related_name="+")
 """
+FIELD = "    f{number} = models.IntegerField(null=True)"
 MIGRATION = """
 from django.db import migrations, models
 
@@ -73,8 +74,7 @@ class Project:
         lines = ["from django.db import models", "class Hub(models.Model): pass"]
         for number in range(model_count):
             lines.append(MODEL.format(number=number, other=number // 2))
-            for field in range(FIELDS_PER_MODEL):
-                lines.append(f"    f{field} = models.IntegerField(null=True)")
+            lines += [FIELD.format(number=each) for each in range(FIELDS_PER_MODEL)]
         (self.folder / "shop" / "models.py").write_text("\n".join(lines))
         self.measure("makemigrations --name step --skip-checks")
 

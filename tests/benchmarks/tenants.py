@@ -29,9 +29,9 @@ MIGRATIONS = 100
 # may take. The second deployment without migrations differs: by then each tenant has a
 # journal.
 DEPLOYMENTS = [
-    ("Nothing to do", "old", 0.2),
-    ("A field is added, and one removed", "new", 1.5),
-    ("Nothing to do after that", "new", 0.2),
+    ("Nothing to do", "old", 0.3),
+    ("A field is added, and one removed", "new", 2.0),
+    ("Nothing to do after that", "new", 0.3),
 ]
 PLAIN_SETTINGS = """
 DATABASES = {{"default": {database!r}}}

@@ -1,7 +1,7 @@
-"""Wagtail and django-oscar get the same database with and without Syzygy.
+"""Real projects get the same database with and without Syzygy.
 
-These tests need PostgreSQL and the dependency group ``real-projects``. To run them:
-``tox run -e real-projects``.
+These tests need PostgreSQL. Each project has an environment of tox that installs it:
+``tox run -e real-projects,real-projects-pretalx,real-projects-pretix``.
 """
 
 from __future__ import annotations
@@ -64,6 +64,16 @@ SITE_ID = 1
 # The project serves no requests, so the admin has no middleware and no templates.
 SILENCED_SYSTEM_CHECKS = ["admin.E403", "admin.E408", "admin.E409", "admin.E410"]
 """
+PRETALX_SETTINGS = """
+import os
+os.environ["PRETALX_DATA_DIR"] = os.getcwd()
+from pretalx.settings import *
+"""
+PRETIX_SETTINGS = """
+import os
+os.environ["DATA_DIR"] = os.getcwd()
+from pretix.settings import *
+"""
 
 # The last migration of each app in Wagtail 6.0.
 WAGTAIL_6_0 = [
@@ -118,6 +128,14 @@ class Installation:
     def migrate(self, *options: str) -> None:
         self.run("django", "migrate", *options)
 
+    def measure_migrate(self) -> float:
+        """Run ``migrate``, and return its seconds of CPU."""
+        before = os.times()
+        self.migrate()
+        after = os.times()
+        user_seconds = after.children_user - before.children_user
+        return user_seconds + after.children_system - before.children_system
+
     def schema(self) -> list[str]:
         """Return the definitions of the tables, and the applied migrations."""
         return snapshot(self.alias)
@@ -148,7 +166,7 @@ def mask(row: str) -> str:
 def install_twice(directory: Path, settings: str) -> tuple[Installation, Installation]:
     """Return a project with plain Django, and the same project with Syzygy."""
     plain = Installation(directory / "plain", "other", settings)
-    settings_with_syzygy = f'{settings}\nINSTALLED_APPS.insert(0, "syzygy")'
+    settings_with_syzygy = f'{settings}\nINSTALLED_APPS = ["syzygy", *INSTALLED_APPS]'
     with_syzygy = Installation(
         directory / "with_syzygy", "default", settings_with_syzygy
     )
@@ -170,6 +188,8 @@ def copy_database(source: str, target: str) -> None:
     [
         pytest.param("wagtail", WAGTAIL_SETTINGS, id="wagtail"),
         pytest.param("oscar", OSCAR_SETTINGS, id="oscar"),
+        pytest.param("pretalx", PRETALX_SETTINGS, id="pretalx"),
+        pytest.param("pretix", PRETIX_SETTINGS, id="pretix"),
     ],
 )
 def test_whole_history_gives_the_same_database_as_plain_django(
@@ -178,8 +198,10 @@ def test_whole_history_gives_the_same_database_as_plain_django(
     require_module(module)
     plain, with_syzygy = install_twice(tmp_path, settings_source)
 
-    with_syzygy.migrate()
-    plain.migrate()
+    own_seconds = with_syzygy.measure_migrate()
+    plain_seconds = plain.measure_migrate()
+    # "pytest -s" shows this. It is no assertion, because the machine may be busy.
+    sys.stdout.write(f"{module}: {own_seconds:.1f} s / {plain_seconds:.1f} s of CPU\n")
 
     assert with_syzygy.schema() == plain.schema()
     assert with_syzygy.rows() == plain.rows()

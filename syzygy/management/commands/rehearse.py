@@ -4,13 +4,14 @@ import sys
 from contextlib import redirect_stdout
 from typing import Any
 
-from django.core.management.base import CommandParser
+from django.core.management.base import CommandParser, OutputWrapper
 from django.db import connections
 
 from syzygy.diagnosis import explained
 from syzygy.executor import find_refusal
 from syzygy.lint.missing import find_missing_migrations
 from syzygy.management import Interruptible
+from syzygy.output import erasing_progress, printing_to
 from syzygy.rehearsal.releases import find_deployed
 from syzygy.rehearsal.reports import FORMATS
 from syzygy.rehearsal.run import rehearse
@@ -59,8 +60,12 @@ class Command(Interruptible):
     def handle(self, *args: Any, **options: Any) -> None:
         """Run the rehearsal, and print its report."""
         alias = options["database"]
-        # Keep the output of data migrations out of the report.
-        with redirect_stdout(sys.stderr):
+        # Keep the progress, and the output of data migrations, out of the report.
+        with (
+            redirect_stdout(sys.stderr),
+            printing_to(OutputWrapper(sys.stderr)),
+            erasing_progress(),
+        ):
             deployed = find_deployed(alias, options["since"])
             rehearsal = rehearse(alias, deployed, revert=options["revert"])
             if options["since"] is None:
