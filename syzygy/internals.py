@@ -6,6 +6,7 @@ private names.
 """
 
 import logging
+import sys
 from argparse import Action, ArgumentParser
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
@@ -17,6 +18,7 @@ from unittest.mock import patch
 from asgiref.local import Local
 from django.db import connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.backends.dummy.base import DatabaseWrapper as DummyDatabaseWrapper
 from django.db.migrations import Migration, state
@@ -87,6 +89,24 @@ def get_options(parser: ArgumentParser) -> list[Action]:
 def add_option(parser: ArgumentParser, option: Action) -> None:
     """Add an argument of another parser."""
     parser._add_action(option)
+
+
+def is_test_database(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether a test runner is running, and has selected its test database.
+
+    Neither fact is enough by itself: ``setup_test_environment()`` may be called in a
+    shell, and a real database may have any name.
+    """
+    # A process that hasn't imported the module, which is slow, runs no tests.
+    test_utils = sys.modules.get("django.test.utils")
+    if test_utils is None or not hasattr(test_utils._TestState, "saved_data"):
+        return False
+    name = str(connection.settings_dict["NAME"])
+    test_name = connection.settings_dict["TEST"]["NAME"]
+    # The second prefix is that of a test database in SQLite's memory.
+    if name.startswith((TEST_DATABASE_PREFIX, "file:memorydb_")):
+        return True
+    return bool(test_name) and name == str(test_name)
 
 
 def create_empty_test_database(connection: BaseDatabaseWrapper) -> None:
@@ -277,6 +297,28 @@ def filtering_constraints(
         return look_up(partial(get_constraints, cursor, table_name), table_name)
 
     return _patched(connection.introspection, "get_constraints", filtered)
+
+
+def checking_commits(
+    connection: BaseDatabaseWrapper, check: Callable[[], None]
+) -> AbstractContextManager[object]:
+    """Call ``check`` before each commit, and roll back instead if it raises an error.
+
+    Django has a hook only for the time after a commit.
+    """
+    commit = connection.commit
+
+    def check_and_commit() -> None:
+        try:
+            check()
+        except BaseException:
+            # atomic() rolls back only if the commit has raised a DatabaseError.
+            connection.rollback()
+            raise
+        commit()
+
+    # A connection belongs to one thread, so other threads needn't wait for _patching.
+    return patch.object(connection, "commit", check_and_commit)
 
 
 def muting_schema_log() -> AbstractContextManager[None]:

@@ -2,33 +2,37 @@
 
 The work locks do the same for a piece of slow work, which ``backfill`` may do in place
 of ``migrate``.
+
+A process that has lost a lock changes nothing more, because another process may have
+taken over. It never takes the lock again: its plan would be out of date.
 """
 
+import re
 import threading
 import time
 from collections.abc import Callable, Collection, Generator, Iterator
 from contextlib import closing, contextmanager
-from functools import partial
 from hashlib import sha256
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from django.core.management import CommandError
 from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
 
-from syzygy import conf, output
+from syzygy import conf, internals, output
 from syzygy.backends import get_backend
+from syzygy.backends.base import Backend
 from syzygy.loader import Recorder
 
-_LOST = (
-    "The server has ended the connection that held the migration lock, so another "
-    "process may be migrating. Run the command again."
-)
+T = TypeVar("T")
+
+_LOST = "This command has lost the migration lock, so another process may be migrating."
 _LOST_WORK = (
-    "The server has ended the connection that kept other processes from doing the same "
-    "work. Run the command again."
+    "This command has lost the lock that kept other processes from doing the same work."
 )
+# These statements change nothing: a read by the ORM, and the control of a session.
+_HARMLESS = re.compile(r"""SELECT ["`]|SET |SHOW """)
 _RETRY_INTERVAL = 0.3  # Seconds.
 _NAMES_SHOWN = 3
 # Servers limit the length of a lock's name.
@@ -42,9 +46,67 @@ class _Holder(NamedTuple):
     alias: str
 
 
-# The migration locks that are held. Each step of a generator tries to acquire its lock,
-# or confirms that the lock is still held, and yields the result.
-_held: dict[_Holder, Generator[bool, None, None]] = {}
+class _Lock:
+    """One or more locks of the server, which a connection needs to change anything.
+
+    ``attempts`` is from :meth:`Backend.attempt_work_locks`. ``loss`` is the first
+    sentence of the error if the lock is lost.
+    """
+
+    def __init__(
+        self, backend: Backend, attempts: Generator[bool, None, None], loss: str
+    ) -> None:
+        self.backend = backend
+        self.connection = backend.connection
+        self.attempts = attempts
+        self.loss = loss
+        self.was_taken = False
+
+    def try_to_take(self) -> bool:
+        """Try to take the lock without waiting, and return whether that succeeded."""
+        self.was_taken = next(self.attempts)
+        return self.was_taken
+
+    def check(self) -> None:
+        """Raise ``CommandError`` if the lock was taken, and has been lost."""
+        if not self.was_taken:
+            return
+        advice = self.backend.lost_lock_advice
+        message = f"{self.loss} It has changed nothing since. {advice}"
+        try:
+            is_held = next(self.attempts, False)
+        except Error as error:
+            raise CommandError(f"{message}\n{error}".strip()) from error
+        if not is_held:
+            self.attempts.close()
+            raise CommandError(message)
+
+    @contextmanager
+    def guarding(self) -> Iterator[None]:
+        """Check the lock before each lasting change, and release it after the block."""
+        with (
+            closing(self.attempts),
+            self.connection.execute_wrapper(self._execute),
+            internals.checking_commits(self.connection, self.check),
+        ):
+            yield
+
+    def _execute(self, execute: Callable[..., T], sql: object, *args: object) -> T:
+        connection = self.connection
+        # The commit of a transaction is checked instead of its statements.
+        can_roll_back = (
+            connection.in_atomic_block and connection.features.can_rollback_ddl
+        )
+        if can_roll_back or not self.was_taken or _HARMLESS.match(str(sql)):
+            return execute(sql, *args)
+        self.check()
+        # The lock may also be lost from here on, as while the statement waits for a row.
+        with self.backend.committing_separately(str(sql)):
+            return execute(sql, *args)
+
+
+# The migration locks that are held.
+_held: dict[_Holder, _Lock] = {}
 # The names of the work locks that are held.
 _held_work: dict[_Holder, frozenset[str]] = {}
 
@@ -62,7 +124,7 @@ def migration_lock(
     ``say`` prints a line of progress. The lock is released at the end of the block, or
     if the process dies. ``MIGRATION_LOCK = False`` turns it off.
 
-    If the lock is lost, :func:`check_lock` and :func:`claim` raise ``CommandError``.
+    If the lock is lost, the connection's next change or commit raises ``CommandError``.
     """
     holder = _get_holder(connection)
     # A migration that calls "migrate" runs under the lock of the outer command.
@@ -70,14 +132,13 @@ def migration_lock(
         yield
         return
     backend = get_backend(connection)
-    check = partial(check_lock, connection)
-    lock = backend.attempt_migration_lock(check)
-    with closing(lock):
-        if not next(lock):
+    lock = _Lock(backend, backend.attempt_migration_lock(), _LOST)
+    with lock.guarding():
+        if not lock.try_to_take():
             say("Another process is migrating this database. Waiting for it to finish.")
             # The server may close the connection while it is idle.
             connection.close()
-            while not next(lock):
+            while not lock.try_to_take():
                 time.sleep(_RETRY_INTERVAL)
         _held[holder] = lock
         try:
@@ -128,8 +189,8 @@ def try_work_locks(
     """Provide a function that takes all of these locks, or none of them.
 
     The function doesn't wait, and returns whether it has succeeded. The locks are held
-    until the end of the block. If they are lost, the next statement raises
-    ``CommandError``.
+    until the end of the block. If they are lost, the connection's next change or commit
+    raises ``CommandError``.
     """
     holder = _get_holder(connection)
     # A migration may call "migrate", and then the thread has some locks already.
@@ -139,23 +200,17 @@ def try_work_locks(
         yield lambda: True
         return
 
-    def check() -> None:
-        try:
-            next(lock)
-        except (Error, StopIteration) as error:
-            raise CommandError(_LOST_WORK) from error
-
     def attempt() -> bool:
-        is_taken = next(lock)
+        is_taken = lock.try_to_take()
         if is_taken:
             _held_work[holder] = held_before | missing
         return is_taken
 
     digests = sorted(_get_digest(name) for name in missing)
     backend = get_backend(connection)
-    lock = backend.attempt_work_locks(digests, check)
+    lock = _Lock(backend, backend.attempt_work_locks(digests), _LOST_WORK)
     try:
-        with closing(lock):
+        with lock.guarding():
             yield attempt
     finally:
         _held_work[holder] = held_before
@@ -176,7 +231,10 @@ def claim(recorder: Recorder, migration: Migration, *, is_applied: bool) -> None
     Raises ``CommandError`` if the lock is lost, or the migration is in another state.
     """
     connection = recorder.connection
-    check_lock(connection)
+    lock = _held.get(_get_holder(connection))
+    if lock:
+        # Python code may have effects that the check of the commit can't prevent.
+        lock.check()
     get_backend(connection).lock_migration_history()
     is_recorded = recorder.is_recorded(migration)
     if is_recorded != is_applied:
@@ -184,17 +242,3 @@ def claim(recorder: Recorder, migration: Migration, *, is_applied: bool) -> None
         raise CommandError(
             f"Another process has {verb} {migration}. Run the command again."
         )
-
-
-def check_lock(connection: BaseDatabaseWrapper) -> None:
-    """Raise ``CommandError`` if this process had the lock, and has lost it."""
-    lock = _held.get(_get_holder(connection))
-    if lock is None:
-        return
-    try:
-        is_held = next(lock, False)
-    except Error as error:
-        message = f"{_LOST}\n{error}"
-        raise CommandError(message.strip()) from error
-    if not is_held:
-        raise CommandError(_LOST)

@@ -14,7 +14,6 @@ from dataclasses import dataclass, field
 from threading import Thread
 from typing import TypeVar
 
-from django.core import mail
 from django.core.management import CommandError
 from django.db import DatabaseError, Error, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -25,6 +24,7 @@ from syzygy import conf
 from syzygy.backends import get_backend
 from syzygy.backends.base import Backend, LogPosition
 from syzygy.backends.errors import get_reason
+from syzygy.internals import is_test_database
 from syzygy.output import say
 
 T = TypeVar("T")
@@ -53,11 +53,9 @@ class Unavailable(Exception):
 def find_replicas(connection: BaseDatabaseWrapper) -> list[str]:
     """Return the aliases that mirror a database from another address. Sends no query.
 
-    A test run has no replicas.
+    A test database has no replicas.
     """
-    # Django's setup_test_environment() creates mail.outbox.
-    is_test_run = hasattr(mail, "outbox")
-    if is_test_run or not get_backend(connection).has_replication:
+    if is_test_database(connection) or not get_backend(connection).has_replication:
         return []
     aliases = []
     for alias, settings_dict in connections.settings.items():

@@ -83,7 +83,7 @@ def test_lock_can_be_turned_off(clusters: Clusters) -> None:
 def test_migration_is_recorded_once_if_the_lock_is_lost(
     clusters: Clusters, project: Project, is_atomic: bool
 ) -> None:
-    """The migration is applied once, by the first or by the second process."""
+    """The migration is applied once, by the process that has the lock."""
     MigrationRecorder(connection).record_applied("shop", "0000_gone")
     if not is_atomic:
         path = project.path("shop", "0001_initial")
@@ -104,12 +104,8 @@ def test_migration_is_recorded_once_if_the_lock_is_lost(
         wait_until(lambda: len(clusters.runs) == 2)
     hold.unlink()
     assert first.end() == 1
-    assert "ended the connection that held the migration lock" in first.output
-    assert second.end() == is_atomic
-    assert (
-        "Another process has applied shop.0001_initial" in second.output
-        or not is_atomic
-    )
+    assert "has lost the migration lock" in first.output
+    assert second.end() == 0
     assert MigrationRecorder.Migration.objects.filter(name="0001_initial").count() == 1
 
 

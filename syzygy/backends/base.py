@@ -1,6 +1,6 @@
 """The questions that Syzygy asks of a database server."""
 
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias
@@ -162,6 +162,8 @@ class Backend:
     conversion_warning: str | None = None
     # How to change a table without a long lock, where Syzygy can't.
     long_lock_advice = ""
+    # What to do after the migration lock or a work lock was lost.
+    lost_lock_advice = "Run the command again."
     # The NAME of a database for a rehearsal.
     scratch_database = "syzygy_rehearsal_{}"
 
@@ -536,6 +538,23 @@ class Backend:
         """
         return nullcontext()
 
+    def limiting_all_lock_waits(self, seconds: float) -> AbstractContextManager[object]:
+        """Also limit the waits that block no query, as in DROP INDEX CONCURRENTLY."""
+        return nullcontext()
+
+    def limit_idle_time(self, seconds: int) -> None:
+        """Make the server end the session if this transaction is idle for ``seconds``.
+
+        A shorter limit that the session has already stays.
+        """
+
+    def blocks_clients(self, new_tables: Collection[str]) -> bool:
+        """Return whether this transaction holds a table lock that blocks queries.
+
+        ``new_tables`` are those that it has created, which no client can see yet.
+        """
+        return True
+
     def find_blocker(self, statement: str) -> Blocker | None:
         """Return the session that blocks a statement, or ``None`` if there is none."""
         return None
@@ -562,21 +581,17 @@ class Backend:
         """Return advice if the statistics have truncated a query, or else ``None``."""
         return None
 
-    def attempt_migration_lock(
-        self, check: Callable[[], None]
-    ) -> Generator[bool, None, None]:
+    def attempt_migration_lock(self) -> Generator[bool, None, None]:
         """Try to take the migration lock, and yield whether each attempt succeeded.
 
         After a success, each further value tells whether the lock is still held.
-        Closing the generator releases the lock. ``check`` raises an error if the lock
-        is lost.
+        Closing the generator releases the lock. A lost lock may also raise Django's
+        ``Error``. Confirming the lock sends no statement through this connection.
         """
         while True:
             yield True
 
-    def attempt_work_locks(
-        self, names: Sequence[str], check: Callable[[], None]
-    ) -> Generator[bool, None, None]:
+    def attempt_work_locks(self, names: Sequence[str]) -> Generator[bool, None, None]:
         """Try to take all of the named locks, or none of them.
 
         The generator behaves like that of :meth:`attempt_migration_lock`. The names
@@ -584,6 +599,13 @@ class Backend:
         """
         while True:
             yield True
+
+    def committing_separately(self, sql: str) -> AbstractContextManager[object]:
+        """Give a statement outside of a transaction a commit that can be withheld.
+
+        That is only needed if a session can lose its locks, and go on.
+        """
+        return nullcontext()
 
     def describe_migration_lock_holder(self) -> str | None:
         """Describe the holder of the migration lock. ``None``: the lock is free."""

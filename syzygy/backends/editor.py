@@ -69,6 +69,8 @@ class EditorOptions:
     replacements: Mapping[str, Callable[[], Iterable[str] | None]] = field(
         default_factory=dict
     )
+    # Each table that the editor creates is added to this.
+    created_tables: set[str] = field(default_factory=set)
     # While SQL is collected, each statement is added to both of these.
     collected: list[Statement] = field(default_factory=list)
     forecast: Forecast = field(default_factory=Forecast)
@@ -128,6 +130,12 @@ class Editor(EditorHooks):
     def _note_computed_default(self, field: Field) -> None:
         caveat = f"a function computes the default of {field.column}"
         self.syzygy_options.forecast.add_caveat(caveat)
+
+    def create_model(self, model: type[Model]) -> None:
+        """Create a table."""
+        super().create_model(model)
+        if not self.collect_sql:
+            self.syzygy_options.created_tables.add(model._meta.db_table)
 
     def delete_model(self, model: type[Model], **options: Any) -> None:
         """Drop a table. Raises ``CommandError`` if a view uses the table."""

@@ -4,7 +4,7 @@ The codes are PostgreSQL's SQLSTATEs (appendix A of its manual), and the error n
 of MySQL and MariaDB.
 """
 
-from django.db import DataError, Error, IntegrityError
+from django.db import DataError, Error, IntegrityError, OperationalError
 
 # A trigger has raised an error: PL/pgSQL's RAISE, and SIGNAL.
 _RAISED_BY_TRIGGER = {"P0001", 1644}
@@ -21,6 +21,17 @@ _REJECTED_BY_MYSQL = {
     3819,  # A violated check constraint on MySQL.
     4025,  # A violated check constraint on MariaDB.
 }
+# The beginnings of the SQLSTATEs that don't depend on the statement or on the rows.
+_INTERRUPTIONS = (
+    "08",  # The connection has failed.
+    "25P03",  # idle_in_transaction_session_timeout.
+    "25P04",  # transaction_timeout.
+    "40",  # A deadlock, or a serialization failure.
+    "53",  # No disk space or memory.
+    "55P03",  # lock_timeout.
+    "57",  # The statement was cancelled, or the session was ended.
+    "58",  # An I/O error.
+)
 _DUPLICATE_FOREIGN_KEY = 1826
 _CANNOT_CREATE_TABLE = 1005
 
@@ -29,8 +40,10 @@ UNDEFINED_TABLE = {"42P01", 1146}
 UNDEFINED_COLUMN = {"42703", 1054}
 # The statement timeout has expired: on PostgreSQL, MySQL and MariaDB.
 STATEMENT_TIMEOUT = {"57014", 3024, 1969}
+# The server has ended a deadlock by failing this session's statement.
+DEADLOCK = {"40P01", 1213}
 # A lock timeout or a deadlock.
-LOCK_NOT_GRANTED = {"55P03", "40P01", 1205, 1213}
+LOCK_NOT_GRANTED = {"55P03", 1205, *DEADLOCK}
 # The session or the server is read-only.
 READ_ONLY = {"25006", 1290, 1792, 1836}
 # MySQL's errors for a statement that runs a second time: the object that it creates
@@ -64,6 +77,15 @@ def is_caused_by_rows(error: Error) -> bool:
         return True
     code = get_code(error)
     return code in _RAISED_BY_TRIGGER or code in _REJECTED_BY_MYSQL
+
+
+def is_interruption(error: Error) -> bool:
+    """Return whether a statement that has failed on PostgreSQL may succeed later."""
+    code = get_code(error)
+    if code is None:
+        # The driver reports a lost connection without a code.
+        return isinstance(error, OperationalError)
+    return str(code).startswith(_INTERRUPTIONS)
 
 
 def is_duplicate_foreign_key(error: Error) -> bool:

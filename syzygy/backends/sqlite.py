@@ -380,22 +380,19 @@ class SQLiteBackend(Backend):
             for template in (_CREATE_INSERT_TRIGGER, _CREATE_UPDATE_TRIGGER)
         ]
 
-    def attempt_migration_lock(
-        self, check: Callable[[], None]
-    ) -> Generator[bool, None, None]:
-        return self.attempt_work_locks([_MIGRATION_LOCK], check)
+    def attempt_migration_lock(self) -> Generator[bool, None, None]:
+        return self.attempt_work_locks([_MIGRATION_LOCK])
 
-    def attempt_work_locks(
-        self, names: Sequence[str], check: Callable[[], None]
-    ) -> Generator[bool, None, None]:
+    def attempt_work_locks(self, names: Sequence[str]) -> Generator[bool, None, None]:
         # Each lock is a lock on a file beside the database.
         paths = [self._get_lock_path(name) for name in names]
         while True:
             with ExitStack() as held_locks:
                 if _lock_all(paths, held_locks):
-                    # The locks are held until the generator is closed.
+                    # Another process can lock a new file if someone removes one of these.
+                    file_ids = _read_file_ids(paths)
                     while True:
-                        yield True
+                        yield _read_file_ids(paths) == file_ids
             yield False
 
     def describe_migration_lock_holder(self) -> str | None:
@@ -455,8 +452,14 @@ def _try_to_lock(path: Path) -> Iterator[bool]:
         try:
             yield True
         finally:
-            with suppress(PermissionError):  # Windows keeps a file that is open.
-                path.unlink()
+            if not _is_removed(file):
+                with suppress(PermissionError):  # Windows keeps a file that is open.
+                    path.unlink()
+
+
+def _read_file_ids(paths: Sequence[Path]) -> list[int]:
+    """Return the inode numbers of those files that exist."""
+    return [path.stat().st_ino for path in paths if path.exists()]
 
 
 def _is_removed(file: TextIO) -> bool:

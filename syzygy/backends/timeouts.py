@@ -1,14 +1,16 @@
 """Lock timeouts and retries.
 
 A statement that waits for the lock of a table blocks every query that comes after it.
-So the statement waits only briefly, and is then retried.
+So the statement waits only briefly, and is then retried. In a transaction, the whole
+transaction is retried, unless it has run Python code of the project.
 """
 
 import random
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import copy_context
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from threading import Timer
 from typing import TypeVar
@@ -26,6 +28,10 @@ T = TypeVar("T")
 
 # Seconds until a migration stops retrying.
 GIVE_UP_AFTER = 600
+# The same after Python code has run in the transaction, which may have locked rows.
+GIVE_UP_AFTER_CODE = 10
+# Seconds until the server ends a session that holds a table's lock, and sends nothing.
+IDLE_SECONDS = 25
 # The longest pause between two attempts, in seconds, before jitter is applied.
 _MAX_PAUSE = 2
 # A statement is reported as slow this many seconds after its lock timeout has passed.
@@ -35,7 +41,29 @@ _locks_table = lru_cache(maxsize=256)(locks_table)
 
 
 class LockNotGranted(CommandError):
-    """A table's lock wasn't granted in ``GIVE_UP_AFTER`` seconds of retrying."""
+    """A lock wasn't granted, and retrying hasn't helped or isn't safe."""
+
+
+@dataclass
+class RunningMigration:
+    """What the retries have to know about the migration that is running."""
+
+    name: str
+    # Whether Syzygy runs it in one transaction.
+    is_atomic: bool
+    # Whether it has Python code of the project, which may pause for any time.
+    may_be_slow: bool
+    # The tables that it has created so far.
+    new_tables: Collection[str]
+    # The description of the first such code that has started, or "".
+    started_code: str = ""
+    # The time.monotonic() after which no statement that follows that code is retried.
+    deadline: float | None = None
+
+    def note_code(self, description: str) -> None:
+        """Note that Python code of the project is about to run."""
+        if not self.started_code:
+            self.started_code = description
 
 
 class LockTimeouts:
@@ -52,25 +80,52 @@ class LockTimeouts:
         self.give_up_after: float = GIVE_UP_AFTER
         self.statement = ""
         self._is_retrying = False
+        # There are several if a migration calls "migrate".
+        self._migrations: list[RunningMigration] = []
+        self._is_in_callers_transaction = self.connection.in_atomic_block
 
     def __call__(self, execute: Callable[..., T], sql: str, *args: object) -> T:
         """Run a statement of the connection."""
         if not _locks_table(str(sql)):
             return execute(sql, *args)
 
+        in_transaction = self.connection.in_atomic_block
+        # The server can't tell a process that is frozen from code that is slow.
+        may_be_idle = in_transaction and self._may_be_slow()
+
         def run() -> T:
+            if self.connection.in_atomic_block and not may_be_idle:
+                self.backend.limit_idle_time(IDLE_SECONDS)
             with self._reporting_delay(sql):
                 return execute(sql, *args)
 
-        in_transaction = self.connection.in_atomic_block
         # A timeout would abort the transaction, and no caller would retry it.
         if in_transaction and not self._is_retrying:
             return run()
         self.statement = sql
+        if self._find_unrepeatable():
+            return self.retry(partial(self._limit_in_savepoint, run))
         if in_transaction and self.connection.features.can_rollback_ddl:
             # The caller retries the whole transaction.
             return self.limit(run)
         return self.retry(partial(self.limit, run))
+
+    def _may_be_slow(self) -> bool:
+        """Return whether the open transaction may include code of the project."""
+        if self._is_in_callers_transaction:
+            return True
+        return any(migration.may_be_slow for migration in self._migrations)
+
+    def _find_unrepeatable(self) -> RunningMigration | None:
+        """Return the migration whose open transaction has run code of the project."""
+        for migration in self._migrations:
+            if migration.is_atomic and migration.started_code:
+                return migration
+        return None
+
+    def _limit_in_savepoint(self, run: Callable[[], T]) -> T:
+        with transaction.atomic(self.connection.alias):
+            return self.limit(run)
 
     @contextmanager
     def _reporting_delay(self, sql: str) -> Iterator[None]:
@@ -100,10 +155,46 @@ class LockTimeouts:
         ):
             return run()
 
+    def run_migration(
+        self, run: Callable[[], None], migration: RunningMigration
+    ) -> None:
+        """Call ``run``, and retry an atomic migration until its Python code starts.
+
+        Raises :class:`LockNotGranted` if the migration can't get a lock.
+        """
+
+        def attempt() -> None:
+            self._migrations.append(migration)
+            try:
+                run()
+            except LockNotGranted as error:
+                if migration.started_code:
+                    error.add_note(_describe_stop(migration))
+                raise
+            except OperationalError as error:
+                is_about_lock = errors.get_code(error) in errors.LOCK_NOT_GRANTED
+                if not (is_about_lock and migration.started_code):
+                    raise
+                cause = self._investigate(error)
+                message = f"Gave up waiting for a lock. {cause}"
+                raise LockNotGranted(
+                    f"{message}\n{_describe_stop(migration)}"
+                ) from error
+            finally:
+                self._migrations.pop()
+
+        if migration.is_atomic:
+            self.retry(attempt)
+        else:
+            # Each statement is retried by itself.
+            attempt()
+
     def retry(self, run: Callable[[], T]) -> T:
         """Call ``run`` until it gets its locks, and return its result.
 
-        Raises :class:`LockNotGranted` after ``give_up_after`` seconds.
+        Raises :class:`LockNotGranted` after ``give_up_after`` seconds. In a transaction
+        that has run code of the project, ``run`` has to use a savepoint, and its
+        ``OperationalError`` is raised as soon as waiting would harm clients.
         """
         was_retrying = self._is_retrying
         self._is_retrying = True
@@ -121,11 +212,27 @@ class LockTimeouts:
             except OperationalError as error:
                 if errors.get_code(error) not in errors.LOCK_NOT_GRANTED:
                     raise
+                if not self._may_keep_waiting(error):
+                    raise
                 attempts += 1
                 self._handle_timeout(error, deadline, is_first=attempts == 1)
             pause = min(_MAX_PAUSE, attempts**2 / 10)
             jitter = random.uniform(0.5, 1.5)  # noqa: S311 - it's no secret
             time.sleep(pause * jitter)
+
+    def _may_keep_waiting(self, error: OperationalError) -> bool:
+        """Return whether clients can bear the locks that stay during a retry."""
+        migration = self._find_unrepeatable()
+        if migration is None:
+            return True
+        # In a deadlock, the other session waits for a lock that the transaction keeps.
+        if errors.get_code(error) in errors.DEADLOCK:
+            return False
+        if migration.deadline is None:
+            migration.deadline = time.monotonic() + GIVE_UP_AFTER_CODE
+        if time.monotonic() >= migration.deadline:
+            return False
+        return not self.backend.blocks_clients(migration.new_tables)
 
     def _handle_timeout(
         self, timeout: OperationalError, deadline: float, *, is_first: bool
@@ -134,20 +241,45 @@ class LockTimeouts:
 
         Raises :class:`LockNotGranted` if ``time.monotonic()`` is past ``deadline``.
         """
+        cause = self._investigate(timeout)
+        if time.monotonic() > deadline:
+            message = f"Gave up waiting for a lock. {cause}"
+            raise LockNotGranted(message) from timeout
+        if is_first:
+            say(f"Waiting for a lock. {cause}")
+
+    def _investigate(self, timeout: OperationalError) -> str:
+        """Cancel any autovacuum, and return why a lock wasn't granted."""
+        if errors.get_code(timeout) in errors.DEADLOCK:
+            return "The server has detected a deadlock with another session."
         try:
             blocker = self.backend.find_blocker(self.statement)
             if blocker is not None:
                 self.backend.cancel_autovacuum(blocker.table)
         except DatabaseError as error:
             reason = errors.get_reason(error)
-            description = f"The session that holds the lock is unknown: {reason}"
-        else:
-            description = _describe_blocker(blocker)
-        if time.monotonic() > deadline:
-            message = f"Gave up waiting for a lock. {description}"
-            raise LockNotGranted(message) from timeout
-        if is_first:
-            say(f"Waiting for a lock. {description}")
+            return f"The session that holds the lock is unknown: {reason}"
+        return _describe_blocker(blocker)
+
+
+def _describe_stop(migration: RunningMigration) -> str:
+    """Return why a migration isn't retried, what state it is in, and what to do."""
+    if migration.is_atomic:
+        outcome = (
+            "All its changes to this database were rolled back, but no other effects "
+            "of the code."
+        )
+    else:
+        outcome = (
+            "Only the statement or the transaction that has failed was rolled back."
+        )
+    return (
+        f"{migration.name} isn't retried, because its Python code has run "
+        f"({migration.started_code}). {outcome}\n"
+        "You can run the command again, which may run the code again. To avoid this "
+        "error, split the migration, so that the code has a migration of its own, and "
+        "changes few rows in each transaction."
+    )
 
 
 def _describe_blocker(blocker: Blocker | None) -> str:
@@ -159,6 +291,9 @@ def _describe_blocker(blocker: Blocker | None) -> str:
 def lock_timeouts(backend: Backend) -> AbstractContextManager[object]:
     """Give the statements of a connection lock timeouts, if the server has them."""
     if not backend.has_lock_timeout:
+        return nullcontext()
+    # A migration that calls "migrate" shares the retries of the outer command.
+    if get_lock_timeouts(backend.connection):
         return nullcontext()
     return backend.connection.execute_wrapper(LockTimeouts(backend))
 
@@ -181,6 +316,19 @@ def retry(connection: BaseDatabaseWrapper, run: Callable[[], T]) -> T:
     if timeouts is None:
         return run()
     return timeouts.retry(run)
+
+
+def run_migration(
+    connection: BaseDatabaseWrapper,
+    run: Callable[[], None],
+    migration: RunningMigration,
+) -> None:
+    """Call ``run``, with :meth:`LockTimeouts.run_migration` if the server has them."""
+    timeouts = get_lock_timeouts(connection)
+    if timeouts is None:
+        run()
+    else:
+        timeouts.run_migration(run, migration)
 
 
 @contextmanager

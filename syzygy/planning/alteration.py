@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from contextlib import nullcontext
-from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -17,6 +16,7 @@ from syzygy.backends import timeouts
 from syzygy.backends.editor import EditorOptions
 from syzygy.backends.statements import Statement
 from syzygy.journal import ChangeKey, ChangeStatus, Kind, MigrationKey, TemporaryChange
+from syzygy.planning import project_code
 from syzygy.planning.collecting import CollectedSQL, Collector
 from syzygy.planning.online import Preparation
 from syzygy.planning.prebuilt import forget_adopted_columns, has_leftovers
@@ -321,23 +321,25 @@ class Alteration:
         backend = self.database.backend
         connection = self.database.connection
         transaction = backend.migration_transaction if is_atomic else nullcontext
+        running = timeouts.RunningMigration(
+            name=str(self.migration),
+            is_atomic=is_atomic,
+            may_be_slow=project_code.may_be_slow(self.migration),
+            new_tables=options.created_tables,
+        )
 
         def attempt() -> None:
             with internals.closing_abandoned_transaction(connection), transaction():
                 self._check_builds(preparation)
                 for statement in prologue:
                     backend.execute_ddl(statement)
-                self._result = self._run_operations()
+                self._result = self._run_operations(on_code=running.note_code)
                 preparation.prebuilt.forget_adopted()
 
         if self._new_changes:
             self.database.journal.ensure_tables()
         with backend.editing(options):
-            if is_atomic:
-                timeouts.retry(connection, attempt)
-            else:
-                # Each statement is retried by itself.
-                attempt()
+            timeouts.run_migration(connection, attempt, running)
 
     def _check_builds(self, preparation: Preparation) -> None:
         """Raise ``CommandError`` if a prebuilt index or constraint is missing.
@@ -358,7 +360,7 @@ class Alteration:
         advice = f"Run migrate again to rebuild the {kind} online."
         raise CommandError(f"{problem} The migration wasn't {outcome}.\n{advice}")
 
-    def _run_operations(self) -> ProjectState:
+    def _run_operations(self, on_code: Callable[[str], None]) -> ProjectState:
         journal = self.database.journal
         if self.claim:
             self.claim()
@@ -367,7 +369,7 @@ class Alteration:
             # Reverse SQL and custom operations don't follow the state, so the catalog
             # has to confirm the temporary changes.
             outcome = ChangeStatus.INTENDED
-        migration = copy(self.migration)
+        migration = project_code.watch(self.migration, on_code)
         originals = migration.operations
         with (
             recorded(journal, self.before, self.after, self._owner_of_changes, outcome),

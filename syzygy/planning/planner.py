@@ -75,7 +75,7 @@ class Request:
     fakes_initial: bool = False
     # The argument of --wait, in seconds.
     wait: float = 0
-    # Whether a test or a test runner migrates.
+    # Whether a test or a test runner prepares a test database.
     is_test: bool = False
     allows_long_locks: bool = False
     # The migration that --drop-now names.
@@ -323,6 +323,9 @@ class Planner:
             database, self.loader, self.schedule, self.get_state
         )
         applied = self.loader.applied_migrations
+        resume.refuse_abandoned_drop(
+            database.journal, self.loader, self.schedule, withdraws=self.is_last_release
+        )
         yield from resume.complete_interrupted(database, applied)
         only_records = self.request.is_fake and not self.undo
         if database.is_in_use and not only_records:
@@ -360,6 +363,7 @@ class Planner:
         """
         self._refuse_squash_of_unfinished()
         self._refuse_held_target()
+        self._refuse_hold_in_transaction()
         schema.check_journal()
         self._refuse_irreversible()
         adopted_tables.refuse_lost_changes(schema, self.schedule, self.get_state)
@@ -403,6 +407,17 @@ class Planner:
                     f"{hold.migration} can't be a target: MIGRATION_DROP_DELAY holds "
                     "it back, and later migrations are applied. Nothing was changed. "
                     "To revert them, use --undo."
+                )
+
+    def _refuse_hold_in_transaction(self) -> None:
+        if not self.connection.in_atomic_block:
+            return
+        for hold in self.holds:
+            if hold.is_new:
+                raise CommandError(
+                    f"MIGRATION_DROP_DELAY holds back {hold.migration}, and the delay "
+                    "can't begin inside a transaction. Nothing was applied. Run "
+                    '"migrate" outside of transaction.atomic().'
                 )
 
     def _refuse_irreversible(self) -> None:
@@ -468,21 +483,18 @@ class Planner:
     def _needs_journal(self) -> bool:
         if not self._may_create_journal():
             return False
-        return self._is_rollout() or self.database.backend.resumes_operations
+        return self.database.is_rollout or self.database.backend.resumes_operations
 
     def _may_create_journal(self) -> bool:
         if self.connection.in_atomic_block:
             return False
         return bool(self.schedule.planned)
 
-    def _is_rollout(self) -> bool:
-        return self.database.is_in_use and not self.database.is_test
-
     def _drop_unused_journal(self) -> Steps:
         """Drop a journal that only this command has needed, as in a new database."""
         if not self._may_create_journal():
             return
-        if self._is_rollout() and not self.schedule.is_backward:
+        if self.database.is_rollout and not self.schedule.is_backward:
             return
         journal = self.journal
         forecast = self.database.forecast

@@ -127,7 +127,8 @@ class PreDeployPlanner(Planner):
     def _wait_for_replicas(self) -> Steps:
         aliases = replicas.find_replicas(self.connection)
         timeout = self.request.wait
-        if self.database.is_test or not aliases or not timeout:
+        # No replica can replay the changes of a transaction that is still open.
+        if self.connection.in_atomic_block or not aliases or not timeout:
             return
         if self._has_rollout():
             wait = replicas.wait_until_replayed

@@ -10,10 +10,10 @@ from dataclasses import replace
 from functools import partial
 
 from django.core.management import CommandError
-from django.db import Error, OperationalError
+from django.db import Error
 from django.db.migrations.state import ProjectState
 
-from syzygy.backends import timeouts
+from syzygy.backends import errors, timeouts
 from syzygy.backends.postgresql import online
 from syzygy.backends.statements import Statement
 from syzygy.constants import Stage
@@ -26,9 +26,6 @@ from syzygy.transitional.differences import locate
 # For how many seconds the cleanup after a failure retries to get a lock. The failure is
 # reported only afterwards.
 CLEANUP_SECONDS = 20
-
-# A full disk, a timeout, a lost connection and Ctrl+C. The next run may well succeed.
-_INTERRUPTIONS = (OperationalError, timeouts.LockNotGranted, KeyboardInterrupt)
 
 
 class PrebuiltObjects:
@@ -108,25 +105,38 @@ class PrebuiltObjects:
         After an interruption, the objects that can't reject a write stay, and the next
         run reuses them. If the cleanup fails, add a note to ``error``.
         """
-        keys = set(self._keys)
-        if isinstance(error, _INTERRUPTIONS):
-            keys -= self._harmless_keys
-        if not keys or self.database.is_preview:
+        if not self._keys or self.database.is_preview:
             return
         connection = self.database.connection
         is_open = connection.connection is not None
         if is_open and not connection.is_usable():
             connection.close()
         try:
-            with timeouts.giving_up_after(connection, CLEANUP_SECONDS):
+            with (
+                timeouts.giving_up_after(connection, CLEANUP_SECONDS),
+                self.database.backend.limiting_all_lock_waits(CLEANUP_SECONDS),
+            ):
                 entries = self._read_entries()
-                entries = [entry for entry in entries if entry.key in keys]
+                if _is_interruption(error):
+                    entries = [entry for entry in entries if not self._may_stay(entry)]
                 yield from drop_prebuilt(self.database, entries)
         except (CommandError, Error) as failure:
             error.add_note(
                 "The temporary objects of this migration couldn't be dropped "
                 f"({failure}). They may reject writes until you run the command again."
             )
+
+    def _may_stay(self, entry: TemporaryChange) -> bool:
+        """Return whether an object rejects no write, and the next run can reuse it."""
+        if entry.key not in self._harmless_keys:
+            return False
+        kind, table, name = entry.key
+        if kind is not Kind.PREBUILT_INDEX:
+            return True
+        # No query uses the invalid index of a failed build, but writes may update it.
+        backend = self.database.backend
+        indexes = online.find_objects(backend, backend.quote(table), name)
+        return all(index.is_valid for index in indexes)
 
     def drop_conflicting_leftovers(
         self,
@@ -165,6 +175,13 @@ class PrebuiltObjects:
             conflicts.invalidates_object(editor, statement, entry)
             for statement in statements
         )
+
+
+def _is_interruption(error: BaseException) -> bool:
+    """Return whether the next run may well succeed, as after a timeout or Ctrl+C."""
+    if isinstance(error, Error):
+        return errors.is_interruption(error)
+    return isinstance(error, (timeouts.LockNotGranted, KeyboardInterrupt))
 
 
 def has_leftovers(database: Database) -> bool:

@@ -22,6 +22,7 @@ from hashlib import sha256
 from typing import TypeAlias
 
 import django
+from django.core.management import CommandError
 from django.db import DatabaseError, ProgrammingError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
@@ -33,7 +34,9 @@ from syzygy import internals
 from syzygy.backends import errors, get_backend
 from syzygy.backends.editor import EditorOptions
 from syzygy.backends.statements import Statement
+from syzygy.backends.timeouts import LockNotGranted
 from syzygy.journal import (
+    CHANGES_TABLE,
     ChangeKey,
     ChangeStatus,
     Journal,
@@ -41,11 +44,14 @@ from syzygy.journal import (
     MigrationKey,
     TemporaryChange,
 )
+from syzygy.loader import Loader
 from syzygy.operations import ConvertFields
-from syzygy.output import say
+from syzygy.output import format_migration, say
+from syzygy.planning.project_code import has_project_code
 from syzygy.planning.steps import Database, MigrationRun, Record, Step, StepKind, Steps
-from syzygy.sql import locks_table
+from syzygy.sql import ChangeKind, locks_table, schema_changes
 from syzygy.stages.ordering import flatten
+from syzygy.stages.schedule import Schedule
 
 # The first word in the name of a migration's entry.
 _APPLY = "apply"
@@ -96,7 +102,8 @@ class _Progress:
 
     ``started`` has the keys of the operations that were started. ``remaining`` has the
     statements of the last operation that have yet to run. The entry stores these lists
-    as "done" and "left".
+    as "done" and "left". ``drops`` has the keys of the started operations that drop a
+    column or a table, or that end a conversion.
     """
 
     def __init__(self, journal: Journal, name: str, owner: MigrationKey | None) -> None:
@@ -117,6 +124,7 @@ class _Progress:
         definition = entry.definition
         self.started: list[str] = list(definition.get("done", []))
         self.remaining: list[str] = list(definition.get("left", []))
+        self.drops: list[str] = list(definition.get("drops", []))
         self.allows_long_locks: bool = definition.get("allows_long_locks", False)
         if self.remaining and self._has_next_statement_run():
             del self.remaining[0]
@@ -140,6 +148,7 @@ class _Progress:
         definition = {
             "done": self.started,
             "left": self.remaining,
+            "drops": self.drops,
             "digest": digest or self._read_digest(),
             "allows_long_locks": self.allows_long_locks,
         }
@@ -180,6 +189,8 @@ class _Progress:
                 with self.connection.schema_editor() as editor:
                     call_method(editor)
                 statements = []
+            if _drops_data(statements) or _ends_conversion(tracked, statements):
+                self.drops.append(key)
             self._start(key, statements)
 
         for name in ("database_forwards", "database_backwards"):
@@ -204,8 +215,8 @@ class _Progress:
                 call_method(editor)
         except ProgrammingError:
             # Before 6.1, Django looks for the join table of a renamed model by its new
-            # name.
-            if django.VERSION >= (6, 1):
+            # name. The caller calls the method again, which custom code must be spared.
+            if django.VERSION >= (6, 1) or has_project_code(operation):
                 raise
             return None
         return [sql.removesuffix(";") for sql in editor.collected_sql]
@@ -216,7 +227,7 @@ class _Progress:
         self.started.append(key)
         try:
             self.finish()
-        except DatabaseError:
+        except (DatabaseError, LockNotGranted):
             if self.remaining == statements and self.connection.is_usable():
                 # The server has rejected the first statement, so nothing was changed.
                 self._discard_last_operation()
@@ -224,7 +235,9 @@ class _Progress:
 
     def _discard_last_operation(self) -> None:
         """Let the next run generate the SQL again. The table may differ by then."""
-        self.started.pop()
+        key = self.started.pop()
+        if key in self.drops:
+            self.drops.remove(key)
         self.remaining = []
         if self.started:
             self.save()
@@ -244,7 +257,7 @@ class _Progress:
                     with transaction.atomic(self.connection.alias):
                         self._run_next_statement()
             except DatabaseError as error:
-                if self.name != _TEMPORARY:
+                if self.name != _TEMPORARY or not _is_expected(error):
                     if self.connection.is_usable():
                         self.save(_REFUSED)
                     raise
@@ -267,6 +280,24 @@ class _Progress:
                 editor.execute(sql, None)
         del self.remaining[0]
         self.save()
+
+
+def _is_expected(error: DatabaseError) -> bool:
+    """Return whether a temporary change goes on after this error of a statement."""
+    return errors.is_caused_by_rows(error) or errors.is_duplicate_foreign_key(error)
+
+
+def _drops_data(statements: Sequence[str]) -> bool:
+    kinds = {change.kind for change in schema_changes(statements)}
+    return ChangeKind.DROP_COLUMN in kinds or ChangeKind.DROP_TABLE in kinds
+
+
+def _ends_conversion(operation: Operation, statements: Sequence[str]) -> bool:
+    """Return whether an operation drops sync triggers, so that a column goes stale."""
+    is_conversion = any(
+        isinstance(part, ConvertFields) for part in flatten([operation])
+    )
+    return is_conversion and bool(statements)
 
 
 def _is_only_sql(operation: Operation) -> bool:
@@ -351,6 +382,64 @@ def find_unfinished(journal: Journal) -> list[TemporaryChange]:
     return [entry for entry in entries if entry.key.kind is Kind.UNFINISHED_STATEMENT]
 
 
+def refuse_abandoned_drop(
+    journal: Journal, loader: Loader, schedule: Schedule, *, withdraws: bool
+) -> None:
+    """Raise ``CommandError`` if a command turns back from an interrupted drop.
+
+    The command would complete the drop, or go on with a release that needs the column.
+    ``withdraws`` tells that the command abandons the migrations that it doesn't apply.
+    """
+    continued = {
+        _make_entry_name(MigrationRun(migration, schedule.is_backward))
+        for migration in schedule.running
+    }
+    for entry in find_unfinished(journal):
+        name = get_entry_name(entry)
+        if name == _TEMPORARY or name in continued:
+            continue
+        has_drops = bool(entry.definition.get("drops"))
+        if not has_drops or _is_recorded(name, loader.applied_migrations):
+            continue
+        # The pre-deploy stage of a newer release postpones the migration again.
+        is_still_wanted = entry.owner in loader.get_known() and not withdraws
+        if name.startswith(_APPLY) and is_still_wanted:
+            continue
+        progress = _Progress(journal, name, entry.owner)
+        raise CommandError(_describe_abandoned_drop(progress))
+
+
+def _describe_abandoned_drop(progress: _Progress) -> str:
+    migration = format_migration(progress.entry.owner)
+    if progress.name.startswith(_APPLY):
+        subject = f"Applying {migration}"
+        command = '"migrate"'
+    else:
+        subject = f"Reverting {migration}"
+        command = '"migrate --undo"'
+    lines = [
+        f"{subject} was interrupted while it dropped a column or a table, and this "
+        "command doesn't complete that drop. Nothing was changed."
+    ]
+    if len(progress.started) == 1 and _drops_data(progress.remaining):
+        statements = "; ".join(progress.remaining)
+        lines.append(
+            f"Only these statements of its first operation remain: {statements}\n"
+            "To keep the data, revert by hand any statement of that operation that "
+            f"has run, and then run: {_get_delete_sql(progress)}"
+        )
+    lines.append(
+        f"To complete the drop, repeat the interrupted command, such as {command}, "
+        "with the release that ran it. Then run this command again. It restores "
+        "converted fields with their data, but other columns and tables without."
+    )
+    return "\n".join(lines)
+
+
+def _get_delete_sql(progress: _Progress) -> str:
+    return f"DELETE FROM {CHANGES_TABLE} WHERE id = {progress.entry.id};"
+
+
 def complete_interrupted(database: Database, applied: Container[MigrationKey]) -> Steps:
     """Yield the steps that run the remaining statements of interrupted operations.
 
@@ -397,6 +486,15 @@ def _complete(database: Database, progress: _Progress) -> Steps:
         yield step
     except DatabaseError as error:
         if not database.connection.is_usable():
+            raise
+        if progress.name == _TEMPORARY and progress.remaining:
+            # No migration would run these statements again.
+            remaining = "; ".join(progress.remaining)
+            error.add_note(
+                f"These statements of a temporary change remain: {remaining}\n"
+                "If they can't succeed, make their changes by hand, and then run: "
+                f"{_get_delete_sql(progress)}"
+            )
             raise
         # Continue, because this command may be the fix, such as a rollback. If the
         # command runs the interrupted migration, the statement fails again there.

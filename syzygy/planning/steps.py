@@ -143,6 +143,13 @@ class Database:
         """The backend's own schema editor class, which has Django's SQL templates."""
         return type(self.connection).SchemaEditorClass
 
+    @property
+    def is_rollout(self) -> bool:
+        """Whether the command is a deployment, which the journal records."""
+        if self.is_test or self.connection.in_atomic_block:
+            return False
+        return self.is_in_use
+
     def read_schema(self, models: ProjectState) -> TransitionalSchema:
         """Return the database's schema, given the state of the applied migrations."""
         schema = TransitionalSchema(self.journal, models, self.forecast.defaults)

@@ -151,6 +151,10 @@ class MySQLBackend(Backend):
         "pt-online-schema-change (gh-ost can't handle foreign keys), and record the "
         'migration with "migrate --fake".'
     )
+    lost_lock_advice = (
+        "Run the command again. If a migration or a signal receiver closes the "
+        "connection, which holds the lock, remove that call or set MIGRATION_LOCK = False."
+    )
     conversion_warning = (
         "Writes to {table} may wait for a second while its columns and triggers change."
     )
@@ -411,29 +415,25 @@ class MySQLBackend(Backend):
             "and performance_schema_digests_size."
         )
 
-    def attempt_migration_lock(
-        self, check: Callable[[], None]
-    ) -> Generator[bool, None, None]:
+    def attempt_migration_lock(self) -> Generator[bool, None, None]:
         # The connection that migrates holds the lock itself.
         try_lock = f"SELECT GET_LOCK({_MIGRATION_LOCK}, 0)"
         try:
-            while True:
-                yield self.query_value(try_lock) == 1
+            while self.query_value(try_lock) != 1:
+                yield False
+            yield from self._confirm_session()
         finally:
             # A closed session has already lost its locks. An open session holds the
             # lock once for each successful GET_LOCK(), so a single RELEASE_LOCK()
             # wouldn't be enough.
             server.clean_up_session(self.connection, "DO RELEASE_ALL_LOCKS()")
 
-    def attempt_work_locks(
-        self, names: Sequence[str], check: Callable[[], None]
-    ) -> Generator[bool, None, None]:
+    def attempt_work_locks(self, names: Sequence[str]) -> Generator[bool, None, None]:
         try:
             while not self._take_work_locks(names):
                 self._release_work_locks(names)
                 yield False
-            while True:
-                yield self._holds_work_lock(names[0])
+            yield from self._confirm_session()
         finally:
             self._release_work_locks(names)
 
@@ -442,9 +442,15 @@ class MySQLBackend(Backend):
         sql = f"SELECT GET_LOCK({_WORK_LOCK}, 0)"
         return all(self.query_value(sql, name) for name in names)
 
-    def _holds_work_lock(self, name: str) -> bool:
-        sql = f"SELECT IS_USED_LOCK({_WORK_LOCK}) = CONNECTION_ID()"
-        return bool(self.query_value(sql, name))
+    def _confirm_session(self) -> Iterator[bool]:
+        """Yield whether the connection still has the session that has taken a lock.
+
+        No statement can run in a session that has ended. But Django opens a new session
+        without notice, for example after a failed rollback.
+        """
+        session = self.connection.connection
+        while True:
+            yield self.connection.connection is session
 
     def _release_work_locks(self, names: Sequence[str]) -> None:
         # The session may also hold the migration lock, so each lock is released by its

@@ -7,7 +7,15 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from django.db.models import NOT_PROVIDED, DateField, Field, Model, TimeField, Value
+from django.db.models import (
+    NOT_PROVIDED,
+    DateField,
+    Field,
+    ForeignKey,
+    Model,
+    TimeField,
+    Value,
+)
 from django.utils import timezone
 
 from syzygy import internals
@@ -108,7 +116,9 @@ class MySQLEditor(Editor):
         a default to an existing column.
         """
         default = field.db_default
-        if not _has_temporary_default(field):
+        if self._is_empty_relation(field):
+            self._add_empty_relation(model, field)
+        elif not _has_temporary_default(field):
             super().add_field(model, field)
         elif isinstance(default, Value):
             self._add_with_constant(model, field, default.value)
@@ -116,6 +126,23 @@ class MySQLEditor(Editor):
             self._add_timestamp(model, field)
         else:
             super().add_field(model, field)
+
+    def _is_empty_relation(self, field: Field) -> bool:
+        """Return whether a new field is a foreign key that is NULL in every row."""
+        if not isinstance(field, ForeignKey) or not field.null:
+            return False
+        if field.has_db_default():
+            return False
+        return not field.has_default() or field.default is None
+
+    def _add_empty_relation(self, model: type[Model], field: Field) -> None:
+        """Add a column, and mark its foreign key as one that needs no check."""
+        template = self.sql_create_column_inline_fk
+        self.sql_create_column_inline_fk = f"{template} {online.UNCHECKED_KEY}"
+        try:
+            super().add_field(model, field)
+        finally:
+            self.sql_create_column_inline_fk = template
 
     def _add_with_constant(
         self, model: type[Model], field: Field, value: object

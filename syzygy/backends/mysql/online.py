@@ -21,12 +21,10 @@ from syzygy.backends.mysql import server
 NOT_STRICT = "/* without strict mode */"
 _STRICT_MODES = {"STRICT_ALL_TABLES", "STRICT_TRANS_TABLES", "TRADITIONAL"}
 
-# A new nullable foreign key. The column is empty, but to check that, the server would
-# copy the table and block writes meanwhile. With foreign_key_checks = 0 it doesn't.
-_NEW_RELATION = re.compile(
-    r"ALTER TABLE \S+ ADD COLUMN \S+ [\w()]+( UNSIGNED)? NULL( UNIQUE)? ?"
-    r", ADD CONSTRAINT .+"
-)
+# Ends the statement with which MySQLEditor adds an empty column and its foreign key. To
+# check that key, the server would copy the table and block writes meanwhile. With
+# foreign_key_checks = 0 it doesn't.
+UNCHECKED_KEY = "/* without foreign_key_checks: the column is empty */"
 
 # The errors with which the server refuses an algorithm.
 _REFUSALS = {
@@ -101,7 +99,7 @@ def matches(sql: str, pattern: str) -> bool:
     Each string and each quoted name is first replaced by "?". Unlike
     ``Statement.matches``, this function knows that a backslash escapes a quote.
     """
-    statement = _strip(sql).replace(NOT_STRICT, "")
+    statement = _strip(sql).replace(NOT_STRICT, "").removesuffix(UNCHECKED_KEY)
     masked = _QUOTED.sub("?", statement)
     normalized = " ".join(masked.split())
     return re.search(pattern, normalized, re.IGNORECASE) is not None
@@ -117,7 +115,11 @@ def takes_algorithm(sql: str) -> bool:
 def checks_foreign_key(sql: str) -> bool:
     """Return whether the server copies a table to check a statement's foreign key."""
     adds_foreign_key = matches(sql, r"\bFOREIGN KEY\b.*\bREFERENCES\b")
-    return adds_foreign_key and not _NEW_RELATION.match(sql)
+    return adds_foreign_key and not _has_unchecked_key(sql)
+
+
+def _has_unchecked_key(sql: str) -> bool:
+    return _strip(sql).endswith(UNCHECKED_KEY)
 
 
 def execute_online(
@@ -158,7 +160,7 @@ def session_for(connection: BaseDatabaseWrapper, sql: str) -> Iterator[None]:
 
     The variable is restored at the end of the block.
     """
-    if _NEW_RELATION.match(sql):
+    if _has_unchecked_key(sql):
         with _changing_variable(connection, "foreign_key_checks", lambda _: 0):
             yield
     elif NOT_STRICT in sql:

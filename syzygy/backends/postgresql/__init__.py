@@ -1,7 +1,9 @@
 """The backend for PostgreSQL."""
 
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager
+import re
+import string
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from typing import Any
 
 from django.db import DatabaseError, NotSupportedError, transaction
@@ -123,6 +125,24 @@ _FIND_BLOCKER = """
         AND relkind IN ('r', 'p') AND strpos(%s, format('"%%s"', relname)) > 0
     ORDER BY xact_start LIMIT 1
 """
+# This session's locks that block writes, except on the listed tables. A dropped table
+# has no row in pg_class. Indexes, sequences and TOAST tables go with their tables.
+_FIND_OWN_LOCKS = """
+    SELECT relation
+    FROM pg_locks
+    LEFT JOIN pg_class c ON c.oid = relation
+    WHERE pid = pg_backend_pid() AND locktype = 'relation'
+        AND mode IN (
+            'ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock'
+        )
+        AND coalesce(relkind, 'r') NOT IN ('i', 'I', 'S', 't')
+        AND NOT EXISTS (
+            SELECT FROM unnest(%s::text[]) AS name WHERE to_regclass(name) = relation
+        )
+"""
+_IDLE_TIMEOUT = "idle_in_transaction_session_timeout"
+# The units in which SHOW reports a duration.
+_SECONDS_PER_UNIT = {"": 0.001, "ms": 0.001, "s": 1, "min": 60, "h": 3600, "d": 86400}
 # The index build is found by its table, because behind a pooler the process differs
 # from statement to statement.
 _FIND_PROGRESS = """
@@ -167,9 +187,8 @@ _TRY_LOCKS = """
     SELECT bool_and(pg_try_advisory_xact_lock(hashtext(name), {schema}))
     FROM unnest(ARRAY[{names}]) AS name
 """
-# These statements may run without a check that the lock is still held: a read by the
-# ORM, and the statement that django-tenants sends before each other statement.
-_HARMLESS_PREFIXES = ('SELECT "', "SET search_path")
+_CHANGES_ROWS = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE)\b", re.IGNORECASE)
+_NO_TRANSACTION = 0  # libpq's PQTRANS_IDLE.
 _FIND_MIGRATION_LOCK_HOLDER = """
     SELECT concat('held by process ', pid,
         ' of the role ' || usename,
@@ -196,8 +215,11 @@ _HAS_REPLAYED = """
 """
 
 
-def _is_harmless(sql: object) -> bool:
-    return str(sql).startswith(_HARMLESS_PREFIXES)
+def _parse_seconds(setting: str) -> float:
+    """Return the seconds of a duration as SHOW reports it, such as "5min" or "0"."""
+    unit = setting.lstrip(string.digits)
+    number = setting.removesuffix(unit)
+    return int(number) * _SECONDS_PER_UNIT[unit]
 
 
 class PostgreSQLEditor(Editor):
@@ -438,6 +460,31 @@ class PostgreSQLBackend(Backend):
         # After an error, the rollback resets the timeout.
         self.execute("SET LOCAL lock_timeout = DEFAULT")
 
+    @contextmanager
+    def limiting_all_lock_waits(self, seconds: float) -> Iterator[None]:
+        if self.is_pooled():
+            # A setting of the session could reach another client.
+            yield
+            return
+        original = self.query_value("SHOW lock_timeout")
+        self.execute(f"SET SESSION lock_timeout = '{seconds}s'")
+        try:
+            yield
+        finally:
+            if self.connection.is_usable():
+                self.execute(f"SET SESSION lock_timeout = '{original}'")
+
+    def limit_idle_time(self, seconds: int) -> None:
+        # Unlike SELECT, these statements take no snapshot. With REPEATABLE READ, a
+        # snapshot from before LOCK TABLE would hide what the lock has waited for.
+        setting = self.query_value(f"SHOW {_IDLE_TIMEOUT}")
+        if not 0 < _parse_seconds(setting) <= seconds:
+            self.execute(f"SET LOCAL {_IDLE_TIMEOUT} = '{seconds}s'")
+
+    def blocks_clients(self, new_tables: Collection[str]) -> bool:
+        ignored = [self.quote(table) for table in ("django_migrations", *new_tables)]
+        return bool(self.query_rows(_FIND_OWN_LOCKS, ignored))
+
     def find_blocker(self, statement: str) -> Blocker | None:
         with transaction.atomic(self.connection.alias):
             rows = self.query_rows(_FIND_BLOCKER, statement)
@@ -470,27 +517,13 @@ class PostgreSQLBackend(Backend):
                 raise
             return None
 
-    def attempt_migration_lock(
-        self, check: Callable[[], None]
-    ) -> Generator[bool, None, None]:
-        return self.attempt_work_locks(["migrate"], check)
+    def attempt_migration_lock(self) -> Generator[bool, None, None]:
+        return self.attempt_work_locks(["migrate"])
 
-    def attempt_work_locks(
-        self, names: Sequence[str], check: Callable[[], None]
-    ) -> Generator[bool, None, None]:
+    def attempt_work_locks(self, names: Sequence[str]) -> Generator[bool, None, None]:
         # An open transaction of a separate connection holds the lock, so that it works
         # through PgBouncer. No process waits inside a transaction or keeps a snapshot,
         # because CREATE INDEX CONCURRENTLY would wait for that.
-
-        def check_and_execute(
-            execute: Callable[..., object], sql: object, *args: object
-        ) -> object:
-            # If the lock is lost, nothing else would stop work outside a transaction.
-            in_transaction = self.connection.in_atomic_block
-            if not in_transaction and not _is_harmless(sql):
-                check()
-            return execute(sql, *args)
-
         try_locks = self._get_try_locks_sql(names)
         connection = self.copy_connection()
         with closing(connection), connection.cursor() as cursor:
@@ -503,10 +536,18 @@ class PostgreSQLBackend(Backend):
                     break
                 cursor.execute("ROLLBACK")
                 yield False
-            with self.connection.execute_wrapper(check_and_execute):
-                while True:
-                    yield True
-                    cursor.execute("SELECT 1")  # It fails if the locks are lost.
+            while True:
+                yield True
+                cursor.execute("SELECT 1")  # It fails if the locks are lost.
+
+    def committing_separately(self, sql: str) -> AbstractContextManager[object]:
+        # DDL with a lock timeout has a transaction already, and other DDL may refuse one.
+        if not _CHANGES_ROWS.match(sql):
+            return nullcontext()
+        # Django doesn't know of a transaction that a RunSQL has begun.
+        if self.connection.connection.info.transaction_status != _NO_TRANSACTION:
+            return nullcontext()
+        return transaction.atomic(self.connection.alias)
 
     def _get_try_locks_sql(self, names: Sequence[str]) -> str:
         """Return the query that takes work locks, and tells whether it got them all."""
