@@ -72,7 +72,7 @@ class _Lock:
         if not self.was_taken:
             return
         advice = self.backend.lost_lock_advice
-        message = f"{self.loss} It has changed nothing since. {advice}"
+        message = f"{self.loss} The command changes nothing more. {advice}"
         try:
             is_held = next(self.attempts, False)
         except Error as error:
@@ -100,7 +100,7 @@ class _Lock:
         if can_roll_back or not self.was_taken or _HARMLESS.match(str(sql)):
             return execute(sql, *args)
         self.check()
-        # The lock may also be lost from here on, as while the statement waits for a row.
+        # The lock may still be lost, for example while the statement waits for a row.
         with self.backend.committing_separately(str(sql)):
             return execute(sql, *args)
 

@@ -191,9 +191,10 @@ def test_a_test_run_has_no_replicas(
     database: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(connections.settings["other"]["TEST"], "MIRROR", "default")
-    assert replicas.find_replicas(connection) == []
-    monkeypatch.delattr("django.core.mail.outbox")
     assert replicas.find_replicas(connection) == ["other"]
+    settings = connection.settings_dict
+    monkeypatch.setitem(settings["TEST"], "NAME", settings["NAME"])
+    assert replicas.find_replicas(connection) == []
 
 
 @pytest.mark.parametrize(

@@ -73,6 +73,7 @@ def test_new_database_gets_no_journal(books: Books) -> None:
 
 def test_database_that_a_test_runner_has_kept_gets_no_journal(books: Books) -> None:
     books.deploy()
+    books.count_as_test_database()
     add_nullable(books, "size")
     call_command("migrate", run_syncdb=True, interactive=False, verbosity=0)
     assert applied() == ["0001", "0002"]

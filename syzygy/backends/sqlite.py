@@ -389,7 +389,7 @@ class SQLiteBackend(Backend):
         while True:
             with ExitStack() as held_locks:
                 if _lock_all(paths, held_locks):
-                    # Another process can lock a new file if someone removes one of these.
+                    # Another process can lock a new file if one of these is removed.
                     file_ids = _read_file_ids(paths)
                     while True:
                         yield _read_file_ids(paths) == file_ids

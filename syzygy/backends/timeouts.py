@@ -112,7 +112,8 @@ class LockTimeouts:
 
     def _may_be_slow(self) -> bool:
         """Return whether the open transaction may include code of the project."""
-        if self._is_in_callers_transaction:
+        # Syzygy retries its own transactions. Others may be those of signal receivers.
+        if self._is_in_callers_transaction or not self._is_retrying:
             return True
         return any(migration.may_be_slow for migration in self._migrations)
 

@@ -225,8 +225,30 @@ def test_conversions_are_not_delayed(books: Books) -> None:
 )
 def test_tests_ignore_the_delay(books: Books) -> None:
     books.add(REMOVE_CODE)
+    with (
+        transaction.atomic(),
+        pytest.raises(CommandError, match="inside a transaction"),
+    ):
+        migrate()
+    books.count_as_test_database()
     with transaction.atomic():
         migrate()
+    assert applied() == ["0001", "0002"]
+
+
+def test_delay_is_ignored_only_after_a_test_runner_has_selected_its_database(
+    books: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    books.add(REMOVE_CODE)
+    migrate("--run-syncdb")  # Tests are running, but the database isn't theirs.
+    assert applied() == ["0001"]
+    books.count_as_test_database()
+    with monkeypatch.context() as patch:
+        # Now only the name and mail.outbox suggest a test.
+        patch.delattr("django.test.utils._TestState.saved_data")
+        migrate("--run-syncdb")
+    assert column("code") == ["abc"]
+    migrate("--run-syncdb")
     assert applied() == ["0001", "0002"]
 
 

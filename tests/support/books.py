@@ -165,6 +165,11 @@ class Books:
         """Have every table with rows changed online, as a large table is."""
         self.monkeypatch.setattr(base, "LARGE_TABLE_BYTES", 0)
 
+    def count_as_test_database(self) -> None:
+        """Have the settings name the database as the one for tests."""
+        settings = connection.settings_dict
+        self.monkeypatch.setitem(settings["TEST"], "NAME", settings["NAME"])
+
     @contextmanager
     def as_owner(self) -> Iterator[None]:
         """Connect as the tables' owner, who is no superuser, as on a managed server."""

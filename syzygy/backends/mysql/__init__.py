@@ -1,7 +1,7 @@
 """MySQL and MariaDB."""
 
 import re
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property
@@ -153,7 +153,8 @@ class MySQLBackend(Backend):
     )
     lost_lock_advice = (
         "Run the command again. If a migration or a signal receiver closes the "
-        "connection, which holds the lock, remove that call or set MIGRATION_LOCK = False."
+        "connection, which holds the lock, remove that call or set "
+        "MIGRATION_LOCK = False."
     )
     conversion_warning = (
         "Writes to {table} may wait for a second while its columns and triggers change."

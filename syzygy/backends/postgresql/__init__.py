@@ -462,7 +462,7 @@ class PostgreSQLBackend(Backend):
 
     @contextmanager
     def limiting_all_lock_waits(self, seconds: float) -> Iterator[None]:
-        if self.is_pooled():
+        if self._is_pooled():
             # A setting of the session could reach another client.
             yield
             return
@@ -541,7 +541,7 @@ class PostgreSQLBackend(Backend):
                 cursor.execute("SELECT 1")  # It fails if the locks are lost.
 
     def committing_separately(self, sql: str) -> AbstractContextManager[object]:
-        # DDL with a lock timeout has a transaction already, and other DDL may refuse one.
+        # DDL with a lock timeout has a transaction already. Other DDL may refuse one.
         if not _CHANGES_ROWS.match(sql):
             return nullcontext()
         # Django doesn't know of a transaction that a RunSQL has begun.
