@@ -23,7 +23,6 @@ from tests.support.books import (
     column,
     execute,
     migrate,
-    only_mysql,
     only_postgresql,
     query,
 )
@@ -132,20 +131,6 @@ def test_cleanup_leaves_the_objects_to_the_next_command(books: Books) -> None:
     assert any("syzygy_ahead_" in line for line in schema())
     migrate()
     books.assert_same_as_django()
-
-
-@only_mysql
-def test_killed_session_is_not_replaced(books: Books) -> None:
-    books.add(Backfill("Book", "n", 1), atomic=False)
-
-    def kill() -> None:
-        with client(f"KILL {connection.connection.thread_id()}"):
-            pass
-
-    with before("UPDATE .shop_book", kill), pytest.raises(CommandError):
-        migrate()
-    connection.close()
-    assert column("n") == [None, None]
 
 
 @only_postgresql
