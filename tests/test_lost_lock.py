@@ -135,8 +135,8 @@ def test_cleanup_leaves_the_objects_to_the_next_command(books: Books) -> None:
 
 @only_postgresql
 def test_transaction_that_a_migration_begins_is_not_committed(books: Books) -> None:
-    statements = ["BEGIN", "UPDATE shop_book SET n = 1", "ROLLBACK"]
-    books.add(m.RunSQL(statements), atomic=False)
+    operation = m.RunSQL(["BEGIN", "UPDATE shop_book SET n = 1", "ROLLBACK"])
+    books.add(operation, atomic=False)
     migrate()
     assert column("n") == [None, None]
 
