@@ -21,6 +21,7 @@ from tests.support.books import (
     column,
     execute,
     migrate,
+    only_postgresql,
     only_servers,
     query,
 )
@@ -205,3 +206,18 @@ def test_backend_without_workers_is_refused(books: Books) -> None:
     result = books.project.run("backfill", "--enqueue")
     assert result.returncode == 2
     assert "the ImmediateBackend has none" in result.stderr
+
+
+@only_postgresql
+def test_worker_that_has_lost_its_lock_changes_no_row(queue: Queue) -> None:
+    worker = queue.start_worker_that_waits(1)
+    execute(
+        "SELECT pg_terminate_backend(pid, 60000) FROM pg_locks "
+        "JOIN pg_database d ON d.oid = database "
+        "WHERE locktype = 'advisory' AND datname = current_database()"
+    )
+    (queue.folder / "wait-1").unlink()
+    worker.end()
+    assert set(column("n")) == {None}
+    queue.work()
+    assert column("n") == FILLED
