@@ -194,7 +194,7 @@ def prepare(
     ``renders_for_python``, a ``RunPython`` renders its models only if it runs.
     """
     working_state = state.clone() if isinstance(state, State) else copy_models(state)
-    if not _are_djangos(migration, "apply", "unapply"):
+    if has_own_apply(migration):
         # Its own methods may do anything with the state and the operations.
         _render(working_state)
         return PreparedMigration(migration, working_state, result=None)
@@ -202,6 +202,11 @@ def prepare(
     prepared = copy(migration)
     prepared.operations = binder.bind_all(migration.operations)
     return PreparedMigration(prepared, ProjectState(), binder.state)
+
+
+def has_own_apply(migration: Migration) -> bool:
+    """Return whether a migration overrides ``apply()`` or ``unapply()``."""
+    return not _are_djangos(migration, "apply", "unapply")
 
 
 def get_state_before(operation: Operation) -> ProjectState | None:
@@ -256,7 +261,7 @@ class _Binder:
         return _with_states(operation, states)
 
     def _bind_separate(self, operation: Any) -> Operation:
-        separate = copy(operation)
+        separate: ops.SeparateDatabaseAndState = copy(operation)
         # As in Django, the database operations have a state of their own.
         inner = _Binder(self.app_label, self.state.clone(), self.renders_for_python)
         separate.database_operations = inner.bind_all(operation.database_operations)
@@ -397,7 +402,7 @@ def _changes_key(
 def _find_referrers(state: ProjectState, key: ModelKey) -> set[ModelKey]:
     """Return the models that refer to a model, directly or through a chain of keys."""
     named = _find_named_fields(state.models.values())
-    referrers = set()
+    referrers: set[ModelKey] = set()
     targets = {key}
     while targets:
         found = {
@@ -482,7 +487,7 @@ def _reduce(state: ProjectState, keys: set[ModelKey]) -> ProjectState:
     reduced = ProjectState({key: state.models[key].clone() for key in existing})
     # The constructor would reject a relation whose model is missing. Django only does
     # that at the beginning and at the end of a command.
-    reduced.apps = StateApps(set(), {})
+    reduced.apps = StateApps([], {})
     reduced.apps.render_multiple(_collect_models(state, existing))
     return reduced
 
@@ -537,8 +542,9 @@ def _collect_whole_models(
 
 def _find_model(state: ProjectState, key: ModelKey) -> ModelState | None:
     """Return the target of a relation. It may be deleted, or have no migrations."""
-    if key in state.models:
-        return state.models[key]
+    model_state: ModelState | None = state.models.get(key)
+    if model_state:
+        return model_state
     app_label, model_name = key
     if app_label in state.real_apps:
         model = global_apps.all_models[app_label].get(model_name)

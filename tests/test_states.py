@@ -52,7 +52,7 @@ WITH_THROUGH = [
     ),
 ]
 # The operations of the first migration, and those of the second.
-HISTORIES = {
+HISTORIES: dict[str, tuple[list[Any], list[Any]]] = {
     "chain-of-keys": (
         [
             create("Head"),
@@ -172,13 +172,13 @@ class Custom(Operation):
     def state_forwards(self, app_label: str, state: Any) -> None:
         pass
 
-    def database_forwards(self, app_label: str, editor: Any, *states: Any) -> None:  # type: ignore[override]
+    def database_forwards(self, app_label: str, editor: Any, *states: Any) -> None:
         for state in states:
             note(state.apps)
 
 
 class CustomAddField(m.AddField):
-    def database_forwards(self, app_label: str, editor: Any, *states: Any) -> None:  # type: ignore[override]
+    def database_forwards(self, app_label: str, editor: Any, *states: Any) -> None:
         for state in states:
             note(state.apps)
         super().database_forwards(app_label, editor, *states)
@@ -223,7 +223,8 @@ def test_custom_code_gets_all_models(shop: Books, operation: Operation) -> None:
     assert all(names == ALL_MODELS for names in seen)
 
 
-def test_own_apply_gets_all_models_and_its_own_operations(shop: Books) -> None:
+def test_own_apply_gets_all_models_and_runs_once(shop: Books) -> None:
+    shop.count_as_large()
     shop.add(m.AddField("Book", "n", IntegerField(null=True)))
     path = shop.project.path("shop", "0003_step")
     path.write_text(
@@ -237,6 +238,7 @@ def test_own_apply_gets_all_models_and_its_own_operations(shop: Books) -> None:
 """
     )
     shop.add(m.AddIndex("Book", models.Index(fields=["n"], name="by_n")))
+    assert "has an apply() of its own" in migrate("--plan")
     migrate()
     assert seen == [ALL_MODELS]
 

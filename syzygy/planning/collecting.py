@@ -64,6 +64,9 @@ class Collector:
 
         In both directions, ``state`` is the state without the migration.
         """
+        if states.has_own_apply(migration):
+            self.forecast.add_caveat("its migration has an apply() of its own")
+            migration = _without_own_code(migration)
         prepared = states.prepare(migration, state, renders_for_python=False)
         guarded = self._guard_migration(prepared.migration)
         with (
@@ -188,6 +191,12 @@ class Collector:
         table = get_table(model, state.models)
         access = Access(table, ROW_LOCKS, Work.SCAN)
         self.result.accesses.append(access)
+
+
+def _without_own_code(migration: Migration) -> Migration:
+    plain = Migration(migration.name, migration.app_label)
+    plain.operations = migration.operations
+    return plain
 
 
 def _runs_custom_code(operation: Operation, app_label: str) -> bool:

@@ -60,8 +60,8 @@ def patch_operation(operation_class: type[Operation], method_name: str) -> None:
         operation: Operation,
         app_label: str,
         schema_editor: Any,
-        from_state: ProjectState,
-        to_state: ProjectState,
+        from_state: ProjectState | None,
+        to_state: ProjectState | None,
     ) -> None:
         if _is_prepared:
             original(operation, app_label, schema_editor, from_state, to_state)
