@@ -13,8 +13,9 @@ from django.db.models import Field, Model
 from syzygy import conf, internals
 from syzygy.backends.editor import PLAIN_TEMPLATES, Editor, EditorOptions, Template
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.statements import Access, Blocks, Lock, Statement, TableSize, Work
+from syzygy.backends.statements import Access, Statement, TableSize
 from syzygy.internals import Constraints
+from syzygy.sql.locks import NO_LOCK, Blocks, Lock, Work
 
 # A smaller table is altered in milliseconds, so online DDL isn't worth its extra
 # statements.
@@ -24,8 +25,6 @@ PREBUILT_PREFIX = "syzygy_ahead_"
 # The name of the empty table on which a statement is tried.
 PROBE_TABLE = "syzygy_probe"
 
-ROW_LOCKS = Lock(Blocks.CHANGED_ROWS, "row locks")
-NO_LOCK = Lock(Blocks.NOTHING, "")  # It sorts before every other lock.
 # A query that may read any table. It prolongs the locks that its transaction already
 # holds.
 UNKNOWN_WORK = Access(
@@ -144,8 +143,8 @@ class Backend:
 
     # The kinds of change that lock a table while the server scans or rewrites it, if
     # Django's SQL runs unchanged. check_migrations estimates locks from these when it
-    # has no plan. A kind is the code of a rule, the kind of a change in a RunSQL, or
-    # "code" for a RunPython in a transaction.
+    # has no plan. A kind is the code of a rule, or "code" for a RunPython in a
+    # transaction. For a RunSQL, see estimate().
     blocking_changes: frozenset[str] = frozenset()
     # The blocking changes for which migrate has online DDL.
     online_changes: frozenset[str] = frozenset()
@@ -393,6 +392,12 @@ class Backend:
 
     # What a statement does.
 
+    def estimate(self, statement: Statement) -> Access | None:
+        """Return the worst that a statement may do to its table, without a query."""
+        locking = statement.locking
+        work = Work.REWRITE if locking.may_rewrite else locking.work
+        return Access(statement.table, locking.lock, work)
+
     def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
         """Return which locks a statement takes, and how much of each table it reads.
 
@@ -526,13 +531,10 @@ class Backend:
             return timeout
         return self.default_lock_timeout
 
-    def limiting_lock_waits(
-        self, seconds: float, statement: str
-    ) -> AbstractContextManager[object]:
+    def limiting_lock_waits(self, seconds: float) -> AbstractContextManager[object]:
         """Make a statement in the block fail if it waits over ``seconds`` for a lock.
 
-        The caller has begun a transaction. ``statement`` is the SQL that is about to
-        run.
+        The caller has begun a transaction, unless the statement can't run in one.
         """
         return nullcontext()
 

@@ -109,6 +109,7 @@ class Editor(EditorHooks):
                 key=str(sql),
                 template=getattr(sql, "template", ""),
                 parts={name: str(part) for name, part in parts.items()},
+                vendor=self.connection.vendor,
             )
             self.syzygy_options.collected.append(statement)
             self.syzygy_options.forecast.add(statement)

@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 
 from django.db.models import Expression
 
-from syzygy.backends.statements import Statement, unquote
+from syzygy.backends.statements import Statement
+from syzygy.sql.text import unquote
 
 # Matches statements that may add, drop or rename a table's constraints and indexes, or
 # rename the columns that they cover.

@@ -8,13 +8,15 @@ for the queries of Django's ORM, and makes a good guess for other queries.
 import re
 from dataclasses import dataclass
 
+from syzygy.sql.text import remove_comments
+
 # The statements that count as using a table. This excludes DDL and backups: pg_dump
 # uses COPY, and mysqldump uses SELECT SQL_NO_CACHE.
 _USES_ROWS = re.compile(
     r"\(*(WITH|SELECT(?! SQL_NO_CACHE)|INSERT|UPDATE|DELETE|DECLARE)\b", re.IGNORECASE
 )
-# Comments, quotes, and the words of a type that would look like columns.
-_NOISE = re.compile(r"/\*.*?\*/ ?|[`\"]| with time zone")
+# Quotes, and the words of a type that would look like columns.
+_NOISE = re.compile(r"[`\"]| with time zone")
 _TABLE = re.compile(
     r"\b(?:FROM|JOIN|INTO|UPDATE) (?:\w+\.)?(?P<table>\w+)"
     r"(?=(?: AS)?(?: (?P<alias>\w+))?)",
@@ -92,7 +94,7 @@ def parse_query(text: str) -> Query:
 
 def _normalize(text: str) -> str:
     """Return a query on one line, without comments and quotes."""
-    text = " ".join(text.split())
+    text = " ".join(remove_comments(text).split())
     # The Performance Schema puts spaces around each token.
     text = text.replace(" . ", ".")
     return _NOISE.sub("", text)

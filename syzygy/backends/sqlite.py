@@ -20,8 +20,10 @@ from syzygy import internals
 from syzygy.backends.base import Backend, Column, SyncedSide
 from syzygy.backends.editor import Editor
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.statements import Access, Blocks, Lock, Statement, TableSize, Work
+from syzygy.backends.statements import Access, Statement, TableSize
 from syzygy.internals import Fragment
+from syzygy.sql.locks import Blocks, Lock, Work
+from syzygy.sql.text import PLACEHOLDER, parse
 
 DATABASE_LOCK = Lock(Blocks.WRITES, "database lock")
 
@@ -65,10 +67,6 @@ _CREATE_UPDATE_TRIGGER = (
 _LITERAL = re.compile(r"-?\d+|'(?:[^']|'')*'")
 # How Django ends the name of an index for db_index, unique_together or index_together.
 _GENERATED_NAME = re.compile(r"[0-9a-f]{8}(_uniq|_idx)?$")
-# A string, a quoted name, a comment, a word, or any other character.
-_TOKEN = re.compile(
-    r"""'[^']*'|"[^"]*"|`[^`]*`|\[[^\]]*\]|--[^\n]*|/\*.*?\*/|\w+|.""", re.DOTALL
-)
 
 
 class _SchemaObject(NamedTuple):
@@ -484,20 +482,11 @@ def _split_columns(create_table: str) -> Iterator[str]:
 
     For a column, the first word is its name.
     """
-    depth = 0  # The number of open parentheses.
-    words: list[str] = []  # Those of the current definition.
-    for word in _TOKEN.findall(create_table):
-        is_comment = word.startswith(("--", "/*"))
-        is_leading_space = not words and word.isspace()
-        is_skipped = depth < 1 or is_comment or is_leading_space
-        ends_definition = depth == 1 and word in {",", ")"}
-        if ends_definition:
-            definition = "".join(words[1:])
-            yield definition.strip()
-            words = []
-        elif not is_skipped:
-            words.append(word)
-        if word == "(":
-            depth += 1
-        elif word == ")":
-            depth -= 1
+    if not create_table:
+        return
+    [statement] = parse(create_table, "sqlite")
+    _, _, remainder = statement.masked.partition("(")
+    definitions, _, _ = remainder.rpartition(")")
+    for definition in statement.split_list(definitions):
+        without_name = re.sub(rf"^({PLACEHOLDER}|[\w$]+) ?", "", definition.masked)
+        yield statement.unmask(without_name)

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import copy_context
-from functools import lru_cache, partial
+from functools import partial
 from threading import Timer
 from typing import TypeVar
 
@@ -20,7 +20,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from syzygy.backends import errors
 from syzygy.backends.base import Backend, Blocker
 from syzygy.output import say
-from syzygy.sql import locks_table
+from syzygy.sql.locks import locks_table, refuses_transaction
 
 T = TypeVar("T")
 
@@ -30,8 +30,6 @@ GIVE_UP_AFTER = 600
 _MAX_PAUSE = 2
 # A statement is reported as slow this many seconds after its lock timeout has passed.
 _SLOW_AFTER = 0.3
-# The result is cached because most statements recur, especially with many tenants.
-_locks_table = lru_cache(maxsize=256)(locks_table)
 
 
 class LockNotGranted(CommandError):
@@ -55,7 +53,8 @@ class LockTimeouts:
 
     def __call__(self, execute: Callable[..., T], sql: str, *args: object) -> T:
         """Run a statement of the connection."""
-        if not _locks_table(str(sql)):
+        vendor = self.connection.vendor
+        if not locks_table(str(sql), vendor):
             return execute(sql, *args)
 
         def run() -> T:
@@ -70,6 +69,8 @@ class LockTimeouts:
         if in_transaction and self.connection.features.can_rollback_ddl:
             # The caller retries the whole transaction.
             return self.limit(run)
+        if refuses_transaction(str(sql), vendor):
+            return self.retry(partial(self._limit_without_transaction, run))
         return self.retry(partial(self.limit, run))
 
     @contextmanager
@@ -96,8 +97,14 @@ class LockTimeouts:
             return run()
         with (
             transaction.atomic(self.connection.alias, savepoint=False),
-            self.backend.limiting_lock_waits(self.timeout, self.statement),
+            self.backend.limiting_lock_waits(self.timeout),
         ):
+            return run()
+
+    def _limit_without_transaction(self, run: Callable[[], T]) -> T:
+        if not self.timeout:
+            return run()
+        with self.backend.limiting_lock_waits(self.timeout):
             return run()
 
     def retry(self, run: Callable[[], T]) -> T:

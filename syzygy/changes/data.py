@@ -1,6 +1,5 @@
 """Data migrations: ``RunSQL`` and ``RunPython``. They run as they are written."""
 
-import re
 from collections.abc import Iterable
 from copy import copy
 
@@ -13,22 +12,11 @@ from django.db.models import NOT_PROVIDED
 
 from syzygy.changes.base import Change, Context
 from syzygy.journal import Kind
-from syzygy.sql import ChangeKind, get_scripts, schema_changes, statements
+from syzygy.sql.changes import ChangeKind, find_altered_defaults, schema_changes
+from syzygy.sql.text import parse
 from syzygy.stages.fields import change, get_column
 from syzygy.transitional.differences import find_differences
 from syzygy.transitional.parts import copy_models
-
-# A name, with or without quotes.
-_NAME = r"""["`]?(\w+)["`]?"""
-# The groups are the table, and the actions of the statement.
-_ALTER_TABLE = re.compile(
-    rf"ALTER\s+TABLE\s+(?:IF\s+EXISTS\s+)?(?:ONLY\s+)?(?:\S+\.)?{_NAME}([^;]*)",
-    re.IGNORECASE,
-)
-# The group is the column.
-_ALTER_DEFAULT = re.compile(
-    rf"ALTER\s+(?:COLUMN\s+)?{_NAME}\s+(?:SET|DROP)\s+DEFAULT", re.IGNORECASE
-)
 
 
 class RunSQLChange(Change):
@@ -60,14 +48,12 @@ class RunSQLChange(Change):
         for schema_change in schema_changes(sql):
             if schema_change.kind in {ChangeKind.DROP_TABLE, ChangeKind.DROP_COLUMN}:
                 return True
-        for statement in statements(sql):
-            if statement.upper().startswith(("DELETE", "TRUNCATE")):
-                return True
-        return False
+        return any(statement.search("^(DELETE|TRUNCATE)") for statement in parse(sql))
 
     def _get_default_removals(self, context: Context) -> list[Operation]:
         """Return an ``AlterField`` for each temporary default that the SQL replaces."""
-        columns = self._find_columns_with_new_default()
+        altered = find_altered_defaults(self.operation.sql)
+        columns = {_to_lower_case(table, column) for table, column in altered}
         differences = find_differences(context.declared, context.actual)
         removals: list[Operation] = []
         for key, difference in differences.items():
@@ -84,16 +70,6 @@ class RunSQLChange(Change):
                     removal = ops.AlterField(model_name, name, without_default)
                     removals.append(removal)
         return removals
-
-    def _find_columns_with_new_default(self) -> set[tuple[str, str]]:
-        """Return each table and column whose default the SQL alters, in lower case."""
-        scripts = get_scripts(self.operation.sql)
-        text = ";".join(scripts)
-        columns = set()
-        for table, actions in _ALTER_TABLE.findall(text):
-            for column in _ALTER_DEFAULT.findall(actions):
-                columns.add(_to_lower_case(table, column))
-        return columns
 
 
 def _to_lower_case(table: str, column: str) -> tuple[str, str]:

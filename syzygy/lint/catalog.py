@@ -16,11 +16,15 @@ from django.db.migrations import AlterField, RenameModel, RunPython, RunSQL
 from django.db.models import Field, Value
 
 from syzygy import conf
+from syzygy.backends.statements import Statement
 from syzygy.constants import Stage
 from syzygy.lint import edited, missing
 from syzygy.lint.reporters import Finding
 from syzygy.lint.source import read_lines
 from syzygy.lint.subject import Subject
+from syzygy.sql.changes import find_created_tables, get_plain_name
+from syzygy.sql.locks import Blocks
+from syzygy.sql.text import parse
 from syzygy.stages.ordering import is_schema_only
 from syzygy.stages.rules import DECLARED, OPAQUE, UNKNOWN, describe_failure, model_key
 
@@ -489,6 +493,8 @@ def check_long_lock(subject: Subject) -> Iterator[Finding]:
     for change in _find_table_changes(subject):
         if change.table and change.kind in blocking_kinds:
             kind_by_table[change.table] = change.kind
+    for table in _find_long_locks_of_sql(subject):
+        kind_by_table[table] = "sql"
 
     for table, kind in kind_by_table.items():
         if kind in backend.online_changes:
@@ -501,6 +507,28 @@ def check_long_lock(subject: Subject) -> Iterator[Finding]:
             fix = "Run the migration when the table has little traffic."
         reason = f"This can lock {table} for a long time if the table is large."
         yield Finding(reason, fix, locked_table=table)
+
+
+def _find_long_locks_of_sql(subject: Subject) -> Iterator[str]:
+    """Yield each table in use that a ``RunSQL`` may scan or rewrite under a lock."""
+    backend = subject.backend
+    if not isinstance(subject.operation, RunSQL) or not backend.blocking_changes:
+        return
+    vendor = backend.connection.vendor
+    has_transaction = backend.connection.features.can_rollback_ddl
+    new_tables = subject.new_tables | find_created_tables(subject.operation.sql)
+    locked_tables = set()
+    for statement in parse(subject.operation.sql, vendor):
+        access = backend.estimate(Statement(statement.sql, vendor=vendor))
+        table = get_plain_name(statement.table)
+        if access is None or not table or table in new_tables:
+            continue
+        if access.lock.blocks >= Blocks.WRITES:
+            locked_tables.add(table)
+        if access.work and table in locked_tables:
+            yield table
+        if not (has_transaction and subject.migration.atomic):
+            locked_tables.clear()
 
 
 def _can_run_online(subject: Subject) -> bool:
@@ -516,10 +544,6 @@ def _can_run_online(subject: Subject) -> bool:
 
 def _find_table_changes(subject: Subject) -> Iterator[_TableChange]:
     """Yield each table that an operation locks, with the kind of change."""
-    for change in subject.sql_changes:
-        if not change.online:
-            kind = change.kind.replace("_", "-")
-            yield _TableChange(change.table, kind)
     if _runs_python_in_transaction(subject):
         # Locks are held until the end of the transaction.
         for other in subject.earlier_in_migration:

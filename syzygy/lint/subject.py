@@ -8,7 +8,7 @@ from django.db.migrations.operations.base import Operation
 
 from syzygy.backends.base import Backend
 from syzygy.constants import Stage
-from syzygy.sql import SchemaChange, schema_changes
+from syzygy.sql.changes import SchemaChange, schema_changes
 from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import Effect, get_effect
@@ -47,12 +47,15 @@ class Subject:
         """The schema changes of a ``RunSQL``, except to this rollout's new tables."""
         if not isinstance(self.operation, RunSQL):
             return []
-        judged = self.judged
-        new_tables = {
-            get_table(model, judged.models) for model in judged.release_changes.models
-        }
         changes = schema_changes(self.operation.sql)
-        return [change for change in changes if change.table not in new_tables]
+        return [change for change in changes if change.table not in self.new_tables]
+
+    @property
+    def new_tables(self) -> set[str]:
+        """The tables that this rollout creates, which the old release doesn't use."""
+        judged = self.judged
+        new_models = judged.release_changes.models
+        return {get_table(model, judged.models) for model in new_models}
 
     @property
     def has_effect(self) -> bool:

@@ -13,9 +13,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
-from syzygy.backends.base import ROW_LOCKS
 from syzygy.backends.postgresql import shadow_columns
-from syzygy.backends.statements import Access, QuotedColumn, Statement, Work, unquote
+from syzygy.backends.statements import Access, QuotedColumn, Statement
 from syzygy.constants import Stage
 from syzygy.journal import MigrationKey
 from syzygy.operations import Backfill
@@ -27,18 +26,13 @@ from syzygy.planning.plan import PlannedStep, make_plan
 from syzygy.planning.planner import Planner, Request
 from syzygy.planning.steps import Database, Record, Source, Step, StepKind, Steps
 from syzygy.rows.ranges import find_entry
+from syzygy.sql.locks import ROW_LOCKS, Work
+from syzygy.sql.text import unquote
 from syzygy.stages.ordering import Effect, find_blockers, flatten, get_effect
 from syzygy.stages.split import get_key
 
 # Matches the definition of a column that has or needs values from the start.
 _HAS_VALUES = r"\b(DEFAULT|NOT NULL|GENERATED|PRIMARY KEY)\b"
-# Matches the DDL that may scan or rewrite a table.
-_SLOW_DDL = (
-    r"^CREATE (UNIQUE )?INDEX\b"
-    r"|\bADD CONSTRAINT\b"
-    r"|\bSET NOT NULL\b"
-    r"|\bCOLUMN \? TYPE\b"
-)
 
 
 @dataclass
@@ -387,7 +381,8 @@ class _Selection:
             return True
         if not (self.backend.builds_online and statement.template):
             return False
-        return statement.matches(_SLOW_DDL)
+        locking = statement.locking
+        return locking.may_rewrite or locking.work is not Work.NONE
 
     def _is_invalidated(
         self, statement: Statement, others: Sequence[Statement]

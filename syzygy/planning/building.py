@@ -13,11 +13,12 @@ from syzygy.backends import timeouts
 from syzygy.backends.postgresql import online, shadow_columns
 from syzygy.backends.postgresql.online import Build, CatalogObject
 from syzygy.backends.postgresql.shadow_columns import ShadowColumn
-from syzygy.backends.statements import Statement, unquote
+from syzygy.backends.statements import Statement
 from syzygy.journal import ChangeStatus, Kind, TemporaryChange
 from syzygy.output import format_bytes
 from syzygy.planning.prebuilt import PrebuiltObjects
 from syzygy.planning.steps import Step, Steps
+from syzygy.sql.text import unquote
 
 
 class Builder:

@@ -15,13 +15,13 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 from syzygy import internals
-from syzygy.backends.base import ROW_LOCKS
 from syzygy.backends.editor import EditorOptions
 from syzygy.backends.errors import get_reason
-from syzygy.backends.statements import Access, Statement, Work
+from syzygy.backends.statements import Access, Statement
 from syzygy.internals import Constraints
 from syzygy.operations import Backfill, ConvertFields
 from syzygy.planning.steps import Database
+from syzygy.sql.locks import ROW_LOCKS, Work
 from syzygy.stages.fields import ModelKey, get_table
 from syzygy.stages.ordering import Effect, get_effect
 

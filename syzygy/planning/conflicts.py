@@ -9,15 +9,19 @@ import re
 
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 
-from syzygy.backends.statements import Statement, unquote
+from syzygy.backends.statements import Statement
 from syzygy.journal import Kind, TemporaryChange
+from syzygy.sql import text
+from syzygy.sql.text import unquote
 
-_QUOTED_NAME = re.compile(r'"[^"]+"|`[^`]+`')
+# Strings count as well, because the body of a function or dynamic SQL may be executed.
+_TABLE_DDL = re.compile(r"\b(CREATE|ALTER|DROP)\s+TABLE\b", re.IGNORECASE)
 
 
 def find_names(sql: str) -> set[str]:
     """Return the quoted names in SQL that Django has written, without the quotes."""
-    return {unquote(name) for name in _QUOTED_NAME.findall(sql)}
+    quoted = text.find_names(sql, text.PLACEHOLDER)
+    return {unquote(name) for name in quoted if name.startswith(('"', "`"))}
 
 
 def find_changed_columns(
@@ -48,7 +52,7 @@ def redefines_table(
         pattern = rf"\b{re.escape(table)}\b"
         if not re.search(pattern, statement.sql, re.IGNORECASE):
             return False
-        return statement.matches(r"\b(CREATE|ALTER|DROP) TABLE\b")
+        return _TABLE_DDL.search(statement.sql) is not None
     templates = {
         editor.sql_rename_column,
         editor.sql_rename_table,
@@ -129,7 +133,7 @@ def _may_drop_original(statement: Statement, entry: TemporaryChange) -> bool:
     """
     original = entry.definition["name"]
     if not statement.template:
-        return original in statement.sql and statement.matches(r"\bDROP\b")
+        return original in statement.sql and "DROP" in statement.sql.upper()
     if entry.key.kind is Kind.PREBUILT_INDEX:
         name = unquote(statement.get_part("name"))
         return drops_constraint(statement) and name == original

@@ -26,7 +26,7 @@ from syzygy.backends.postgresql import online, partitions, shadow_columns
 from syzygy.backends.postgresql.online import Build, Recipe
 from syzygy.backends.postgresql.probe import CannotProbe
 from syzygy.backends.postgresql.shadow_columns import ShadowColumn, TypeChange
-from syzygy.backends.statements import QuotedColumn, Statement, unquote
+from syzygy.backends.statements import QuotedColumn, Statement
 from syzygy.constants import Stage
 from syzygy.journal import MigrationKey
 from syzygy.planning.building import Builder
@@ -42,6 +42,8 @@ from syzygy.planning.steps import (
 from syzygy.rows import nulls
 from syzygy.rows.batches import fill_table
 from syzygy.rows.verification import find_unverified_row
+from syzygy.rows.violations import CannotCheck
+from syzygy.sql.text import unquote
 
 # Returns the SQL that runs in place of one of Django's statements, or None.
 _Confirm: TypeAlias = Callable[[], Iterable[str] | None]
@@ -488,7 +490,7 @@ class Preparation:
                 owner=self.owner,
                 table=name,
             )
-        except nulls.CannotCheck as error:
+        except CannotCheck as error:
             self._block(
                 table,
                 f"Syzygy can't tell whether the constraint {error} accepts the default",

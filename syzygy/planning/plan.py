@@ -10,11 +10,10 @@ from django.db import DatabaseError, connections
 from django.db.migrations import Migration
 from django.db.migrations.exceptions import IrreversibleError
 
-from syzygy import sql
-from syzygy.backends.base import NO_LOCK, PROBE_TABLE, UNKNOWN_WORK, Backend
+from syzygy.backends.base import PROBE_TABLE, UNKNOWN_WORK, Backend
 from syzygy.backends.errors import get_reason
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.statements import Access, Blocks, Lock, Statement, TableSize, Work
+from syzygy.backends.statements import Access, Statement, TableSize
 from syzygy.changes import get_change
 from syzygy.changes.base import Context
 from syzygy.planning.planner import Planner
@@ -26,6 +25,8 @@ from syzygy.planning.steps import (
     StepKind,
     is_above_lock_limit,
 )
+from syzygy.sql.locks import NO_LOCK, Blocks, Lock, Work
+from syzygy.sql.text import parse
 from syzygy.stages.ordering import flatten
 from syzygy.stages.split import get_key
 
@@ -348,12 +349,11 @@ def _split(script: Statement) -> list[Statement]:
     On PostgreSQL, Django sends a whole ``RunSQL`` in one piece.
     """
     is_generated = script.template or script.parts or script.is_prepared
-    if is_generated or script.matches(r"^CREATE TRIGGER\b"):
+    # On MySQL and SQLite, the body of a trigger has semicolons, but isn't a string.
+    if is_generated or script.matches(r"^CREATE TRIGGER [^;]*\b(BEGIN|THEN)\b"):
         return [script]
-    has_separator_or_comment = script.matches(r";|--|/\*")
-    if not has_separator_or_comment:
-        return [script]
-    return [Statement(text) for text in sql.statements(script.sql)]
+    statements = parse(script.sql, script.vendor)
+    return [Statement(each.sql, vendor=script.vendor) for each in statements]
 
 
 def _get_importance(effect: TableEffect, step: Step) -> tuple[bool, bool, Work]:

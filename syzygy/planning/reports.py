@@ -2,11 +2,11 @@
 
 from collections.abc import Iterator, Sequence
 
-from syzygy.backends.base import NO_LOCK
-from syzygy.backends.statements import Blocks, TableSize, Work
+from syzygy.backends.statements import TableSize
 from syzygy.output import format_bytes
 from syzygy.planning.plan import PlannedStep, TableEffect
 from syzygy.planning.steps import Step, StepKind
+from syzygy.sql.locks import NO_LOCK, Blocks, Work
 
 _BLOCKS = {
     Blocks.NOTHING: "nothing",

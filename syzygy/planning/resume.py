@@ -44,7 +44,7 @@ from syzygy.journal import (
 from syzygy.operations import ConvertFields
 from syzygy.output import say
 from syzygy.planning.steps import Database, MigrationRun, Record, Step, StepKind, Steps
-from syzygy.sql import locks_table
+from syzygy.sql.locks import locks_table
 from syzygy.stages.ordering import flatten
 
 # The first word in the name of a migration's entry.
@@ -236,7 +236,7 @@ class _Progress:
         self.save()
         while self.remaining:
             try:
-                if locks_table(self.remaining[0]):
+                if locks_table(self.remaining[0], self.connection.vendor):
                     self._run_next_statement()
                 else:
                     # A statement that changes rows shares a transaction with the update

@@ -12,11 +12,11 @@ from django.db.migrations.state import ProjectState
 
 from syzygy import conf
 from syzygy.backends import get_backend, timeouts
-from syzygy.backends.base import NO_LOCK, ROW_LOCKS
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.statements import Access, Statement, TableSize, Work
+from syzygy.backends.statements import Access, Statement, TableSize
 from syzygy.journal import Journal, MigrationKey
 from syzygy.output import format_migration
+from syzygy.sql.locks import NO_LOCK, ROW_LOCKS, Work
 from syzygy.transitional.schema import TransitionalSchema
 
 

@@ -7,40 +7,34 @@ would leave them.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any, cast
+from typing import cast
 
 from django.db import IntegrityError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import (
-    BaseConstraint,
-    CheckConstraint,
-    Count,
     Exists,
     Expression,
-    F,
     Field,
     ForeignKey,
     GeneratedField,
     JSONField,
     Model,
-    OrderBy,
     Q,
-    UniqueConstraint,
 )
 from django.db.models.expressions import ExpressionList, RawSQL
 from django.db.models.functions import Coalesce
 
 from syzygy.backends import get_backend
 from syzygy.rows.batches import escape_percent
-from syzygy.rows.fields import Rows, exclude_nulls, filter_nulls, get_column
-from syzygy.rows.violations import Violation
-
-
-class CannotCheck(Exception):
-    """No query can tell whether a constraint accepts the rows.
-
-    The argument is the name of the constraint.
-    """
+from syzygy.rows.fields import Rows, filter_nulls, get_column
+from syzygy.rows.violations import (
+    CannotCheck,
+    Violation,
+    find_duplicates,
+    find_violating_rows,
+    get_condition,
+    get_expressions,
+)
 
 
 def check_backfill(
@@ -144,14 +138,13 @@ def _get_violations(rows: Rows, names: set[str]) -> Iterator[Violation]:
         if names.isdisjoint(field_names):
             continue
         description = f"the uniqueness of {', '.join(field_names)}"
-        columns = [F(name) for name in field_names]
-        yield Violation(description, _get_duplicates(rows, columns))
+        yield Violation(description, find_duplicates(rows, field_names))
 
     for constraint in rows.model._meta.constraints:
-        condition = _get_condition(constraint)
-        expressions = _get_expressions(constraint)
+        condition = get_condition(constraint)
+        expressions = get_expressions(constraint)
         if _refers_to(names, condition, ExpressionList(*expressions)):
-            yield Violation(constraint.name, _get_violating_rows(rows, constraint))
+            yield Violation(constraint.name, find_violating_rows(rows, constraint))
 
 
 def _get_unique_sets(model: type[Model]) -> list[Sequence[str]]:
@@ -160,71 +153,6 @@ def _get_unique_sets(model: type[Model]) -> list[Sequence[str]]:
     unique_fields = [field for field in options.local_fields if field.unique]
     single_names = [(field.name,) for field in unique_fields]
     return [*single_names, *options.unique_together]
-
-
-def _get_violating_rows(rows: Rows, constraint: BaseConstraint) -> Rows:
-    """Return a query for the rows or groups of duplicates that violate a constraint."""
-    condition = _get_condition(constraint)
-    if isinstance(constraint, CheckConstraint):
-        checked_rows: Rows = rows.alias(syzygy_holds=condition)
-        return checked_rows.filter(syzygy_holds=False)
-    if isinstance(constraint, UniqueConstraint):
-        return _get_duplicates(
-            rows.filter(condition),
-            _get_expressions(constraint),
-            nulls_distinct=constraint.nulls_distinct is not False,
-        )
-    raise CannotCheck(constraint.name)
-
-
-def _get_condition(constraint: BaseConstraint) -> Q:
-    """Return the condition of a constraint, which is empty if it has none."""
-    return getattr(constraint, "condition", None) or Q()
-
-
-def _get_expressions(constraint: BaseConstraint) -> list[Expression | F]:
-    """Return what a constraint compares between rows, without ordering or operators."""
-    fields = getattr(constraint, "fields", ())
-    expressions = getattr(constraint, "expressions", ())
-    return [_unwrap(part) for part in (*fields, *expressions)]
-
-
-def _unwrap(expression: Any) -> Any:
-    """Return the plain expression in a field name or an expression of a constraint."""
-    # An exclusion constraint pairs each expression with an operator.
-    if isinstance(expression, (list, tuple)):
-        expression = expression[0]
-    while _is_index_wrapper(expression):
-        expression = expression.get_source_expressions()[0]
-    if isinstance(expression, str):
-        return F(expression)
-    return expression
-
-
-def _is_index_wrapper(expression: object) -> bool:
-    """Return whether an expression is an ordering or an operator class.
-
-    These wrap another expression, and are valid only in an index.
-    """
-    if isinstance(expression, OrderBy):
-        return True
-    return type(expression).__name__ == "OpClass"
-
-
-def _get_duplicates(
-    rows: Rows, expressions: Sequence[Expression | F], *, nulls_distinct: bool = True
-) -> Rows:
-    """Return a query for the groups of rows in which the expressions are equal."""
-    keys = {
-        f"syzygy_key_{number}": expression
-        for number, expression in enumerate(expressions)
-    }
-    rows = rows.annotate(**keys)
-    if nulls_distinct:
-        rows = exclude_nulls(rows, keys)
-    groups = rows.values(*keys)
-    counted_groups: Rows = groups.annotate(syzygy_count=Count("*"))
-    return counted_groups.filter(syzygy_count__gt=1)
 
 
 def _find_rejecting_constraint(

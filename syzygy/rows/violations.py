@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import cast
+from typing import Any, cast
 
 from django.core.exceptions import FieldDoesNotExist, FieldError
 from django.db import DatabaseError, transaction
@@ -15,8 +15,11 @@ from django.db.models import (
     CheckConstraint,
     Count,
     DecimalField,
+    Expression,
+    F,
     Field,
     Model,
+    OrderBy,
     Q,
     UniqueConstraint,
 )
@@ -32,6 +35,13 @@ from syzygy.stages.rules import model_key
 # The statement timeout of a count, in seconds, so that a large table doesn't delay the
 # rollout.
 COUNT_TIMEOUT = 3
+
+
+class CannotCheck(Exception):
+    """No query can tell whether a constraint accepts the rows.
+
+    The argument is the name of the constraint.
+    """
 
 
 @dataclass(frozen=True)
@@ -138,22 +148,19 @@ def _get_unique_together_violations(
     new_sets = set(operation.option_value or ())
     for names in new_sets.difference(old_sets):
         description = f"Duplicates of {', '.join(names)}"
-        yield Violation(description, _get_duplicates(rows, names))
+        yield Violation(description, find_duplicates(rows, names))
 
 
 def _get_constraint_violations(
     constraint: BaseConstraint, rows: Rows
 ) -> Iterator[Violation]:
-    name = constraint.name
     if isinstance(constraint, CheckConstraint):
-        # A check passes if its condition is NULL, so exclude() would find too much.
-        checked_rows = rows.annotate(holds=constraint.condition)
-        failing_keys = checked_rows.filter(holds=False).values("pk")
-        yield Violation(f"Rows violating {name}", failing_keys)
-    elif isinstance(constraint, UniqueConstraint) and constraint.fields:
-        covered_rows = rows.filter(constraint.condition or Q())
-        duplicates = _get_duplicates(covered_rows, constraint.fields)
-        yield Violation(f"Duplicates violating {name}", duplicates)
+        description = f"Rows violating {constraint.name}"
+    elif isinstance(constraint, UniqueConstraint):
+        description = f"Duplicates violating {constraint.name}"
+    else:
+        return
+    yield Violation(description, find_violating_rows(rows, constraint))
 
 
 def _get_field_violations(
@@ -168,7 +175,7 @@ def _get_field_violations(
         yield Violation(f"Rows with NULL for {column}", null_keys)
 
     if new_field.unique and not old_field.unique:
-        duplicates = _get_duplicates(rows, [name])
+        duplicates = find_duplicates(rows, [name])
         yield Violation(f"Duplicates of {column}", duplicates)
 
     rounded_keys = find_rounded(old_field, new_field, rows)
@@ -179,8 +186,8 @@ def _get_field_violations(
 
     is_text = get_kind(new_field) == "text"
     if is_text and not can_hold(new_field, old_field):
-        measured_rows = rows.annotate(length=Length(name))
-        long_rows = measured_rows.filter(length__gt=new_field.max_length)
+        measured_rows = rows.alias(syzygy_length=Length(name))
+        long_rows = measured_rows.filter(syzygy_length__gt=new_field.max_length)
         long_keys = long_rows.values("pk")
         yield Violation(f"Values too long for {column}", long_keys)
 
@@ -192,12 +199,77 @@ def _can_replace_nulls(field: Field) -> bool:
     return field.has_default() and not field.unique
 
 
-def _get_duplicates(rows: Rows, names: Sequence[str]) -> Rows:
-    # A unique constraint treats NULLs as distinct.
-    groups = exclude_nulls(rows, names).values(*names)
-    counted_groups = groups.annotate(count=Count("pk"))
-    duplicates: Rows = counted_groups.filter(count__gt=1)
-    return duplicates
+def find_violating_rows(rows: Rows, constraint: BaseConstraint) -> Rows:
+    """Return a query for the rows or groups of duplicates that violate a constraint.
+
+    Raises :class:`CannotCheck` unless it is a check or a unique constraint.
+    """
+    condition = get_condition(constraint)
+    if isinstance(constraint, CheckConstraint):
+        # A check passes if its condition is NULL, so exclude() would find too much.
+        checked_rows: Rows = rows.alias(syzygy_holds=condition)
+        return checked_rows.filter(syzygy_holds=False).values("pk")
+    if isinstance(constraint, UniqueConstraint):
+        return find_duplicates(
+            rows.filter(condition),
+            get_expressions(constraint),
+            nulls_distinct=constraint.nulls_distinct is not False,
+        )
+    raise CannotCheck(constraint.name)
+
+
+def get_condition(constraint: BaseConstraint) -> Q:
+    """Return the condition of a constraint, which is empty if it has none."""
+    return getattr(constraint, "condition", None) or Q()
+
+
+def get_expressions(constraint: BaseConstraint) -> list[Expression | F]:
+    """Return what a constraint compares between rows, without ordering or operators."""
+    fields = getattr(constraint, "fields", ())
+    expressions = getattr(constraint, "expressions", ())
+    return [_unwrap(part) for part in (*fields, *expressions)]
+
+
+def _unwrap(expression: Any) -> Any:
+    """Return the plain expression in a field name or an expression of a constraint."""
+    # An exclusion constraint pairs each expression with an operator.
+    if isinstance(expression, (list, tuple)):
+        expression = expression[0]
+    while _is_index_wrapper(expression):
+        expression = expression.get_source_expressions()[0]
+    if isinstance(expression, str):
+        return F(expression)
+    return expression
+
+
+def _is_index_wrapper(expression: object) -> bool:
+    """Return whether an expression is an ordering or an operator class.
+
+    These wrap another expression, and are valid only in an index.
+    """
+    if isinstance(expression, OrderBy):
+        return True
+    return type(expression).__name__ == "OpClass"
+
+
+def find_duplicates(
+    rows: Rows,
+    expressions: Sequence[Expression | F | str],
+    *,
+    nulls_distinct: bool = True,
+) -> Rows:
+    """Return a query for the groups of rows with equal fields or expressions."""
+    # The prefix keeps the names from colliding with the model's fields.
+    keys = {
+        f"syzygy_key_{number}": _unwrap(expression)
+        for number, expression in enumerate(expressions)
+    }
+    rows = rows.annotate(**keys)
+    if nulls_distinct:
+        rows = exclude_nulls(rows, keys)
+    groups = rows.values(*keys)
+    counted_groups: Rows = groups.annotate(syzygy_count=Count("*"))
+    return counted_groups.filter(syzygy_count__gt=1)
 
 
 def _get_sql(rows: Rows, connection: BaseDatabaseWrapper) -> str:

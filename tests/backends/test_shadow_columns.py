@@ -315,3 +315,26 @@ def test_constraint_is_checked_after_a_rewrite_has_rounded_the_values(
     )
     migrate()
     books.assert_same_as_django()
+
+
+@only_postgresql
+def test_type_change_leaves_string_literals_alone(books: Books) -> None:
+    """The literal is the quoted name of the column."""
+    condition = Q(n__gt=0) & ~Q(title='"n"')
+    old_check = CheckConstraint(condition=condition, name="old_check")
+    options = {"constraints": [old_check]}
+    books.deploy("'a', 1", options=options, n=IntegerField(null=True))
+    books.count_as_large()
+    new_check = CheckConstraint(condition=condition, name="new_check")
+    new_index = UniqueConstraint(fields=["n"], condition=condition, name="new_index")
+    books.add(
+        WIDEN, m.AddConstraint("Book", new_check), m.AddConstraint("Book", new_index)
+    )
+    assert USES_SHADOW_COLUMN in migrate()
+    definitions = query(
+        "SELECT pg_get_constraintdef(oid) FROM pg_constraint "
+        "WHERE conname IN ('old_check', 'new_check') "
+        "UNION ALL SELECT pg_get_indexdef('new_index'::regclass)"
+    )
+    assert ["""'"n"'""" in sql for (sql,) in definitions] == [True, True, True]
+    books.assert_same_as_django()

@@ -134,7 +134,6 @@ def test_rows_that_violate_a_postponed_constraint_are_counted(
     shop.add(
         "shop", "0007_together", [m.AlterUniqueTogether("Product", {("name", "size")})]
     )
-    # Nobody looks for these.
     any_case = UniqueConstraint(Lower("name"), name="any_case")
     shop.add("shop", "0008_any_case", [m.AddConstraint("Product", any_case)])
     migrate("shop", PRE, verbosity=1)
@@ -146,6 +145,7 @@ def test_rows_that_violate_a_postponed_constraint_are_counted(
         "Duplicates violating only_one in shop_product: 1",
         "Rows with NULL for name in shop_product: 2",
         "Duplicates of name, size in shop_product: 1",
+        "Duplicates violating any_case in shop_product: 1",
     ]
     for problem, query in found:
         with connection.cursor() as cursor:

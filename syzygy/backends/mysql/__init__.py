@@ -27,6 +27,8 @@ from syzygy.backends.mysql.editor import MySQLEditor
 from syzygy.backends.mysql.online import Algorithm
 from syzygy.backends.statements import Access, Statement, TableSize
 from syzygy.output import say
+from syzygy.sql.locks import locks_table
+from syzygy.sql.text import find_table
 
 _FIND_COLUMN = """
     SELECT is_nullable = 'YES', column_default,
@@ -110,13 +112,9 @@ _AS_UTF8_BYTES = "CAST(CONVERT({} USING utf8mb4) AS BINARY)"
 _MIGRATION_LOCK = "CONCAT('syzygy:', SHA2(DATABASE(), 224))"
 _WORK_LOCK = "CONCAT('syzygy:', SHA2(CONCAT(DATABASE(), ' ', %s), 224))"
 
-_CHANGED_TABLE = re.compile(
-    r"\b(?:TABLE|VIEW|ON)\s+(?:IF\s+(?:NOT\s+)?EXISTS\s+)?(?P<table>`[^`]+`|[^\s(]+)",
-    re.IGNORECASE,
-)
-# The errors of SHOW CREATE TABLE if the table doesn't exist yet, or if _CHANGED_TABLE
-# has matched a word in a RunSQL that isn't a table name (1064: syntax error, 1103:
-# incorrect table name).
+# The errors of SHOW CREATE TABLE if the table doesn't exist yet, or if find_table() has
+# found a word in a RunSQL that isn't a table name (1064: syntax error, 1103: incorrect
+# table name).
 _NO_TABLE = {*errors.UNDEFINED_TABLE, 1064, 1103}
 _NEEDS_SUPER_PRIVILEGE = 1419
 
@@ -182,10 +180,9 @@ class MySQLBackend(Backend):
         return int(self.query_value(sql))
 
     def read_definition(self, statement: str) -> str:
-        match = _CHANGED_TABLE.search(statement)
-        if not match:
+        table = find_table(statement, self.connection.vendor)
+        if not table or not locks_table(statement, self.connection.vendor):
             return ""
-        table = match["table"]
         try:
             [row] = self.query_rows(f"SHOW CREATE TABLE {table}")
         except ProgrammingError as error:
@@ -256,6 +253,9 @@ class MySQLBackend(Backend):
             if _view_uses(definition, database, table, column):
                 views.append(name)
         return sorted(views)
+
+    def estimate(self, statement: Statement) -> Access | None:
+        return locks.analyze(statement, Forecast(), prober=None)
 
     def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
         prober = None
@@ -356,7 +356,7 @@ class MySQLBackend(Backend):
         )
 
     @contextmanager
-    def limiting_lock_waits(self, seconds: float, statement: str) -> Iterator[None]:
+    def limiting_lock_waits(self, seconds: float) -> Iterator[None]:
         whole_seconds = max(1, round(seconds))
         reset_sql = _SET_LOCK_TIMEOUTS.format(timeout="DEFAULT")
         self.execute(_SET_LOCK_TIMEOUTS.format(timeout=whole_seconds))

@@ -14,8 +14,8 @@ from syzygy import internals
 from syzygy.backends.base import Backend
 from syzygy.backends.editor import Editor, EditorSQL, Params
 from syzygy.backends.mysql import online, server
-from syzygy.backends.statements import Statement
 from syzygy.internals import Fragment
+from syzygy.sql.text import find_table, unquote
 from syzygy.stages.fields import get_kind
 
 # The attributes that raw SQL may have given to a column. A MODIFY clause that is built
@@ -80,7 +80,7 @@ class MySQLEditor(Editor):
             super().execute(sql, params)
             return
         text = str(sql)
-        table = Statement(text).table
+        table = unquote(find_table(text, self.connection.vendor))
         is_guarded = self.syzygy_options.is_guarded
         with online.session_for(self.connection, text):
             if online.takes_algorithm(text) and is_guarded(table):

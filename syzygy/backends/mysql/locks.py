@@ -1,10 +1,10 @@
 """The lock that a statement takes on MySQL and MariaDB, and the work that it does."""
 
-from syzygy.backends.base import ROW_LOCKS
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.mysql import online, probe
 from syzygy.backends.mysql.online import Algorithm, Refusal
-from syzygy.backends.statements import Access, Blocks, Lock, Statement, Work
+from syzygy.backends.statements import Access, Statement
+from syzygy.sql.locks import ROW_LOCKS, Blocks, Lock, Work
 
 # Every ALTER TABLE takes the metadata lock for a moment. While it works, the server
 # holds one of the other two locks, which are named after its LOCK clause. See "Online
@@ -37,14 +37,14 @@ def analyze(
     result is estimated from the text of the statement.
     """
     table = statement.table
-    if statement.matches(r"^(UPDATE|DELETE)\b") and not statement.is_prepared:
-        return Access(table, ROW_LOCKS, Work.SCAN)
-    if statement.matches(r"^(UPDATE|DELETE|INSERT|REPLACE)\b"):
-        return Access(table, ROW_LOCKS, Work.NONE)
+    locking = statement.locking
     if statement.matches(r"^(ALTER (\w+ )?TABLE|CREATE (\w+ )?INDEX)\b"):
         return _analyze_alteration(statement, forecast, prober)
-    if statement.matches(r"^(CREATE|DROP|RENAME|TRUNCATE)\b"):
+    if locking.has_timeout:
         return Access(table, METADATA_LOCK)
+    if locking.lock == ROW_LOCKS:
+        work = Work.NONE if statement.is_prepared else locking.work
+        return Access(table, ROW_LOCKS, work)
     return None
 
 

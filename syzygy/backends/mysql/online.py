@@ -15,6 +15,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from syzygy.backends import errors
 from syzygy.backends.mysql import server
+from syzygy.sql import text
 
 # Marks the statement that adds a text column with an implicit default. See
 # MySQLEditor.add_field().
@@ -38,15 +39,13 @@ _REFUSALS = {
     4158,  # The limit of ALGORITHM=INSTANT on the number of columns is reached.
 }
 
-# A string or a quoted name.
-_QUOTED = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|`[^`]*`""", re.DOTALL)
 _ALTERS_TABLE = (
     r"^(ALTER TABLE|CREATE (UNIQUE |FULLTEXT |SPATIAL )?INDEX \S+ ON) [\w?$]+[ (]"
 )
-# Further statements, comments, and clauses that concern other tables, files or the
-# algorithm.
+# Further statements, comments that the server runs, and clauses that concern other
+# tables, files or the algorithm.
 _UNUSUAL = (
-    r";|--|#|/\*|\bRENAME (?!COLUMN|INDEX|KEY)|\bENGINE\b(?! ?= ?InnoDB)"
+    r";|/\*|\bRENAME (?!COLUMN|INDEX|KEY)|\bENGINE\b(?! ?= ?InnoDB)"
     r"|\b(ALGORITHM|LOCK|PARTITION|PARTITIONING|TABLESPACE|DIRECTORY|ORDER BY)\b"
 )
 # Dropping a constraint changes only the catalog.
@@ -96,19 +95,16 @@ def _strip(sql: str) -> str:
 
 
 def matches(sql: str, pattern: str) -> bool:
-    """Return whether a regular expression is found in a statement.
-
-    Each string and each quoted name is first replaced by "?". Unlike
-    ``Statement.matches``, this function knows that a backslash escapes a quote.
-    """
-    statement = _strip(sql).replace(NOT_STRICT, "")
-    masked = _QUOTED.sub("?", statement)
-    normalized = " ".join(masked.split())
-    return re.search(pattern, normalized, re.IGNORECASE) is not None
+    """Return whether a regular expression is found in the masked form of SQL."""
+    return text.matches(sql, pattern, "mysql")
 
 
 def takes_algorithm(sql: str) -> bool:
     """Return whether SQL is a single alteration to which an algorithm may be added."""
+    # A comment could swallow the added clauses.
+    unmarked_sql = sql.replace(NOT_STRICT, "")
+    if text.remove_comments(unmarked_sql, "mysql") != unmarked_sql:
+        return False
     if matches(sql, _UNUSUAL) or matches(sql, DROPS_CONSTRAINT):
         return False
     return matches(sql, _ALTERS_TABLE)

@@ -9,7 +9,7 @@ has to be restored.
 import re
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from django.db import DatabaseError
 
@@ -18,7 +18,8 @@ from syzygy.backends.base import PROBE_TABLE, Backend
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.mysql import online, server
 from syzygy.backends.mysql.online import Algorithm, Refusal
-from syzygy.backends.statements import TABLE_NAME, Statement
+from syzygy.backends.statements import Statement
+from syzygy.sql.text import NAME, parse
 
 # The name differs from PROBE_TABLE, because a temporary table hides a real table of the
 # same name.
@@ -33,14 +34,7 @@ _FIND_READ_ONLY = """
     WHERE variable_name IN ('read_only', 'transaction_read_only', 'tx_read_only')
     AND value <> 'OFF'
 """
-_CREATED_TABLE = re.compile(rf"^CREATE TABLE {TABLE_NAME} \(")
-# The name of the altered table. The only group is the text before the name.
-_CHANGED_TABLE = re.compile(
-    r"^(\s*(?:ALTER\s+TABLE"
-    rf"|(?:CREATE(?:\s+\w+)?|DROP)\s+INDEX\s+{TABLE_NAME}\s+ON)\s+)"
-    rf"{TABLE_NAME}(?=[\s(;]|$)",
-    re.IGNORECASE,
-)
+_CREATED_TABLE = re.compile(r"^CREATE TABLE (?:`[^`]+`|\S+) \(")
 # A line of SHOW CREATE TABLE. The copy omits these constraints, because their names
 # have to be unique in the whole database.
 _FOREIGN_KEY_OR_CHECK = re.compile(r",\n  CONSTRAINT .*?(?=,?\n)")
@@ -48,9 +42,7 @@ _NEW_COLUMN_WITH_FOREIGN_KEY = re.compile(
     r"(?P<column>ALTER TABLE \S+ ADD COLUMN .+), "
     r"ADD CONSTRAINT (?P<name>\S+) FOREIGN KEY (?P<key>\S+) REFERENCES [^,]+"
 )
-_NAME_OF_CHECK = re.compile(
-    rf"\bCONSTRAINT\s+{TABLE_NAME}\s+(?=CHECK\b)", re.IGNORECASE
-)
+_NAME_OF_CHECK = re.compile(rf"\bCONSTRAINT {NAME} (?=CHECK\b)", re.IGNORECASE)
 
 
 class CannotProbe(Exception):
@@ -197,12 +189,15 @@ def _replace_foreign_key(sql: str) -> str:
 
 def _redirect(sql: str) -> str:
     """Return the statement that does to the copy what ``sql`` does to its table."""
-    sql = _replace_foreign_key(sql)
-    sql = _NAME_OF_CHECK.sub("", sql)
-    sql, count = _CHANGED_TABLE.subn(rf"\g<1>{COPY}", sql)
-    if not count:
+    [statement] = parse(_replace_foreign_key(sql), "mysql")
+    if not statement.table:
         raise CannotProbe("the table of the statement isn't recognized")
-    return sql
+    without_names = _NAME_OF_CHECK.sub("", statement.masked)
+    sql_on_copy = replace(statement, masked=without_names).replace_table(COPY)
+    # Parsing has removed this comment, which online.session_for() looks for.
+    if online.NOT_STRICT in sql:
+        return f"{sql_on_copy} {online.NOT_STRICT}"
+    return sql_on_copy
 
 
 def _run(session: Backend, sql: str) -> Result:

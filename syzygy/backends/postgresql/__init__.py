@@ -253,7 +253,6 @@ class PostgreSQLBackend(Backend):
             "leaves-null",
             "narrow",
             "not-null",
-            "set-not-null",
             "widen",
         }
     )
@@ -430,13 +429,24 @@ class PostgreSQLBackend(Backend):
         return [triggers.REFRESH]
 
     @contextmanager
-    def limiting_lock_waits(self, seconds: float, statement: str) -> Iterator[None]:
+    def limiting_lock_waits(self, seconds: float) -> Iterator[None]:
         milliseconds = max(1, round(seconds * 1000))  # 0 would disable the timeout.
-        # The setting is local, because a pooler may give the session to another client.
-        self.execute(f"SET LOCAL lock_timeout = {milliseconds}")
-        yield
-        # After an error, the rollback resets the timeout.
-        self.execute("SET LOCAL lock_timeout = DEFAULT")
+        # A pooler may give the session to another client, so a setting is local if it
+        # can be, and otherwise omitted behind a pooler.
+        if self.connection.in_atomic_block:
+            self.execute(f"SET LOCAL lock_timeout = {milliseconds}")
+            yield
+            # After an error, the rollback resets the timeout.
+            self.execute("SET LOCAL lock_timeout = DEFAULT")
+        elif self._is_pooled():
+            yield
+        else:
+            self.execute(f"SET SESSION lock_timeout = {milliseconds}")
+            try:
+                yield
+            finally:
+                if self.connection.is_usable():
+                    self.execute("SET SESSION lock_timeout = DEFAULT")
 
     def find_blocker(self, statement: str) -> Blocker | None:
         with transaction.atomic(self.connection.alias):

@@ -1,103 +1,16 @@
-"""Which lock a statement takes on PostgreSQL, and whether it scans or rewrites a table.
+"""Refines the rules of ``syzygy.sql.locks`` with what a PostgreSQL server can tell."""
 
-The facts are from "Explicit Locking" and "ALTER TABLE" in PostgreSQL's manual.
-"""
-
-import re
 from dataclasses import replace
-from typing import NamedTuple
 
-from syzygy.backends.base import ROW_LOCKS, UNKNOWN_WORK, Backend
+from syzygy.backends.base import UNKNOWN_WORK, Backend
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import probe
-from syzygy.backends.statements import (
-    TABLE_NAME,
-    Access,
-    Blocks,
-    Lock,
-    Statement,
-    Work,
-    unquote,
-)
+from syzygy.backends.statements import Access, Statement
+from syzygy.sql.locks import ACCESS_EXCLUSIVE, NO_LOCK, SHARE_ROW_EXCLUSIVE, Work
+from syzygy.sql.text import NAME, QUALIFIED_NAME, find_names, find_table, unquote
 
-ACCESS_EXCLUSIVE = Lock(Blocks.READS_AND_WRITES, "ACCESS EXCLUSIVE")
-SHARE_ROW_EXCLUSIVE = Lock(Blocks.WRITES, "SHARE ROW EXCLUSIVE")
-SHARE = Lock(Blocks.WRITES, "SHARE")
-SHARE_UPDATE_EXCLUSIVE = Lock(Blocks.NOTHING, "SHARE UPDATE EXCLUSIVE")
-
-
-class _Rule(NamedTuple):
-    """The lock and the work of the statements that match a regular expression."""
-
-    pattern: str
-    lock: Lock
-    work: Work
-
-
-# The first rule that matches decides. A statement that matches no rule locks no table.
-_RULES = [
-    _Rule(r"^CREATE (UNIQUE )?INDEX CONCURRENTLY\b", SHARE_UPDATE_EXCLUSIVE, Work.SCAN),
-    _Rule(r"^REINDEX\b.*\bCONCURRENTLY\b", SHARE_UPDATE_EXCLUSIVE, Work.SCAN),
-    _Rule(r"^(CREATE (UNIQUE )?INDEX|REINDEX)\b", SHARE, Work.SCAN),
-    _Rule(
-        r"^(DROP INDEX CONCURRENTLY|ALTER INDEX|ANALYZE|COMMENT)\b",
-        SHARE_UPDATE_EXCLUSIVE,
-        Work.NONE,
-    ),
-    _Rule(
-        r"^(CREATE (\w+ )?TRIGGER|ALTER TABLE .* TRIGGER)\b",
-        SHARE_ROW_EXCLUSIVE,
-        Work.NONE,
-    ),
-    _Rule(r"^(CLUSTER|VACUUM FULL)\b", ACCESS_EXCLUSIVE, Work.REWRITE),
-    _Rule(r"^(UPDATE|DELETE)\b", ROW_LOCKS, Work.SCAN),
-    _Rule(r"^INSERT\b", ROW_LOCKS, Work.NONE),
-    _Rule(
-        r"^ALTER TABLE [^,]* VALIDATE CONSTRAINT [^,]*$",
-        SHARE_UPDATE_EXCLUSIVE,
-        Work.SCAN,
-    ),
-    _Rule(
-        r"^ALTER TABLE [^,]* FOREIGN KEY\b.*\bNOT VALID$",
-        SHARE_ROW_EXCLUSIVE,
-        Work.NONE,
-    ),
-    _Rule(r"^ALTER TABLE [^,]* FOREIGN KEY\b", SHARE_ROW_EXCLUSIVE, Work.SCAN),
-    _Rule(r"^ALTER TABLE .*\bSET NOT NULL\b", ACCESS_EXCLUSIVE, Work.SCAN),
-    _Rule(
-        r"^ALTER TABLE .*\b(NOT VALID$|USING INDEX (?!TABLESPACE))",
-        ACCESS_EXCLUSIVE,
-        Work.NONE,
-    ),
-    _Rule(
-        r"^ALTER TABLE .*\bSET (TABLESPACE|LOGGED|UNLOGGED)\b",
-        ACCESS_EXCLUSIVE,
-        Work.REWRITE,
-    ),
-    _Rule(
-        r"^ALTER TABLE .*\b(UNIQUE|CHECK|EXCLUDE|KEY)\b", ACCESS_EXCLUSIVE, Work.SCAN
-    ),
-    _Rule(r"^ALTER TABLE .*\bDEFAULT\b.*\bREFERENCES\b", ACCESS_EXCLUSIVE, Work.SCAN),
-    _Rule(
-        r"^(ALTER TABLE|CREATE TABLE|DROP|LOCK|TRUNCATE)\b", ACCESS_EXCLUSIVE, Work.NONE
-    ),
-]
-# Only the server can tell whether these rewrite the table: a new type, and a new column
-# whose value may differ from row to row.
-_MAY_REWRITE = (
-    r"^ALTER TABLE .*\bALTER (COLUMN )?\S+ (SET DATA )?TYPE\b"
-    r"|^ALTER TABLE .*\bADD\b(?! CONSTRAINT)"
-    r".*\b(DEFAULT [^,]*\w\(|STORED\b|\w*SERIAL\b)"
-    r"|^ALTER TABLE .*\bADD COLUMN\b.*\bIDENTITY\b"
-)
-_REFERENCED_TABLE = re.compile(rf"\bREFERENCES\s+({TABLE_NAME})", re.IGNORECASE)
-_RETYPED_COLUMN = re.compile(
-    r"""ALTER\s+(?:COLUMN\s+)?("[^"]+"|\w+)\s+(?:SET DATA )?TYPE\b""", re.IGNORECASE
-)
-_RUNS_QUERY = (
-    r"^(SELECT|WITH|CALL|MERGE|REFRESH)\b"
-    r"|^(INSERT|CREATE (\w+ )?TABLE|CREATE MATERIALIZED VIEW)\b.*\bSELECT\b"
-)
+_REFERENCED_TABLE = rf"\bREFERENCES ({QUALIFIED_NAME})"
+_RETYPED_COLUMN = rf"\bALTER (?:COLUMN )?({NAME}) (?:SET DATA )?TYPE\b"
 # Finds a table, or the table of an index. The given name may have a schema, and capital
 # letters without quotes.
 _RESOLVE_TABLE = """
@@ -120,37 +33,31 @@ def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[
 
     ``forecast`` has the statements that are planned before this statement.
     """
+    if statement.is_prepared and not statement.table:
+        return []  # Syzygy's own statement about functions.
     accesses = []
+    locking = statement.locking
     is_projects_own_sql = not (statement.parts or statement.is_prepared)
     if is_projects_own_sql:
         statement = _resolve_table(backend, statement)
-        if statement.matches(_RUNS_QUERY):
+        if locking.runs_query:
             accesses.append(UNKNOWN_WORK)
-    rule = _find_rule(statement)
-    if rule is not None:
-        accesses.append(Access(statement.table, rule.lock, rule.work))
-    if statement.is_prepared:
-        # Earlier steps have done the work, so only the lock remains.
-        accesses = [Access(access.table, access.lock) for access in accesses]
-    elif statement.matches(_MAY_REWRITE):
+    if locking.lock != NO_LOCK:
+        # If earlier steps have done the work, only the lock remains.
+        work = Work.NONE if statement.is_prepared else locking.work
+        accesses.append(Access(statement.table, locking.lock, work))
+    if locking.may_rewrite and not statement.is_prepared:
         probed_access = _probe(backend, statement, forecast)
         if probed_access is not None:
             accesses = [probed_access]
-    for table in _REFERENCED_TABLE.findall(statement.sql):
+    for table in find_names(statement.sql, _REFERENCED_TABLE, "postgresql"):
         accesses.append(Access(unquote(table), SHARE_ROW_EXCLUSIVE))
     return accesses
 
 
-def _find_rule(statement: Statement) -> _Rule | None:
-    for rule in _RULES:
-        if statement.matches(rule.pattern):
-            return rule
-    return None
-
-
 def _resolve_table(backend: Backend, statement: Statement) -> Statement:
     """Return a statement whose table has the name that ``db_table`` would have."""
-    target = statement.target
+    target = find_table(statement.sql, "postgresql")
     if not target or "`" in target:
         return statement
     table = backend.query_value(_RESOLVE_TABLE, target)
@@ -190,7 +97,7 @@ def _rebuilds_partitioned_index(
     """
     current_name = forecast.get_current_name(statement.table)
     table = backend.quote(current_name)
-    for column in _RETYPED_COLUMN.findall(statement.sql):
+    for column in find_names(statement.sql, _RETYPED_COLUMN, "postgresql"):
         if backend.query_rows(_FIND_PARTITIONED_INDEX, table, unquote(column)):
             return True
     return False

@@ -18,7 +18,7 @@ from django.db.backends.utils import split_identifier
 
 from syzygy.backends.base import PREBUILT_PREFIX, Backend
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.statements import unquote
+from syzygy.sql.text import replace_name, unquote
 
 # The names of the shadow columns that take the place of columns, by table and column.
 ShadowColumns: TypeAlias = Mapping[tuple[str, str], str]
@@ -321,7 +321,8 @@ def _use_shadow_columns(
         owner = parts.get(owner_key)
         for (table, column), shadow in shadow_columns.items():
             if table == owner:
-                new_parts[key] = new_parts[key].replace(column, shadow)
+                part = new_parts[key]
+                new_parts[key] = replace_name(part, column, shadow, "postgresql")
     return new_parts
 
 

@@ -17,7 +17,8 @@ from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from syzygy.backends.base import PREBUILT_PREFIX, Backend
 from syzygy.backends.postgresql import online
 from syzygy.backends.postgresql.online import Recipe
-from syzygy.backends.statements import Statement, unquote
+from syzygy.backends.statements import Statement
+from syzygy.sql.text import unquote
 
 MAX_NAME_BYTES = 63
 

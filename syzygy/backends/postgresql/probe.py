@@ -3,7 +3,6 @@
 The copy exists only in a transaction that is rolled back.
 """
 
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
@@ -13,7 +12,9 @@ from django.db import DatabaseError, transaction
 from syzygy.backends import errors
 from syzygy.backends.base import PROBE_TABLE, Backend
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.statements import TABLE_NAME, Statement, Work
+from syzygy.backends.statements import Statement
+from syzygy.sql.locks import Work
+from syzygy.sql.text import parse
 
 COPY = f"pg_temp.{PROBE_TABLE}"
 
@@ -29,9 +30,6 @@ _FIND_INDEXES_AND_CHECKS = """
     FROM pg_constraint
     WHERE conrelid = to_regclass(%s) AND contype = 'c' AND conname !~ '^syzygy_'
 """
-_ALTERED_TABLE = re.compile(
-    rf"^\s*ALTER TABLE\s+(?:ONLY\s+)?{TABLE_NAME}", re.IGNORECASE
-)
 _CHANGES_COLUMNS = (
     r"^ALTER TABLE\b(?!.*\bREFERENCES\b).*\b(ADD|ALTER|DROP|RENAME) COLUMN\b"
 )
@@ -105,7 +103,7 @@ def _is_replayed(statement: Statement) -> bool:
     return (
         statement.matches(_CHANGES_COLUMNS)
         and not statement.matches(r"\bIDENTITY\b")
-        and ";" not in statement.sql
+        and not _may_have_several_statements(statement)
     )
 
 
@@ -136,14 +134,18 @@ def measure_work(backend: Backend, statement: Statement) -> Work:
 
 def _redirect(statement: Statement) -> str:
     """Return the SQL of an ALTER TABLE, with the copy in place of its table."""
-    # A second statement would run on the real table. So any semicolon is refused, even
-    # one that seems to be in a string.
-    if ";" in statement.sql:
+    # A second statement would run on the real table.
+    if _may_have_several_statements(statement):
         raise CannotProbe("the SQL may have several statements")
-    alter_copy = f"ALTER TABLE {COPY}"
-    sql, count = _ALTERED_TABLE.subn(alter_copy, statement.sql)
-    # No space follows if the pattern has matched only a part of the table's name.
-    is_whole_name = sql.startswith(f"{alter_copy} ")
-    if not count or not is_whole_name:
+    [parsed] = parse(statement.sql, "postgresql")
+    if not parsed.get_actions():
         raise CannotProbe("the table of the statement isn't recognized")
-    return sql
+    return parsed.replace_table(COPY)
+
+
+def _may_have_several_statements(statement: Statement) -> bool:
+    # The setting standard_conforming_strings decides whether a backslash escapes a
+    # quote, and so whether a semicolon is in a string.
+    if ";" in statement.sql and "\\" in statement.sql:
+        return True
+    return len(parse(statement.sql, "postgresql")) > 1

@@ -1,0 +1,148 @@
+"""Which changes a ``RunSQL`` makes to tables.
+
+A statement that isn't recognized, such as dynamic SQL, is reported as no change.
+"""
+
+import re
+from collections.abc import Iterator
+from enum import StrEnum
+from typing import NamedTuple
+
+from syzygy.sql.text import NAME, SQL, ParsedStatement, get_scripts, parse, unquote
+
+
+class ChangeKind(StrEnum):
+    """The changes to a table that affect the clients which use it."""
+
+    DROP_TABLE = "drop_table"
+    RENAME_TABLE = "rename_table"
+    DROP_COLUMN = "drop_column"
+    RENAME_COLUMN = "rename_column"
+    ADD_NOT_NULL_COLUMN = "add_not_null_column"  # Without a DEFAULT.
+    SET_NOT_NULL = "set_not_null"
+    DROP_DEFAULT = "drop_default"
+    ADD_CONSTRAINT = "add_constraint"  # CHECK or FOREIGN KEY.
+    ADD_UNIQUE = "add_unique"  # UNIQUE, PRIMARY KEY, EXCLUDE, or a unique index.
+
+
+class SchemaChange(NamedTuple):
+    """A change that a statement makes to a table."""
+
+    kind: ChangeKind
+    # The name as it is written, without quotes and schema.
+    table: str
+
+
+# The keyword COLUMN is optional, so a column is any name that doesn't introduce
+# something else.
+_COLUMN = (
+    r"(?!(?:CONSTRAINT|INDEX|KEY|PRIMARY|FOREIGN|CHECK|UNIQUE|EXCLUDE|PARTITION"
+    r"|FULLTEXT|SPATIAL)\b ?\S)"
+    rf"(?:COLUMN )?(?:IF (?:NOT )?EXISTS )?{NAME}"
+)
+_ADD_CONSTRAINT = r"^ADD (?:CONSTRAINT (?:\S+ )?)?"
+_HAS_DEFAULT = r".*\b(?:DEFAULT|GENERATED|AS|\w*SERIAL)\b"
+# The first pattern that matches an action of ALTER TABLE decides.
+_ACTIONS = {
+    ChangeKind.RENAME_TABLE: r"^(?:RENAME (?:TO|AS)|SET SCHEMA)\b",
+    ChangeKind.RENAME_COLUMN: rf"^RENAME {_COLUMN} TO\b",
+    ChangeKind.DROP_COLUMN: rf"^DROP {_COLUMN}",
+    ChangeKind.SET_NOT_NULL: r"^ALTER\b.* SET NOT NULL",
+    ChangeKind.DROP_DEFAULT: r"^ALTER\b.* DROP DEFAULT",
+    ChangeKind.ADD_UNIQUE: rf"{_ADD_CONSTRAINT}(?:UNIQUE|PRIMARY|EXCLUDE)\b",
+    ChangeKind.ADD_CONSTRAINT: rf"{_ADD_CONSTRAINT}(?:CHECK|FOREIGN)\b",
+    ChangeKind.ADD_NOT_NULL_COLUMN: rf"^ADD {_COLUMN}(?!{_HAS_DEFAULT}).*NOT NULL",
+}
+_INNERMOST_PARENTHESES = re.compile(r"\([^()]*\)")
+_DESTRUCTIVE_KEYWORD = re.compile(r"\b(?:DROP|RENAME|TRUNCATE)\b", re.IGNORECASE)
+
+
+def schema_changes(sql: SQL) -> list[SchemaChange]:
+    """Return the changes that a ``RunSQL`` makes to tables that it doesn't create."""
+    changes: list[SchemaChange] = []
+    for statement in parse(sql):
+        changes.extend(_find_changes(statement))
+    created_tables = find_created_tables(sql)
+    return [change for change in changes if change.table not in created_tables]
+
+
+def find_created_tables(sql: SQL) -> set[str]:
+    """Return the plain names of the tables that a ``RunSQL`` creates."""
+    return {
+        get_plain_name(statement.table)
+        for statement in parse(sql)
+        if statement.search(r"^CREATE (\w+ )?TABLE\b")
+    }
+
+
+def find_altered_defaults(sql: SQL) -> Iterator[tuple[str, str]]:
+    """Yield each table and column whose default a ``RunSQL`` sets or drops.
+
+    Statements in strings count as well, because a string may be executed.
+    """
+    for statement in parse(sql):
+        for action in statement.get_actions():
+            match = action.search(rf"^ALTER (?:COLUMN )?({NAME}) (?:SET|DROP) DEFAULT")
+            if match:
+                column = unquote(action.unmask(match[1]))
+                yield get_plain_name(statement.table), column
+        for string in statement.strings:
+            if "DEFAULT" in string.upper():
+                yield from find_altered_defaults(string)
+
+
+def find_destructive_keyword(sql: SQL) -> str | None:
+    """Return the first DROP, RENAME or TRUNCATE in a ``RunSQL``, or ``None``.
+
+    Strings and comments count as well: servers disagree on where these end, and a
+    string may be executed.
+    """
+    for script in get_scripts(sql):
+        keyword = _DESTRUCTIVE_KEYWORD.search(script)
+        if keyword:
+            return keyword[0].upper()
+    return None
+
+
+def get_plain_name(table: str) -> str:
+    """Return the name of a table without its quotes and its schema."""
+    _, _, name = table.rpartition(".")
+    return name.strip('"`[]')
+
+
+def _find_changes(statement: ParsedStatement) -> Iterator[SchemaChange]:
+    drop = statement.search(
+        r"^DROP TABLE (?:IF EXISTS )?(?P<tables>.+?)(?: CASCADE| RESTRICT)?$"
+    )
+    if drop:
+        for name in statement.split_list(drop["tables"]):
+            yield SchemaChange(ChangeKind.DROP_TABLE, get_plain_name(name.sql))
+        return
+
+    table = get_plain_name(statement.table)
+    if statement.search(r"^RENAME TABLE\b"):
+        yield SchemaChange(ChangeKind.RENAME_TABLE, table)
+    elif statement.search(r"^CREATE UNIQUE INDEX\b"):
+        yield SchemaChange(ChangeKind.ADD_UNIQUE, table)
+    for action in statement.get_actions():
+        kind = _recognize(action)
+        if kind:
+            yield SchemaChange(kind, table)
+
+
+def _recognize(action: ParsedStatement) -> ChangeKind | None:
+    """Return the kind of change of one action of an ALTER TABLE."""
+    # MySQL's CHANGE only renames a column if the second name differs from the first.
+    change = action.search(rf"^CHANGE (?:COLUMN )?({NAME}) ({NAME})")
+    if change:
+        names = {unquote(action.unmask(name)).lower() for name in change.groups()}
+        return ChangeKind.RENAME_COLUMN if len(names) > 1 else None
+
+    # An expression in parentheses may contain any keyword.
+    text = action.masked
+    while _INNERMOST_PARENTHESES.search(text):
+        text = _INNERMOST_PARENTHESES.sub(" ", text)
+    for kind, pattern in _ACTIONS.items():
+        if re.search(pattern, text, re.IGNORECASE):
+            return kind
+    return None

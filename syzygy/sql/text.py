@@ -1,0 +1,289 @@
+"""Splits SQL into statements, and finds its strings, comments and tables.
+
+``vendor`` is that of the connection which runs the SQL, because servers disagree on
+where a string or a comment ends. If it is "", the default database is assumed.
+"""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache, lru_cache
+from typing import TypeAlias
+
+from django.db import connection
+from sqlparse import keywords, tokens
+from sqlparse.lexer import Lexer
+
+# The argument of RunSQL: a script, or a list of scripts and (script, parameters) pairs.
+SQL: TypeAlias = str | Sequence[object]
+
+# sqlparse has one set of rules for all servers. It lets a backslash escape a quote in
+# every string, and reads PostgreSQL's operator "#" as a comment. These rules precede
+# its own. See "Lexical Structure" and "Language Structure" in the servers' manuals.
+_STANDARD_RULES = [
+    (r"E'(?:[^'\\]|\\[\s\S]|'')*'", tokens.String),
+    (r"""(?:'[^']*')+|(?:"[^"]*")+""", tokens.String),
+    (r"#|-(?!-)", tokens.Other),
+]
+_VENDOR_RULES = {
+    "mysql": [
+        (r"""'(?:[^'\\]|\\[\s\S]|'')*'|"(?:[^"\\]|\\[\s\S]|"")*\"""", tokens.String),
+        (r"(?:#|--(?!\S)).*", tokens.Comment),
+        (r"-", tokens.Other),
+    ],
+    "sqlite": [(r"\[[^\]]*\]", tokens.String), *_STANDARD_RULES],
+}
+# All text up to the next possible quote or comment. sqlparse would classify each word,
+# which nothing here needs, and which is slow.
+_PLAIN_TEXT = (r"""(?:(?!E')\w[\w$]*|[^\w'"`\[$#/-])+|\[|/(?!\*)""", tokens.Other)
+
+# What stands for a string or a quoted name in ParsedStatement.masked.
+PLACEHOLDER = r"\?\d+\?"
+# A name in ParsedStatement.masked, and a name that may have a schema.
+NAME = r"[\w$?]+"
+QUALIFIED_NAME = rf"{NAME}(?: ?\. ?{NAME})*"
+# The first name that follows a keyword which introduces a table.
+_TABLE = (
+    r"(?:^(?:VACUUM(?: ?\(.*?\)| FULL| FREEZE| VERBOSE| ANALYZE)+|CLUSTER"
+    r"|LOCK(?: TABLES?)?|REINDEX INDEX)"
+    r"|\b(?:TABLE|VIEW|INTO|UPDATE(?! (?:ON|OF|OR)\b)|DELETE FROM"
+    r"|TRUNCATE(?: TABLE)?|ON(?: TABLE)?))"
+    r" (?!COLUMN\b)(?:CONCURRENTLY )?(?:IF (?:NOT )?EXISTS )?(?:ONLY )?"
+    rf"(?P<table>{QUALIFIED_NAME})"
+)
+_DO_BLOCK = (
+    rf"^DO (?:LANGUAGE plpgsql )?(?P<body>{PLACEHOLDER})"
+    rf"(?: LANGUAGE (?:plpgsql|{PLACEHOLDER}))?$"
+)
+# An SQL statement in PL/pgSQL, after any declarations and control flow.
+_SQL_IN_DO_BLOCK = re.compile(
+    r"(?:^|\b(?:BEGIN|THEN|ELSE|LOOP)\b)\s*"
+    r"(?P<sql>(?:ALTER|ANALYZE|CALL|CLUSTER|COMMENT|CREATE|DELETE|DO|DROP|EXECUTE|GRANT"
+    r"|IMPORT|INSERT|LOCK|MERGE|PERFORM|REASSIGN|REFRESH|REINDEX|REVOKE|SECURITY|SELECT"
+    r"|TRUNCATE|UPDATE|WITH)\b.*)",
+    re.IGNORECASE,
+)
+
+
+@dataclass(frozen=True)
+class ParsedStatement:
+    """A statement, or a part of one, in a form for regular expressions.
+
+    ``masked`` has no comments, and one space for each run of whitespace. Each string
+    and each quoted name is a placeholder such as "?3?". ``quoted`` has the original
+    text of the script's placeholders.
+    """
+
+    masked: str
+    quoted: Mapping[str, str]
+
+    @property
+    def sql(self) -> str:
+        """The text that a server can run."""
+        return self.unmask(self.masked)
+
+    @property
+    def strings(self) -> list[str]:
+        """The contents of the statement's string literals."""
+        texts = map(self.unmask, re.findall(PLACEHOLDER, self.masked))
+        return [_read_string(text) for text in texts if text.endswith(("'", "$"))]
+
+    @property
+    def table(self) -> str:
+        """The statement's table as it is written, with any quotes and schema, or ""."""
+        match = self.search(_TABLE)
+        if match is None:
+            return ""
+        return self.unmask(match["table"].replace(" ", ""))
+
+    def replace_table(self, table: str) -> str:
+        """Return the SQL with another table in place of :attr:`table`."""
+        match = self.search(_TABLE)
+        if match is None:
+            raise ValueError(f"The statement names no table: {self.sql}")
+        start, end = match.span("table")
+        return self.unmask(self.masked[:start] + table + self.masked[end:])
+
+    def search(self, pattern: str) -> re.Match[str] | None:
+        """Search ``masked`` for a regular expression, and ignore case."""
+        return re.search(pattern, self.masked, re.IGNORECASE)
+
+    def unmask(self, text: str) -> str:
+        """Return a part of ``masked`` with its original strings and quoted names."""
+        quoted = self.quoted
+        return re.sub(PLACEHOLDER, lambda match: quoted.get(match[0], match[0]), text)
+
+    def split_list(self, text: str) -> "list[ParsedStatement]":
+        """Split a part of ``masked`` at the commas outside of parentheses."""
+        items = [""]
+        depth = 0
+        for piece in re.split(r"([,()\[\]])", text):
+            if piece in {"(", "["}:
+                depth += 1
+            elif piece in {")", "]"}:
+                depth -= 1
+            if piece == "," and depth == 0:
+                items.append("")
+            else:
+                items[-1] += piece
+        return [ParsedStatement(item.strip(), self.quoted) for item in items]
+
+    def get_actions(self) -> "list[ParsedStatement]":
+        """Return the actions of an ALTER TABLE, or nothing for another statement."""
+        match = self.search(
+            rf"^ALTER TABLE (?:IF EXISTS )?(?:ONLY )?{QUALIFIED_NAME}(?: ?\*)? (.+)"
+        )
+        if match is None:
+            return []
+        return self.split_list(match[1])
+
+
+def parse(sql: SQL, vendor: str = "") -> list[ParsedStatement]:
+    """Return the statements of a script, or of the argument of a ``RunSQL``.
+
+    A DO block is replaced with the SQL statements in its body. The body of a function
+    is a string, because it doesn't run when the function is created.
+    """
+    statements: list[ParsedStatement] = []
+    for script in get_scripts(sql):
+        statements += _parse_script(script, vendor or connection.vendor)
+    return statements
+
+
+def get_scripts(sql: SQL) -> Iterator[str]:
+    """Yield the scripts of a ``RunSQL``, without their parameters."""
+    if not isinstance(sql, (list, tuple)):
+        yield str(sql)
+        return
+    for item in sql:
+        if isinstance(item, (list, tuple)):
+            yield str(item[0])
+        else:
+            yield str(item)
+
+
+def matches(sql: str, pattern: str, vendor: str = "") -> bool:
+    """Return whether a regular expression is found in the masked form of a script."""
+    masked = "; ".join(statement.masked for statement in parse(sql, vendor))
+    return re.search(pattern, masked, re.IGNORECASE) is not None
+
+
+def find_table(sql: str, vendor: str = "") -> str:
+    """Return the first table of a script, with any quotes and schema, or ""."""
+    for statement in parse(sql, vendor):
+        if statement.table:
+            return statement.table
+    return ""
+
+
+def find_names(sql: str, pattern: str, vendor: str = "") -> Iterator[str]:
+    """Yield the only group of each match in the masked form of a script, unmasked."""
+    for statement in parse(sql, vendor):
+        for name in re.findall(pattern, statement.masked, re.IGNORECASE):
+            yield statement.unmask(name)
+
+
+def unquote(name: str) -> str:
+    """Remove the outer quotes of a name. This is the inverse of ``quote_name()``."""
+    if len(name) < 2:
+        return name
+    for quote in ('"', "`"):
+        if name.startswith(quote) and name.endswith(quote):
+            return name[1:-1]
+    return name
+
+
+def remove_comments(sql: str, vendor: str = "") -> str:
+    """Return SQL with a space in place of each comment."""
+    pieces = _tokenize(sql, vendor or connection.vendor)
+    return "".join(text for text, _ in pieces)
+
+
+def replace_name(sql: str, quoted_name: str, replacement: str, vendor: str) -> str:
+    """Replace a quoted name wherever it is a name, and not in strings."""
+    pieces = _tokenize(sql, vendor)
+    return "".join(replacement if text == quoted_name else text for text, _ in pieces)
+
+
+# The same script is examined for its stage, for the plan and for its lock timeout.
+@lru_cache(maxsize=256)
+def _parse_script(script: str, vendor: str) -> Sequence[ParsedStatement]:
+    statements: list[ParsedStatement] = []
+    for statement in _split(script, vendor):
+        block = statement.search(_DO_BLOCK)
+        body = statement.unmask(block["body"]) if block else ""
+        if not body.startswith(("$", "'")):
+            statements.append(statement)
+            continue
+        for part in _split(_read_string(body), vendor):
+            match = _SQL_IN_DO_BLOCK.search(part.masked)
+            if match:
+                statements += _parse_script(part.unmask(match["sql"]), vendor)
+    return statements
+
+
+def _split(script: str, vendor: str) -> Iterator[ParsedStatement]:
+    """Yield the text between the semicolons of a script."""
+    quoted: dict[str, str] = {}
+    pieces = []
+    for text, is_quoted in _tokenize(script, vendor):
+        if is_quoted:
+            placeholder = f"?{len(quoted)}?"
+            quoted[placeholder] = text
+            pieces.append(placeholder)
+        else:
+            pieces.append(text)
+    # sqlparse's own splitter takes a column named "begin" for the start of a block, and
+    # would hide the statements that follow.
+    for part in "".join(pieces).split(";"):
+        masked = " ".join(part.split())
+        if masked:
+            yield ParsedStatement(masked, quoted)
+
+
+def _tokenize(sql: str, vendor: str) -> Iterator[tuple[str, bool]]:
+    """Yield each piece of SQL, and whether it is quoted. A comment becomes a space."""
+    position = 0
+    while position < len(sql):
+        for kind, text in _get_lexer(vendor).get_tokens(sql[position:]):
+            if vendor == "postgresql" and text.startswith("/*") and "/*" in text[2:]:
+                # sqlparse doesn't know nested comments, so it starts again behind one.
+                position = _find_end_of_nested_comment(sql, position)
+                yield " ", False
+                break
+            position += len(text)
+            # MySQL runs the text of a comment that begins with "!".
+            is_executed = vendor == "mysql" and text.startswith(("/*!", "/*M!"))
+            if kind in tokens.Comment and not is_executed:
+                yield " ", False
+            else:
+                yield text, kind in tokens.Literal or text.startswith("`")
+
+
+def _find_end_of_nested_comment(sql: str, start: int) -> int:
+    depth = 0
+    for delimiter in re.compile(r"/\*|\*/").finditer(sql, start):
+        depth += 1 if delimiter[0] == "/*" else -1
+        if depth == 0:
+            return delimiter.end()
+    return len(sql)
+
+
+@cache
+def _get_lexer(vendor: str) -> Lexer:
+    # Unlike sqlparse.parse(), the lexer has no limit on the size of a script.
+    lexer = Lexer()
+    lexer.clear()
+    rules = _VENDOR_RULES.get(vendor, _STANDARD_RULES)
+    lexer.set_SQL_REGEX([*rules, _PLAIN_TEXT, *keywords.SQL_REGEX])
+    return lexer
+
+
+def _read_string(literal: str) -> str:
+    """Return the content of a string, with any backslashes as they are written."""
+    if literal.startswith("$"):
+        _, _, remainder = literal[1:].partition("$")
+        tag_length = len(literal) - len(remainder)
+        return remainder[:-tag_length]
+    _, _, remainder = literal.partition("'")
+    return remainder[:-1].replace("''", "'")
