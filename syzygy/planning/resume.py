@@ -49,7 +49,8 @@ from syzygy.operations import ConvertFields
 from syzygy.output import format_migration, say
 from syzygy.planning.project_code import has_project_code
 from syzygy.planning.steps import Database, MigrationRun, Record, Step, StepKind, Steps
-from syzygy.sql import ChangeKind, locks_table, schema_changes
+from syzygy.sql.changes import ChangeKind, schema_changes
+from syzygy.sql.locks import locks_table
 from syzygy.stages.ordering import flatten
 from syzygy.stages.schedule import Schedule
 
@@ -249,7 +250,7 @@ class _Progress:
         self.save()
         while self.remaining:
             try:
-                if locks_table(self.remaining[0]):
+                if locks_table(self.remaining[0], self.connection.vendor):
                     self._run_next_statement()
                 else:
                     # A statement that changes rows shares a transaction with the update
