@@ -100,7 +100,7 @@ def matches(sql: str, pattern: str) -> bool:
 def takes_algorithm(sql: str) -> bool:
     """Return whether SQL is a single alteration to which an algorithm may be added."""
     # A comment could swallow the added clauses.
-    unmarked_sql = sql.replace(NOT_STRICT, "")
+    unmarked_sql = sql.replace(find_marker(sql), "")
     if text.remove_comments(unmarked_sql, "mysql") != unmarked_sql:
         return False
     if matches(sql, _UNUSUAL) or matches(sql, DROPS_CONSTRAINT):
@@ -112,6 +112,15 @@ def checks_foreign_key(sql: str) -> bool:
     """Return whether the server copies a table to check a statement's foreign key."""
     adds_foreign_key = matches(sql, r"\bFOREIGN KEY\b.*\bREFERENCES\b")
     return adds_foreign_key and not _has_unchecked_key(sql)
+
+
+def find_marker(sql: str) -> str:
+    """Return the comment that tells :func:`session_for` what to set, or ""."""
+    if _has_unchecked_key(sql):
+        return UNCHECKED_KEY
+    if NOT_STRICT in sql:
+        return NOT_STRICT
+    return ""
 
 
 def _has_unchecked_key(sql: str) -> bool:
@@ -156,10 +165,11 @@ def session_for(connection: BaseDatabaseWrapper, sql: str) -> Iterator[None]:
 
     The variable is restored at the end of the block.
     """
-    if _has_unchecked_key(sql):
+    marker = find_marker(sql)
+    if marker == UNCHECKED_KEY:
         with _changing_variable(connection, "foreign_key_checks", lambda _: 0):
             yield
-    elif NOT_STRICT in sql:
+    elif marker == NOT_STRICT:
         with _changing_variable(connection, "sql_mode", _remove_strict_modes):
             yield
     else:

@@ -194,10 +194,8 @@ def _redirect(sql: str) -> str:
         raise CannotProbe("the table of the statement isn't recognized")
     without_names = _NAME_OF_CHECK.sub("", statement.masked)
     sql_on_copy = replace(statement, masked=without_names).replace_table(COPY)
-    # Parsing has removed this comment, which online.session_for() looks for.
-    if online.NOT_STRICT in sql:
-        return f"{sql_on_copy} {online.NOT_STRICT}"
-    return sql_on_copy
+    # Parsing has removed the comments.
+    return f"{sql_on_copy} {online.find_marker(sql)}".strip()
 
 
 def _run(session: Backend, sql: str) -> Result:

@@ -215,6 +215,10 @@ _HAS_REPLAYED = """
 """
 
 
+def _to_milliseconds(seconds: float) -> int:
+    return max(1, round(seconds * 1000))  # 0 would disable a timeout.
+
+
 def _parse_seconds(setting: str) -> float:
     """Return the seconds of a duration as SHOW reports it, such as "5min" or "0"."""
     unit = setting.lstrip(string.digits)
@@ -452,23 +456,15 @@ class PostgreSQLBackend(Backend):
 
     @contextmanager
     def limiting_lock_waits(self, seconds: float) -> Iterator[None]:
-        milliseconds = max(1, round(seconds * 1000))  # 0 would disable the timeout.
-        # A pooler may give the session to another client, so a setting is local if it
-        # can be, and otherwise omitted behind a pooler.
-        if self.connection.in_atomic_block:
-            self.execute(f"SET LOCAL lock_timeout = {milliseconds}")
-            yield
-            # After an error, the rollback resets the timeout.
-            self.execute("SET LOCAL lock_timeout = DEFAULT")
-        elif self._is_pooled():
-            yield
-        else:
-            self.execute(f"SET SESSION lock_timeout = {milliseconds}")
-            try:
+        if not self.connection.in_atomic_block:
+            with self.limiting_all_lock_waits(seconds):
                 yield
-            finally:
-                if self.connection.is_usable():
-                    self.execute("SET SESSION lock_timeout = DEFAULT")
+            return
+        # The setting is local, because a pooler may give the session to another client.
+        self.execute(f"SET LOCAL lock_timeout = {_to_milliseconds(seconds)}")
+        yield
+        # After an error, the rollback resets the timeout.
+        self.execute("SET LOCAL lock_timeout = DEFAULT")
 
     @contextmanager
     def limiting_all_lock_waits(self, seconds: float) -> Iterator[None]:
@@ -477,7 +473,7 @@ class PostgreSQLBackend(Backend):
             yield
             return
         original = self.query_value("SHOW lock_timeout")
-        self.execute(f"SET SESSION lock_timeout = '{seconds}s'")
+        self.execute(f"SET SESSION lock_timeout = {_to_milliseconds(seconds)}")
         try:
             yield
         finally:
