@@ -95,6 +95,8 @@ WAGTAIL_6_0 = [
 RANDOM_UUID = re.compile(
     r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}"
 )
+# pretix creates a user, with a salted password and random tokens.
+RANDOM_SECRET = re.compile(r'(?:(?<=password": ")|(?<=_token": "))[^"]+')
 CURRENT_TIME = re.compile(r"20[2-9]\d-\d\d-\d\dT[\d:.+]+")
 
 
@@ -160,6 +162,7 @@ class Installation:
 
 def mask(row: str) -> str:
     row = RANDOM_UUID.sub("<random UUID>", row)
+    row = RANDOM_SECRET.sub("<random secret>", row)
     return CURRENT_TIME.sub("<current time>", row)
 
 
