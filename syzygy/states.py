@@ -8,7 +8,7 @@ Here, the whole state is advanced without rendering. Each of Django's schema ope
 gets a *reduced state* with:
 
 - its own model, and the bases of that model;
-- an *outline* of each model that these refer to: only its table and its keys;
+- an *outline* of each model that these refer to: no other fields than its keys;
 - if the operation changes a key or the model's name, the models that refer to it.
 
 That is all that Django's operations and schema editors read, which
@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from copy import copy, deepcopy
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, NamedTuple, Self, TypeAlias
 
 from django.apps import apps as global_apps
@@ -71,7 +72,8 @@ _METHODS_OF_OPERATION = (
     "database_forwards",
     "state_forwards",
 )
-_OPTIONS_OF_OUTLINE = ("db_table", "db_tablespace", "managed", "proxy", "swappable")
+# These options name fields, which an outline may not have.
+_OPTIONS_WITH_FIELDS = {"constraints", "indexes", "order_with_respect_to"}
 
 
 # The whole state.
@@ -80,9 +82,31 @@ _OPTIONS_OF_OUTLINE = ("db_table", "db_tablespace", "managed", "proxy", "swappab
 class State(ProjectState):
     """A state that may be advanced long before any of its models is rendered."""
 
-    # The models that operations have deleted. A relation to such a model may be removed
-    # only by a later operation. Until then, Django keeps using the model's last class.
+    # The models that operations have deleted or renamed. Only a later operation may
+    # remove a reference to such a model. Until then, Django uses its last class.
     deleted_models: dict[ModelKey, ModelState] = {}
+
+    @cached_property
+    def apps(self) -> StateApps:
+        """The classes of all models."""
+        deleted = self._find_deleted_targets()
+        real_apps: Any = self.real_apps
+        apps = StateApps(real_apps, {**self.models, **deleted})
+        with apps.bulk_update():
+            for app_label, model_name in deleted:
+                apps.unregister_model(app_label, model_name)
+        return apps
+
+    def _find_deleted_targets(self) -> dict[ModelKey, ModelState]:
+        deleted = {}
+        pending = [key for model in self.models.values() for key in _get_targets(model)]
+        while pending:
+            key = pending.pop()
+            is_deleted = key in self.deleted_models and key not in self.models
+            if is_deleted and key not in deleted:
+                deleted[key] = self.deleted_models[key]
+                pending += _get_targets(deleted[key])
+        return deleted
 
     def clone(self) -> Self:
         """Return a copy of the same class."""
@@ -95,12 +119,6 @@ class State(ProjectState):
         key = app_label, model_name
         self.deleted_models = {**self.deleted_models, key: self.models[key]}
         super().remove_model(app_label, model_name)
-
-    def rename_model(self, app_label: str, old_name: str, new_name: str) -> None:
-        """Rename a model. Its old name doesn't count as deleted."""
-        deleted_models = self.deleted_models
-        super().rename_model(app_label, old_name, new_name)
-        self.deleted_models = deleted_models
 
     def rename_field(self, *args: Any, **options: Any) -> None:
         """Rename a field, in this state alone.
@@ -116,7 +134,7 @@ class State(ProjectState):
 
     def alter_field(self, *args: Any, **options: Any) -> None:
         """Replace a field."""
-        if "apps" in vars(self):
+        if "apps" in vars(self) or self._relations is not None:  # type: ignore[attr-defined]
             super().alter_field(*args, **options)
         else:
             # Django would search all models for references to the field, only to decide
@@ -156,7 +174,9 @@ def get_models(state: ProjectState, keys: Iterable[ModelKey]) -> list[type[Model
     reduced = _reduce(state, set(keys))
     models = []
     for model in reduced.apps.get_models(include_auto_created=True):
-        owner: Any = model._meta.auto_created or model
+        # For a join table, this is the model of the field. A migration may set True.
+        creator = model._meta.auto_created
+        owner: Any = creator if isinstance(creator, ModelBase) else model
         if (owner._meta.app_label, owner._meta.model_name) in reduced.models:
             models.append(model)
     return models
@@ -287,12 +307,32 @@ class _Binder:
         self.state.is_delayed = False
         before = _reduce(self.state, keys)
         operation.state_forwards(self.app_label, self.state)
+        self._forget_deleted_targets(operation)
         after = _reduce(self.state, keys)
         return _States(before, after)
+
+    def _forget_deleted_targets(self, operation: Operation) -> None:
+        """Let a new relation to a deleted model fail, as it does in Django."""
+        if isinstance(operation, ops.CreateModel):
+            new_fields = [field for _, field in operation.fields]
+        elif isinstance(operation, ops.AddField | ops.AlterField):
+            new_fields = [operation.field]
+        else:
+            return
+        model = self.state.models[_get_model_key(operation, self.app_label)]
+        targets = {key for field in new_fields for key in _get_related(model, field)}
+        self.state.deleted_models = {
+            key: deleted
+            for key, deleted in self.state.deleted_models.items()
+            if key not in targets
+        }
 
     def _advance_whole(self, operation: Operation) -> _States:
         """Do as Django does. The next such operation continues with these classes."""
         before = self.state
+        if isinstance(operation, ops.RunPython):
+            # It would itself render the classes again if some of them are out of date.
+            before = copy_models(before)
         _render(before)
         after = before.clone()
         operation.state_forwards(self.app_label, after)
@@ -380,7 +420,17 @@ def _find_needed_models(
         return {key, new_key, *_find_referrers(state, key)}
     if _changes_key(operation, state.models.get(key), state):
         return {key, *_find_referrers(state, key)}
+    if isinstance(operation, ops.AddField | ops.RenameField):
+        # Rendering fails if the new name clashes with a field of a subclass.
+        return {key, *_find_subclasses(state, key)}
     return {key}
+
+
+def _find_subclasses(state: ProjectState, key: ModelKey) -> Iterator[ModelKey]:
+    for other_key, model in state.models.items():
+        if other_key != key and key in _get_bases(model):
+            yield other_key
+            yield from _find_subclasses(state, other_key)
 
 
 def _changes_key(
@@ -460,8 +510,18 @@ def _get_named_fields(field: Field) -> set[str]:
 
 def _get_targets(model: ModelState) -> Iterator[ModelKey]:
     yield from _get_bases(model)
-    for field in model.fields.values():
+    for field in _get_fields(model):
         yield from _get_related(model, field)
+
+
+def _get_fields(model: ModelState) -> Iterator[Field]:
+    """Yield the fields of a model, and those that it gets from an abstract class."""
+    yield from model.fields.values()
+    for base in model.bases:
+        options = getattr(base, "_meta", None)
+        if options:
+            yield from options.local_fields
+            yield from options.local_many_to_many
 
 
 def _get_bases(model: ModelState) -> Iterator[ModelKey]:
@@ -524,19 +584,26 @@ def _with_outlines(
 def _collect_whole_models(
     state: ProjectState, keys: list[ModelKey]
 ) -> dict[ModelKey, ModelState]:
-    """Return these models, their bases, and the targets of their custom relations."""
+    """Return these models and their bases, and what their custom fields may read."""
+    models = _with_bases(state, keys)
+    targets: list[ModelKey] = []
+    for model in models.values():
+        if not all(_is_djangos(type(field)) for field in model.fields.values()):
+            targets += _get_targets(model)
+    return models | _with_bases(state, targets)
+
+
+def _with_bases(
+    state: ProjectState, keys: list[ModelKey]
+) -> dict[ModelKey, ModelState]:
     models = {}
     pending = list(keys)
     while pending:
         key = pending.pop()
         model = _find_model(state, key)
-        if model is None or key in models:
-            continue
-        models[key] = model
-        pending += _get_bases(model)
-        for field in model.fields.values():
-            if field.is_relation and not _is_djangos(type(field)):
-                pending += _get_related(model, field)
+        if model and key not in models:
+            models[key] = model
+            pending += _get_bases(model)
     return models
 
 
@@ -556,9 +623,12 @@ def _find_model(state: ProjectState, key: ModelKey) -> ModelState | None:
 
 
 def _make_outline(model: ModelState, named: set[str]) -> ModelState:
-    """Return a model with only its table and its keys, unless custom code builds it."""
+    """Return a model whose only fields are its keys, unless custom code builds it."""
     metaclasses = {type(base) for base in model.bases if not isinstance(base, str)}
     if type(model) is not ModelState or not metaclasses <= {type, ModelBase}:
+        return model
+    if model.options.get("auto_created"):
+        # Django creates and drops the table of such a through model with its field.
         return model
     keys = [
         (name, field)
@@ -568,6 +638,8 @@ def _make_outline(model: ModelState, named: set[str]) -> ModelState:
     options = {
         name: value
         for name, value in model.options.items()
-        if name in _OPTIONS_OF_OUTLINE
+        if name not in _OPTIONS_WITH_FIELDS
     }
-    return ModelState(model.app_label, model.name, keys, options, model.bases)
+    return ModelState(
+        model.app_label, model.name, keys, options, model.bases, model.managers
+    )

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 from django.apps import apps as global_apps
-from django.core.management import call_command
+from django.core.exceptions import FieldError
+from django.core.management import CommandError, call_command
 from django.db import connection, connections, models
 from django.db import migrations as m
 from django.db.migrations.executor import MigrationExecutor
@@ -18,7 +19,7 @@ from django.db.models.signals import class_prepared, post_migrate, pre_migrate
 
 from syzygy import output
 from tests.settings import VENDOR
-from tests.support.books import Books, migrate, migrate_with_django, query
+from tests.support.books import Books, applied, migrate, migrate_with_django, query
 from tests.support.fields import char
 from tests.support.schema import schema
 
@@ -39,6 +40,10 @@ def key_to(model: str, **options: Any) -> Any:
 
 def link_to(model: str, **options: Any) -> Any:
     return ForeignKey(f"shop.{model}", CASCADE, **options)
+
+
+def count_models(apps: Any, editor: Any) -> None:
+    assert len(list(apps.get_models())) == 1
 
 
 WIDEN_KEY = m.AlterField("Head", "id", models.BigAutoField(primary_key=True))
@@ -109,6 +114,35 @@ HISTORIES: dict[str, tuple[list[Any], list[Any]]] = {
         [*WITH_THROUGH, create("Tail", heads=models.ManyToManyField("shop.Head"))],
         [m.RenameModel("Head", "Top"), m.RenameModel("Link", "Bond")],
     ),
+    "renamed-model-with-a-proxy": (
+        [create("Head"), create("Proxy", {"proxy": True}, bases=["shop.head"])],
+        [m.RenameModel("Head", "Top"), m.DeleteModel("Proxy")],
+    ),
+    "through-model-that-counts-as-automatic": (
+        [
+            create("Head"),
+            create("Owner"),
+            m.SeparateDatabaseAndState(
+                state_operations=[
+                    create(
+                        "Link",
+                        {"auto_created": True},
+                        head=link_to("Head"),
+                        owner=link_to("Owner"),
+                    )
+                ]
+            ),
+        ],
+        WITH_THROUGH[-1:],
+    ),
+    "code-runs-while-a-model-is-missing": (
+        [create("Head"), create("Tail", head=link_to("Head"))],
+        [
+            m.SeparateDatabaseAndState(state_operations=[m.DeleteModel("Head")]),
+            m.RunPython(count_models),
+            m.RemoveField("Tail", "head"),
+        ],
+    ),
     "through-model-is-deleted-first": (
         WITH_THROUGH,
         [m.DeleteModel("Link"), m.RemoveField("Owner", "heads")],
@@ -128,6 +162,27 @@ def test_related_tables_end_as_with_django(
     migrate()
     migrate_with_django()
     assert schema() == schema("other")
+
+
+INVALID_HISTORIES = {
+    "relation-to-a-deleted-model": [
+        m.DeleteModel("Other"),
+        m.AddField("Head", "other", link_to("Other", null=True)),
+    ],
+    "field-of-a-subclass": [m.AddField("Head", "n", IntegerField(null=True))],
+}
+
+
+@pytest.mark.parametrize("invalid", INVALID_HISTORIES.values(), ids=INVALID_HISTORIES)
+def test_what_django_rejects_is_not_applied(books: Books, invalid: list[Any]) -> None:
+    pointer = key_to("Head", parent_link=True)
+    child = create("Child", bases=["shop.head"], head_ptr=pointer, n=IntegerField())
+    books.add(create("Head"), child, create("Other"))
+    migrate()
+    books.add(*invalid)
+    with pytest.raises((CommandError, FieldError, ValueError)):
+        migrate()
+    assert applied() == ["0001"]
 
 
 def test_reverting_a_key_alters_the_whole_chain(books: Books) -> None:

@@ -26,6 +26,7 @@ from syzygy.backends.errors import ACCESS_DENIED, get_code, get_reason
 from syzygy.backends.queries import parse_query
 from syzygy.output import say
 from syzygy.planning.steps import Database, Step, StepKind, Steps
+from syzygy.stages.fields import get_join_table, get_table
 from syzygy.states import ModelKey, get_models
 from syzygy.transitional.parts import Parts
 from syzygy.transitional.schema import TransitionalSchema
@@ -83,7 +84,9 @@ def find_losses(
 
     changed = _find_changed_models(schema.state, after)
     columns_before = _find_columns(schema.state, changed).keys()
-    columns_after = _find_columns(after, changed).keys()
+    # A table may outlast its model, if a model of another app has adopted it.
+    owners = _find_owners(after, {name.table for name in columns_before})
+    columns_after = _find_columns(after, changed | owners).keys()
     tables_after = {name.table for name in columns_after}
     dropped = set()
     for name in columns_before - columns_after:
@@ -108,6 +111,18 @@ def _find_changed_models(before: ProjectState, after: ProjectState) -> set[Model
         if not has_same_fields or old.options != new.options:
             changed.add(key)
     return changed
+
+
+def _find_owners(state: ProjectState, tables: set[str]) -> set[ModelKey]:
+    """Return the models that have one of these tables or join tables."""
+    owners = set()
+    for key, model in state.models.items():
+        own_tables = {get_table(key, state.models)}
+        for name, field in model.fields.items():
+            own_tables.add(get_join_table(name, field, key, state.models))
+        if own_tables & tables:
+            owners.add(key)
+    return owners
 
 
 def _find_columns(state: ProjectState, keys: Iterable[ModelKey]) -> dict[Name, Field]:
