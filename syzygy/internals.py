@@ -11,7 +11,7 @@ from argparse import Action, ArgumentParser
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from threading import RLock
+from threading import Lock, RLock, get_ident
 from typing import Any, TypeAlias
 from unittest.mock import patch
 
@@ -240,6 +240,7 @@ class EditorHooks(BaseDatabaseSchemaEditor):
 # Temporary patches.
 
 _patching = RLock()
+_changing_routers = Lock()
 
 
 @contextmanager
@@ -330,16 +331,33 @@ def muting_model_signals() -> AbstractContextManager[object]:
     return patch.object(ModelSignal, "send", lambda *args, **arguments: [])
 
 
-def reading_from(alias: str) -> AbstractContextManager[None]:
-    """Route the reads of all models on ``alias`` there, because a replica may lag."""
-    db_for_read = router.db_for_read
+class _PrimaryRouter:
+    """Routes the reads of the thread that created it to the database ``alias``."""
 
-    def choose_database(model: Any, **hints: Any) -> str:
-        if router.allow_migrate_model(alias, model):
-            return alias
-        return db_for_read(model, **hints)
+    def __init__(self, alias: str) -> None:
+        self.alias = alias
+        self.thread = get_ident()
 
-    return _patched(router, "db_for_read", choose_database)
+    def db_for_read(self, model: type[Model], **hints: Any) -> str | None:
+        if get_ident() != self.thread:
+            return None
+        if not router.allow_migrate_model(self.alias, model):
+            return None
+        return self.alias
+
+
+@contextmanager
+def reading_from(alias: str) -> Iterator[None]:
+    """Route this thread's reads of the models on ``alias`` there: a replica may lag."""
+    own_router = _PrimaryRouter(alias)
+    # The list is replaced and not changed, because other threads may iterate over it.
+    with _changing_routers:
+        router.routers = [own_router, *router.routers]
+    try:
+        yield
+    finally:
+        with _changing_routers:
+            router.routers = [each for each in router.routers if each is not own_router]
 
 
 def assuming_applied(keys: Collection[tuple[str, str]]) -> AbstractContextManager[None]:

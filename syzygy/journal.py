@@ -14,7 +14,7 @@ from functools import cache
 from typing import Any, NamedTuple, TypeAlias, TypedDict
 
 from django.apps.registry import Apps
-from django.db import models, transaction
+from django.db import models
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import Model, QuerySet
@@ -432,7 +432,7 @@ class Journal:
         Several processes may do this at once.
         """
         rows = self._changes().filter(id=change.id)
-        with transaction.atomic(self.connection.alias):
+        with get_backend(self.connection).read_committed():
             # Unlike select_for_update(), this also takes a lock on SQLite.
             rows.update(status=change.status.value)
             for definition in rows.values_list("definition", flat=True):

@@ -4,6 +4,7 @@ import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from importlib import invalidate_caches
+from io import StringIO
 from threading import Event
 from typing import Any
 
@@ -291,28 +292,26 @@ def test_nobody_changes_a_row_between_reading_and_writing(products: Project) -> 
 
 
 @pytest.mark.skipif(VENDOR == "sqlite", reason="SQLite locks no rows.")
-def test_backfill_releases_its_rows_while_another_one_is_locked(
-    products: Project, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_backfill_names_the_client_that_has_locked_a_row(products: Project) -> None:
     products.add("shop", "0002_fill", [Backfill("Product", "slug", "x")], atomic=False)
-    ((second,),) = run("SELECT id FROM shop_product WHERE name = 'b'")
+    ((last,),) = run("SELECT id FROM shop_product WHERE name = 'e'")
+    output = StringIO()
     is_ready = Event()
 
     def lock_last() -> None:
-        """Lock the last row until the backfill has locked the second one."""
+        """Lock the last row until the backfill has named this client."""
         with closing(connection), transaction.atomic():
-            run("SELECT 1 FROM shop_product WHERE name = 'e' FOR UPDATE")
+            run(f"SELECT 1 FROM shop_product WHERE id = {last} FOR UPDATE")
             is_ready.set()
-            wait_until(lambda: try_to_lock(second) == "locked")
-            wait_until(lambda: try_to_lock(second) == "free", seconds=10)
+            wait_until(lambda: "Waiting for a lock." in output.getvalue())
+            assert slugs()[1:] == ["x", "x", "x", None]
 
     with ThreadPoolExecutor() as pool:
         other = pool.submit(lock_last)
         assert is_ready.wait(5)
-        migrate()
+        migrate(stdout=output)
         other.result()
     assert slugs()[1:] == ["x"] * 4
-    assert "Waiting for a lock." in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("key", ["a", "a, b"])

@@ -138,6 +138,8 @@ class Backend:
     coalesces_json_to_text = False
     # Whether the query statistics list only the queries of the last few seconds.
     has_recent_query_statistics = False
+    # Whether an UPDATE waits for a locked row even in refusing_row_waits().
+    always_waits_for_rows = False
     # Whether the server can have replicas.
     has_replication = False
 
@@ -154,6 +156,8 @@ class Backend:
     # The assignment with which a trigger sets a column to a value.
     sql_assign = "NEW.{} = {}"
     sql_assignment_separator = ", "
+    # The templates of the sync triggers, in the order of get_trigger_names().
+    sql_create_triggers: Sequence[str] = ()
     # The default that gives each row a random UUID, by the type of the column.
     sql_random_uuid: Mapping[str, str] = {}
     # The warning that is shown before a conversion changes the columns and triggers of
@@ -454,6 +458,32 @@ class Backend:
     def prepare_backfill(self) -> None:
         """Make the connection ready for queries over ranges of primary keys."""
 
+    @contextmanager
+    def read_committed(self) -> Iterator[None]:
+        """Run the block in a transaction with the isolation level READ COMMITTED.
+
+        At a higher level, PostgreSQL fails to update a row that a client has just
+        changed, and InnoDB also locks gaps and the rows that a statement only reads.
+        Inside another transaction, the block gets a savepoint, and the level stays.
+        """
+        is_nested = self.connection.in_atomic_block
+        with transaction.atomic(self.connection.alias):
+            if not is_nested and self._can_use_read_committed():
+                self.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+            yield
+
+    def _can_use_read_committed(self) -> bool:
+        return False
+
+    @contextmanager
+    def refusing_row_waits(self) -> Iterator[None]:
+        """Run the block as :meth:`read_committed` does, and fail if a row is locked.
+
+        The error is one of ``errors.LOCK_NOT_GRANTED``. See ``always_waits_for_rows``.
+        """
+        with self.read_committed():
+            yield
+
     def find_restricted_role(self, table: str) -> str | None:
         """Return the session's role if row-level security may hide rows from it."""
         return None
@@ -500,29 +530,47 @@ class Backend:
         """Return whether any table has one of the sync triggers of this name."""
         raise self._unsupported("sync triggers")
 
+    def get_trigger_names(self, name: str) -> list[str]:
+        """Return how :meth:`find_triggers` lists the sync triggers of this name.
+
+        The first trigger is for UPDATE, and the second for INSERT. They are created in
+        this order, and dropped in reverse. If only the trigger for INSERT existed, a
+        row could get a copy that misses a later UPDATE. A row without any copy does no
+        harm, because the backfill finds it.
+        """
+        return [f"{name}_0", name]
+
     def get_create_triggers_sql(
         self, table: str, name: str, old: SyncedSide, new: SyncedSide
     ) -> list[str]:
-        """Return the statements that create the sync triggers of a table.
+        """Return the statements that complete the sync triggers of a table.
 
         The triggers compute the columns of each release, ``old`` and ``new``, from
-        those of the other. The last statement creates the trigger that
-        :meth:`find_triggers` lists under ``name``.
+        those of the other. A trigger that exists stays, or it would miss the writes
+        while it is replaced.
         """
-        raise self._unsupported("sync triggers")
+        if not self.sql_create_triggers:
+            raise self._unsupported("sync triggers")
+        existing = self.find_triggers(table)
+        names = self.get_trigger_names(name)
+        return [
+            template.format(name=trigger, table=self.quote(table), old=old, new=new)
+            for trigger, template in zip(names, self.sql_create_triggers, strict=True)
+            if trigger not in existing
+        ]
 
     def get_drop_triggers_sql(self, name: str) -> list[str]:
         """Return the SQL that drops the sync triggers of this name, if they exist."""
-        return [f"DROP TRIGGER IF EXISTS {name}_0", f"DROP TRIGGER IF EXISTS {name}"]
+        names = self.get_trigger_names(name)
+        return [f"DROP TRIGGER IF EXISTS {trigger}" for trigger in reversed(names)]
 
     def get_refresh_triggers_sql(self) -> list[str]:
         """Return the SQL that makes open sessions notice changed trigger columns."""
         return []
 
     def create_triggers(self, table: str, statements: Sequence[str]) -> None:
-        """Run the statements that create sync triggers."""
-        for statement in statements:
-            self.execute_ddl(statement)
+        """Run the statements that create sync triggers, at once if possible."""
+        self.execute_all(statements)
 
     # Locks and other clients.
 

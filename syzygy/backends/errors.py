@@ -42,8 +42,8 @@ UNDEFINED_COLUMN = {"42703", 1054}
 STATEMENT_TIMEOUT = {"57014", 3024, 1969}
 # The server has ended a deadlock by failing this session's statement.
 DEADLOCK = {"40P01", 1213}
-# A lock timeout or a deadlock.
-LOCK_NOT_GRANTED = {"55P03", 1205, *DEADLOCK}
+# A lock timeout, MySQL's answer to NOWAIT, or a deadlock.
+LOCK_NOT_GRANTED = {"55P03", 1205, 3572, *DEADLOCK}
 # The session or the server is read-only.
 READ_ONLY = {"25006", 1290, 1792, 1836}
 # MySQL's errors for a statement that runs a second time: the object that it creates

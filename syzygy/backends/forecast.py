@@ -20,7 +20,8 @@ _CHANGES_CONSTRAINTS = (
     r"|^(?:CREATE|DROP) TABLE\b"
 )
 _SYNC_TRIGGER = re.compile(
-    r"(?P<action>CREATE|DROP) (?:TRIGGER|FUNCTION) (?:IF EXISTS )?(?P<name>syzygy_\w+)"
+    r"(?P<action>CREATE|DROP) (?:TRIGGER|FUNCTION) (?:IF EXISTS )?"
+    r'(?:(?:"[^"]+"|\w+)\.)?(?P<name>syzygy_\w+)'
 )
 
 

@@ -17,7 +17,7 @@ from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.models import Field, Model
 
 from syzygy import internals
-from syzygy.backends.base import Backend, Column, SyncedSide
+from syzygy.backends.base import Backend, Column
 from syzygy.backends.editor import Editor
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Access, Statement, TableSize
@@ -48,7 +48,7 @@ _FIND_BYTES = """
 # A trigger can't change the row that is being written, only write it again. ``old`` and
 # ``new`` are each a SyncedSide.
 _CREATE_INSERT_TRIGGER = (
-    "CREATE TRIGGER {name}_0 AFTER INSERT ON {table} BEGIN "
+    "CREATE TRIGGER {name} AFTER INSERT ON {table} BEGIN "
     "UPDATE {table} SET {new.assignments} "
     "WHERE rowid = NEW.rowid AND {new.is_missing}; "
     "UPDATE {table} SET {old.assignments} "
@@ -251,6 +251,7 @@ class SQLiteBackend(Backend):
     """See :class:`~syzygy.backends.base.Backend` for what each method does."""
 
     editor_class = SQLiteEditor
+    sql_create_triggers = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
     has_sized_types = False
     sql_is_same = "{} IS {}"
     sql_assign = "{} = {}"
@@ -369,14 +370,6 @@ class SQLiteBackend(Backend):
 
     def has_sync_triggers(self, name: str) -> bool:
         return bool(self.query_rows(_FIND_SYNC_TRIGGERS, name))
-
-    def get_create_triggers_sql(
-        self, table: str, name: str, old: SyncedSide, new: SyncedSide
-    ) -> list[str]:
-        return [
-            template.format(name=name, table=self.quote(table), old=old, new=new)
-            for template in (_CREATE_INSERT_TRIGGER, _CREATE_UPDATE_TRIGGER)
-        ]
 
     def attempt_migration_lock(self) -> Generator[bool, None, None]:
         return self.attempt_work_locks([_MIGRATION_LOCK])

@@ -24,13 +24,18 @@ class Statement:
     # The text without parameters, which is the same each time that Django builds it.
     key: str = ""
     # Django's template for the statement, if it has one, and the SQL that fills each
-    # placeholder of the template.
+    # placeholder of the template. A part has "%s" where ``sql`` has a parameter.
     template: str = ""
     parts: Mapping[str, str] = field(default_factory=dict)
     # Whether earlier steps have read the rows, so that the statement takes no time.
     is_prepared: bool = False
     # The vendor of the connection, or "" for that of the default database.
     vendor: str = ""
+
+    @classmethod
+    def from_template(cls, template: str, parts: Mapping[str, str]) -> "Statement":
+        """Return the statement ``template % parts``, which has no parameters."""
+        return cls(template % parts, template=template, parts=parts)
 
     def get_part(self, name: str) -> str:
         """Return the SQL of a part, such as "table", or "" if there is no such part."""

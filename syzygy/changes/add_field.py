@@ -157,7 +157,8 @@ class AddFieldChange(Change):
         # a data migration needs it now. In a nullable field, that step couldn't tell
         # which NULLs a release has written.
         if self._precedes_custom_code(context) or not is_required:
-            operations.append(RunPython(self._fill))
+            # Otherwise MySQL would run all batches in one transaction.
+            operations.append(RunPython(self._fill, atomic=False))
         return operations
 
     def _precedes_custom_code(self, context: Context) -> bool:

@@ -199,7 +199,8 @@ class Builder:
 
     def make_column_entry(self, addition: Statement) -> TemporaryChange:
         """Return the journal entry of a new column that is about to be added."""
-        digest = online.get_temporary_name(addition.key)
+        # The digest includes the parameters, because the rows get the default.
+        digest = online.get_temporary_name(addition.sql)
         return self.prebuilt.make_entry(
             kind=Kind.PREBUILT_COLUMN,
             table=unquote(addition.quoted_table),

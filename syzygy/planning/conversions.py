@@ -12,7 +12,7 @@ from functools import partial
 from django.db.migrations import Migration, RunPython, RunSQL
 from django.db.migrations.state import ProjectState
 
-from syzygy.backends.statements import Statement
+from syzygy.backends import timeouts
 from syzygy.changes.base import PlannedRollout
 from syzygy.changes.convert_fields import ConvertFieldsChange
 from syzygy.journal import (
@@ -29,7 +29,6 @@ from syzygy.planning.steps import (
     Database,
     Record,
     Step,
-    StepKind,
     Steps,
     make_backfill_step,
     make_check_step,
@@ -58,56 +57,78 @@ def is_in_sync(database: Database, conversion: Conversion) -> bool:
     return has_triggers(database, conversion)
 
 
-def synchronize(
+def synchronize(  # noqa: PLR0913 - the last one is optional
     database: Database,
     conversion: Conversion,
     side: Side,
     owner: MigrationKey,
     *,
     only_empty: bool,
+    is_new: bool = False,
 ) -> Steps:
     """Yield the steps that create the sync triggers, and backfill one ``side``.
 
     The journal records the end of the backfill: from then on, a NULL is a value that a
     release has written. With ``only_empty``, the backfill skips the rows that have a
-    value already.
+    value already. ``is_new`` tells that this command brings in the side, so that the
+    other side is certain to be complete.
     """
     if is_in_sync(database, conversion):
         return
     journal = database.journal
     table = conversion.table
-    trigger_name = conversion.find_trigger_name()
+    source_side = conversion.get_other_side(side)
     entry = conversion.find_record(journal)
-    if entry is None:
-        key = ChangeKey(Kind.SYNC_TRIGGER, table, trigger_name)
-        entry = TemporaryChange(key, owner, definition={}, status=ChangeStatus.INTENDED)
-    columns = _format_columns(conversion, side)
+    # An interrupted run in the other direction may have left the source incomplete.
+    is_source_unfilled = False
+    if entry is None or is_new:
+        entry = _make_entry(conversion, side, owner, is_new=is_new)
+    else:
+        source_columns = conversion.get_columns(source_side)
+        is_source_unfilled = entry.definition["unfilled"] == source_columns
 
     if not has_triggers(database, conversion):
         entry = replace(entry, owner=owner)
         yield _record_status(journal, entry, ChangeStatus.INTENDED)
-        trigger_sql = conversion.get_create_triggers_sql()
-        parts = {"table": table}
-        yield Step(
-            kind=StepKind.SCHEMA,
-            description=f"Create the sync triggers for {table}.{columns}",
-            run=partial(database.backend.create_triggers, table, trigger_sql),
-            owner=owner,
-            table=table,
-            statements=[Statement(sql, parts=parts) for sql in trigger_sql],
-        )
+        yield _make_trigger_step(database, conversion, side, owner)
     yield _record_status(journal, entry, ChangeStatus.DONE)
 
-    yield make_backfill_step(
-        description=f"Backfill {table}.{columns}",
-        run=partial(conversion.backfill, side, only_empty=only_empty),
-        owner=owner,
-        table=table,
-        sql=conversion.get_backfill_sql(side),
-    )
-    source_side = conversion.get_other_side(side)
+    if conversion.may_be_unfilled(side, journal):
+        yield make_backfill_step(
+            description=f"Backfill {table}.{_format_columns(conversion, side)}",
+            run=partial(conversion.backfill, side, only_empty=only_empty),
+            owner=owner,
+            table=table,
+            sql=conversion.get_backfill_sql(side),
+        )
     yield make_verification(conversion, dropped=source_side, owner=owner)
-    yield _record_status(journal, entry, ChangeStatus.BACKFILLED)
+    if not is_source_unfilled:
+        entry = replace(entry, definition={"unfilled": []})
+        yield _record_status(journal, entry, ChangeStatus.BACKFILLED)
+
+
+def _make_entry(
+    conversion: Conversion, side: Side, owner: MigrationKey, *, is_new: bool
+) -> TemporaryChange:
+    """Return the journal entry of sync triggers. See ``Conversion.may_be_unfilled``."""
+    unfilled = conversion.get_columns(side)
+    if not is_new:
+        unfilled += conversion.get_columns(conversion.get_other_side(side))
+    key = ChangeKey(Kind.SYNC_TRIGGER, conversion.table, conversion.find_trigger_name())
+    return TemporaryChange(key, owner, {"unfilled": unfilled}, ChangeStatus.INTENDED)
+
+
+def _make_trigger_step(
+    database: Database, conversion: Conversion, side: Side, owner: MigrationKey
+) -> Step:
+    table = conversion.table
+    columns = _format_columns(conversion, side)
+    statements = conversion.get_create_triggers_sql()
+    step = database.make_sql_step(
+        f"Create the sync triggers for {table}.{columns}", statements, owner, table
+    )
+    attempt = partial(database.backend.create_triggers, table, statements)
+    return replace(step, run=partial(timeouts.retry, database.connection, attempt))
 
 
 def _record_status(
@@ -247,12 +268,17 @@ class Synchronizer:
             return
         if operation not in self._checked:
             yield from self._check_rows(operation, conversion, owner)
+        adds_new_fields = self._adds_new_fields(app_label, operation)
+        # If this command has reverted the conversion, the new fields are complete.
+        running = {get_key(migration) for migration in self.schedule.running}
+        is_reverted = self.schedule.is_backward and owner in running
         yield from synchronize(
             self.database,
             conversion,
             side=self._get_added_side(conversion),
             owner=owner,
-            only_empty=not self._adds_new_fields(app_label, operation),
+            only_empty=not adds_new_fields,
+            is_new=adds_new_fields or is_reverted,
         )
 
     def verify(self, adapted: Migration, state: ProjectState) -> Steps:
@@ -271,12 +297,15 @@ class Synchronizer:
             if conversion is None or not is_in_sync(self.database, conversion):
                 continue
             added_side = self._get_added_side(conversion)
+            dropped = conversion.get_other_side(added_side)
             yield make_verification(
                 conversion,
-                dropped=conversion.get_other_side(added_side),
+                dropped=dropped,
                 owner=get_key(adapted),
                 required=operation.required,
             )
+            journal = self.database.journal
+            yield Record(partial(conversion.record_dropping, dropped, journal))
             operation.is_verified = True
             operation.is_schema_only = True
 

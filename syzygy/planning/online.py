@@ -12,7 +12,7 @@ The names of tables and columns are quoted here, as they come from Django's stat
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeAlias
 
@@ -21,8 +21,8 @@ from django.db import DatabaseError, DataError, ProgrammingError
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
-from syzygy.backends import errors, timeouts
-from syzygy.backends.postgresql import online, partitions, shadow_columns
+from syzygy.backends import errors
+from syzygy.backends.postgresql import online, partitions, shadow_columns, snapshots
 from syzygy.backends.postgresql.online import Build, Recipe
 from syzygy.backends.postgresql.probe import CannotProbe
 from syzygy.backends.postgresql.shadow_columns import ShadowColumn, TypeChange
@@ -35,6 +35,7 @@ from syzygy.planning.prebuilt import PrebuiltObjects, drop_prebuilt
 from syzygy.planning.steps import (
     Database,
     Step,
+    StepKind,
     Steps,
     make_backfill_step,
     make_check_step,
@@ -286,6 +287,9 @@ class Preparation:
         for shadow in change.columns:
             yield from self.builder.add_shadow_column(shadow)
         yield self._make_shadow_backfill_step(change)
+        # "backfill" swaps no columns, so it leaves the wait to "migrate".
+        if not self.prebuilt.ahead:
+            yield self._make_snapshot_step(change)
         yield self._make_analyze_step(change)
         # The SQL that adopts the indexes and constraints of each shadow column. A
         # shadow's ``key`` is that of Django's statement that changes the type.
@@ -324,6 +328,16 @@ class Preparation:
             owner=self.owner,
             table=table,
             sql=f"UPDATE {change.table} SET {values} WHERE {where}",
+        )
+
+    def _make_snapshot_step(self, change: TypeChange) -> Step:
+        table = unquote(change.table)
+        return Step(
+            kind=StepKind.CHECK,
+            description=f"Wait for transactions older than the backfill of {table}",
+            run=partial(snapshots.wait_for_older_transactions, self.backend, table),
+            owner=self.owner,
+            table=table,
         )
 
     def _make_analyze_step(self, change: TypeChange) -> Step:
@@ -532,21 +546,10 @@ class Preparation:
 
         Clients can write NULLs until the NOT NULL check is added.
         """
-        table = unquote(backfill.quoted_table)
-        column = unquote(backfill.quoted_column)
-
-        def attempt() -> None:
-            count = self.backend.execute(backfill.sql)
-            self._add_to_count(backfill, count)
-
-        name = f"{table}.{column}"
-        return make_backfill_step(
-            description=f"Replace the NULLs written to {name} since the backfill",
-            run=partial(timeouts.retry, self.connection, attempt),
-            owner=self.owner,
-            table=table,
-            sql=backfill.sql,
-        )
+        step = self._make_backfill_step(backfill)
+        name = f"{step.table}.{unquote(backfill.quoted_column)}"
+        description = f"Replace the NULLs written to {name} since the backfill"
+        return replace(step, description=description)
 
     def _add_to_count(self, backfill: Statement, count: int) -> None:
         self._backfilled_rows[backfill.column_key] += count
@@ -582,9 +585,7 @@ class Preparation:
 
     def _prebuild(self, statement: Statement) -> Steps:
         """Build the index or the constraint that a statement creates, if any."""
-        recipe = online.get_recipe(
-            self.editor, statement.template, statement.parts, self._shadow_columns
-        )
+        recipe = online.get_recipe(self.editor, statement, self._shadow_columns)
         if recipe is None:
             return
         yield from self._add_needed_columns(statement)

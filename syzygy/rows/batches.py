@@ -2,6 +2,10 @@
 
 Each batch has its own transaction. After an interruption, call the same function again:
 it continues with the remaining rows.
+
+A batch never waits for a row while it holds others. That could be a deadlock, of which
+the server may make the client the victim. So a batch that meets a locked row is rolled
+back and halved, and only a batch of one row waits.
 """
 
 import time
@@ -13,8 +17,9 @@ from uuid import UUID
 
 from django.apps.registry import Apps
 from django.core.management import CommandError
-from django.db import DatabaseError, connections, models, transaction
+from django.db import DatabaseError, connections, models
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.utils import split_identifier
 from django.db.migrations.operations.base import Operation
 from django.db.models import Expression, ExpressionWrapper, Field, Model, QuerySet
 from django.db.models.expressions import RawSQL
@@ -23,9 +28,8 @@ from django.db.models.sql import UpdateQuery
 from django.db.models.sql.constants import ROW_COUNT
 
 from syzygy import internals
-from syzygy.backends import get_backend
-from syzygy.backends.errors import is_caused_by_rows
-from syzygy.backends.timeouts import get_lock_timeouts
+from syzygy.backends import errors, get_backend
+from syzygy.backends.timeouts import LockTimeouts, get_lock_timeouts
 from syzygy.output import format_duration, show_progress
 from syzygy.replicas import poll_pause
 from syzygy.rows.fields import (
@@ -85,9 +89,13 @@ class _BatchSize:
         rows = max(rows, self.minimum)
         self.rows = min(rows, STRETCH)
 
+    def halve(self, failed_rows: int) -> None:
+        """Halve a batch that has failed."""
+        self.rows = failed_rows // 2
+
     def bisect(self, rejected_rows: int) -> None:
         """Halve a batch that the database has rejected, to find the row at fault."""
-        self.rows = rejected_rows // 2
+        self.halve(rejected_rows)
         self.minimum = 1
 
 
@@ -118,25 +126,31 @@ class _Progress:
         return elapsed * remaining_rows / self.done
 
 
+class _RowIsLocked(Exception):
+    """A batch was rolled back, because it would have had to wait for a client."""
+
+
 # Dividing rows into batches.
 
 
-def run_in_batches(
+def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
     rows: Rows,
     change: Callable[[Rows], object],
     *,
     minimum_size: int | None = None,
     on_commit: Callable[[int], None] = lambda count: None,
     within: KeyRange = ALL_KEYS,
+    locks_rows: bool = True,
 ) -> None:
     """Call ``change`` with each batch of ``rows``, in the order of their primary keys.
 
     A batch has as many rows as change in ``BATCH_SECONDS``, but at least
-    ``minimum_size``, which defaults to ``SMALLEST_BATCH``. If a client has locked one
-    of its rows, the batch is rolled back and retried. ``on_commit`` is called with the
-    number of rows in each batch. Only the rows with keys ``within`` the range are used.
+    ``minimum_size``, which defaults to ``SMALLEST_BATCH``. ``on_commit`` is called with
+    the number of rows in each batch. Only the rows with keys ``within`` the range are
+    used. Clear ``locks_rows`` if ``change`` only reads.
 
-    Raises ``CommandError`` with the first row that the database rejects.
+    Raises ``CommandError`` with the first row that the database rejects, or if a client
+    keeps a row locked for too long.
     """
     rows = _between(rows, within.after, within.last)
     total = rows.count()
@@ -146,8 +160,7 @@ def run_in_batches(
     get_backend(connection).prepare_backfill()
 
     table = _get_table(rows).strip('"`')
-    all_rows = rows.model._base_manager.using(rows.db)
-    all_rows = _between(all_rows, within.after, within.last)
+    all_rows = _between(_get_all_rows(rows), within.after, within.last)
     # The end is fixed now. Otherwise the loop might never catch up with a release that
     # inserts rows.
     last_key = _get_keys(all_rows).last()
@@ -166,8 +179,7 @@ def run_in_batches(
 
         if position == stretch_end:
             stretch_end = _find_stretch_end(all_rows, position, last_key)
-        stretch = _between(rows, position, stretch_end)
-        candidates = _get_keys(stretch)
+        candidates = _get_keys(_between(rows, position, stretch_end))
         keys = list(candidates[: size.rows])
         if not keys:
             position = stretch_end
@@ -177,11 +189,14 @@ def run_in_batches(
         batch_end = keys[-1] if is_full else stretch_end
 
         batch_started = time.perf_counter()
+        batch = _between(rows, position, batch_end)
         try:
-            batch = _between(rows, position, batch_end)
-            _change_batch(change, batch)
+            _change_batch(change, batch, keys, locks_rows=locks_rows)
+        except _RowIsLocked:
+            size.halve(len(keys))
+            continue
         except DatabaseError as error:
-            if connection.needs_rollback or not is_caused_by_rows(error):
+            if connection.needs_rollback or not errors.is_caused_by_rows(error):
                 raise
             if len(keys) == 1:
                 key = format_key(keys[0])
@@ -197,6 +212,11 @@ def run_in_batches(
 
 def _get_table(rows: Rows) -> str:
     return str(rows.model._meta.db_table)
+
+
+def _get_all_rows(rows: Rows) -> Rows:
+    """Return the rows of the same model and database, without any conditions."""
+    return rows.model._base_manager.using(rows.db)  # type: ignore[no-any-return]
 
 
 def _between(rows: Rows, after: object, last: object) -> Rows:
@@ -241,22 +261,75 @@ def _find_stretch_end(all_rows: Rows, position: object, last_key: object) -> obj
     return key
 
 
-def _change_batch(change: Callable[[Rows], object], batch: Rows) -> None:
-    """Change a batch in a transaction. Time out and retry if a row is locked."""
+def _change_batch(
+    change: Callable[[Rows], object],
+    batch: Rows,
+    keys: Sequence[object],
+    *,
+    locks_rows: bool,
+) -> None:
+    """Change the batch that has these keys, or raise :class:`_RowIsLocked`."""
+    # An enclosing transaction keeps its locks, so a smaller batch wouldn't help.
+    if not locks_rows or connections[batch.db].in_atomic_block:
+        _run_with_lock_timeout(batch, partial(change, batch))
+    elif len(keys) == 1:
+        _run_with_lock_timeout(batch, partial(_change_row, change, batch, keys[0]))
+    else:
+        _change_without_waiting(change, batch)
 
-    def attempt() -> None:
-        with transaction.atomic(using=batch.db):
+
+def _change_without_waiting(change: Callable[[Rows], object], batch: Rows) -> None:
+    """Change a batch in a transaction, or raise :class:`_RowIsLocked`."""
+    backend = get_backend(connections[batch.db])
+    try:
+        with backend.refusing_row_waits():
+            if backend.always_waits_for_rows:
+                # Lock the rows with NOWAIT, and let no later statement come across
+                # other rows, as it might in a range or in another index.
+                keys = _lock_keys(_select_for_update(batch))
+                if not keys:
+                    return
+                batch = _get_all_rows(batch).filter(pk__in=keys)
             change(batch)
+    except DatabaseError as error:
+        if errors.get_code(error) in errors.LOCK_NOT_GRANTED:
+            raise _RowIsLocked from error
+        raise
 
-    timeouts = get_lock_timeouts(connections[batch.db])
-    if timeouts is None:
-        attempt()
-        return
+
+def _change_row(change: Callable[[Rows], object], rows: Rows, key: object) -> None:
+    """Wait for the lock of a row, and change the row if it is still one of ``rows``."""
+    row = _get_all_rows(rows).filter(pk=key)
+    _lock_keys(_select_for_update(row, waits=True))
+    change(rows.filter(pk=key))
+
+
+def _lock_keys(locking_rows: Rows) -> list[object]:
+    """Run a query from :func:`_select_for_update`, and return the primary keys."""
+    # Django can't lock rows whose first column is a composite key.
+    first_field = locking_rows.model._meta.pk_fields[0]
+    results = locking_rows.values_list(first_field.attname, "pk")
+    return [key for _, key in results]
+
+
+def _run_with_lock_timeout(batch: Rows, run: Callable[[], object]) -> None:
+    """Call ``run`` in a transaction, and again after each lock timeout."""
+    connection = connections[batch.db]
+    backend = get_backend(connection)
+    timeouts = get_lock_timeouts(connection) or LockTimeouts(backend)
     # After a lock timeout, the blocking session is found by the name of the table.
     table = _get_table(batch)
     timeouts.statement = f'"{table}"'
-    attempt_with_timeout = partial(timeouts.limit, attempt)
-    timeouts.retry(attempt_with_timeout)
+
+    def attempt() -> None:
+        with backend.read_committed():
+            timeouts.limit(run)
+
+    if connection.in_atomic_block:
+        # A retry would keep the locks of the enclosing transaction.
+        attempt()
+    else:
+        timeouts.retry(attempt)
 
 
 # Backfills of a model's field.
@@ -269,7 +342,7 @@ def backfill(rows: Rows, name: str, value: object, within: KeyRange = ALL_KEYS) 
     rejects a row or leaves it unchanged.
     """
     _require_visible_rows(rows, name)
-    change = partial(_set_value, name=name, value=value)
+    change = partial(_set_value, rows, name=name, value=value)
     run_in_batches(rows, change, within=within)
 
 
@@ -284,7 +357,7 @@ def backfill_each(
     Raises the same errors as :func:`backfill`.
     """
     _require_visible_rows(rows, name)
-    change = partial(_set_computed_values, name=name, compute=compute)
+    change = partial(_set_computed_values, rows, name=name, compute=compute)
     run_in_batches(rows, change, within=within)
 
 
@@ -310,28 +383,38 @@ def _require_visible_rows(rows: Rows, name: str) -> None:
         require_visible_rows(connection, model._meta.db_table)
 
 
-def _select_for_update(batch: Rows, parent: str = "") -> Rows:
+def _select_for_update(batch: Rows, name: str = "", *, waits: bool = False) -> Rows:
     """Return a query that locks the rows of a batch as an UPDATE does.
 
-    On PostgreSQL, rows that refer to the locked rows can still be inserted. ``parent``
-    is the lookup path to a parent model whose rows are locked as well.
+    On PostgreSQL, rows that refer to the locked rows can still be inserted. If the
+    field ``name`` is in the table of a parent model, the parent's rows are locked too.
+    Unless it ``waits``, the query has NOWAIT on a server that would otherwise wait.
     """
-    features = connections[batch.db].features
+    connection = connections[batch.db]
+    features = connection.features
     tables = []
-    if features.has_select_for_update_of:
+    # The OF clause doesn't accept a table name with a schema.
+    schema, _ = split_identifier(_get_table(batch))
+    if features.has_select_for_update_of and not schema:
         tables.append("self")
-        if parent:
-            tables.append(parent)
+        if name:
+            owner = get_field(batch.model, name).model
+            parent = _get_lookup_path(batch.model, parent=owner)
+            if parent:
+                tables.append(parent)
     return batch.select_for_update(
-        no_key=features.has_select_for_no_key_update, of=tuple(tables)
+        nowait=get_backend(connection).always_waits_for_rows and not waits,
+        no_key=features.has_select_for_no_key_update,
+        of=tuple(tables),
     )
 
 
-def _set_value(batch: Rows, name: str, value: object) -> None:
-    locked_rows = _select_for_update(batch)
+def _set_value(selection: Rows, batch: Rows, name: str, value: object) -> None:
+    """Set a field in a batch. ``selection`` has the conditions of the backfill."""
+    locked_rows = _select_for_update(batch, name)
     assignments = _read_assignments(locked_rows, name, value)
     changed_count = update(batch, {name: value})
-    _require_changed(batch, name, changed_count, assignments)
+    _require_changed(batch & selection, name, changed_count, assignments)
 
 
 def _read_assignments(rows: Rows, name: str, value: Any) -> list[_Assignment]:
@@ -361,14 +444,13 @@ def _is_random(expression: Expression) -> bool:
 
 
 def _set_computed_values(
-    batch: Rows, name: str, compute: Callable[[Model], object]
+    selection: Rows, batch: Rows, name: str, compute: Callable[[Model], object]
 ) -> None:
+    """Set a field in a batch. ``selection`` has the conditions of the backfill."""
     field = get_field(batch.model, name)
-    # With inheritance, the field may be in the table of a parent.
-    parent = _get_lookup_path(batch.model, parent=field.model)
     # The rows are locked, so that no write of a release is lost between the SELECT and
     # the UPDATE.
-    rows = list(_select_for_update(batch, parent))
+    rows = list(_select_for_update(batch, name))
     if not rows:
         return
     old_values = [getattr(row, field.attname) for row in rows]
@@ -379,7 +461,7 @@ def _set_computed_values(
     for row, old_value in zip(rows, old_values, strict=True):
         new_value = getattr(row, field.attname)
         assignments.append(_Assignment(row.pk, old_value, new_value))
-    _require_changed(batch, name, changed_count, assignments)
+    _require_changed(batch & selection, name, changed_count, assignments)
 
 
 def _get_lookup_path(model: type[Model], parent: type[Model]) -> str:

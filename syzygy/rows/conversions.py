@@ -5,7 +5,7 @@ compute whichever side a release doesn't write, from Django's expressions.
 """
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -113,10 +113,31 @@ class Conversion:
             return False
         return record.status is ChangeStatus.BACKFILLED
 
+    def may_be_unfilled(self, side: Side, journal: Journal) -> bool:
+        """Return whether NULL in a side may mean that a row was never converted.
+
+        Otherwise NULL is a value that a release has written, and no value of the other
+        side may take its place. The entry of the sync triggers lists the columns that
+        no backfill has completed as "unfilled". Without an entry, nothing is known.
+        """
+        record = self.find_record(journal)
+        if record is None or self._has_required_field(side):
+            return True
+        unfilled = record.definition["unfilled"]
+        return any(column in unfilled for column in self.get_columns(side))
+
+    def record_dropping(self, side: Side, journal: Journal) -> None:
+        """Record that new rows may lack a side, because its triggers are dropped."""
+        record = self.find_record(journal)
+        if record is not None:
+            definition = {"unfilled": self.get_columns(side)}
+            journal.put_change(replace(record, definition=definition))
+
     def has_triggers(self) -> bool:
-        """Return whether the sync triggers exist."""
-        name = self.find_trigger_name()
-        return name in self.backend.find_triggers(self.table)
+        """Return whether all of the sync triggers exist."""
+        names = self.backend.get_trigger_names(self.find_trigger_name())
+        existing = self.backend.find_triggers(self.table)
+        return all(name in existing for name in names)
 
     def is_in_sync(self) -> bool:
         """Return whether the backfill is complete, and the sync triggers exist."""
@@ -124,13 +145,10 @@ class Conversion:
         return self.is_backfilled(journal) and self.has_triggers()
 
     def get_create_triggers_sql(self) -> list[str]:
-        """Return the statements that create the sync triggers, or replace them."""
+        """Return the statements that create the missing sync triggers."""
         name = self.find_trigger_name()
         old, new = self._describe_sides()
-        backend = self.backend
-        create = backend.get_create_triggers_sql(self.table, name, old, new)
-        drop = backend.get_drop_triggers_sql(name)
-        return [*drop, *create]
+        return self.backend.get_create_triggers_sql(self.table, name, old, new)
 
     def _describe_sides(self) -> tuple[SyncedSide, SyncedSide]:
         """Return the SQL of the sync triggers for the old and the new side."""
@@ -184,7 +202,9 @@ class Conversion:
             say(warning.format(table=self.table))
         try_batch = partial(self._store_temporarily, side)
         # The batches may be large, because they lock no row.
-        batches.run_in_batches(rows, try_batch, minimum_size=batches.STRETCH)
+        batches.run_in_batches(
+            rows, try_batch, minimum_size=batches.STRETCH, locks_rows=False
+        )
 
     def require_visible_rows(self) -> None:
         """Raise ``CommandError`` if row-level security may hide rows of the table."""
@@ -238,21 +258,27 @@ class Conversion:
 
     # The verification.
 
-    def verify(self, dropped: Side, required: Collection[str] = ()) -> None:
+    def verify(
+        self, dropped: Side, required: Collection[str] = (), *, is_filled: bool = False
+    ) -> None:
         """Verify on the server that, in each row, one side follows from the other.
 
         ``dropped`` is the side that is going to be dropped, and ``required`` has the
-        fields that must not be NULL. Raises ``CommandError`` with the key of a row in
-        which the other side doesn't hold the data.
+        fields that must not be NULL. ``is_filled`` tells that the dropped side is
+        complete, whatever the journal says. Raises ``CommandError`` with the key of a
+        row in which the other side doesn't hold the data.
         """
-        self._verify_sides_match(dropped)
+        accepts_empty = False
+        if not is_filled and not self.is_in_sync():
+            accepts_empty = self.may_be_unfilled(dropped, Journal(self.connection))
+        self._verify_sides_match(dropped, accepts_empty=accepts_empty)
         # A required column allows NULL until the conversion ends. Then its default
         # would take the place of the data.
         for column in self.get_columns(required):
             self._verify_not_null(column)
 
-    def _verify_sides_match(self, dropped: Side) -> None:
-        condition = self._get_sides_match_sql(dropped)
+    def _verify_sides_match(self, dropped: Side, *, accepts_empty: bool) -> None:
+        condition = self._get_sides_match_sql(dropped, accepts_empty=accepts_empty)
         key = self._find_unverified_row(condition)
         if key is None:
             return
@@ -270,16 +296,15 @@ class Conversion:
     def _list_columns(self, side: Side) -> str:
         return ", ".join(self.get_columns(side))
 
-    def _get_sides_match_sql(self, dropped: Side) -> str:
+    def _get_sides_match_sql(self, dropped: Side, *, accepts_empty: bool) -> str:
         """Return the condition that a row loses no data with the ``dropped`` side."""
         # Each row has to meet one of these conditions.
         conditions = [
             self._get_is_computed_sql(self.forwards),
             self._get_is_computed_sql(self.backwards),
         ]
-        if not self.is_in_sync():
-            # An interrupted run may not have backfilled the dropped side. An empty side
-            # has no data to lose.
+        if accepts_empty:
+            # A side that was never filled has no data to lose.
             is_empty = self._get_all_null_sql(dropped)
             conditions.insert(0, is_empty)
         # Unlike OR, CASE skips the expressions that it doesn't need, which might fail.

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+import time
+from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -24,6 +25,7 @@ from django.db.models import (
     UniqueConstraint,
 )
 
+from syzygy.backends import timeouts
 from tests.support.books import (
     FREEZING_RULE,
     FREEZING_TRIGGER,
@@ -37,6 +39,7 @@ from tests.support.books import (
     query,
 )
 from tests.support.fields import char
+from tests.support.interference import before_statement, other_session, press_ctrl_c
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
@@ -104,21 +107,6 @@ def large(books: Books) -> Books:
     books.deploy("'a', 1", "'b', 2", n=IntegerField(null=True))
     books.count_as_large()
     return books
-
-
-@contextmanager
-def before_statement(start: str, action: Callable[[], None]) -> Iterator[None]:
-    """Do something once, just before the first statement that begins with this text."""
-    actions = [action]
-
-    def wrap(run: Any, sql: str, *args: Any) -> Any:
-        if actions and sql.startswith(start):
-            actions.pop()()
-        return run(sql, *args)
-
-    with connection.execute_wrapper(wrap):
-        yield
-    assert not actions
 
 
 @only_postgresql
@@ -210,12 +198,42 @@ def test_shadow_column_that_may_lack_values_does_not_replace_its_column(
     assert schema() == before
 
 
+@only_postgresql
+def test_older_snapshot_keeps_a_shadow_column_from_replacing_its_column(
+    large: Books,
+) -> None:
+    large.add(WIDEN)
+    large.monkeypatch.setattr(timeouts, "GIVE_UP_AFTER", 0.2)
+    with other_session() as report:
+        report("BEGIN ISOLATION LEVEL REPEATABLE READ")
+        [(process,)] = report("SELECT pg_backend_pid()")  # It locks no table.
+        with pytest.raises(CommandError, match=f"older than the .* Process {process} "):
+            migrate(PRE)
+        assert report("SELECT n FROM shop_book ORDER BY id") == [(1,), (2,)]
+    migrate(PRE)
+    large.assert_same_as_django()
+
+
+@only_postgresql
+def test_only_older_snapshots_are_awaited_and_without_a_lock(large: Books) -> None:
+    large.add(WIDEN)
+    with other_session() as older, other_session() as newer:
+        older("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+
+        def take_turns(seconds: float) -> None:
+            older("LOCK TABLE shop_book NOWAIT")
+            newer("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+            older("COMMIT")
+
+        clock = SimpleNamespace(monotonic=time.monotonic, sleep=take_turns)
+        large.monkeypatch.setattr("syzygy.backends.postgresql.snapshots.time", clock)
+        migrate(PRE)
+        assert newer("SHOW transaction_isolation") == [("repeatable read",)]
+        assert newer("SELECT n FROM shop_book ORDER BY id") == [(1,), (2,)]
+
+
 def fill_the_disk() -> None:
     raise OperationalError("No space left on device")
-
-
-def press_ctrl_c() -> None:
-    raise KeyboardInterrupt
 
 
 def end_the_session() -> None:

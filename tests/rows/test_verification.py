@@ -40,6 +40,7 @@ from tests.support.books import (
     applied,
     both_pipelines,
     column,
+    drop_sync_triggers,
     execute,
     migrate,
     only_mysql,
@@ -68,22 +69,6 @@ REMOVE = m.RemoveField("Book", "code")
 
 def seven(book: Any) -> int:
     return 7
-
-
-def drop_sync_triggers() -> None:
-    """Do what an administrator might do in the middle of a rollout."""
-    find = {
-        "postgresql": "SELECT proname FROM pg_proc WHERE proname ~ '^syzygy_'",
-        "mysql": "SELECT trigger_name FROM information_schema.triggers "
-        "WHERE trigger_schema = database()",
-        "sqlite": "SELECT name FROM sqlite_master WHERE type = 'trigger'",
-    }
-    for (name,) in query(find[VENDOR]):
-        execute(
-            f"DROP FUNCTION {name} CASCADE"
-            if VENDOR == "postgresql"
-            else f"DROP TRIGGER {name}"
-        )
 
 
 @each_freeze

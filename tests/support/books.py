@@ -84,6 +84,27 @@ def column(name: str, alias: str = "default") -> list[Any]:
     ]
 
 
+def find_sync_triggers() -> list[str]:
+    """Return the names of the sync triggers, or on PostgreSQL of their functions."""
+    find = {
+        "postgresql": "SELECT proname FROM pg_proc WHERE proname ~ '^syzygy_'",
+        "mysql": "SELECT trigger_name FROM information_schema.triggers "
+        "WHERE trigger_schema = database()",
+        "sqlite": "SELECT name FROM sqlite_master WHERE type = 'trigger'",
+    }
+    return [name for (name,) in query(find[VENDOR])]
+
+
+def drop_sync_triggers() -> None:
+    """Do what an administrator might do in the middle of a rollout."""
+    for name in find_sync_triggers():
+        execute(
+            f"DROP FUNCTION {name} CASCADE"
+            if VENDOR == "postgresql"
+            else f"DROP TRIGGER {name}"
+        )
+
+
 def migrate(*arguments: str) -> str:
     """Run the command, and return its output."""
     output = StringIO()

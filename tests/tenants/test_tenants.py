@@ -104,6 +104,12 @@ ADD_EMAIL = (
     'migrations.AddField("customer", "email", '
     'models.CharField(default="", max_length=9))'
 )
+CONVERT_EMAIL = (
+    'migrations.AddField("customer", "address", models.TextField(null=True)), '
+    'ConvertFields("customer", {"address": models.F("email")}, '
+    '{"email": models.F("address")}), '
+    'migrations.RemoveField("customer", "email")'
+)
 REMOVE_PHONE = 'migrations.RemoveField("customer", "phone")'
 
 
@@ -201,6 +207,23 @@ def test_both_releases_use_all_tenants_during_a_rollout_and_its_undo(
     succeed(shop, "migrate --undo")
     assert find_tenants("name, phone") == TENANTS
     assert not find_tenants("name, email")
+
+
+def test_app_that_is_also_shared_has_sync_triggers_in_each_schema(shop: Shop) -> None:
+    shop.write("config/settings.py", 'SHARED_APPS += ["shop"]')
+    execute("DELETE FROM public.django_migrations WHERE app = 'shop'")
+    succeed(shop, "migrate")
+    add_migration(shop, "0004_convert", CONVERT_EMAIL)
+    succeed(shop, "migrate --pre-deploy")
+    for schema in ["public", *TENANTS]:
+        insert = f"INSERT INTO {schema}.shop_customer (name, email) VALUES ('a', 'b')"
+        assert execute(f"{insert} RETURNING address") == [("b",)]
+    succeed(shop, "migrate_schemas --schema acme")
+    functions = (
+        "SELECT pronamespace::regnamespace FROM pg_proc WHERE proname ~ 'syzygy'"
+    )
+    assert sorted(execute(functions)) == [("globex",), ("public",), ("template",)]
+    assert not execute("SELECT * FROM acme.syzygy_temporary_change")
 
 
 def test_tenants_that_are_up_to_date_are_skipped(shop: Shop) -> None:

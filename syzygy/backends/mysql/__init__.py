@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import cached_property
 from typing import Any
@@ -19,7 +19,6 @@ from syzygy.backends.base import (
     Column,
     LogPosition,
     Progress,
-    SyncedSide,
 )
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.mysql import binlog, locks, online, probe, server
@@ -96,7 +95,7 @@ _SET_LOCK_TIMEOUTS = (
 )
 # ``old`` and ``new`` are each a SyncedSide.
 _CREATE_INSERT_TRIGGER = (
-    "CREATE TRIGGER {name}_0 BEFORE INSERT ON {table} FOR EACH ROW "
+    "CREATE TRIGGER {name} BEFORE INSERT ON {table} FOR EACH ROW "
     "IF {new.is_missing} THEN SET {new.assignments}; "
     "ELSEIF {old.is_missing} THEN SET {old.assignments}; "
     "END IF"
@@ -144,6 +143,7 @@ class MySQLBackend(Backend):
     )
     # A collation may ignore case.
     sql_is_same = "CAST({} AS BINARY) <=> CAST({} AS BINARY)"
+    sql_create_triggers = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
     long_lock_advice = (
         "To copy a table without blocking writes, make the change with "
         "pt-online-schema-change (gh-ost can't handle foreign keys), and record the "
@@ -163,7 +163,12 @@ class MySQLBackend(Backend):
         """Whether the server is MariaDB."""
         return server.is_mariadb(self.connection)
 
-    # In the base class, this is a writable attribute. Nothing assigns to it.
+    # In the base class, the next two are writable attributes. Nothing assigns to them.
+    @property
+    def always_waits_for_rows(self) -> bool:  # type: ignore[override]
+        # MySQL's shortest lock timeout is a second, and MariaDB's is 0.
+        return not self.is_mariadb
+
     @property
     def sql_random_uuid(self) -> Mapping[str, str]:  # type: ignore[override]
         if self.is_mariadb and server.get_version(self.connection) < (10, 10):
@@ -296,6 +301,18 @@ class MySQLBackend(Backend):
         # equivalent a > 1 OR a = 1 AND b > 2, which can use the index.
         self.connection.features.supports_tuple_lookups = False
 
+    def _can_use_read_committed(self) -> bool:
+        # At that level, InnoDB refuses to write to a statement-based binary log.
+        return not self.query_value(
+            "SELECT @@log_bin AND @@binlog_format = 'STATEMENT'"
+        )
+
+    @contextmanager
+    def refusing_row_waits(self) -> Iterator[None]:
+        seconds = 1 if self.always_waits_for_rows else 0
+        with self._using_lock_timeout(seconds), self.read_committed():
+            yield
+
     def find_automatic_timestamps(self, table: str) -> list[str]:
         return self.query_values(_FIND_TIMESTAMPS, table)
 
@@ -334,14 +351,6 @@ class MySQLBackend(Backend):
     def has_sync_triggers(self, name: str) -> bool:
         return bool(self.query_rows(_FIND_SYNC_TRIGGERS, name))
 
-    def get_create_triggers_sql(
-        self, table: str, name: str, old: SyncedSide, new: SyncedSide
-    ) -> list[str]:
-        return [
-            template.format(name=name, table=self.quote(table), old=old, new=new)
-            for template in (_CREATE_INSERT_TRIGGER, _CREATE_UPDATE_TRIGGER)
-        ]
-
     def create_triggers(self, table: str, statements: Sequence[str]) -> None:
         try:
             super().create_triggers(table, statements)
@@ -360,9 +369,11 @@ class MySQLBackend(Backend):
             "fails."
         )
 
+    def limiting_lock_waits(self, seconds: float) -> AbstractContextManager[object]:
+        return self._using_lock_timeout(max(1, round(seconds)))
+
     @contextmanager
-    def limiting_lock_waits(self, seconds: float) -> Iterator[None]:
-        whole_seconds = max(1, round(seconds))
+    def _using_lock_timeout(self, whole_seconds: int) -> Iterator[None]:
         reset_sql = _SET_LOCK_TIMEOUTS.format(timeout="DEFAULT")
         self.execute(_SET_LOCK_TIMEOUTS.format(timeout=whole_seconds))
         try:

@@ -432,6 +432,17 @@ class PostgreSQLBackend(Backend):
     def get_analyze_sql(self, table: str) -> list[str]:
         return [f"ANALYZE {self.quote(table)}"]
 
+    def _can_use_read_committed(self) -> bool:
+        return True
+
+    @contextmanager
+    def refusing_row_waits(self) -> Iterator[None]:
+        with self.read_committed():
+            # This is enough for the server's internal locks, such as the one to extend
+            # a table. It also applies to the foreign keys that are checked on commit.
+            self.execute("SET LOCAL lock_timeout = '10ms'")
+            yield
+
     def find_restricted_role(self, table: str) -> str | None:
         role: str | None = self.query_value(_FIND_RESTRICTED_ROLE, self.quote(table))
         return role
@@ -442,14 +453,21 @@ class PostgreSQLBackend(Backend):
     def has_sync_triggers(self, name: str) -> bool:
         return bool(self.query_rows(triggers.FIND_ANYWHERE, name))
 
+    def get_trigger_names(self, name: str) -> list[str]:
+        return [name]  # One trigger serves for both INSERT and UPDATE.
+
     def get_create_triggers_sql(
         self, table: str, name: str, old: SyncedSide, new: SyncedSide
     ) -> list[str]:
         code = _SYNC_TRIGGER_CODE.format(old=old, new=new)
-        return triggers.get_create_sql(self.quote(table), name, code)
+        function = triggers.get_function(self, name)
+        create = triggers.get_create_sql(self.quote(table), name, function, code)
+        # The function may have outlived its trigger.
+        return [*self.get_drop_triggers_sql(name), *create]
 
     def get_drop_triggers_sql(self, name: str) -> list[str]:
-        return [f"DROP FUNCTION IF EXISTS {name} CASCADE"]
+        function = triggers.get_function(self, name)
+        return [f"DROP FUNCTION IF EXISTS {function} CASCADE"]
 
     def get_refresh_triggers_sql(self) -> list[str]:
         return [triggers.REFRESH]

@@ -18,13 +18,15 @@ from django.db.backends.utils import split_identifier
 
 from syzygy.backends.base import PREBUILT_PREFIX, Backend
 from syzygy.backends.forecast import Forecast
+from syzygy.backends.postgresql import schemas
+from syzygy.backends.statements import Statement
 from syzygy.sql.text import replace_name, unquote
 
 # The names of the shadow columns that take the place of columns, by table and column.
 ShadowColumns: TypeAlias = Mapping[tuple[str, str], str]
 
-# The parameters are a temporary name and a table. An object is still found if its table
-# was renamed since.
+# The parameters are a temporary name, a table, and the only schema to search, or NULL.
+# An object is still found if its table was renamed since.
 _FIND_OBJECTS = """
     SELECT drop_sql, is_valid FROM (
         SELECT conname, conrelid::regclass,
@@ -48,6 +50,10 @@ _FIND_OBJECTS = """
         FROM pg_class JOIN pg_index ON indexrelid = oid
     ) AS found (name, owner, drop_sql, is_valid)
     WHERE name = %s::name AND (owner = to_regclass(%s) OR pg_table_is_visible(owner))
+        AND (
+            SELECT relnamespace = to_regnamespace(quote_ident(%s)) FROM pg_class
+            WHERE oid = owner
+        ) IS NOT FALSE
 """
 _FIND_COLUMN_NUMBER = """
     SELECT attnum FROM pg_attribute
@@ -108,14 +114,14 @@ class Recipe(NamedTuple):
 
 @dataclass(frozen=True)
 class _Original:
-    """The statement of Django's that a recipe replaces."""
+    """The statement of Django's that a recipe replaces.
 
+    ``sql`` has the statement's parameters, for which ``parts`` has only placeholders.
+    """
+
+    sql: str
     template: str
     parts: Mapping[str, str]
-
-    @property
-    def sql(self) -> str:
-        return self.template % self.parts
 
     @property
     def table(self) -> str:
@@ -127,7 +133,8 @@ class _Original:
 
     @property
     def temporary_name(self) -> str:
-        return get_temporary_name(self.sql)
+        # A parameter may differ from run to run, as the current time does.
+        return get_temporary_name(self.template % self.parts)
 
     @property
     def temporary_parts(self) -> dict[str, str]:
@@ -145,7 +152,12 @@ def find_objects(
     backend: Backend, table: str, temporary_name: str
 ) -> list[CatalogObject]:
     """Return the objects with a temporary name, in the order in which to drop them."""
-    rows = backend.query_rows(_FIND_OBJECTS, temporary_name, table)
+    schema = None
+    explicit_schema, _ = split_identifier(table)
+    if schemas.is_tenant(backend) and not explicit_schema:
+        # The public schema is on the search path, and may have the same names.
+        schema = schemas.get_tenant_schema(backend)
+    rows = backend.query_rows(_FIND_OBJECTS, temporary_name, table, schema)
     return [CatalogObject(drop_sql, is_valid) for drop_sql, is_valid in rows]
 
 
@@ -191,18 +203,17 @@ def get_validation_sql(table: str, constraint: str) -> str:
 
 def get_recipe(
     editor: type[BaseDatabaseSchemaEditor],
-    template: str,
-    parts: Mapping[str, str],
+    statement: Statement,
     shadow_columns: ShadowColumns,
 ) -> Recipe | None:
     """Return how to build the index or the constraint of one of Django's statements.
 
-    The statement is ``template % parts``, and ``editor`` has Django's templates. The
-    object is built on the ``shadow_columns`` instead of their originals. Returns
-    ``None`` if the statement has nothing to build.
+    ``editor`` has Django's templates. The object is built on the ``shadow_columns``
+    instead of their originals. Returns ``None`` if the statement has nothing to build.
     """
-    parts = _use_shadow_columns(parts, shadow_columns)
-    recipe = _choose_recipe(editor, template, parts)
+    parts = _use_shadow_columns(statement.parts, shadow_columns)
+    original = _Original(statement.sql, statement.template, parts)
+    recipe = _choose_recipe(editor, original)
     if recipe is None:
         return None
     # When the recipe is finished, each shadow column has the name of its original.
@@ -213,9 +224,9 @@ def get_recipe(
 
 
 def _choose_recipe(
-    editor: type[BaseDatabaseSchemaEditor], template: str, parts: Mapping[str, str]
+    editor: type[BaseDatabaseSchemaEditor], original: _Original
 ) -> Recipe | None:
-    original = _Original(template, parts)
+    template = original.template
     creates_index = template.startswith("CREATE ") and " INDEX " in template
     if creates_index and "CONCURRENTLY" not in template:
         return _get_index_recipe(original)
@@ -223,7 +234,7 @@ def _choose_recipe(
         return _get_unique_recipe(editor, original)
     if template in {editor.sql_create_fk, editor.sql_create_check}:
         return _get_constraint_recipe(original)
-    match = _SET_NOT_NULL.fullmatch(parts.get("changes", ""))
+    match = _SET_NOT_NULL.fullmatch(original.parts.get("changes", ""))
     if match:
         return _get_not_null_recipe(editor, original, column=match[1])
     return None

@@ -105,7 +105,8 @@ def get_recipe(
     Raises ``ValueError`` if the statement has nothing to build.
     """
     parts = {**statement.parts, "table": partition}
-    recipe = online.get_recipe(editor, statement.template, parts, shadow_columns={})
+    on_partition = Statement.from_template(statement.template, parts)
+    recipe = online.get_recipe(editor, on_partition, shadow_columns={})
     if recipe is None:
         raise ValueError(f"Nothing can be built for {statement.sql}")
     [build] = recipe.builds

@@ -115,14 +115,16 @@ class _Definition:
 class ShadowColumn:
     """A column called ``name`` that is going to replace ``column``.
 
-    The sync trigger has the same name. ``key`` is the key of Django's statement that
-    changes the type. ``cast`` is the explicit cast in that statement, or "".
+    The sync trigger has the same name, and calls ``function``. ``key`` is the key of
+    Django's statement that changes the type. ``cast`` is the explicit cast in that
+    statement, or "".
     """
 
     key: str
     table: str
     column: str
     name: str
+    function: str
     old_type: str
     new: _Definition
     cast: str
@@ -137,7 +139,9 @@ class ShadowColumn:
         """The statements that add the shadow column and its sync trigger."""
         add_column = f"ALTER TABLE {self.table} ADD COLUMN {self.name} {self.new.type}"
         code = f"NEW.{self.name} := NEW.{self._converted_value}"
-        create_trigger = triggers.get_create_sql(self.table, self.name, code)
+        create_trigger = triggers.get_create_sql(
+            self.table, self.name, self.function, code
+        )
         return [add_column, *create_trigger]
 
     @property
@@ -277,11 +281,13 @@ class _Trial:
         if obstacle:
             raise CannotReplace(obstacle)
         new = _read_definition(backend, probe.COPY, column)
+        name = online.get_temporary_name(statement.key)
         shadow = ShadowColumn(
             key=statement.key,
             table=self.change.table,
             column=column,
-            name=online.get_temporary_name(statement.key),
+            name=name,
+            function=triggers.get_function(backend, name),
             old_type=old.type,
             new=new,
             cast=_get_cast(statement, column, new.type),
@@ -412,7 +418,8 @@ def _get_not_null_recipe(
 ) -> Recipe | None:
     set_not_null = f"ALTER COLUMN {shadow.name} SET NOT NULL"
     parts = {"table": table, "changes": set_not_null}
-    recipe = online.get_recipe(editor, editor.sql_alter_column, parts, shadow_columns)
+    statement = Statement.from_template(editor.sql_alter_column, parts)
+    recipe = online.get_recipe(editor, statement, shadow_columns)
     if recipe is None:
         return None
     # When the recipe is finished, the shadow column has the name of its original.
@@ -438,7 +445,8 @@ def _get_copy_recipe(
         "name": f'"{original.name}"',
         "check": original.definition,
     }
-    return online.get_recipe(editor, template, parts, shadow_columns)
+    statement = Statement.from_template(template, parts)
+    return online.get_recipe(editor, statement, shadow_columns)
 
 
 def _restore_constraint(backend: Backend, recipe: Recipe, name: str) -> Recipe:
@@ -476,7 +484,7 @@ def get_swap_sql(
         statements.append(f"ALTER SEQUENCE {old.sequence} OWNED BY {owner}")
     statements += [
         # CASCADE drops the sync trigger with its function.
-        f"DROP FUNCTION {shadow.name} CASCADE",
+        f"DROP FUNCTION {shadow.function} CASCADE",
         f"ALTER TABLE {table} DROP COLUMN {column}",
         # This comes before the SET NOT NULL in ``finish``, because PostgreSQL 18 names
         # that constraint after its column.

@@ -1,0 +1,95 @@
+"""Online DDL keeps the parameters of Django's statements, and their percent signs."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+from django.db import migrations as m
+from django.db.models import (
+    CheckConstraint,
+    DateTimeField,
+    Field,
+    Index,
+    IntegerField,
+    Q,
+    TextField,
+    UniqueConstraint,
+)
+
+from tests.support.books import Books, column, migrate, only_postgresql, only_servers
+from tests.support.fields import char
+from tests.support.interference import before_statement, press_ctrl_c
+from tests.support.planned import migrate_as_planned
+
+TEXT = "100% 'a' %s %% %(name)s"
+HAS_PERCENT = Q(title__startswith="%") | ~Q(title=TEXT)
+
+
+@only_servers
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (IntegerField(null=True), char(50, default=TEXT)),
+        # On MySQL, Django itself fails at the percent sign of this default.
+        pytest.param(
+            char(9, null=True), char(50, db_default=TEXT), marks=only_postgresql
+        ),
+        (TextField(null=True), TextField(default=TEXT)),
+        # Without a default, Django sets "" in the same statement as NOT NULL.
+        (char(9, null=True), char(9, blank=True)),
+        (char(9, null=True), char(50, blank=True)),
+    ],
+    ids=["type", "db-default", "default", "blank", "blank-and-longer"],
+)
+def test_altered_column_is_the_same_as_with_django(
+    books: Books, old: Field, new: Field
+) -> None:
+    has_default = new.has_default() or new.has_db_default()
+    books.deploy("'a', 1", "'b', NULL" if has_default else "'b', 3", n=old)
+    books.count_as_large()
+    books.add(m.AlterField("Book", "n", new))
+    migrate_as_planned("--verbosity=0")
+    books.assert_same_as_django()
+
+
+@only_postgresql
+def test_timestamp_becomes_required_without_a_scan_under_the_lock(books: Books) -> None:
+    """The parameter is the current time, which differs each time."""
+    books.deploy("'a', '2020-01-01 12:00Z'", at=DateTimeField(null=True))
+    books.count_as_large()
+    books.add(m.AlterField("Book", "at", DateTimeField(auto_now_add=True)))
+    assert "Validate the constraint at IS NOT NULL" in migrate()
+    books.assert_same_as_django()
+
+
+@only_postgresql
+def test_percent_signs_stay_in_indexes_and_constraints(books: Books) -> None:
+    books.deploy("'a'")
+    books.count_as_large()
+    unique = UniqueConstraint(fields=["title"], condition=HAS_PERCENT, name="one")
+    books.add(
+        m.AddField("Book", "code", char(50, default=TEXT, db_index=True)),
+        m.AddIndex("Book", Index(fields=["code"], condition=HAS_PERCENT, name="some")),
+        m.AddConstraint("Book", CheckConstraint(condition=HAS_PERCENT, name="fine")),
+        m.AddConstraint("Book", unique),
+    )
+    migrate_as_planned("--verbosity=0")
+    books.assert_same_as_django()
+
+
+@only_postgresql
+def test_prebuilt_column_is_not_reused_with_another_default(books: Books) -> None:
+    books.deploy("'a'")
+    books.count_as_large()
+    books.add(m.AddField("Book", "n", IntegerField(db_default=1, db_index=True)))
+    with (
+        before_statement("CREATE INDEX CONCURRENTLY", press_ctrl_c),
+        pytest.raises(KeyboardInterrupt),
+    ):
+        migrate()
+    path = books.project.path("shop", "0002_step")
+    path.write_text(path.read_text().replace("db_default=1", "db_default=22"))
+    del sys.modules[f"{books.project.packages['shop']}.0002_step"]
+    migrate()
+    assert column("n") == [22]

@@ -1,0 +1,216 @@
+"""Batches give way to clients, at any isolation level of the project."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from django.db import connection, router
+from django.db import migrations as m
+from django.db.models import (
+    CASCADE,
+    BigIntegerField,
+    F,
+    ForeignKey,
+    IntegerField,
+    OneToOneField,
+    UUIDField,
+)
+
+from syzygy.operations import Backfill, ConvertFields
+from tests.settings import VENDOR
+from tests.support.books import (
+    Books,
+    column,
+    execute,
+    migrate,
+    only_postgresql,
+    only_servers,
+    query,
+)
+from tests.support.interference import before_statement, other_session
+from tests.support.processes import wait_until
+
+# The first statement of a batch that locks rows.
+LOCKS_ROWS = r"UPDATE .shop_book. (?!.*1 = 0)|SELECT .*shop_book.* FOR (NO KEY )?UPDATE"
+READS: list[str] = []
+
+
+def seven(book: Any) -> int:
+    return 7
+
+
+def note_databases(book: Any) -> int:
+    """Note where this thread reads books, and where another thread does."""
+    READS.append(router.db_for_read(type(book)))
+    with ThreadPoolExecutor() as pool:
+        READS.append(pool.submit(router.db_for_read, type(book)).result())
+    return 7
+
+
+def use_isolation_level(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    level: object = name
+    if VENDOR == "postgresql":
+        level = {"repeatable read": 3, "serializable": 4}[name]  # psycopg's numbers.
+    monkeypatch.setitem(connection.settings_dict, "OPTIONS", {"isolation_level": level})
+    connection.close()
+
+
+def is_filled(key: int) -> bool:
+    """Return whether the last column of a book has a value that is committed."""
+    [row] = query(f"SELECT * FROM shop_book WHERE id = {key}")
+    return row[-1] is not None
+
+
+# The value of "n" in all rows, and operations that fill the last column.
+BACKFILLS: dict[str, tuple[str, list[Any]]] = {
+    "constant": ("NULL", [Backfill("Book", "n", 7)]),
+    "function": ("NULL", [Backfill("Book", "n", from_row=seven)]),
+    "not-null": ("NULL", [m.AlterField("Book", "n", IntegerField(default=7))]),
+    "unique": (
+        "1",
+        [m.AddField("Book", "key", UUIDField(default=uuid4, unique=True, null=True))],
+    ),
+    "conversion": (
+        "1",
+        [
+            m.AddField("Book", "m", IntegerField(null=True)),
+            ConvertFields("Book", {"m": F("n") * 100}, {"n": F("m") / 100}),
+            m.RemoveField("Book", "n"),
+        ],
+    ),
+    "shadow-column": ("1", [m.AlterField("Book", "n", BigIntegerField(null=True))]),
+}
+
+
+@only_servers
+@pytest.mark.parametrize(
+    ("kind", "isolation"),
+    [
+        ("constant", "repeatable read"),
+        ("function", "serializable"),
+        ("not-null", None),
+        ("conversion", None),
+        ("conversion", "repeatable read"),
+        # On PostgreSQL, the transaction of the migration has locked the table.
+        pytest.param(
+            "unique", None, marks=pytest.mark.skipif(VENDOR != "mysql", reason="")
+        ),
+        pytest.param("shadow-column", "serializable", marks=only_postgresql),
+    ],
+)
+def test_batch_holds_no_row_while_it_waits_for_a_client(
+    books: Books, settings: Any, kind: str, isolation: str | None
+) -> None:
+    """The client changes row 4, and then the others. That would be a deadlock."""
+    value, operations = BACKFILLS[kind]
+    books.deploy(*[f"'a', {value}"] * 6, n=IntegerField(null=True))
+    books.count_as_large()
+    books.add(*operations, atomic=not isinstance(operations[0], Backfill))
+    settings.MIGRATION_LOCK_TIMEOUT = 60
+    if isolation:
+        use_isolation_level(books.monkeypatch, isolation)
+    clients = []
+
+    with other_session() as client, ThreadPoolExecutor() as pool:
+
+        def begin() -> None:
+            client("BEGIN")
+            client("UPDATE shop_book SET title = 'b' WHERE id = 4")
+            clients.append(pool.submit(finish))
+
+        def finish() -> None:
+            try:
+                with closing(connection):
+                    wait_until(lambda: is_filled(3), seconds=20)
+                for key in (3, 1, 5, 2, 6):
+                    client(f"UPDATE shop_book SET title = 'b' WHERE id = {key}")
+            finally:
+                client("COMMIT")
+
+        with before_statement(LOCKS_ROWS, begin):
+            migrate("--pre-deploy")
+            migrate()
+        clients[0].result()
+    assert column("title") == ["b"] * 6
+    assert all(is_filled(key) for key in range(1, 7))
+
+
+def migrate_while_locked(settings: Any, key: int) -> None:
+    """Run the command, while a client locks a book until book 3 is filled."""
+    settings.MIGRATION_LOCK_TIMEOUT = 60
+    with other_session() as client, ThreadPoolExecutor() as pool:
+
+        def commit_later() -> None:
+            try:
+                with closing(connection):
+                    wait_until(lambda: is_filled(3), seconds=20)
+            finally:
+                client("COMMIT")
+
+        client("BEGIN")
+        client(f"SELECT 1 FROM shop_book WHERE id = {key} FOR UPDATE")
+        committed = pool.submit(commit_later)
+        migrate()
+        committed.result()
+
+
+@only_servers
+@pytest.mark.parametrize("options", [{"value": 7}, {"from_row": seven}])
+def test_batch_gives_way_in_the_table_of_a_parent_model(
+    books: Books, settings: Any, options: dict[str, Any]
+) -> None:
+    books.deploy(*["'a', NULL"] * 5, n=IntegerField(null=True))
+    link = OneToOneField("shop.Book", CASCADE, parent_link=True, primary_key=True)
+    books.add(m.CreateModel("Novel", [("book_ptr", link)], bases=("shop.book",)))
+    migrate()
+    execute("INSERT INTO shop_novel VALUES (1), (2), (3), (4)")
+    books.add(Backfill("Novel", "n", **options), atomic=False)
+    migrate_while_locked(settings, key=4)
+    assert column("n") == [7, 7, 7, 7, None]
+
+
+@only_servers
+def test_batch_holds_no_other_row_while_it_waits_for_a_referenced_row(
+    books: Books, settings: Any
+) -> None:
+    if VENDOR == "mysql" and not connection.mysql_is_mariadb:  # type: ignore[attr-defined]
+        pytest.skip("MySQL can't refuse to wait for a referenced row.")
+    books.deploy(*["'a'"] * 4)
+    books.add(m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)))
+    migrate()
+    execute("INSERT INTO shop_book (id, title, sequel_id) VALUES (5, 'a', 1)")
+    books.add(Backfill("Book", "sequel", F("id") + 1), atomic=False)
+    migrate_while_locked(settings, key=5)
+    assert column("sequel_id") == [2, 3, 4, 5, 1]
+
+
+@only_postgresql
+@pytest.mark.parametrize("isolation", ["repeatable read", "serializable"])
+def test_client_may_change_a_row_after_its_batch_has_begun(
+    books: Books, isolation: str
+) -> None:
+    books.deploy("'a', NULL", "'a', NULL", n=IntegerField(null=True))
+    books.add(Backfill("Book", "n", 7), atomic=False)
+    use_isolation_level(books.monkeypatch, isolation)
+    with other_session() as client:
+
+        def write() -> None:
+            query("SELECT 1")  # The transaction of the batch gets its snapshot.
+            client("UPDATE shop_book SET title = 'b', n = 1 WHERE id = 2")
+
+        with before_statement(LOCKS_ROWS, write):
+            migrate()
+    assert column("n") == [7, 1]
+
+
+def test_backfill_routes_only_the_reads_of_its_own_thread(books: Books) -> None:
+    books.deploy("'a', NULL", n=IntegerField(null=True))
+    books.add(Backfill("Book", "n", from_row=note_databases), atomic=False)
+    READS.clear()
+    migrate("--database", "other")
+    assert READS == ["other", "default"]
+    assert not router.routers

@@ -1,0 +1,153 @@
+"""A conversion misses no write, although its triggers come and go one by one."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+from django.core.management import CommandError
+from django.db import connection
+from django.db import migrations as m
+from django.db.models import F, IntegerField
+from django.utils import timezone
+
+from syzygy.operations import ConvertFields
+from tests.settings import VENDOR
+from tests.support.books import (
+    Books,
+    column,
+    drop_sync_triggers,
+    execute,
+    find_sync_triggers,
+    migrate,
+    only_mysql,
+)
+from tests.support.interference import before_statement, press_ctrl_c
+
+PRE = "--pre-deploy"
+ADD = m.AddField("Book", "m", IntegerField(null=True))
+CONVERT = ConvertFields("Book", {"m": F("n") * 100}, {"n": F("m") / 100})
+REMOVE = m.RemoveField("Book", "n")
+BACKFILL = r"UPDATE .shop_book. (?!.*1 = 0)"
+
+
+@pytest.fixture
+def start(books: Books) -> str:
+    """Deploy two books, and return the time before the rollout of a conversion."""
+    books.deploy("'a', 1", "'a', 2", n=IntegerField(null=True))
+    books.add(ADD)
+    return timezone.now().isoformat()
+
+
+def interrupt(pattern: str, *arguments: str) -> None:
+    with before_statement(pattern, press_ctrl_c), pytest.raises(KeyboardInterrupt):
+        migrate(*arguments)
+
+
+@contextmanager
+def after_each_change_of_triggers(action: Callable[[], None]) -> Iterator[None]:
+    def wrap(run: Any, sql: str, *args: Any) -> Any:
+        result = run(sql, *args)
+        if re.match("(CREATE|DROP) TRIGGER", sql):
+            action()
+        return result
+
+    with connection.execute_wrapper(wrap):
+        yield
+
+
+@only_mysql
+@pytest.mark.parametrize("is_interrupted", [False, True])
+@pytest.mark.usefixtures("start")
+def test_old_release_writes_between_the_statements_that_create_triggers(
+    books: Books, is_interrupted: bool
+) -> None:
+    books.add(CONVERT, REMOVE)
+
+    def write() -> None:
+        execute("INSERT INTO shop_book (title, n) VALUES ('a', 1), ('erased', 1)")
+        execute("UPDATE shop_book SET n = n + 1")
+        execute("UPDATE shop_book SET n = NULL WHERE title = 'erased'")
+
+    with after_each_change_of_triggers(write):
+        if is_interrupted:
+            interrupt("CREATE TRIGGER .* BEFORE INSERT", PRE)
+        migrate(PRE)
+    assert column("m") == column("n * 100")
+
+
+@pytest.mark.parametrize("is_backfilled", [False, True])
+@pytest.mark.parametrize("arguments", [[PRE], []], ids=["pre-deploy", "post-deploy"])
+@pytest.mark.usefixtures("start")
+def test_copy_of_an_erased_value_is_refused(
+    books: Books, is_backfilled: bool, arguments: list[str]
+) -> None:
+    books.add(CONVERT, REMOVE)
+    if is_backfilled:
+        migrate(PRE)
+    else:
+        interrupt(BACKFILL, PRE)
+    execute("UPDATE shop_book SET n = 3 WHERE id = 2")
+    drop_sync_triggers()
+    execute("UPDATE shop_book SET n = NULL WHERE id = 2")
+    with pytest.raises(CommandError, match="In row 2 of shop_book, m doesn't hold"):
+        migrate(*arguments)
+    assert column("n") == [1, None]
+
+
+@pytest.mark.parametrize("arguments", [[PRE], [], ["--undo"], ["--undo", PRE]])
+@pytest.mark.usefixtures("start")
+def test_value_that_the_new_release_has_erased_does_not_come_back(
+    books: Books, arguments: list[str]
+) -> None:
+    books.add(CONVERT, REMOVE)
+    migrate(PRE)
+    drop_sync_triggers()
+    execute("UPDATE shop_book SET m = NULL WHERE id = 2")
+    with pytest.raises(CommandError, match="In row 2 of shop_book"):
+        migrate(*arguments)
+    assert column("m") == [100, None]
+
+
+@pytest.mark.usefixtures("start")
+def test_new_release_writes_after_the_triggers_are_dropped(books: Books) -> None:
+    books.add(CONVERT, REMOVE, atomic=False)
+    migrate(PRE)
+    # SQLite copies the table to drop a column with a default.
+    interrupt(r'ALTER TABLE .shop_book. DROP COLUMN|CREATE TABLE "new__')
+    execute("INSERT INTO shop_book (title, m) VALUES ('new', 300)")
+    migrate()
+    assert column("m") == [100, 200, 300]
+    books.execute_in_both("DELETE FROM shop_book")
+    books.assert_same_as_django()
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_interrupted_backfill_is_rolled_back(
+    books: Books, start: str, is_resumed: bool
+) -> None:
+    """The new field is empty, but not because its values were erased."""
+    books.add(CONVERT, REMOVE)
+    interrupt(BACKFILL, PRE)
+    migrate("--undo", start, PRE)
+    if is_resumed:
+        migrate(PRE)
+        assert column("m") == [100, 200]
+    migrate("--undo", start)
+    assert column("n") == [1, 2]
+
+
+@pytest.mark.skipif(VENDOR == "postgresql", reason="It has a single trigger.")
+@pytest.mark.parametrize("position", [0, 1])
+@pytest.mark.usefixtures("start")
+def test_missing_trigger_is_created_again(books: Books, position: int) -> None:
+    books.add(CONVERT, REMOVE)
+    migrate(PRE)
+    execute(f"DROP TRIGGER {find_sync_triggers()[position]}")
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title, n) VALUES ('a', 3)")
+    execute("UPDATE shop_book SET n = 4 WHERE id = 1")
+    assert column("m") == [400, 200, 300]

@@ -1,0 +1,43 @@
+"""Lets a client act at a chosen statement of a command that runs in this process."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from typing import Any
+
+from django.db import connection
+
+
+@contextmanager
+def before_statement(pattern: str, action: Callable[[], object]) -> Iterator[None]:
+    """Do something once, before the first statement that begins with this pattern."""
+    actions = [action]
+
+    def wrap(run: Any, sql: str, *args: Any) -> Any:
+        if actions and re.match(pattern, sql):
+            actions.pop()()
+        return run(sql, *args)
+
+    with connection.execute_wrapper(wrap):
+        yield
+    assert not actions, f"No statement has matched {pattern}"
+
+
+def press_ctrl_c() -> None:
+    raise KeyboardInterrupt
+
+
+@contextmanager
+def other_session() -> Iterator[Callable[[str], list[Any]]]:
+    """Provide a function that runs SQL in a second connection, from any thread."""
+    with closing(connection.copy()) as other:
+        other.inc_thread_sharing()
+
+        def run(sql: str) -> list[Any]:
+            with other.cursor() as cursor:
+                cursor.execute(sql)
+                return list(cursor.fetchall()) if cursor.description else []
+
+        yield run
