@@ -46,20 +46,20 @@ SCHEMA_QUERIES = {
             col_description(attrelid, attnum)
         FROM pg_class JOIN pg_attribute ON attrelid = pg_class.oid
         LEFT JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum
-        WHERE relnamespace = 'public'::regnamespace AND relkind IN ('r', 'p')
+        WHERE relnamespace = current_schema()::regnamespace AND relkind IN ('r', 'p')
             AND attnum > 0 AND NOT attisdropped
         """,
         """
         SELECT relname, 'index', substring(pg_get_indexdef(indexrelid) FROM 'USING .*'),
             'unique', indisunique, 'valid', indisvalid
         FROM pg_class JOIN pg_index ON indrelid = pg_class.oid
-        WHERE relnamespace = 'public'::regnamespace
+        WHERE relnamespace = current_schema()::regnamespace
         """,
         """
         SELECT conrelid::regclass::text, 'constraint', pg_get_constraintdef(oid),
             substring(conname FROM '^syzygy.*')
         FROM pg_constraint
-        WHERE connamespace = 'public'::regnamespace AND conparentid = 0
+        WHERE connamespace = current_schema()::regnamespace AND conparentid = 0
         """,
         # Plain Django's tables have no partitions, and a partition has nothing of
         # its own.
@@ -81,7 +81,7 @@ SCHEMA_QUERIES = {
         "SELECT tgrelid::regclass::text, 'trigger', tgname FROM pg_trigger "
         "WHERE NOT tgisinternal",
         "SELECT '', 'function', proname FROM pg_proc "
-        "WHERE pronamespace = 'public'::regnamespace",
+        "WHERE pronamespace = current_schema()::regnamespace",
     ],
     "mysql": [
         # Django leaves the defaults of text and JSON columns behind, depending on the
