@@ -117,7 +117,7 @@ def play(deployment: Deployment) -> Fault | None:
         deployment.run()
     except Fault as fault:
         say(f"{title} FAULT: {fault}")
-        say(f"  Commands so far: {'; '.join(deployment.commands)}")
+        say(f"  Commands so far: {'; '.join(deployment.site.commands)}")
         say(f"  {deployment.get_statistics()}")
         return fault
     seconds = time.monotonic() - start

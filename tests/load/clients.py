@@ -1,5 +1,6 @@
 """The clients: threads that use the ORM all the time, each with its own connection."""
 
+import logging
 import random
 import threading
 import time
@@ -18,6 +19,8 @@ from tests.load.scenarios import TEAMS, Scenario, Values
 from tests.load.schemas import connect_to_schema
 from tests.simulator.databases import Database
 
+logger = logging.getLogger(__name__)
+
 SECONDS_BETWEEN_REQUESTS = 0.015
 # The longest time for which a client keeps a snapshot before it reads an account.
 SNAPSHOT_SECONDS = 1.0
@@ -35,8 +38,9 @@ class Site:
         self.clients: list[Client] = []
         # Each request goes to one of these.
         self.live_releases = [release]
-        # The command that is running, if any.
-        self.command: str | None = None
+        # The commands that have begun, to tell when something has happened.
+        self.commands: list[str] = []
+        self.is_command_running = False
         self.is_stopping = threading.Event()
 
     @contextmanager
@@ -161,8 +165,9 @@ class Client(threading.Thread):
                 raise Fault(
                     f"The {self.release.name} release fails: {error} ({origin})"
                 ) from error
-            moment = f'in "{self.site.command}"' if self.site.command else "otherwise"
-            self.statistics.client_errors[f"{kind} {moment}"] += 1
+            logger.info("Client error: %s (%s)", error, origin)
+            command = self.site.commands[-1] if self.site.commands else "no command"
+            self.statistics.client_errors[f'{kind} in "{command}"'] += 1
             return
         if self.writes != Writes():
             self.ledger.record(self.writes)
@@ -255,7 +260,7 @@ class Client(threading.Thread):
         deadline = time.monotonic() + self.rng.uniform(0, SNAPSHOT_SECONDS)
         with transaction.atomic():
             self.release.settings.exists()
-            while self.site.command and time.monotonic() < deadline:
+            while self.site.is_command_running and time.monotonic() < deadline:
                 time.sleep(SECONDS_BETWEEN_REQUESTS)
             for key in keys:
                 self.load(key)

@@ -44,8 +44,6 @@ class Deployment:
             for schema in self.schemas
             for number in range(scenario.clients)
         ]
-        # The commands that have begun, to tell where a fault was found.
-        self.commands: list[str] = []
 
     def run(self) -> None:
         """Play the scenario. Raise ``Fault`` at the first fault."""
@@ -108,12 +106,12 @@ class Deployment:
             self.run_command(f"tenant_command {command} --schema {tenant}")
 
     def run_command(self, command: str) -> None:
-        self.commands.append(command)
-        self.site.command = command
+        self.site.commands.append(command)
+        self.site.is_command_running = True
         try:
             self.project.run_disrupted(command, self.site)
         finally:
-            self.site.command = None
+            self.site.is_command_running = False
 
     def replace_release(self, stopping: Release, starting: Release) -> None:
         """Let both releases serve for a while, and then only one."""

@@ -30,8 +30,8 @@ from tests.support.kills import ROWS, TABLES
 # After a change of the schema, clients get this long to meet the intermediate state.
 SECONDS_AFTER_DDL = 0.01
 QUERY_OF_ROWS = re.compile(r"SELECT .* FROM .shop_", re.DOTALL)
-# Numbers, generated names and lists of parameters differ from run to run.
-VARYING_TEXT = re.compile(r"_[0-9a-f]{8,}|\d|%s,? ?")
+# Numbers, strings, generated names and lists of parameters differ from run to run.
+VARYING_TEXT = re.compile(r"\d|'[^']*'|_[0-9a-f]{8,}|%s,? ?")
 END_OTHER_CONNECTIONS = """
     SELECT pg_terminate_backend(pid) FROM pg_stat_activity
     WHERE application_name = current_setting('application_name')
@@ -144,6 +144,7 @@ class Disruptor:
 
         thread = threading.Thread(target=keep_cancelling)
         thread.start()
+        time.sleep(0.01)  # The first statement of a connection is slow.
         self.has_missed = False
         try:
             result = run_statement()

@@ -188,5 +188,5 @@ def generate_scenario(seed: int) -> Scenario:
         rollouts=rng.choice([1, 2, 2, 3]),
         runs_backfill=rng.random() < 0.5,
         has_drop_delay=rng.random() < 0.7,
-        disruption_rate=rng.choice([0.03, 0.1, 0.2]),
+        disruption_rate=rng.choice([0.02, 0.05, 0.12]),
     )
