@@ -95,6 +95,8 @@ class Disruptor:
         # The previous statement tells the writes to the journal apart.
         statement = VARYING_TEXT.sub("", text)[:150]
         place = f"{statement} <after> {self.previous_statement}"
+        if hasattr(self.connection, "schema_name"):  # Each tenant has its own places.
+            place = f"[{self.connection.schema_name}] {place}"
         self.previous_statement = statement
         rng = random.Random(f"{self.seed} {place}")
         is_chosen = rng.random() < self.rate and place not in self.earlier_places

@@ -182,6 +182,6 @@ class LoadedProject:
                 time.sleep(0.02)
         finally:
             process.signal(signal.SIGKILL)
-        ending = Exit(process.end(), output.read_text())
-        logger.info("$ %s\n%sExit code: %s", command, ending.output, ending.code)
+        ending = Exit(process.end(), output.read_text().rstrip())
+        logger.info("$ %s\n%s\nExit code: %s", command, ending.output, ending.code)
         return ending

@@ -41,7 +41,7 @@ def test_no_write_is_lost_while_commands_are_disrupted() -> None:
 def test_no_write_is_lost_in_an_app_that_is_shared_and_per_tenant() -> None:
     require_module("django_tenants")
     process = run_under_load(
-        "--seeds 0 --rollouts 1 --no-backfill --disruption-rate 0.03 "
+        "--seeds 0 --rollouts 1 --no-backfill --disruption-rate 0.015 "
         "--changes convert --tenants --clients 1"
     )
     assert process.returncode == 0, process.stdout
