@@ -1,11 +1,12 @@
 """The journal: the record of each rollout, and of the temporary changes that it makes.
 
-Its two tables are created on demand, as Django creates ``django_migrations``: in each
-database, and in each tenant's schema. A new database has no rollouts, and gets no
-tables. The journal holds names and parameters. The only SQL in it is what an
-interrupted operation on MySQL has left to run.
+Its two tables are created on demand, beside ``django_migrations``: in each database,
+and in each tenant's schema. A new database has no rollouts, and gets no tables. The
+journal holds names and parameters. The only SQL in it is what an interrupted operation
+on MySQL has left to run.
 """
 
+import json
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -14,6 +15,7 @@ from functools import cache
 from typing import Any, NamedTuple, TypeAlias, TypedDict
 
 from django.apps.registry import Apps
+from django.core.management import CommandError
 from django.db import models, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.recorder import MigrationRecorder
@@ -25,6 +27,10 @@ from syzygy.constants import Stage
 
 ROLLOUTS_TABLE = "syzygy_rollout"
 CHANGES_TABLE = "syzygy_temporary_change"
+# The format of the rows. Increase it if an earlier release of Syzygy would misread a
+# new row, and keep reading the earlier formats. Never drop or rename a column: earlier
+# releases have to be able to read a row in order to refuse it.
+VERSION = 1
 
 # The app label and the name.
 MigrationKey: TypeAlias = tuple[str, str]
@@ -60,12 +66,14 @@ class Entry:
     """What a rollout knows about one of its migrations.
 
     ``stage`` is ``None`` if the rollout had only one stage. While a migration is
-    applied in part, ``first_part`` has the positions of the operations that have run.
+    applied in part, ``first_part`` has the positions of the operations that have run,
+    and ``operations`` has the names of their classes.
     """
 
     stage: Stage | None = None
     is_faked: bool = False
     first_part: list[int] = field(default_factory=list)
+    operations: list[str] = field(default_factory=list)
 
 
 @dataclass
@@ -171,38 +179,71 @@ class TemporaryChange:
 
 
 class Journal:
-    """Reads and writes the journal of one database. Reading never creates tables."""
+    """Reads and writes the journal of one database. Reading never creates tables.
+
+    Reading raises ``CommandError`` for a row from a newer version of Syzygy.
+    """
 
     tables = ROLLOUTS_TABLE, CHANGES_TABLE
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self.connection = connection
         self._has_tables = False
+        # What qualifies the names of the tables. exists() finds it.
+        self._prefix = ""
 
     # The tables.
 
     def exists(self) -> bool:
         """Return whether the database has the journal's tables."""
         if not self._has_tables:
-            backend = get_backend(self.connection)
-            self._has_tables = backend.has_table(ROLLOUTS_TABLE)
+            self._has_tables = ROLLOUTS_TABLE in self._find_tables()
         return self._has_tables
+
+    def _find_tables(self) -> list[str]:
+        found = get_backend(self.connection).find_beside_history(self.tables)
+        self._prefix = found.prefix
+        if found.names == [ROLLOUTS_TABLE]:
+            raise CommandError(
+                f"The journal's table {CHANGES_TABLE} is missing. Nothing was changed. "
+                "Restore it. If you can't, drop the other table, which discards the "
+                f"record of all rollouts:\n{self.format_sql(self.get_drop_sql()[:1])}"
+            )
+        return found.names
+
+    def qualify(self, table: str) -> str:
+        """Return the SQL name of a table in the journal's schema."""
+        return f"{self._prefix}{table}"
+
+    def format_sql(self, statements: Sequence[str]) -> str:
+        """Return statements as lines that a user can paste into ``dbshell``."""
+        preamble = get_backend(self.connection).get_search_path_sql()
+        return "\n".join(f"{statement};" for statement in [*preamble, *statements])
+
+    def check_format(self) -> None:
+        """Raise ``CommandError`` if a newer version of Syzygy has used the journal."""
+        self.get_last()
+        self.get_changes()
 
     def get_create_sql(self) -> list[str]:
         """Return the statements that create the missing tables.
 
-        The tables get the privileges of ``django_migrations``, so that backups keep
-        working.
+        The tables get the owner and the grants of ``django_migrations``, so that
+        backups and other logins keep working.
         """
         backend = get_backend(self.connection)
         statements = []
         # On MySQL an interruption may leave only one table. The table of the rollouts
         # is created last, so that it proves that both exist.
-        for model in (_get_change_model(), _get_rollout_model()):
-            table = model._meta.db_table
-            if not backend.has_table(table):
+        existing = self._find_tables()
+        models_by_table = {
+            CHANGES_TABLE: _get_change_model(self._prefix),
+            ROLLOUTS_TABLE: _get_rollout_model(self._prefix),
+        }
+        for table, model in models_by_table.items():
+            if table not in existing:
                 statements += backend.get_create_table_sql(model)
-                statements += backend.get_grant_sql(table)
+                statements += backend.get_grant_sql(self.qualify(table))
         return statements
 
     def ensure_tables(self) -> None:
@@ -217,7 +258,7 @@ class Journal:
 
     def get_drop_sql(self) -> list[str]:
         """Return the statements that drop the tables."""
-        return [f"DROP TABLE {table}" for table in self.tables]
+        return [f"DROP TABLE {self.qualify(table)}" for table in self.tables]
 
     def drop_tables_if_empty(self) -> None:
         """Drop the tables, unless they hold a record."""
@@ -230,21 +271,40 @@ class Journal:
         self._has_tables = False
 
     def _rollouts(self) -> QuerySet[Model]:
-        return QuerySet(_get_rollout_model(), using=self.connection.alias)
+        return self._select(_get_rollout_model)
 
     def _changes(self) -> QuerySet[Model]:
-        return QuerySet(_get_change_model(), using=self.connection.alias)
+        return self._select(_get_change_model)
+
+    def _select(self, get_model: Callable[[str], type[Model]]) -> QuerySet[Model]:
+        """Return all rows of a table. Without the table, the result sends no query."""
+        has_tables = self.exists()
+        rows = QuerySet(get_model(self._prefix), using=self.connection.alias)
+        return rows if has_tables else rows.none()
 
     def _read(self, rows: QuerySet[Model]) -> list[_Row]:
-        if not self.exists():
-            return []
-        return list(rows.values())
+        readable: list[_Row] = []
+        for row in rows.values():
+            problem = describe_unknown_format(row)
+            if problem:
+                self._handle_unknown_format(problem)
+            else:
+                readable.append(row)
+        return readable
+
+    def _handle_unknown_format(self, problem: str) -> None:
+        raise CommandError(problem)
 
     # Rollouts.
 
     def get_open(self) -> list[Rollout]:
         """Return the rollouts that are neither complete nor undone, oldest first."""
         rows = self._read(self._rollouts().filter(ended=None))
+        return [_to_rollout(row) for row in rows]
+
+    def get_open_since(self, time: datetime) -> list[Rollout]:
+        """Return the rollouts that hadn't ended before a time, oldest first."""
+        rows = self._read(self._rollouts().exclude(ended__lt=time))
         return [_to_rollout(row) for row in rows]
 
     def get_since(self, start: int | datetime) -> list[Rollout]:
@@ -269,16 +329,12 @@ class Journal:
         """Return the migrations of all open rollouts."""
         return _collect_migrations(self.get_open())
 
-    def get_first_parts(self) -> dict[MigrationKey, list[int]]:
-        """Return the partially applied migrations.
-
-        Each one has the positions of its operations that have run.
-        """
-        first_parts = {}
+    def get_first_parts(self) -> dict[MigrationKey, Entry]:
+        """Return the partially applied migrations."""
+        first_parts: dict[MigrationKey, Entry] = {}
         for rollout in self.get_open():
-            for key, entry in rollout.migrations.items():
-                if entry.first_part:
-                    first_parts[key] = entry.first_part
+            entries = rollout.migrations.items()
+            first_parts |= {key: entry for key, entry in entries if entry.first_part}
         return first_parts
 
     def get_postponed(self) -> set[MigrationKey]:
@@ -330,21 +386,33 @@ class Journal:
             began=rollout.began,
             ended=rollout.ended,
             migrations=_to_json(rollout.migrations),
+            version=VERSION,
         )
 
-    def set_first_part(self, key: MigrationKey, positions: list[int]) -> None:
+    def set_first_part(self, key: MigrationKey, operations: Mapping[int, str]) -> None:
         """Record which operations of a migration have run.
 
-        With no positions, the migration is no longer partially applied.
+        ``operations`` has the name of each one's class, by its position. If it is
+        empty, the migration is no longer partially applied.
         """
+        positions = list(operations)
+        names = list(operations.values())
         owners = [rollout for rollout in self.get_open() if key in rollout.migrations]
         for rollout in owners:
             rollout.migrations[key].first_part = positions
+            rollout.migrations[key].operations = names
             self.save(rollout)
         if positions and not owners:
             # "migrate APP NAME --pre-deploy" has reverted the other part.
-            entry = Entry(first_part=positions)
+            entry = Entry(first_part=positions, operations=names)
             self.add(Status.UNDOING, {key: entry})
+
+    def get_update_sql(self, rollout: Rollout) -> str:
+        """Return the statement that writes the migrations of a rollout."""
+        migrations = json.dumps(_to_json(rollout.migrations))
+        table = self.qualify(ROLLOUTS_TABLE)
+        sql = f"UPDATE {table} SET migrations = '{migrations}'"
+        return f"{sql} WHERE id = {rollout.id}"
 
     # Held drops.
 
@@ -452,6 +520,11 @@ class Journal:
         """Forget a temporary change that has ended."""
         self._changes().filter(id=change.id).delete()
 
+    def get_delete_sql(self, changes: Collection[TemporaryChange]) -> str:
+        """Return the statement that forgets temporary changes."""
+        ids = ", ".join(str(change.id) for change in changes)
+        return f"DELETE FROM {self.qualify(CHANGES_TABLE)} WHERE id IN ({ids})"
+
     def _get_details(self, change: TemporaryChange) -> dict[str, object]:
         """Return the columns of a change that may be updated."""
         rollout_id = None
@@ -465,6 +538,7 @@ class Journal:
             "migration": name,
             "definition": change.definition,
             "status": change.status.value,
+            "version": VERSION,
         }
 
 
@@ -500,29 +574,55 @@ class DraftJournal(Journal):
         self._drafts.pop(change.id, None)
 
 
+class TolerantJournal(Journal):
+    """The journal without the rows that it can't read. ``problems`` says why."""
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        super().__init__(connection)
+        self.problems: set[str] = set()
+
+    def _handle_unknown_format(self, problem: str) -> None:
+        self.problems.add(problem)
+
+
+def describe_unknown_format(row: _Row) -> str | None:
+    """Return a sentence about a row that this version can't read, or else ``None``."""
+    if row["version"] > VERSION:
+        unknown = f"the format version {row['version']}"
+    elif "kind" in row and row["kind"] not in {kind.value for kind in Kind}:
+        unknown = f'an entry of the kind "{row["kind"]}"'
+    else:
+        return None
+    return (
+        f"The journal has {unknown}, which this version of Syzygy can't read, so run "
+        "the command with the newer version that wrote it."
+    )
+
+
 # No model can be defined before the apps are loaded, so functions define these two.
 
 
 @cache
-def _get_rollout_model() -> type[Model]:
+def _get_rollout_model(prefix: str) -> type[Model]:
     class RolloutRow(Model):  # noqa: DJ008 - it is never shown
         id = models.BigAutoField(primary_key=True)
         status = models.CharField(max_length=20)
         began = models.DateTimeField()
         ended = models.DateTimeField(null=True)
         migrations = models.JSONField()
+        version = models.IntegerField(default=VERSION)
 
         class Meta:
             apps = Apps()
             app_label = "syzygy"
-            db_table = ROLLOUTS_TABLE
+            db_table = _get_db_table(prefix, ROLLOUTS_TABLE)
             ordering = ["id"]
 
     return RolloutRow
 
 
 @cache
-def _get_change_model() -> type[Model]:
+def _get_change_model(prefix: str) -> type[Model]:
     class ChangeRow(Model):  # noqa: DJ008 - it is never shown
         id = models.BigAutoField(primary_key=True)
         # The open rollout of the migration. Only people read this column.
@@ -535,14 +635,20 @@ def _get_change_model() -> type[Model]:
         definition = models.JSONField()
         status = models.CharField(max_length=20)
         since = models.DateTimeField()
+        version = models.IntegerField(default=VERSION)
 
         class Meta:
             apps = Apps()
             app_label = "syzygy"
-            db_table = CHANGES_TABLE
+            db_table = _get_db_table(prefix, CHANGES_TABLE)
             ordering = ["id"]
 
     return ChangeRow
+
+
+def _get_db_table(prefix: str, table: str) -> str:
+    # Django leaves a name alone if it begins and ends with a quote.
+    return f'{prefix}"{table}"' if prefix else table
 
 
 class _StoredEntry(TypedDict):
@@ -553,6 +659,7 @@ class _StoredEntry(TypedDict):
     stage: str | None
     faked: bool
     first_part: list[int]
+    operations: list[str]
 
 
 def _collect_migrations(rollouts: Collection[Rollout]) -> set[MigrationKey]:
@@ -582,6 +689,7 @@ def _to_json(migrations: Mapping[MigrationKey, Entry]) -> list[_StoredEntry]:
             "stage": entry.stage.value if entry.stage else None,
             "faked": entry.is_faked,
             "first_part": entry.first_part,
+            "operations": entry.operations,
         }
         for (app_label, name), entry in migrations.items()
     ]
@@ -593,6 +701,7 @@ def _to_entry(stored: _StoredEntry) -> Entry:
         stage=Stage(stage) if stage else None,
         is_faked=stored["faked"],
         first_part=list(stored["first_part"]),
+        operations=list(stored["operations"]),
     )
 
 

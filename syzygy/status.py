@@ -1,10 +1,11 @@
 """The report of ``migrate --status``: the state of a rollout, and the next command.
 
 The report is based on the journal and ``django_migrations``, not on migration files, so
-either release gives the same answer. Reading the status takes no lock.
+either release gives the same answer. Only the advice on leftovers needs the files.
+Reading the status takes no lock.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any
 
@@ -14,9 +15,17 @@ from django.utils import timezone
 
 from syzygy.backends import get_backend
 from syzygy.constants import Stage
-from syzygy.journal import Journal, Kind, MigrationKey, Rollout, Status, TemporaryChange
+from syzygy.journal import (
+    Kind,
+    MigrationKey,
+    Rollout,
+    Status,
+    TemporaryChange,
+    TolerantJournal,
+)
+from syzygy.loader import History
 from syzygy.output import format_database_options, format_time
-from syzygy.planning import holds
+from syzygy.planning import holds, rewrites
 from syzygy.planning.usage import Name
 from syzygy.rows.ranges import EnqueuedBackfill, find_enqueued
 
@@ -54,6 +63,10 @@ class Report:
     held: list[TemporaryChange]
     # The queries that have used those columns and tables meanwhile.
     warnings: list[str]
+    # Why the report omits some rows of the journal.
+    unreadable: list[str]
+    # What to do about the entries that no migration will end, if there are any.
+    stranded: str = ""
 
     @property
     def next_step(self) -> str:
@@ -61,17 +74,26 @@ class Report:
         option = format_database_options(self.alias)
         if self.lock_holder:
             return "Wait for the process that is migrating."
+        if self.unreadable:
+            return f"With a newer version of Syzygy: migrate --status{option}"
         undoing = self._find_rollout_to_undo()
         if undoing is not None:
             command = f"migrate --undo {undoing.id}{option}"
             return f"When only the old release is running: {command}"
         unfinished = self._find_last_unfinished_rollout()
         if unfinished is None:
-            return self._get_cleanup_step(option)
+            return self.stranded or self._get_cleanup_step(option)
         if unfinished.status is Status.EXPANDING:
             command = f"migrate --pre-deploy{option}"
             return f"Before the rollout, with the new release: {command}"
         return f"When only the new release is running: migrate{option}"
+
+    @property
+    def has_leftovers(self) -> bool:
+        """Whether all rollouts have ended, and the journal still has entries."""
+        if self.unreadable or self._find_last_unfinished_rollout():
+            return False
+        return bool(self.held or self.temporary)
 
     def _find_rollout_to_undo(self) -> Rollout | None:
         """Return the oldest rollout that is being undone along with all later ones."""
@@ -109,7 +131,7 @@ class Report:
 
 def read_status(connection: BaseDatabaseWrapper) -> Report:
     """Return the state of a database. Changes nothing."""
-    journal = Journal(connection)
+    journal = TolerantJournal(connection)
     rollouts = journal.get_open()
     postponed = _find_postponed(connection, rollouts)
     last_rollout = journal.get_last()
@@ -121,7 +143,7 @@ def read_status(connection: BaseDatabaseWrapper) -> Report:
         for change in journal.get_changes()
         if change.key.kind not in _LISTED_SEPARATELY
     ]
-    return Report(
+    report = Report(
         alias=connection.alias,
         rollouts=rollouts,
         postponed=postponed,
@@ -130,7 +152,16 @@ def read_status(connection: BaseDatabaseWrapper) -> Report:
         held=journal.get_held_drops(),
         warnings=list(holds.find_recent_uses(journal)),
         enqueued=find_enqueued(journal),
+        unreadable=sorted(journal.problems),
     )
+    if not report.has_leftovers:
+        return report
+    history = History(connection)
+    stranded = rewrites.find_stranded(history)
+    if not stranded:
+        return report
+    advice = rewrites.advise_on_stranded(history.loader, stranded)
+    return replace(report, stranded=advice)
 
 
 def _find_postponed(
@@ -151,7 +182,7 @@ def _find_postponed(
 def as_text(report: Report) -> str:
     """Return a report as text for a terminal."""
     lines = [_describe_rollout(rollout) for rollout in report.rollouts]
-    if not lines:
+    if not lines and not report.unreadable:
         lines.append("No rollout is on record.")
     lines += _format_section(
         "Postponed migrations:",
@@ -170,6 +201,7 @@ def as_text(report: Report) -> str:
         [_describe_held_drop(drop) for drop in report.held],
     )
     lines += [f"WARNING: {warning}" for warning in report.warnings]
+    lines += [f"WARNING: {problem}" for problem in report.unreadable]
     lock_holder = report.lock_holder or "free"
     lines.append(f"Migration lock: {lock_holder}")
     lines.append(f"Next: {report.next_step}")
@@ -231,7 +263,7 @@ def as_json(report: Report) -> dict[str, Any]:
         "postponed": [".".join(key) for key in report.postponed],
         "temporary": [_serialize_change(change) for change in report.temporary],
         "held": [_serialize_held_drop(drop) for drop in report.held],
-        "warnings": report.warnings,
+        "warnings": report.warnings + report.unreadable,
         "enqueued": [_serialize_backfill(backfill) for backfill in report.enqueued],
         "lock": report.lock_holder,
         "next": report.next_step,

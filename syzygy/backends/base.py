@@ -82,6 +82,17 @@ class Table(NamedTuple):
     constraints: Constraints
 
 
+class FoundTables(NamedTuple):
+    """The tables that were found in a schema.
+
+    ``prefix`` is the quoted name of the schema and a dot. It is empty if an unqualified
+    name both finds and creates a table in that schema.
+    """
+
+    prefix: str
+    names: list[str]
+
+
 @dataclass(frozen=True)
 class SyncedSide:
     """The columns that one release writes, as fragments of a sync trigger's SQL.
@@ -299,8 +310,21 @@ class Backend:
             return False
         return self.get_lock_timeout() is not None
 
+    def find_beside_history(self, tables: Sequence[str]) -> FoundTables:
+        """Return which of these tables are in the schema of ``django_migrations``."""
+        existing = self.connection.introspection.table_names()
+        names = [table for table in tables if table in existing]
+        return FoundTables(prefix="", names=names)
+
     def get_grant_sql(self, table: str) -> list[str]:
-        """Return the SQL that copies the grants of ``django_migrations`` to a table."""
+        """Return the SQL that gives a table the owner and grants of Django's history.
+
+        ``table`` is SQL, and may have the prefix of :meth:`find_beside_history`.
+        """
+        return []
+
+    def get_search_path_sql(self) -> list[str]:
+        """Return the SQL after which another session finds the same tables by name."""
         return []
 
     def read_definition(self, statement: str) -> str:

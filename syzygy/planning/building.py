@@ -10,7 +10,7 @@ from functools import partial
 from django.db import IntegrityError, transaction
 
 from syzygy.backends import timeouts
-from syzygy.backends.postgresql import online, shadow_columns
+from syzygy.backends.postgresql import online, privileges, shadow_columns
 from syzygy.backends.postgresql.online import Build, CatalogObject
 from syzygy.backends.postgresql.shadow_columns import ShadowColumn
 from syzygy.backends.statements import Statement
@@ -181,6 +181,9 @@ class Builder:
         leftovers = online.find_objects(self.backend, shadow.table, shadow.name)
         statements = [leftover.drop_sql for leftover in leftovers]
         statements += shadow.create_sql
+        statements += privileges.get_function_sql(
+            self.backend, shadow.name, shadow.table
+        )
         disk_space = self._describe_size(table)
         description = (
             f"Add a shadow column for the new type of {table}.{column} "

@@ -1,6 +1,6 @@
 """The steps of a plain ``migrate``, and all that both stages have in common."""
 
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
@@ -30,7 +30,9 @@ from syzygy.planning import (
     ownership,
     prebuilt,
     relaxing,
+    restores,
     resume,
+    rewrites,
     temporary,
     usage,
 )
@@ -47,6 +49,7 @@ from syzygy.planning.steps import (
     Steps,
 )
 from syzygy.planning.undo import Undo, plan_undo, select_rollouts
+from syzygy.rows.orphans import describe_orphans
 from syzygy.stages.decision import JudgedMigration, judge_migrations
 from syzygy.stages.fields import find_field
 from syzygy.stages.ordering import Key, flatten
@@ -104,6 +107,7 @@ class Planner:
         self.request = request
         self.history = History(connection)
         self.loader = self.history.loader
+        self.loader.journal.check_format()
         self.database = Database(
             self.loader.journal,
             is_in_use=bool(self.loader.applied_migrations),
@@ -324,11 +328,13 @@ class Planner:
             database, self.loader, self.schedule, self.get_state
         )
         applied = self.loader.applied_migrations
+        only_records = self.request.is_fake and not self.undo
+        if validates and not only_records:
+            restores.check_interrupted(self.loader)
         resume.refuse_abandoned_drop(
             database.journal, self.loader, self.schedule, withdraws=self.is_last_release
         )
         yield from resume.complete_interrupted(database, applied)
-        only_records = self.request.is_fake and not self.undo
         if database.is_in_use and not only_records:
             yield from self._roll_out(state, validates=validates)
         else:
@@ -365,7 +371,9 @@ class Planner:
         self._refuse_squash_of_unfinished()
         self._refuse_held_target()
         self._refuse_hold_in_transaction()
-        schema.check_journal()
+        restores.check(self.loader, self.schedule, schema)
+        if self.undo:
+            rewrites.check_undo(self.loader, self.undo)
         self._refuse_irreversible()
         adopted_tables.refuse_lost_changes(schema, self.schedule, self.get_state)
 
@@ -452,6 +460,28 @@ class Planner:
         yield from usage.wait_until_unused(
             self.database, dropped, defaults, self.request.wait
         )
+
+    def find_warnings(self) -> Iterator[str]:
+        """Yield what the user has to know before the first step."""
+        if not self.journal.exists():
+            return
+        stranded = rewrites.find_stranded(self.history)
+        if stranded:
+            yield rewrites.advise_on_stranded(self.loader, stranded)
+        yield from rewrites.describe_unrecorded_changes(self.loader)
+        if self.is_last_release:
+            yield from self._describe_orphaned_rows()
+
+    def _describe_orphaned_rows(self) -> Iterator[str]:
+        """Yield a warning for each dropped foreign key that fails the old release."""
+        schema = self.database.read_schema(self.get_state())
+        for key, change in schema.changes:
+            is_foreign_key = change.key.kind is Kind.DROPPED_FOREIGN_KEY
+            if not is_foreign_key or not self.withdraws(change.owner):
+                continue
+            model = schema.models.apps.get_model(*key.model)
+            for line in describe_orphans(model, key.field_name, self.connection):
+                yield f"The old release may fail to read these rows. {line}"
 
     def find_losses(self, schema: TransitionalSchema) -> usage.Losses:
         """Return the columns that the command drops, and those that lose a default."""

@@ -75,6 +75,20 @@ def get_entry_name(entry: TemporaryChange) -> str:
     return entry.key.column
 
 
+def select_finished(
+    entry: TemporaryChange, operations: Sequence[Operation]
+) -> list[Operation]:
+    """Return the operations that an entry from :func:`find_unfinished` has applied."""
+    if not get_entry_name(entry).startswith(_APPLY):
+        return []
+    keys = entry.definition["done"]
+    if entry.definition["left"]:
+        keys = keys[:-1]
+    # The positions in the keys are those of the adapted migration.
+    descriptions = {key.partition(" ")[2] for key in keys}
+    return [each for each in operations if each.describe() in descriptions]
+
+
 def _make_entry_name(migration_run: MigrationRun | None) -> str:
     if migration_run is None:
         return _TEMPORARY

@@ -13,6 +13,7 @@ from django.utils.text import capfirst
 
 from syzygy.backends.errors import is_caused_by_rows
 from syzygy.journal import Kind, MigrationKey
+from syzygy.output import format_migration
 from syzygy.planning.alteration import Alteration
 from syzygy.planning.steps import (
     Begin,
@@ -76,6 +77,20 @@ _WORDINGS = {
 }
 
 
+class _TemporaryMigration(Migration):
+    """Runs one operation that is in no file. Errors call it by the ``owner``'s name."""
+
+    def __init__(self, alteration: AppOperation, owner: MigrationKey | None) -> None:
+        super().__init__("temporary change", alteration.app_label)
+        self.operations = [alteration.operation]
+        self.owner = owner
+
+    def __str__(self) -> str:
+        if self.owner is None:
+            return f"A temporary change in {self.app_label}"
+        return f"{format_migration(self.owner)} (temporary change)"
+
+
 def alter(
     database: Database,
     schema: TransitionalSchema,
@@ -91,8 +106,7 @@ def alter(
     temporary changes that the operation creates and removes.
     """
     operation = alteration.operation
-    migration = Migration("columns", alteration.app_label)
-    migration.operations = [operation]
+    migration = _TemporaryMigration(alteration, owner)
     before = schema.differences
     new_state = advance(schema.state, migration)
     after = find_differences(schema.models, new_state)

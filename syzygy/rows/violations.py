@@ -90,12 +90,18 @@ def _describe_operation(
         # Another postponed operation adds the field, or gives it this name.
         yield f"Rows that would stop this migration can't be counted yet: {error}"
         return
-    table = model._meta.db_table
     for violation in violations:
-        query = _get_sql(violation.rows, connection)
-        count = _describe_count(query, connection)
-        if count is None:
-            continue
+        yield from describe_violation(violation, connection)
+
+
+def describe_violation(
+    violation: Violation, connection: BaseDatabaseWrapper
+) -> Iterator[str]:
+    """Yield a line with the number of rows and their query, unless there are none."""
+    table = violation.rows.model._meta.db_table
+    query = _get_sql(violation.rows, connection)
+    count = _describe_count(query, connection)
+    if count is not None:
         yield (
             f"{violation.description} in {table}: {count}. "
             f"This query finds them: {query}"

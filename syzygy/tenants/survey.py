@@ -12,7 +12,7 @@ from django_tenants import utils
 from syzygy.backends import get_backend
 from syzygy.backends.errors import get_reason
 from syzygy.backends.postgresql import schemas
-from syzygy.journal import MigrationKey, Status
+from syzygy.journal import MigrationKey, Status, describe_unknown_format
 from syzygy.loader import Loader
 
 
@@ -124,6 +124,11 @@ def make_survey(connection: BaseDatabaseWrapper, selected: Iterable[Schema]) -> 
             if not connection.is_usable():  # That isn't the fault of this schema.
                 raise
             survey.unreadable[schema] = get_reason(error)
+            continue
+        version = max((row.version for row in rows.rollouts), default=0)
+        problem = describe_unknown_format({"version": version})
+        if problem:
+            survey.unreadable[schema] = problem
         else:
             survey.records[schema] = _make_record(rows, known, loader.migrated_apps)
     return survey

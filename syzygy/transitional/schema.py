@@ -1,10 +1,9 @@
 """The schema of a database: the declared models, plus the changes in the journal."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import NamedTuple, Self
 
-from django.core.management import CommandError
 from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
@@ -13,11 +12,11 @@ from django.db.models import BaseConstraint, Field
 
 from syzygy.backends import get_backend
 from syzygy.journal import (
-    CHANGES_TABLE,
     ChangeKey,
     ChangeStatus,
     Journal,
     Kind,
+    MigrationKey,
     TemporaryChange,
 )
 from syzygy.stages.fields import change
@@ -45,6 +44,8 @@ from syzygy.transitional.parts import (
 
 # With these statuses, the statement of a change may or may not have run.
 _UNCERTAIN = {ChangeStatus.INTENDED, ChangeStatus.ENDING}
+# The temporary changes with which a migration can add a column.
+_OF_NEW_COLUMNS = {Kind.TEMPORARY_DEFAULT, Kind.DROPPED_NOT_NULL, Kind.DROPPED_UNIQUE}
 
 
 class AppOperation(NamedTuple):
@@ -169,29 +170,25 @@ class TransitionalSchema:
         column = self.backend.read_column(key.table, key.column)
         return column is not None
 
-    def check_journal(self) -> None:
-        """Raise ``CommandError`` if the catalog disagrees with the journal."""
-        problems = {}  # By the ID of the row.
-        for _, row in self.changes:
+    def find_discrepancies(
+        self, pending: Collection[MigrationKey]
+    ) -> list[tuple[TemporaryChange, str]]:
+        """Return the rows that the catalog contradicts, each with a clause on how.
+
+        ``pending`` has the migrations that aren't applied.
+        """
+        discrepancies = []
+        for row in self._read_rows():
             if row.status is not ChangeStatus.DONE:
                 continue
             discrepancy = self._find_discrepancy(row)
+            # No model has the column yet, if its migration was lost in a restore.
+            may_be_lost = row.owner in pending and row.key.kind in _OF_NEW_COLUMNS
+            if may_be_lost and not self._has_column(row.key):
+                discrepancy = "the column doesn't exist"
             if discrepancy:
-                expectation = row.describe()
-                migration = ".".join(row.owner)
-                problem = f"{expectation}, for {migration}, but {discrepancy}"
-                problems[str(row.id)] = problem
-        if not problems:
-            return
-        lines = "\n  ".join(problems.values())
-        ids = ", ".join(problems)
-        raise CommandError(
-            "The database differs from the journal, which expects:\n"
-            f"  {lines}\n"
-            "Nothing was applied. Restore what the journal expects. If the database is "
-            "right, remove these entries, and run the command again:\n"
-            f"DELETE FROM {CHANGES_TABLE} WHERE id IN ({ids});"
-        )
+                discrepancies.append((row, discrepancy))
+        return discrepancies
 
     def settle_journal(self) -> None:
         """Record which temporary changes of an interrupted step are in effect."""

@@ -317,6 +317,13 @@ def test_wait_looks_once_before_any_schema_is_changed(shop: Shop) -> None:
     assert output.count("Wait until no client relies on shop_customer.phone") == 1
 
 
+def test_tenant_with_a_newer_journal_is_not_skipped(shop: Shop) -> None:
+    add_migration(shop, "0002_remove", REMOVE)
+    succeed(shop, "migrate")
+    execute("UPDATE acme.syzygy_rollout SET version = 2")
+    assert "acme: The journal has the format version 2" in fail(shop, "migrate")
+
+
 def test_held_drop_is_applied_when_it_is_due(shop: Shop) -> None:
     shop.write("config/settings.py", "from datetime import timedelta")
     shop.write("config/settings.py", "MIGRATION_DROP_DELAY = timedelta(days=7)")

@@ -16,13 +16,14 @@ from syzygy.backends.base import (
     Backend,
     Blocker,
     Column,
+    FoundTables,
     LogPosition,
     Progress,
     SyncedSide,
 )
 from syzygy.backends.editor import Editor
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.postgresql import locks, schemas, triggers
+from syzygy.backends.postgresql import locks, privileges, schemas, triggers
 from syzygy.backends.statements import Access, Statement, TableSize
 from syzygy.internals import Constraints
 
@@ -77,18 +78,24 @@ _FIND_VIEWS = """
         AND rule.ev_type = '1'
         AND (%s::text IS NULL OR att.attname = %s::name)
 """
-# The privileges on django_migrations and its sequence. Grantee 0 is PUBLIC.
-_FIND_HISTORY_GRANTS = """
-    SELECT
-        kind,
-        privilege_type,
-        CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
-    FROM (VALUES
-        ('TABLE', 'django_migrations'),
-        ('SEQUENCE',
-         pg_get_serial_sequence(to_regclass('django_migrations')::text, 'id'))
-    ) AS sources (kind, name)
-    JOIN pg_class ON oid = to_regclass(name), aclexplode(relacl)
+# The schema of django_migrations, whether it is the first on the search path, and which
+# of some tables it has. A new tenant has no django_migrations yet, and the search path
+# would lead to that of the public schema.
+_FIND_BESIDE_HISTORY = """
+    SELECT nspname, nspname = current_schema(), ARRAY(
+        SELECT relname::text FROM pg_class
+        WHERE relnamespace = pg_namespace.oid AND relname = ANY(%s::name[])
+    )
+    FROM pg_namespace
+    WHERE nspname = coalesce(
+        %s::name,
+        (
+            SELECT nspname FROM pg_class
+            JOIN pg_namespace ON pg_namespace.oid = relnamespace
+            WHERE pg_class.oid = to_regclass('django_migrations')
+        ),
+        current_schema()
+    )
 """
 # A table without any pages has no rows to hide. That is the case in a new database.
 _FIND_RESTRICTED_ROLE = """
@@ -300,12 +307,24 @@ class PostgreSQLBackend(Backend):
     def migration_transaction(self) -> AbstractContextManager[object]:
         return transaction.atomic(self.connection.alias)
 
+    def find_beside_history(self, tables: Sequence[str]) -> FoundTables:
+        tenant = schemas.get_tenant_schema(self)
+        rows = self.query_rows(_FIND_BESIDE_HISTORY, list(tables), tenant)
+        if not rows:
+            return FoundTables(prefix="", names=[])
+        schema, is_first, names = rows[0]
+        prefix = "" if is_first else f"{self.quote(schema)}."
+        return FoundTables(prefix, names)
+
     def get_grant_sql(self, table: str) -> list[str]:
-        names = {"TABLE": table, "SEQUENCE": f"{table}_id_seq"}
-        return [
-            f"GRANT {privilege} ON {kind} {names[kind]} TO {role}"
-            for kind, privilege, role in self.query_rows(_FIND_HISTORY_GRANTS)
-        ]
+        return privileges.get_copy_sql(self, "django_migrations", table)
+
+    def get_search_path_sql(self) -> list[str]:
+        names = self.query_values("SELECT unnest(current_schemas(false))")
+        if names == ["public"]:
+            return []
+        path = ", ".join(self.quote(name) for name in names)
+        return [f"SET search_path TO {path}"]
 
     def read_column(self, table: str, name: str) -> Column | None:
         quoted_table = self.quote(table)
@@ -446,7 +465,8 @@ class PostgreSQLBackend(Backend):
         self, table: str, name: str, old: SyncedSide, new: SyncedSide
     ) -> list[str]:
         code = _SYNC_TRIGGER_CODE.format(old=old, new=new)
-        return triggers.get_create_sql(self.quote(table), name, code)
+        create = triggers.get_create_sql(self.quote(table), name, code)
+        return create + privileges.get_function_sql(self, name, self.quote(table))
 
     def get_drop_triggers_sql(self, name: str) -> list[str]:
         return [f"DROP FUNCTION IF EXISTS {name} CASCADE"]

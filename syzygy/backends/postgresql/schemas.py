@@ -21,7 +21,9 @@ _FIND_TABLES = """
 _SUBQUERIES = {
     _HISTORY: "SELECT json_agg(ARRAY[app, name] ORDER BY id) FROM {table}",
     _ROLLOUTS: """
-        SELECT json_agg(json_build_array(status, began, migrations) ORDER BY id)
+        SELECT json_agg(
+            json_build_array(status, began, migrations, version) ORDER BY id
+        )
         FROM {table}
         WHERE ended IS NULL OR id = (SELECT max(id) FROM {table})
     """,
@@ -60,6 +62,7 @@ class RolloutRow(NamedTuple):
     status: str
     began: str
     migrations: list[dict[str, str]]
+    version: int
 
 
 class Rows(NamedTuple):

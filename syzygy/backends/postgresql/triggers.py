@@ -25,8 +25,9 @@ def get_create_sql(table: str, name: str, code: str) -> list[str]:
     by logical replication. Triggers fire in the order of their names, so the tilde puts
     this trigger after those of the project.
     """
+    # The function may exist, because it outlives a table that is restored.
     return [
-        f"CREATE FUNCTION {name}() RETURNS trigger LANGUAGE plpgsql AS "
+        f"CREATE OR REPLACE FUNCTION {name}() RETURNS trigger LANGUAGE plpgsql AS "
         f"$syzygy$BEGIN {code}; RETURN NEW; END$syzygy$",
         f'CREATE TRIGGER "~{name}" BEFORE INSERT OR UPDATE ON {table} '
         f"FOR EACH ROW EXECUTE FUNCTION {name}()",

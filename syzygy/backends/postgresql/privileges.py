@@ -1,0 +1,68 @@
+"""Gives Syzygy's objects the owner and the grants of the tables that they belong to.
+
+An object belongs to the login that creates it. If logins rotate, the next login could
+neither use nor drop the object.
+"""
+
+from syzygy.backends.base import Backend
+
+# The owner of a table, if this session may give it an object in the table's schema, and
+# can still use the object afterwards. "ALTER TABLE" in the manual has the conditions.
+_FIND_NEW_OWNER = """
+    SELECT relowner::regrole::text FROM pg_class
+    WHERE oid = to_regclass(%s)
+        AND pg_get_userbyid(relowner) <> current_user
+        AND pg_has_role(relowner, 'USAGE')
+        AND pg_has_role(relowner, CASE
+            WHEN current_setting('server_version_num')::int >= 160000 THEN 'SET'
+            ELSE 'MEMBER'
+        END)
+        AND (
+            has_schema_privilege(relowner, relnamespace, 'CREATE')
+            OR current_setting('is_superuser')::boolean
+        )
+"""
+# The privileges on a table and on its sequence. Without any GRANT, relacl is NULL and
+# stands for the owner's privileges. Grantee 0 is PUBLIC.
+_FIND_GRANTS = """
+    SELECT kind, string_agg(privilege_type, ', '), grantee::regrole::text
+    FROM (VALUES
+        ('TABLE', 'r'::"char", %s),
+        ('SEQUENCE', 's', pg_get_serial_sequence(to_regclass(%s)::text, 'id'))
+    ) AS sources (kind, type, name)
+    JOIN pg_class ON oid = to_regclass(name),
+        aclexplode(coalesce(relacl, acldefault(type, relowner)))
+    WHERE grantee <> 0
+    GROUP BY kind, grantee
+    ORDER BY kind DESC, grantee
+"""
+
+
+def get_function_sql(backend: Backend, function: str, table: str) -> list[str]:
+    """Return the SQL that gives a new trigger function the owner of a quoted table.
+
+    There is no statement if the session's role is that owner, or isn't allowed to
+    transfer the function.
+    """
+    owner = backend.query_value(_FIND_NEW_OWNER, table)
+    if owner is None:
+        return []
+    return [f"ALTER FUNCTION {function}() OWNER TO {owner}"]
+
+
+def get_copy_sql(backend: Backend, source: str, target: str) -> list[str]:
+    """Return the SQL that gives a new table the owner and the grants of another table.
+
+    Both tables have a sequence for their column ``id``. Grants to PUBLIC aren't copied.
+    """
+    statements = []
+    owner = backend.query_value(_FIND_NEW_OWNER, source)
+    if owner:
+        statements.append(f"ALTER TABLE {target} OWNER TO {owner}")
+    else:
+        owner = backend.query_value("SELECT quote_ident(current_user)")
+    names = {"TABLE": target, "SEQUENCE": f"{target}_id_seq"}
+    for kind, privileges, role in backend.query_rows(_FIND_GRANTS, source, source):
+        if role != owner:
+            statements.append(f"GRANT {privileges} ON {kind} {names[kind]} TO {role}")
+    return statements

@@ -1,0 +1,415 @@
+"""Notices that the journal, ``django_migrations`` and the tables are of different ages.
+
+That happens if only some of them are restored from a backup, or are changed by hand.
+The catalog decides. It is asked about each temporary change, and about the columns and
+tables that the migrations of the latest rollouts add. The error has the SQL that makes
+both records match the catalog.
+"""
+
+from collections.abc import Collection, Container, Iterable, Iterator
+from copy import deepcopy
+from dataclasses import dataclass
+from functools import cached_property
+
+from django.core.management import CommandError
+from django.db.migrations import AddField, CreateModel
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+
+from syzygy.backends import get_backend
+from syzygy.constants import Stage
+from syzygy.journal import ROLLOUTS_TABLE, Kind, Rollout, Status, TemporaryChange
+from syzygy.loader import Loader
+from syzygy.output import format_database_options, format_migration
+from syzygy.planning import resume
+from syzygy.planning.usage import Name, Names, format_names
+from syzygy.stages.fields import ModelKey, find_field, get_column, get_join_table
+from syzygy.stages.ordering import Key
+from syzygy.stages.schedule import Schedule
+from syzygy.stages.split import get_key, get_whole_key
+from syzygy.transitional.differences import get_table_name
+from syzygy.transitional.schema import TransitionalSchema
+
+_SAFEST_FIX = (
+    "Nothing was changed. If you have restored a backup, restore the apps' tables, "
+    "django_migrations and the journal from the same one. If you have changed a table "
+    "by hand, revert that change."
+)
+
+
+def get_name(state: ProjectState, model: ModelKey, field_name: str) -> Name | None:
+    """Return the column of a field, or a column of its join table. Renders no model."""
+    field = find_field(state, *model, field_name)
+    if field is None:
+        return None
+    if field.many_to_many:
+        join_table = get_join_table(field_name, field, model, state.models)
+        return Name(join_table, "id") if join_table else None
+    table = get_table_name(state.models[model])
+    return Name(table, get_column(field_name, field))
+
+
+def find_declared(state: ProjectState) -> Names:
+    """Return the columns of all models, also of unmanaged ones. Renders no model."""
+    names = set()
+    for model, model_state in state.models.items():
+        for field_name in model_state.fields:
+            name = get_name(state, model, field_name)
+            if name:
+                names.add(name)
+    return names
+
+
+def _find_added(
+    app_label: str, operations: Iterable[Operation], state: ProjectState
+) -> Names:
+    """Return the columns of ``state`` that operations add: one for each new table."""
+    names = set()
+    for operation in operations:
+        if isinstance(operation, AddField):
+            model_name, field_name = operation.model_name_lower, operation.name
+        elif isinstance(operation, CreateModel) and operation.fields:
+            model_name, (field_name, _) = operation.name_lower, operation.fields[0]
+        else:
+            continue
+        name = get_name(state, (app_label, model_name), field_name)
+        # Not every backend can look up a table in another schema.
+        if name and "." not in name.table:
+            names.add(name)
+    return names
+
+
+@dataclass(frozen=True)
+class _Finding:
+    """Which of the columns that a migration adds agree with its record.
+
+    A column agrees if it exists exactly if the migration, or its first part, is
+    recorded as applied.
+    """
+
+    key: Key
+    is_applied: bool
+    agreeing: Names
+    disagreeing: Names
+    # The tables that the migration creates. One column stands for each of them.
+    new_tables: set[str]
+
+    def describe(self) -> str:
+        migration = format_migration(self.key)
+        names = _format(self.disagreeing, self.new_tables)
+        if self.is_applied:
+            return f"{migration} is recorded as applied, but {names} is missing"
+        return f"{migration} isn't recorded as applied, but {names} exists"
+
+
+def _format(names: Names, new_tables: Container[str]) -> str:
+    """Name columns, but instead of the columns of a new table, name the table."""
+    return format_names(
+        {Name(name.table) if name.table in new_tables else name for name in names}
+    )
+
+
+class _Catalog:
+    """Looks up the columns of this release's models in the database."""
+
+    def __init__(self, loader: Loader) -> None:
+        self.loader = loader
+        self.connection = loader.journal.connection
+
+    @cached_property
+    def models(self) -> ProjectState:
+        return self.loader.project_state()
+
+    def has(self, name: Name) -> bool:
+        backend = get_backend(self.connection)
+        return backend.read_column(name.table, name.column) is not None
+
+    def select_migrated(self, names: Names) -> Names:
+        """Return the columns that Django creates in this database.
+
+        This renders the models, so it is only for columns that look wrong.
+        """
+        return {name for name in names if name in self._migrated}
+
+    @cached_property
+    def _migrated(self) -> Names:
+        names = set()
+        for model in self.models.apps.get_models(include_auto_created=True):
+            # A join table is created with the model that has the field.
+            creator = model._meta.auto_created or model
+            if not Operation().allow_migrate_model(self.connection.alias, creator):
+                continue
+            for field in model._meta.local_concrete_fields:
+                if field.db_type(self.connection):
+                    names.add(Name(model._meta.db_table, str(field.column)))
+        return names
+
+
+class _Comparison:
+    """Compares the migrations of rollouts with the catalog.
+
+    ``models`` is the state of the applied migrations.
+    """
+
+    def __init__(
+        self, loader: Loader, schedule: Schedule, models: ProjectState
+    ) -> None:
+        self.loader = loader
+        self.journal = loader.journal
+        self.catalog = _Catalog(loader)
+        self.schedule = schedule
+        self.models = models
+        # The newest rollout of each migration that was compared.
+        self.rollouts: dict[Key, Rollout] = {}
+
+    @cached_property
+    def _declared(self) -> Names:
+        return find_declared(self.models)
+
+    @cached_property
+    def _first_parts(self) -> dict[Key, list[int]]:
+        entries = self.journal.get_first_parts()
+        return {key: entry.first_part for key, entry in entries.items()}
+
+    @cached_property
+    def _interrupted(self) -> set[Key]:
+        """The migrations that may have some of their columns, and not the others."""
+        kinds = {Kind.PREBUILT_COLUMN, Kind.UNFINISHED_STATEMENT}
+        changes = self.journal.get_changes()
+        return {change.owner for change in changes if change.key.kind in kinds}
+
+    def find_wrong(self) -> list[_Finding]:
+        """Return the migrations whose records the catalog contradicts.
+
+        A backup has everything that is older than itself. So the search goes back only
+        to the first completed rollout that the catalog confirms.
+        """
+        if self.schedule.plan:
+            rollouts = self.journal.get_since(0)
+        else:
+            rollouts = self.journal.get_open()
+        wrong = []
+        is_confirmed = False
+        for rollout in reversed(rollouts):
+            has_ended = rollout.status.is_closed or rollout.status is Status.HOLDING
+            if has_ended and (is_confirmed or not self.schedule.plan):
+                continue
+            keys = [key for key in rollout.migrations if key not in self.rollouts]
+            self.rollouts.update(dict.fromkeys(keys, rollout))
+            findings = [self._look_up(key) for key in keys if self._has_run(key)]
+            contradicted = [finding for finding in findings if finding.disagreeing]
+            wrong += contradicted
+            if not contradicted and any(
+                finding.is_applied and finding.agreeing for finding in findings
+            ):
+                is_confirmed = True
+        return wrong
+
+    def _is_applied(self, key: Key) -> bool:
+        return key in self.loader.applied_migrations or key in self._first_parts
+
+    def _has_run(self, key: Key) -> bool:
+        """Return whether a rollout has run a migration that matters to the command."""
+        rollout = self.rollouts[key]
+        entry = rollout.migrations[key]
+        if entry.is_faked or key not in self.loader.graph.nodes:
+            return False
+        if key in self._interrupted:
+            return False
+        if self._is_applied(key):
+            return True
+        # Its record is missing, which matters if the command would apply it again.
+        if key not in map(get_key, self.schedule.planned):
+            return False
+        if rollout.status in {Status.EXPANDED, Status.HOLDING}:
+            return entry.stage is not Stage.POST_DEPLOY
+        return rollout.status is Status.COMPLETE
+
+    def _look_up(self, key: Key, *, is_exact: bool = False) -> _Finding:
+        """Compare a migration with the catalog.
+
+        Without ``is_exact``, columns of other databases may count as agreeing.
+        """
+        app_label, _ = key
+        operations = self.loader.disk_migrations[key].operations
+        if key in self._first_parts and key not in self.loader.applied_migrations:
+            operations = [operations[position] for position in self._first_parts[key]]
+        names = _find_added(app_label, operations, self.catalog.models)
+        is_applied = self._is_applied(key)
+        # Leave out the columns that other migrations rename, or create as well.
+        names = {name for name in names if (name in self._declared) == is_applied}
+        if is_exact:
+            names = self.catalog.select_migrated(names)
+        agreeing = {name for name in names if self.catalog.has(name) == is_applied}
+        disagreeing = self.catalog.select_migrated(names - agreeing)
+        creations = [each for each in operations if isinstance(each, CreateModel)]
+        first_columns = _find_added(app_label, creations, self.catalog.models)
+        new_tables = {name.table for name in first_columns}
+        return _Finding(key, is_applied, agreeing, disagreeing, new_tables)
+
+    def find_affected(self, wrong: Collection[_Finding]) -> list[_Finding]:
+        """Return all migrations whose records have to change with the wrong ones.
+
+        Many migrations add no column. They share the fate of the migrations of their
+        app and rollout, and the history has to stay consistent.
+        """
+        keys = set()
+        for finding in wrong:
+            keys.add(finding.key)
+            siblings = self._find_siblings(finding)
+            if not any(self._look_up(key, is_exact=True).agreeing for key in siblings):
+                keys.update(siblings)
+        for key in list(keys):
+            keys.update(self._find_relatives(key))
+        return [self._look_up(key, is_exact=True) for key in sorted(keys)]
+
+    def _find_siblings(self, finding: _Finding) -> list[Key]:
+        rollout = self.rollouts[finding.key]
+        app_label, _ = finding.key
+        return [
+            key
+            for key in rollout.migrations
+            if key[0] == app_label
+            and self._has_run(key)
+            and self._is_applied(key) == finding.is_applied
+        ]
+
+    def _find_relatives(self, key: Key) -> set[Key]:
+        """Return the applied descendants, or else the pending ancestors."""
+        graph = self.loader.graph
+        if self._is_applied(key):
+            descendants = map(get_whole_key, graph.backwards_plan(key))
+            return {other for other in descendants if self._is_applied(other)}
+        ancestors = set(map(get_whole_key, graph.forwards_plan(key)))
+        # A migration may have overtaken the postponed ones.
+        ancestors -= self.journal.get_postponed()
+        return ancestors.difference(self.loader.applied_migrations)
+
+    def get_sql(self, affected: Collection[_Finding]) -> Iterator[str]:
+        """Yield the statements that invert the records of these migrations."""
+        history = self.journal.qualify("django_migrations")
+        rollouts = self.journal.qualify(ROLLOUTS_TABLE)
+        for finding in affected:
+            app_label, name = finding.key
+            if finding.key in self.loader.applied_migrations:
+                where = f"app = '{app_label}' AND name = '{name}'"
+                yield f"DELETE FROM {history} WHERE {where}"
+            elif not finding.is_applied:
+                # The record gets the time of its rollout, so that --undo accepts it.
+                rollout = self.rollouts.get(finding.key)
+                where = f" WHERE id = {rollout.id}" if rollout else ""
+                yield (
+                    f"INSERT INTO {history} (app, name, applied) "
+                    f"SELECT '{app_label}', '{name}', min(began) FROM {rollouts}{where}"
+                )
+        lost = {finding.key for finding in affected if finding.is_applied}
+        for rollout in self.journal.get_open():
+            corrected = _without_first_parts(rollout, lost)
+            if corrected != rollout:
+                yield self.journal.get_update_sql(corrected)
+
+
+def _without_first_parts(rollout: Rollout, keys: Container[Key]) -> Rollout:
+    corrected = deepcopy(rollout)
+    for key, entry in corrected.migrations.items():
+        if key in keys:
+            entry.first_part = []
+            entry.operations = []
+    return corrected
+
+
+def check(loader: Loader, schedule: Schedule, schema: TransitionalSchema) -> None:
+    """Raise ``CommandError`` if the catalog contradicts the journal."""
+    journal = loader.journal
+    if not journal.exists():
+        return
+    pending = {get_key(migration) for migration in loader.get_unapplied()}
+    stale = schema.find_discrepancies(pending)
+    comparison = _Comparison(loader, schedule, schema.models)
+    wrong = comparison.find_wrong()
+    if not stale and not wrong:
+        return
+    problems = [finding.describe() for finding in wrong]
+    problems += [_describe_entry(entry, reason) for entry, reason in stale]
+    affected = comparison.find_affected(wrong)
+    if any(finding.agreeing for finding in affected):
+        raise _make_error(problems, _advise_on_partial(affected))
+    statements = list(comparison.get_sql(affected))
+    if stale:
+        statements.append(journal.get_delete_sql([entry for entry, _ in stale]))
+    raise _make_error(problems, _advise(loader, affected, statements))
+
+
+def check_interrupted(loader: Loader) -> None:
+    """Raise ``CommandError`` if an interrupted migration has lost a column on MySQL.
+
+    The next run would skip the operation that has added the column.
+    """
+    catalog = _Catalog(loader)
+    for entry in resume.find_unfinished(loader.journal):
+        migration = loader.disk_migrations.get(entry.owner)
+        if migration is None or entry.owner in loader.applied_migrations:
+            continue
+        finished = resume.select_finished(entry, migration.operations)
+        names = _find_added(migration.app_label, finished, catalog.models)
+        missing = {name for name in names if not catalog.has(name)}
+        missing = catalog.select_migrated(missing)
+        if missing:
+            problem = (
+                f"{migration} was interrupted after it had added "
+                f"{format_names(missing)}, which is missing"
+            )
+            sql = loader.journal.get_delete_sql([entry])
+            raise _make_error([problem], _advise(loader, [], [sql]))
+
+
+def _describe_entry(entry: TemporaryChange, reason: str) -> str:
+    return f"{entry.describe()}, for {format_migration(entry.owner)}, but {reason}"
+
+
+def _make_error(problems: Iterable[str], advice: str) -> CommandError:
+    lines = ["The database differs from the journal:"]
+    lines += [f"  {problem}" for problem in problems]
+    lines += [_SAFEST_FIX, advice]
+    return CommandError("\n".join(lines))
+
+
+def _advise(
+    loader: Loader, affected: Collection[_Finding], statements: list[str]
+) -> str:
+    conditions = ["the tables are right"]
+    lost = [format_migration(found.key) for found in affected if found.is_applied]
+    if lost:
+        conditions.append(f"have none of the changes of {', '.join(lost)}")
+    kept = [format_migration(found.key) for found in affected if not found.is_applied]
+    if kept:
+        conditions.append(f"have all changes of {', '.join(kept)}")
+    condition = ", and ".join(conditions)
+    return (
+        f"If {condition}, correct the records in {name_shell(loader)}, and run the "
+        f"command again:\n{loader.journal.format_sql(statements)}"
+    )
+
+
+def _advise_on_partial(affected: Iterable[_Finding]) -> str:
+    """Advise on migrations that can count neither as applied nor as pending."""
+    existing: Names = set()
+    missing: Names = set()
+    tables: set[str] = set()
+    for finding in affected:
+        tables |= finding.new_tables
+        existing |= finding.agreeing if finding.is_applied else finding.disagreeing
+        missing |= finding.disagreeing if finding.is_applied else finding.agreeing
+    return (
+        "Otherwise, the database has only a part of these migrations. Either create "
+        f"{_format(missing, tables)} by hand, or drop {_format(existing, tables)} "
+        "with the data. Then run the command again."
+    )
+
+
+def name_shell(loader: Loader) -> str:
+    """Return the quoted ``dbshell`` command for the loader's database."""
+    options = format_database_options(loader.journal.connection.alias)
+    # "dbshell" has no option for a tenant. The SQL selects the schema.
+    database_option, _, _ = options.partition(" --schema")
+    return f'"dbshell{database_option}"'

@@ -1,0 +1,266 @@
+"""Notices that the journal is about another history than the migration files.
+
+That happens if migrations are written anew, faked, or recorded without the journal.
+"""
+
+from collections.abc import Collection, Iterator
+from datetime import datetime
+
+from django.core.management import CommandError
+from django.db.migrations import AddField
+
+from syzygy.backends import get_backend
+from syzygy.journal import ROLLOUTS_TABLE, Kind, Rollout, Status, TemporaryChange
+from syzygy.loader import History, Loader
+from syzygy.output import format_database_options, format_migration
+from syzygy.planning.restores import find_declared, get_name, name_shell
+from syzygy.planning.undo import LAST, Undo
+from syzygy.planning.usage import Name, Names, format_names
+from syzygy.stages.fields import find_field
+from syzygy.stages.ordering import Key
+from syzygy.transitional.differences import locate
+
+# Entries that no migration will end.
+
+
+def find_stranded(history: History) -> list[TemporaryChange]:
+    """Return the entries about columns and tables that no migration is going to drop.
+
+    No model of this release has them, and the migration that was to drop them is faked
+    or deleted.
+    """
+    loader = history.loader
+    changes = loader.journal.get_changes()
+    candidates = [change for change in changes if _may_be_stranded(loader, change)]
+    if not candidates:
+        return []
+    models = loader.project_state()
+    declared = find_declared(models)
+    tables = {Name(name.table) for name in declared}
+    stranded = []
+    for change in candidates:
+        if change.key.kind is Kind.HELD_DROP:
+            is_declared = _get_subject(change) in declared | tables
+        else:
+            is_declared = locate(models, change.key) is not None
+        if not is_declared and not _will_end(history, change):
+            stranded.append(change)
+    return stranded
+
+
+def _may_be_stranded(loader: Loader, change: TemporaryChange) -> bool:
+    kind = change.key.kind
+    is_relaxation = kind.is_transitional and kind is not Kind.SYNC_TRIGGER
+    if not is_relaxation and kind is not Kind.HELD_DROP:
+        return False
+    return _has_lost_owner(loader, change)
+
+
+def _has_lost_owner(loader: Loader, change: TemporaryChange) -> bool:
+    """Return whether the migration of an entry isn't going to run."""
+    is_applied = change.owner in loader.applied_migrations
+    if change.owner in loader.get_known():
+        return is_applied
+    # A migration that has run, and is unknown here, belongs to a newer release.
+    if is_applied:
+        return False
+    if change.owner not in loader.journal.get_first_parts():
+        return True
+    # So does a first part, unless the app's whole history was recorded after it.
+    app_label, _ = change.owner
+    times = _get_record_times(loader)
+    return all(times[key] > change.since for key in times if key[0] == app_label)
+
+
+def _get_record_times(loader: Loader) -> dict[Key, datetime]:
+    """Return when each applied migration was recorded in ``django_migrations``."""
+    # First parts and squashed migrations have no record of their own.
+    return {
+        key: record.applied
+        for key, record in loader.applied_migrations.items()
+        if hasattr(record, "applied") and key not in loader.replacements
+    }
+
+
+def _will_end(history: History, change: TemporaryChange) -> bool:
+    """Return whether ``migrate`` deletes an entry, although no model has its column."""
+    loader = history.loader
+    pending = set(loader.get_unapplied())
+    applied = [each for each in history.get_all_in_order() if each not in pending]
+    if locate(loader.replay(applied), change.key):
+        return True  # A pending migration removes or renames the field.
+    is_own = change.owner in loader.get_known()
+    return is_own and not _exists(loader, _get_subject(change))
+
+
+def _get_subject(change: TemporaryChange) -> Name:
+    return Name(change.key.table, change.key.column)
+
+
+def _exists(loader: Loader, name: Name) -> bool:
+    backend = get_backend(loader.journal.connection)
+    if name.column:
+        return backend.read_column(name.table, name.column) is not None
+    return backend.has_table(name.table)
+
+
+def advise_on_stranded(loader: Loader, stranded: Collection[TemporaryChange]) -> str:
+    """Return a warning about the result of :func:`find_stranded`, with the fix."""
+    journal = loader.journal
+    backend = get_backend(journal.connection)
+    quote = backend.quote
+    unused = _find_unused(loader, stranded)
+    # A sync trigger would fail each write once its column is dropped.
+    triggers = _find_triggers(loader, stranded)
+    statements = []
+    for trigger in triggers:
+        statements += backend.get_drop_triggers_sql(trigger.key.column)
+    # The name of a join table begins with that of its model's table, and comes first.
+    for table, column in sorted(unused, reverse=True):
+        if column:
+            statements.append(f"ALTER TABLE {quote(table)} DROP COLUMN {quote(column)}")
+        else:
+            statements.append(f"DROP TABLE {quote(table)}")
+    statements.append(journal.get_delete_sql([*stranded, *triggers]))
+    owners = {change.owner for change in stranded}
+    statements += _get_closing_sql(loader, owners)
+
+    names = format_names(unused or {_get_subject(change) for change in stranded})
+    migrations = ", ".join(format_migration(owner) for owner in sorted(owners))
+    fix = "run this"
+    if unused:
+        fix = "and you no longer need the data, drop it"
+    return (
+        f"{names} stays as it is: no migration of this release changes it, although "
+        f"the journal has it on record for {migrations}. If this is an old release, do "
+        f"nothing. If the migrations were rewritten or faked, {fix} in "
+        f"{name_shell(loader)}:\n{journal.format_sql(statements)}"
+    )
+
+
+def _find_triggers(
+    loader: Loader, stranded: Collection[TemporaryChange]
+) -> list[TemporaryChange]:
+    tables = {change.key.table for change in stranded}
+    return [
+        change
+        for change in loader.journal.get_changes()
+        if change.key.kind is Kind.SYNC_TRIGGER
+        and change.key.table in tables
+        and _has_lost_owner(loader, change)
+    ]
+
+
+def _find_unused(loader: Loader, stranded: Collection[TemporaryChange]) -> Names:
+    """Return the existing columns and tables of these entries that no model has."""
+    declared = find_declared(loader.project_state())
+    tables = {name.table for name in declared}
+    unused = set()
+    for change in stranded:
+        name = _get_subject(change)
+        if name.table not in tables:
+            name = Name(name.table)
+        if name not in declared and _exists(loader, name):
+            unused.add(name)
+    return unused
+
+
+def _get_closing_sql(loader: Loader, owners: Collection[Key]) -> Iterator[str]:
+    """Yield the statements that close rollouts which wait only for deleted files."""
+    known = loader.get_known()
+    table = loader.journal.qualify(ROLLOUTS_TABLE)
+    for rollout in loader.journal.get_open():
+        pending = rollout.migrations.keys() - loader.applied_migrations.keys()
+        if pending.intersection(owners) and pending.isdisjoint(known):
+            values = f"status = '{Status.COMPLETE.value}', ended = began"
+            yield f"UPDATE {table} SET {values} WHERE id = {rollout.id}"
+
+
+# Records in django_migrations that no rollout has written.
+
+
+def _find_foreign_records(loader: Loader, since: Rollout) -> list[Key]:
+    """Return the migrations that were recorded after a rollout began, but by none."""
+    times = {
+        key: time
+        for key, time in _get_record_times(loader).items()
+        if time >= since.began and not _has_recorded(since, key, time)
+    }
+    if not times:
+        return []
+    rollouts = loader.journal.get_open_since(since.began)
+    return [
+        key
+        for key, time in times.items()
+        if not any(_has_recorded(rollout, key, time) for rollout in rollouts)
+    ]
+
+
+def _has_recorded(rollout: Rollout, key: Key, time: datetime) -> bool:
+    if key not in rollout.migrations:
+        return False
+    return rollout.ended is None or time <= rollout.ended
+
+
+def check_undo(loader: Loader, undo: Undo) -> None:
+    """Raise ``CommandError`` if ``--undo`` may revert something else than is meant."""
+    if not undo.entries:
+        return
+    foreign = _find_foreign_records(loader, since=undo.rollouts[0])
+    options = format_database_options(loader.journal.connection.alias)
+    advice = f'Nothing was undone. Revert each app with "migrate APP NAME{options}".'
+    recorded_again = [key for key in foreign if key in undo.entries]
+    if recorded_again:
+        raise CommandError(
+            f"{format_migration(recorded_again[0])} was recorded again after "
+            f"{undo.describe()}, so its file may have other operations now. {advice}"
+        )
+    if foreign and undo.argument == LAST:
+        raise CommandError(
+            f"{format_migration(foreign[0])} was applied after {undo.describe()} "
+            "began, and the journal doesn't have it. The journal may be from an older "
+            f"backup. {advice}"
+        )
+
+
+def describe_unrecorded_changes(loader: Loader) -> Iterator[str]:
+    """Yield a warning for each new column whose temporary change the journal has lost.
+
+    Only the migrations that are newer than the journal are examined.
+    """
+    last = loader.journal.get_last()
+    if last is None:
+        return
+    for key in _find_foreign_records(loader, since=last):
+        if key not in loader.graph.nodes:
+            continue
+        for operation in loader.get_node(key).operations:
+            if isinstance(operation, AddField):
+                yield from _describe_relaxed_column(loader, key, operation)
+
+
+def _describe_relaxed_column(
+    loader: Loader, key: Key, operation: AddField
+) -> Iterator[str]:
+    app_label, _ = key
+    model = app_label, operation.model_name_lower
+    models = loader.project_state()
+    field = find_field(models, *model, operation.name)
+    name = get_name(models, model, operation.name)
+    if field is None or name is None or field.many_to_many or field.generated:
+        return
+    column = get_backend(loader.journal.connection).read_column(*name)
+    subjects = {_get_subject(change) for change in loader.journal.get_changes()}
+    if column is None or name in subjects:
+        return
+    if column.default is not None and not field.has_db_default():
+        difference, fix = "has a default", "drop the default"
+    elif column.is_nullable and not field.null:
+        difference, fix = "allows NULL", "replace the NULLs and set NOT NULL"
+    else:
+        return
+    yield (
+        f"{name.describe()} {difference}, unlike its field. The journal doesn't have "
+        f"{format_migration(key)}, and may be from an older backup. Restore the "
+        f"current journal, or {fix} by hand when only the new release is running."
+    )

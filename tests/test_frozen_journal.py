@@ -1,0 +1,145 @@
+"""Every later version reads the journal that Syzygy 2.0 has written.
+
+Never change ``journal_2_0.json`` or the tables below. A new format gets a new file.
+"""
+
+from __future__ import annotations
+
+import json
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.db import connection, models
+from django.db import migrations as m
+from django.db.migrations.state import ProjectState
+from django.db.models.functions import Cast
+
+from syzygy.operations import ConvertFields
+from tests.support.books import Books, applied, column, execute, migrate, read_status
+from tests.support.fields import char
+from tests.support.schema import JOURNAL
+
+FROZEN = json.loads(Path(__file__).with_name("journal_2_0.json").read_text())
+KEY = "id", models.BigAutoField(primary_key=True)
+TABLES = [
+    m.CreateModel(
+        "Rollout",
+        [
+            KEY,
+            ("status", models.CharField(max_length=20)),
+            ("began", models.DateTimeField()),
+            ("ended", models.DateTimeField(null=True)),
+            ("migrations", models.JSONField()),
+            ("version", models.IntegerField()),
+        ],
+    ),
+    m.CreateModel(
+        "Temporary_Change",
+        [
+            KEY,
+            ("rollout", models.BigIntegerField(null=True)),
+            ("app", models.CharField(max_length=255)),
+            ("migration", models.CharField(max_length=255)),
+            ("kind", models.CharField(max_length=40)),
+            ("table_name", models.TextField()),
+            ("column_name", models.TextField()),
+            ("definition", models.JSONField()),
+            ("status", models.CharField(max_length=20)),
+            ("since", models.DateTimeField()),
+            ("version", models.IntegerField()),
+        ],
+    ),
+]
+
+
+def install(rollouts: list[Any], changes: list[Any]) -> None:
+    """Create the tables of 2.0, with these rows."""
+    migration = m.Migration("journal", "syzygy")
+    migration.operations = TABLES
+    with connection.schema_editor() as editor:
+        apps = migration.apply(ProjectState(), editor).apps
+    for table, rows in zip(TABLES, [rollouts, changes], strict=True):
+        for row in rows:
+            apps.get_model("syzygy", table.name)._base_manager.create(**row)
+
+
+def deploy_three_releases(books: Books) -> None:
+    """Complete a rollout, hold the drop of the next one, and pre-deploy the third."""
+    positive = models.CheckConstraint(condition=models.Q(pages__gt=0), name="positive")
+    books.deploy(
+        "'a', 'x', '12', 1, 1, NULL",
+        options={"constraints": [positive], "unique_together": {("title", "pages")}},
+        note=char(),
+        code=char(),
+        pages=models.IntegerField(),
+        isbn=models.IntegerField(unique=True),
+        sequel=models.ForeignKey(
+            "shop.Book", models.CASCADE, null=True, db_column="sequel"
+        ),
+    )
+    for operation in (
+        m.AddField("Book", "size", models.IntegerField(null=True)),
+        m.RemoveField("Book", "sequel"),
+    ):
+        books.add(operation)
+        migrate("--pre-deploy")
+        migrate()
+    books.add(
+        m.AddField("Book", "stock", models.IntegerField(default=3)),
+    )
+    books.add(
+        m.RemoveConstraint("Book", "positive"),
+        m.AlterUniqueTogether("Book", set()),
+        m.AlterField("Book", "isbn", models.IntegerField(null=True)),
+        m.AlterField("Book", "note", models.CharField(max_length=200)),
+        stage="post_deploy",
+    )
+    books.add(
+        m.AddField("Book", "n", models.IntegerField(null=True)),
+        ConvertFields(
+            "Book",
+            forwards={"n": Cast("code", models.IntegerField())},
+            backwards={"code": Cast("n", char())},
+        ),
+        m.RemoveField("Book", "code"),
+    )
+    migrate("--pre-deploy")
+
+
+@pytest.fixture
+def upgraded(books: Books, settings: Any) -> Books:
+    settings.MIGRATION_DROP_DELAY = timedelta(days=36_500)
+    deploy_three_releases(books)
+    for table in JOURNAL:
+        execute(f"DROP TABLE {table}")
+    install(FROZEN["rollouts"], FROZEN["changes"])
+    execute("UPDATE django_migrations SET applied = '2026-01-01 00:00:00'")
+    return books
+
+
+def test_rollout_is_finished(upgraded: Books, settings: Any) -> None:
+    migrate()
+    assert [drop["column"] for drop in read_status()["held"]] == ["sequel"]
+    assert column("n") == [12]
+    settings.MIGRATION_DROP_DELAY = None
+    migrate()
+    upgraded.assert_same_as_django()
+    assert read_status()["next"] == "Nothing."
+
+
+def test_rollout_is_undone(upgraded: Books) -> None:
+    migrate("--pre-deploy", "--undo", "2")
+    migrate("--undo", "2")
+    assert applied() == ["0001", "0002"]
+    assert column("code") == ["12"]
+    assert read_status()["next"] == "Nothing."
+
+
+def test_status_shows_the_entries_that_only_some_servers_have(books: Books) -> None:
+    books.deploy()
+    install(FROZEN["rollouts"], FROZEN["other changes"])
+    status = read_status()
+    assert not status["warnings"]
+    assert len(status["temporary"] + status["enqueued"]) == len(FROZEN["other changes"])
