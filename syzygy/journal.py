@@ -279,7 +279,8 @@ class Journal:
     def _select(self, get_model: Callable[[str], type[Model]]) -> QuerySet[Model]:
         """Return all rows of a table. Without the table, the result sends no query."""
         has_tables = self.exists()
-        rows = QuerySet(get_model(self._prefix), using=self.connection.alias)
+        model = get_model(self._prefix)
+        rows: QuerySet[Model] = QuerySet(model, using=self.connection.alias)
         return rows if has_tables else rows.none()
 
     def _read(self, rows: QuerySet[Model]) -> list[_Row]:

@@ -148,7 +148,7 @@ def test_newer_journal_is_refused(shop: Books, statement: str, problem: str) -> 
 
 # Restores.
 
-RELEASES = {
+RELEASES: dict[str, list[Any]] = {
     "new field": [[ADD_SIZE]],
     "nullable field": [[m.AddField("Book", "size", IntegerField(null=True))]],
     "index and field": [[ADD_INDEX], [ADD_SIZE], [REMOVE_CODE]],
@@ -422,7 +422,7 @@ def test_rollback_warns_of_orphaned_rows(
 ) -> None:
     settings.MIGRATION_DROP_DELAY = timedelta(days=7)
     book = "book", ForeignKey("shop.Book", CASCADE, null=True)
-    related = "related", ManyToManyField("shop.Book", related_name="+")
+    related: Any = "related", ManyToManyField("shop.Book", related_name="+")
     shop.add(m.CreateModel("Note", [KEY, book, related]))
     roll_out()
     execute("INSERT INTO shop_note (id) VALUES (1)")

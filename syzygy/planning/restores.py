@@ -10,6 +10,7 @@ from collections.abc import Collection, Container, Iterable, Iterator
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Any
 
 from django.core.management import CommandError
 from django.db.migrations import AddField, CreateModel
@@ -135,8 +136,9 @@ class _Catalog:
     def _migrated(self) -> Names:
         names = set()
         for model in self.models.apps.get_models(include_auto_created=True):
-            # A join table is created with the model that has the field.
-            creator = model._meta.auto_created or model
+            # A join table is created with the model that has the field. The stubs don't
+            # know that auto_created is that model.
+            creator: Any = model._meta.auto_created or model
             if not Operation().allow_migrate_model(self.connection.alias, creator):
                 continue
             for field in model._meta.local_concrete_fields:

@@ -318,7 +318,6 @@ def test_wait_looks_once_before_any_schema_is_changed(shop: Shop) -> None:
 
 
 def test_tenant_with_a_newer_journal_is_not_skipped(shop: Shop) -> None:
-    add_migration(shop, "0002_remove", REMOVE)
     succeed(shop, "migrate")
     execute("UPDATE acme.syzygy_rollout SET version = 2")
     assert "acme: The journal has the format version 2" in fail(shop, "migrate")
