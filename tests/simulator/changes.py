@@ -17,8 +17,10 @@ from tests.simulator.design import (
     INTEGERS,
     MODEL_NAMES,
     PARENTS,
+    PROXIES,
     SCALARS,
     TEXTS,
+    THROUGH,
     WITH_DB_DEFAULT,
     Design,
     Field,
@@ -83,6 +85,9 @@ class Change:
 class FieldChange(Change):
     """A change that concerns one field."""
 
+    # Whether the change also applies to a key field.
+    accepts_key: ClassVar[bool] = False
+
     name: str
 
     def get_field(self, design: Design) -> Field:
@@ -90,12 +95,13 @@ class FieldChange(Change):
         model = self.get_model(design)
         require(self.name in model.fields)
         require(not model.fields[self.name].is_spare)
+        require(self.accepts_key or not model.fields[self.name].is_key)
         return model.fields[self.name]
 
     def add_field(self, design: Design, kind: Kind) -> Field:
         """Add the field and return it, or raise ``Impossible`` if its name is taken."""
         model = self.get_model(design)
-        require(model.is_name_free(self.name))
+        require(self.model not in PROXIES and model.is_name_free(self.name))
         require(f"{self.model}.{self.name}" not in design.removed)
         model.fields[self.name] = Field(design.new_identity(), kind)
         return model.fields[self.name]
@@ -108,11 +114,34 @@ def remove_field(design: Design, model: Model, field_name: str) -> None:
     design.removed.add(f"{model.name}.{field_name}")
 
 
-def rename_field(model: Model, old_name: str, new_name: str) -> None:
-    """Rename a field, also in its indexes and constraints."""
+def rename_field(design: Design, model: Model, old_name: str, new_name: str) -> None:
+    """Rename a field, also in its indexes and constraints, and in each ``to_field``."""
     model.fields[new_name] = model.fields.pop(old_name)
     for rule in model.get_rules(old_name):
         rule.field_names[rule.field_names.index(old_name)] = new_name
+    for relation in design.get_relations_to(model):
+        if relation.to_field == old_name:
+            relation.to_field = new_name
+
+
+def require_target(design: Design, model_name: str, to: str) -> None:
+    """Raise ``Impossible`` unless a model can get a relation to another."""
+    require(to in design.models)
+    require(MODEL_NAMES.index(to) < MODEL_NAMES.index(model_name))
+    # A further foreign key would make a through model ambiguous.
+    require(model_name != THROUGH)
+
+
+def make_key_relation(design: Design, to: str) -> Field:
+    """Return a required foreign key that is a key field."""
+    return Field(
+        design.new_identity(),
+        Kind.FOREIGN_KEY,
+        db_index=True,
+        related_model=to,
+        has_reverse_name=True,
+        is_key=True,
+    )
 
 
 # Changes of models.py, for which makemigrations writes the migrations.
@@ -120,7 +149,7 @@ def rename_field(model: Model, old_name: str, new_name: str) -> None:
 
 @dataclass(frozen=True)
 class CreateModel(Change):
-    """Create a model without fields."""
+    """Create a model without fields. It may be a child or a proxy: see ``PARENTS``."""
 
     has_big_key: bool = True
 
@@ -135,17 +164,34 @@ class CreateModel(Change):
 
 
 @dataclass(frozen=True)
-class DeleteModel(Change):
-    """Delete a model, and the relations to it."""
+class CreateDependentModel(FieldChange):
+    """Create a model whose primary key is a one-to-one field."""
+
+    to: str
 
     def apply(self, design: Design) -> None:
-        self.get_model(design)
-        require(all(PARENTS.get(name) != self.model for name in design.models))
+        require(self.model not in PARENTS)
+        require_target(design, self.model, self.to)
+        CreateModel(self.model).apply(design)
+        field = make_key_relation(design, self.to)
+        field.unique = field.primary_key = True
+        self.get_model(design).fields[self.name] = field
+
+
+@dataclass(frozen=True)
+class DeleteModel(Change):
+    """Delete a model, and the relations to it or through it."""
+
+    def apply(self, design: Design) -> None:
+        deleted = self.get_model(design)
+        require(not design.is_parent(deleted))
+        require(not any(field.is_key for field in design.get_relations_to(deleted)))
         del design.models[self.model]
         design.removed.add(self.model)
         for model in design.models.values():
             for name, field in list(model.fields.items()):
-                if field.related_model == self.model:
+                is_through = field.has_through and self.model == THROUGH
+                if field.related_model == self.model or is_through:
                     remove_field(design, model, name)
 
 
@@ -155,8 +201,7 @@ class WidenKey(Change):
 
     def apply(self, design: Design) -> None:
         model = self.get_model(design)
-        require(not model.has_big_key)
-        require(self.model not in PARENTS)
+        require(model.has_automatic_key and not model.has_big_key)
         model.has_big_key = True
 
 
@@ -197,12 +242,63 @@ class AddRelation(FieldChange):
     to: str
 
     def apply(self, design: Design) -> None:
-        require(self.to in design.models)
-        require(MODEL_NAMES.index(self.to) < MODEL_NAMES.index(self.model))
+        require_target(design, self.model, self.to)
         field = self.add_field(design, self.kind)
         field.related_model = self.to
         field.null = self.kind is Kind.FOREIGN_KEY
         field.db_index = True
+
+
+@dataclass(frozen=True)
+class AddCode(FieldChange):
+    """Add a nullable unique key field, which a ``to_field`` can name."""
+
+    kind: Kind
+
+    def apply(self, design: Design) -> None:
+        require(self.kind in INDEXABLE)
+        field = self.add_field(design, self.kind)
+        field.null = field.unique = field.is_key = True
+
+
+@dataclass(frozen=True)
+class AddReference(FieldChange):
+    """Add a nullable foreign key that has a reverse name, and maybe a ``to_field``.
+
+    With ``is_key``, it is a one-to-one field that another ``to_field`` can name.
+    """
+
+    to: str
+    to_field: str | None
+    is_key: bool
+
+    def apply(self, design: Design) -> None:
+        require_target(design, self.model, self.to)
+        if self.is_key:  # It would refer to a part of its own row, before that exists.
+            require(self.model not in PARENTS)
+        require(self.to_field in [None, *design.get_to_fields(self.to)])
+        field = self.add_field(design, Kind.FOREIGN_KEY)
+        field.related_model = self.to
+        field.to_field = self.to_field
+        field.null = field.db_index = field.has_reverse_name = True
+        field.unique = field.is_key = self.is_key
+
+
+@dataclass(frozen=True)
+class AddRelationWithThrough(FieldChange):
+    """Add a many-to-many field, and create its explicit through model."""
+
+    to: str
+
+    def apply(self, design: Design) -> None:
+        require(THROUGH not in design.models and THROUGH not in design.removed)
+        AddRelation(self.model, self.name, Kind.MANY_TO_MANY, self.to).apply(design)
+        self.get_field(design).has_through = True
+        CreateModel(THROUGH, has_big_key=False).apply(design)
+        design.models[THROUGH].fields = {
+            "a": make_key_relation(design, self.model),
+            "b": make_key_relation(design, self.to),
+        }
 
 
 @dataclass(frozen=True)
@@ -256,6 +352,8 @@ class AllowNull(FieldChange):
 @dataclass(frozen=True)
 class ForbidNull(FieldChange):
     """Remove ``null=True``, and possibly add a default that replaces the NULLs."""
+
+    accepts_key = True
 
     add_default: bool
 
@@ -326,6 +424,8 @@ class SetDatabaseDefault(FieldChange):
 class Resize(FieldChange):
     """Make a field larger or smaller."""
 
+    accepts_key = True
+
     kind: Kind
 
     def apply(self, design: Design) -> None:
@@ -374,6 +474,7 @@ class RenameKeepingColumn(FieldChange):
 
     # Django doesn't detect the rename of a field that also changes in another way.
     stands_alone = True
+    accepts_key = True
 
     new_name: str
 
@@ -386,7 +487,7 @@ class RenameKeepingColumn(FieldChange):
             field.db_column = (
                 f"{self.name}_id" if field.kind is Kind.FOREIGN_KEY else self.name
             )
-        rename_field(model, self.name, self.new_name)
+        rename_field(design, model, self.name, self.new_name)
 
 
 @dataclass(frozen=True)
@@ -425,6 +526,8 @@ class RenameColumn(HandWritten):
     That breaks the old release, so the simulation stops it first.
     """
 
+    accepts_key = True
+
     new_name: str
 
     def apply(self, design: Design) -> None:
@@ -441,7 +544,23 @@ class RenameColumn(HandWritten):
                 for rule in model.get_rules(self.name)
             )
         )
-        rename_field(model, self.name, self.new_name)
+        rename_field(design, model, self.name, self.new_name)
+
+
+@dataclass(frozen=True)
+class RenameModel(Change):
+    """Rename a model and its table, with Syzygy's ``RenameModel``.
+
+    That breaks the old release, so the simulation stops it first.
+    """
+
+    stands_alone = True
+
+    def apply(self, design: Design) -> None:
+        model = self.get_model(design)
+        # Django's RenameModel leaves the old name in the bases of other models.
+        require(not design.is_parent(model))
+        model.renames += 1
 
 
 @dataclass(frozen=True)
@@ -458,7 +577,7 @@ class RenameByConversion(HandWritten):
         require(not model.get_rules(self.name) and not model.is_generating(self.name))
         require(model.is_name_free(self.new_name))
         field.is_converted = True
-        rename_field(model, self.name, self.new_name)
+        rename_field(design, model, self.name, self.new_name)
 
 
 @dataclass(frozen=True)
@@ -523,14 +642,18 @@ class Squash(Change):
 
 
 CHANGE_CLASSES: list[type[Change]] = [
+    AddCode,
     AddField,
     AddGeneratedField,
+    AddReference,
     AddRelation,
+    AddRelationWithThrough,
     AddSpareField,
     AddToken,
     AllowNull,
     ChangeType,
     ConvertByHand,
+    CreateDependentModel,
     CreateModel,
     DeleteModel,
     FillWithBackfill,
@@ -540,6 +663,7 @@ CHANGE_CLASSES: list[type[Change]] = [
     RenameByConversion,
     RenameColumn,
     RenameKeepingColumn,
+    RenameModel,
     Resize,
     SaveAllRows,
     SetDatabaseDefault,

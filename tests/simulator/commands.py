@@ -213,6 +213,7 @@ def _set_up_project(command: Command) -> None:
             Backfill=plain_operations.Backfill,
             ConvertFields=plain_operations.ConvertFields,
             RenameField=plain_operations.RenameField,
+            RenameModel=plain_operations.RenameModel,
         ).start()
     else:
         override_settings(INSTALLED_APPS=["syzygy", *APPS]).enable()

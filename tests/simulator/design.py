@@ -7,15 +7,21 @@ from enum import StrEnum, auto
 # the one in which rows are inserted. The two apps depend on each other.
 APP_LABELS = {
     "Brand": "shop",
+    "Label": "shop",
     "Product": "shop",
     "Lead": "crm",
+    "Prospect": "crm",
     "Offer": "shop",
     "Book": "shop",
+    "Link": "shop",
 }
 MODEL_NAMES = list(APP_LABELS)
 APPS = ["shop", "crm"]
-# Multi-table inheritance: the parent of each model that has one.
-PARENTS = {"Book": "Product"}
+# The parent of each model that has one. Book uses multi-table inheritance.
+PARENTS = {"Book": "Product", "Label": "Brand", "Prospect": "Lead"}
+PROXIES = ["Label", "Prospect"]
+# The model that a many-to-many field may name as its through model.
+THROUGH = "Link"
 
 
 def get_field_names(model_name: str) -> list[str]:
@@ -115,7 +121,14 @@ class Field:
     db_default: int | None = None
     db_column: str | None = None
     related_model: str | None = None
+    to_field: str | None = None
+    has_through: bool = False
+    # Django's schema editor for SQLite overlooks a relation that has no reverse name.
+    has_reverse_name: bool = False
     db_constraint: bool = True
+    # A key field always holds its row's key, so that relations can rely on its value.
+    is_key: bool = False
+    primary_key: bool = False
     # The field to whose value a generated field adds one.
     generated_from: str | None = None
     # What conversions have added to each value.
@@ -135,13 +148,27 @@ class Field:
 
 @dataclass
 class Model:
-    """A model. ``fields`` has neither the primary key nor inherited fields."""
+    """A model. ``fields`` has neither an automatic primary key nor inherited fields."""
 
     identity: int
     name: str
     has_big_key: bool
     fields: dict[str, Field] = field(default_factory=dict)
     rules: list[Rule] = field(default_factory=list)
+    # The simulator knows a model by ``name``, even after its class has been renamed.
+    renames: int = 0
+
+    @property
+    def class_name(self) -> str:
+        """The name by which Django knows the model."""
+        return f"{self.name}{self.renames or ''}"
+
+    @property
+    def has_automatic_key(self) -> bool:
+        """Whether the model has an ``id`` of its own."""
+        if self.name in PARENTS:
+            return False
+        return not any(field.primary_key for field in self.fields.values())
 
     def get_rules(self, field_name: str) -> list[Rule]:
         """Return the indexes and constraints that refer to a field."""
@@ -192,8 +219,30 @@ class Design:
         """Return the models, each after those that it can refer to."""
         return [self.models[name] for name in MODEL_NAMES if name in self.models]
 
+    def is_parent(self, model: Model) -> bool:
+        """Return whether another model inherits from a model."""
+        return any(PARENTS.get(name) == model.name for name in self.models)
+
+    def get_relations_to(self, model: Model) -> list[Field]:
+        """Return the fields that refer to a model, or to one that inherits from it."""
+        return [
+            field
+            for other in self.models.values()
+            for field in other.fields.values()
+            if field.related_model
+            and model in self.get_lineage(self.models[field.related_model])
+        ]
+
+    def get_to_fields(self, model_name: str) -> list[str]:
+        """Return the names that the ``to_field`` of a relation to a model may have."""
+        owner = PARENTS[model_name] if model_name in PROXIES else model_name
+        if owner not in self.models:
+            return []
+        fields = self.models[owner].fields
+        return [name for name, field in fields.items() if field.is_key and field.unique]
+
     def get_lineage(self, model: Model) -> list[Model]:
-        """Return the models whose tables hold this model's row: parent and self."""
+        """Return the models whose fields make up this model's row: parent and self."""
         if model.name in PARENTS:
             return [self.models[PARENTS[model.name]], model]
         return [model]

@@ -1,7 +1,7 @@
 """A random history for a seed."""
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Any, TypeVar
 
@@ -17,8 +17,10 @@ from tests.simulator.design import (
     DECIMALS,
     INTEGERS,
     MODEL_NAMES,
+    PARENTS,
     SCALARS,
     TEXTS,
+    THROUGH,
     UNIQUE_RULES,
     Design,
     Kind,
@@ -33,11 +35,16 @@ ROLLOUTS = 3
 CHANGES_IN_FIRST_RELEASE = 12
 # How often the arguments of a change are drawn before another type of change is tried.
 ATTEMPTS = 20
+# Most themes have no proxies and no through model.
+ORDINARY_MODELS = ["Brand", "Product", "Lead", "Offer", "Book"]
 
 ADDITIONS = [
+    changes.AddCode,
     changes.AddField,
     changes.AddGeneratedField,
+    changes.AddReference,
     changes.AddRelation,
+    changes.AddRelationWithThrough,
     changes.AddSpareField,
     changes.AddToken,
 ]
@@ -66,6 +73,7 @@ class Theme:
     pull_request_counts: list[int]
     # The probability that a change is about the same field as the change before it.
     focus: float
+    model_names: list[str] = field(default_factory=ORDINARY_MODELS.copy)
 
 
 FIRST_RELEASE_WEIGHTS: Mapping[type[Change], float] = {
@@ -163,6 +171,41 @@ COPIES = Theme(
     pull_request_counts=[1, 1, 2],
     focus=0.2,
 )
+# Changes that reach the tables of other models, through chains of one-to-one keys,
+# to_field, proxies and a through model. syzygy.states has to find all of those models.
+KEYS = Theme(
+    weights={
+        changes.CreateModel: 0.5,
+        changes.CreateDependentModel: 1,
+        changes.DeleteModel: 2,
+        changes.WidenKey: 5,
+        changes.AddField: 0.5,
+        changes.AddCode: 0.5,
+        changes.AddReference: 1.5,
+        changes.AddRelation: 0.5,
+        changes.AddRelationWithThrough: 1,
+        changes.RemoveField: 1,
+        changes.ForbidNull: 0.5,
+        changes.ToggleForeignKeyConstraint: 0.5,
+        changes.Resize: 5,
+        changes.RenameKeepingColumn: 1,
+        changes.RenameColumn: 1.5,
+        changes.RenameModel: 1.5,
+        changes.SaveAllRows: 0.5,
+        changes.Squash: 0.5,
+    },
+    kinds=[Kind.INTEGER, Kind.CHAR_10],
+    pull_request_counts=[1, 2, 2],
+    focus=0.1,
+    model_names=MODEL_NAMES,
+)
+FIRST_KEYS_WEIGHTS: Mapping[type[Change], float] = {
+    changes.AddCode: 2,
+    changes.AddReference: 6,
+    changes.AddRelation: 1,
+    changes.AddRelationWithThrough: 1,
+    changes.ForbidNull: 1,
+}
 
 
 def generate_history(
@@ -170,7 +213,9 @@ def generate_history(
 ) -> History:
     """Return the history for a seed. Its changes don't depend on the pipelines."""
     random = Random(seed)
-    theme = random.choice([SCHEMA, SCHEMA, SCHEMA, DATA, DATA, COPIES])
+    theme = random.choice([SCHEMA, SCHEMA, SCHEMA, DATA, DATA, COPIES, KEYS])
+    if has_partitions and theme is KEYS:  # It needs unique fields.
+        theme = SCHEMA
     extra = random.choice(list(Extra)) if theme is COPIES else Extra.NONE
     has_large_tables = random.random() < 0.75
     if has_partitions:
@@ -229,6 +274,8 @@ class Team:
 
     def invent_first_release(self) -> PullRequest:
         """Return the changes that create the first models."""
+        if self.theme is KEYS:
+            return self._invent_first_keys()
         model_names = ["Brand", "Product", "Lead"]
         if self.random.random() < 0.4:
             model_names.append("Book")
@@ -239,6 +286,25 @@ class Team:
             pull_request.append(creation)
         for _ in range(CHANGES_IN_FIRST_RELEASE):
             pull_request.append(self._invent_change(FIRST_RELEASE_WEIGHTS))
+        return pull_request
+
+    def _invent_first_keys(self) -> PullRequest:
+        """Return a first release in which most primary keys depend on others."""
+        optional = ["Label", "Prospect", "Offer", "Book"]
+        omitted = self.random.sample(optional, 2)
+        pull_request: PullRequest = []
+        for model_name in MODEL_NAMES:
+            if model_name in omitted or model_name == THROUGH:
+                continue
+            creation: Change = changes.CreateModel(model_name, has_big_key=False)
+            can_depend = pull_request and model_name not in PARENTS
+            if can_depend and self.random.random() < 0.6:
+                previous = pull_request[-1].model
+                creation = changes.CreateDependentModel(model_name, "a", to=previous)
+            creation.apply(self.design)
+            pull_request.append(creation)
+        for _ in range(CHANGES_IN_FIRST_RELEASE):
+            pull_request.append(self._invent_change(FIRST_KEYS_WEIGHTS))
         return pull_request
 
     def invent_release(self) -> list[PullRequest]:
@@ -314,7 +380,7 @@ class Team:
             self.recent = FieldChange(change.model, change.name)
 
     def _choose_field(self) -> FieldChange:
-        model_name = self.random.choice(MODEL_NAMES)
+        model_name = self.random.choice(self.theme.model_names)
         return FieldChange(model_name, self.random.choice(get_field_names(model_name)))
 
     def _toss(self) -> bool:
@@ -323,6 +389,8 @@ class Team:
     def _draw_change(self, change_class: type[Change], subject: FieldChange) -> Change:
         """Return a change with random arguments, which may be impossible."""
         arguments = self._draw_arguments(change_class, subject.model)
+        if self.theme is KEYS:
+            arguments |= self._draw_key_arguments(change_class)
         if issubclass(change_class, FieldChange):
             arguments["name"] = subject.name
         return change_class(subject.model, **arguments)
@@ -340,7 +408,10 @@ class Team:
         arguments: dict[type[Change], dict[str, Any]] = {
             changes.CreateModel: {"has_big_key": self._toss()},
             changes.AddField: {"kind": choose(self.theme.kinds), "initial": initial},
-            changes.AddRelation: {"kind": relation, "to": choose(MODEL_NAMES)},
+            changes.AddRelation: {
+                "kind": relation,
+                "to": choose(self.theme.model_names),
+            },
             changes.AddGeneratedField: {"source": other_name},
             changes.AddSpareField: {"null": self._toss()},
             changes.ForbidNull: {"add_default": self.random.random() < 0.7},
@@ -359,5 +430,21 @@ class Team:
             changes.FillWithBackfill: filling,
             changes.SaveAllRows: {"stage": stage},
             changes.Squash: {"count": self.random.randint(2, 5)},
+        }
+        return arguments.get(change_class, {})
+
+    def _draw_key_arguments(self, change_class: type[Change]) -> dict[str, Any]:
+        choose = self.random.choice
+        to = choose(MODEL_NAMES)
+        to_field = choose([None, *self.design.get_to_fields(to) * 2])
+        arguments: dict[type[Change], dict[str, Any]] = {
+            changes.CreateDependentModel: {"to": to},
+            changes.AddCode: {"kind": choose(self.theme.kinds)},
+            changes.AddReference: {
+                "to": to,
+                "to_field": to_field,
+                "is_key": self.random.random() < 0.3,
+            },
+            changes.AddRelationWithThrough: {"to": to},
         }
         return arguments.get(change_class, {})

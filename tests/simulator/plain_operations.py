@@ -54,3 +54,10 @@ class RenameField(migrations.RenameField):
         self, model_name: str, old_name: str, new_name: str, stage: object
     ) -> None:
         super().__init__(model_name, old_name, new_name)
+
+
+class RenameModel(migrations.RenameModel):
+    """Django's operation, which ignores the stage."""
+
+    def __init__(self, old_name: str, new_name: str, stage: object) -> None:
+        super().__init__(old_name, new_name)

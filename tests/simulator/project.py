@@ -69,7 +69,9 @@ class Project:
         first = possible_changes[0]
         if isinstance(first, changes.Squash):
             self._squash(APP_LABELS[first.model], first.count)
-        elif isinstance(first, changes.HandWritten | changes.SaveAllRows):
+        elif isinstance(
+            first, changes.HandWritten | changes.RenameModel | changes.SaveAllRows
+        ):
             self._write_migration(first)
         elif self._make_migrations(first) is Status.DECLINED:
             self._write_models(self.design)
@@ -86,8 +88,21 @@ class Project:
         last_name = self.get_migration_names(app_label)[-1]
         number = int(last_name[:4]) + 1
         name = f"{number:04}_{type(change).__name__.lower()}"
-        migration = source.render_migration(change, self.design, dependency=last_name)
+        dependencies = [(app_label, last_name)]
+        if self._renames_target(change):
+            # The migrations of the other app may refer to the old name.
+            [other_app] = set(APPS) - {app_label}
+            other_names = self.get_migration_names(other_app)
+            if other_names:
+                dependencies.append((other_app, other_names[-1]))
+        migration = source.render_migration(change, self.design, dependencies)
         (self.folder / app_label / "migrations" / f"{name}.py").write_text(migration)
+
+    def _renames_target(self, change: Change) -> bool:
+        """Return whether a change renames something that a relation can name."""
+        if isinstance(change, changes.RenameColumn):
+            return change.get_field(self.design).is_key
+        return isinstance(change, changes.RenameModel)
 
     def _make_migrations(self, change: Change) -> Status:
         """Run makemigrations. Raises ``Stop`` unless it succeeds or cleanly refuses."""

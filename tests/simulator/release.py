@@ -3,8 +3,8 @@
 All releases live in the simulator's process, each with its own app registry.
 
 A row is identified by a key, which is its primary key in each table, and the target of
-its relations. Its other values all stand for one number, so that rows with different
-numbers satisfy all unique constraints.
+its relations. It is also the value of each key field. The row's other values all stand
+for one number, so that rows with different numbers satisfy all unique constraints.
 """
 
 import itertools
@@ -25,11 +25,14 @@ from django.db.models.options import Options
 
 from tests.simulator import source
 from tests.simulator.databases import Database
-from tests.simulator.design import APP_LABELS, APPS, TEXTS, Design, Field, Kind, Model
+from tests.simulator.design import APPS, PROXIES, TEXTS, Design, Field, Kind, Model
 
 # The key and number of rows that are rolled back. It is above all others, and fits a
 # smallint.
 PROBE_KEY = 29_000
+# Such a row refers to rows whose key is this much higher. A child shares a table with
+# the parent to which it refers, so the two must not have the same values.
+PROBE_STEP = 100
 EPOCH = datetime(1900, 1, 1, tzinfo=UTC)
 LARGEST_VALUES = {
     Kind.CHAR_10: "x" * 10,
@@ -70,7 +73,7 @@ class Probe(Enum):
 
 def get_value(field: Field, key: int, number: int) -> object:
     """Return the value that stands for a number in a field of a row."""
-    number += field.offset
+    number = key if field.is_key else number + field.offset
     if field.kind in TEXTS:
         return str(number)
     values = {
@@ -136,7 +139,8 @@ class Release:
                 # have computed.
                 row.save()
             for name, field in model.fields.items():
-                if field.kind is Kind.MANY_TO_MANY:
+                # The row of an explicit through model is written like any other.
+                if field.kind is Kind.MANY_TO_MANY and not field.has_through:
                     getattr(rows.get(), name).add(key)
             cells += self._get_cells(model, key)
         return cells
@@ -144,9 +148,11 @@ class Release:
     def insert_nulls(self, key: int, number: int) -> None:
         """Insert a row in each table that has NULL wherever that is allowed."""
         for model in self.design.get_models():
+            if model.name in PROXIES:
+                continue
             values = self._get_values(model, key, number)
             for _, name, field in self._get_written_fields(model):
-                if field.null:
+                if field.null and not field.is_key:
                     values[get_attname(name, field)] = None
             self._get_rows(model).create(pk=key, **values)
 
@@ -176,7 +182,7 @@ class Release:
                 for name, field in model.fields.items():
                     if field.kind is not Kind.MANY_TO_MANY:
                         cell = Cell(model.identity, field.identity, row.pk)
-                        values[cell] = getattr(row, get_attname(name, field))
+                        values[cell] = _read_value(row, name, field)
             for name, field in model.fields.items():
                 if field.kind is Kind.MANY_TO_MANY:
                     for key, links in self._read_links(model, name).items():
@@ -201,13 +207,16 @@ class Release:
         can't compute.
         """
         count = 2 if probe is Probe.DUPLICATES else 1
-        for key in range(PROBE_KEY, PROBE_KEY + count):
+        keys = range(PROBE_KEY, PROBE_KEY + count)
+        # These come first, as the database might choose one of their keys for a probe.
+        for key in keys:
             self._insert_related_rows(model, key)
-            values = self._get_values(model, key, key)
+        for key in keys:
+            values = self._get_probe_values(model, key)
             for owner, name, field in self._get_written_fields(model):
                 if field.identity not in converted:
                     _adjust_value(values, probe, owner, name, existing_key)
-            # The database chooses the primary key.
+            # The database chooses the primary key, if that is automatic.
             self._get_rows(model).create(**values)
 
     def _insert_related_rows(self, model: Model, key: int) -> None:
@@ -216,11 +225,11 @@ class Release:
                 continue
             related_model = self.design.models[field.related_model]
             rows = self._get_rows(related_model)
-            if not rows.filter(pk=key).exists():
-                self._insert_related_rows(related_model, key)
-                # With other values than the probe, which shares a table with it if it
-                # is a child.
-                rows.create(pk=key, **self._get_values(related_model, key, key + 100))
+            related_key = _get_probe_key(field, key)
+            if not rows.filter(pk=related_key).exists():
+                self._insert_related_rows(related_model, related_key)
+                values = self._get_probe_values(related_model, related_key)
+                rows.create(pk=related_key, **values)
 
     def delete(self, model: Model, key: int) -> None:
         """Delete a row, and those that refer to it."""
@@ -236,7 +245,7 @@ class Release:
             transaction.set_rollback(True, self.connection.alias)
 
     def _get_rows(self, model: Model) -> Any:
-        model_class = self.registry.get_model(APP_LABELS[model.name], model.name)
+        model_class = self.registry.get_model(source.get_label(model))
         return model_class._default_manager.using(self.connection.alias)
 
     def _get_written_fields(self, model: Model) -> Iterator[tuple[Model, str, Field]]:
@@ -251,6 +260,25 @@ class Release:
             get_attname(name, field): get_value(field, key, number)
             for _, name, field in self._get_written_fields(model)
         }
+
+    def _get_probe_values(self, model: Model, key: int) -> dict[str, object]:
+        return {
+            get_attname(name, field): get_value(field, _get_probe_key(field, key), key)
+            for _, name, field in self._get_written_fields(model)
+        }
+
+
+def _get_probe_key(field: Field, key: int) -> int:
+    """Return the key that a field holds in a row that is rolled back."""
+    return key if field.is_key else key + PROBE_STEP
+
+
+def _read_value(row: object, name: str, field: Field) -> object:
+    value = getattr(row, get_attname(name, field))
+    # A to_field may hold the key as text.
+    if field.kind is Kind.FOREIGN_KEY and value is not None:
+        return int(value)
+    return value
 
 
 def _adjust_value(

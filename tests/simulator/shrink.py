@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import TypeVar
 
-from tests.simulator.changes import CreateModel, FieldChange
+from tests.simulator.changes import CreateDependentModel, CreateModel, FieldChange
 from tests.simulator.history import Extra, History, Pipeline, Rollout
 from tests.simulator.results import Result
 
@@ -115,9 +115,14 @@ def _without_unused_fields(history: History) -> Iterator[History]:
     of_used_fields = []
     of_used_models = []
     for change in history.first_release:
-        if not isinstance(change, FieldChange) or (change.model, change.name) in fields:
+        is_creation = isinstance(change, CreateModel | CreateDependentModel)
+        is_unused = (
+            isinstance(change, FieldChange)
+            and (change.model, change.name) not in fields
+        )
+        if is_creation or not is_unused:
             of_used_fields.append(change)
-        if isinstance(change, CreateModel) or change.model in models:
+        if is_creation or change.model in models:
             of_used_models.append(change)
     for first_release in (of_used_fields, of_used_models):
         if first_release != history.first_release:

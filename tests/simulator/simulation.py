@@ -8,7 +8,7 @@ from itertools import chain
 from pathlib import Path
 
 from tests.simulator import extras
-from tests.simulator.changes import RenameColumn
+from tests.simulator.changes import RenameColumn, RenameModel
 from tests.simulator.commands import Command, Report, Status, run_command
 from tests.simulator.databases import Database, Schema
 from tests.simulator.history import Extra, History, Pipeline, PullRequest, Rollout
@@ -145,7 +145,7 @@ class Simulation:
             Pipeline.ABANDONED_UNDO: self._abandon_and_undo,
         }
         try:
-            if _renames_column(rollout):
+            if _has_breaking_rename(rollout):
                 self._deploy_rename(rollout)
             else:
                 pipelines[rollout.pipeline]()
@@ -202,7 +202,7 @@ class Simulation:
         self._promote_new_release()
 
     def _deploy_rename(self, rollout: Rollout) -> None:
-        """Run both stages without the old release, which a renamed column breaks."""
+        """Run both stages without the old release, which a rename breaks."""
         self.traffic.stop("old")
         if rollout.pipeline is Pipeline.KILLED:
             command = self._make_command(["migrate", "--pre-deploy"])
@@ -495,9 +495,9 @@ class Simulation:
             )
 
 
-def _renames_column(rollout: Rollout) -> bool:
+def _has_breaking_rename(rollout: Rollout) -> bool:
     changes = chain.from_iterable(rollout.pull_requests)
-    return any(isinstance(change, RenameColumn) for change in changes)
+    return any(isinstance(change, RenameColumn | RenameModel) for change in changes)
 
 
 def _describe(command: Command) -> str:

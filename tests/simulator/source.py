@@ -10,7 +10,9 @@ from tests.simulator.design import (
     CONDITIONAL_RULES,
     DECIMALS,
     PARENTS,
+    PROXIES,
     TEXTS,
+    THROUGH,
     Design,
     Field,
     Kind,
@@ -43,7 +45,7 @@ from syzygy import Stage, operations
 
 class Migration(migrations.Migration):
     {attributes}
-    dependencies = [({app_label!r}, {dependency!r})]
+    dependencies = {dependencies!r}
     operations = [{operations}]
 """
 
@@ -85,37 +87,39 @@ FIXED_ARGUMENTS = {
     Kind.DECIMAL_9_3: ["max_digits=9", "decimal_places=3"],
     Kind.DECIMAL_11_1: ["max_digits=11", "decimal_places=1"],
     Kind.GENERATED: ["output_field=models.BigIntegerField()", "db_persist=True"],
-    Kind.FOREIGN_KEY: ["on_delete=models.CASCADE", "related_name='+'"],
-    Kind.MANY_TO_MANY: ["related_name='+'"],
+    Kind.FOREIGN_KEY: ["on_delete=models.CASCADE"],
 }
 
 
-def get_label(model_name: str) -> str:
-    """Return the name of a model with its app."""
-    return f"{APP_LABELS[model_name]}.{model_name}"
+def get_label(model: Model) -> str:
+    """Return the name of a model's class with its app."""
+    return f"{APP_LABELS[model.name]}.{model.class_name}"
 
 
 def render_models(design: Design, app_label: str) -> str:
     """Return the models.py of an app."""
     models = [
-        model for model in design.get_models() if APP_LABELS[model.name] == app_label
+        _render_model(design, model)
+        for model in design.get_models()
+        if APP_LABELS[model.name] == app_label
     ]
-    return "\n\n".join([MODELS_HEADER, *map(_render_model, models)])
+    return "\n\n".join([MODELS_HEADER, *models])
 
 
-def _render_model(model: Model) -> str:
+def _render_model(design: Design, model: Model) -> str:
+    base = "models.Model"
     if model.name in PARENTS:
-        lines = [f"class {model.name}({PARENTS[model.name]}):"]
-    else:
+        base = design.models[PARENTS[model.name]].class_name
+    lines = [f"class {model.class_name}({base}):"]
+    if model.has_automatic_key:
         key_class = "BigAutoField" if model.has_big_key else "AutoField"
-        lines = [
-            f"class {model.name}(models.Model):",
-            f"    id = models.{key_class}(primary_key=True)",
-        ]
+        lines.append(f"    id = models.{key_class}(primary_key=True)")
     for name, field in model.fields.items():
-        lines.append(f"    {name} = {_render_field(field)}")
+        lines.append(f"    {name} = {_render_field(design, field)}")
     lines.append("    class Meta:")
     lines.append(f"        app_label = {APP_LABELS[model.name]!r}")
+    if model.name in PROXIES:
+        lines.append("        proxy = True")
     options = defaultdict(list)
     for rule in model.rules:
         options[_get_meta_option(rule)].append(_render_rule(model, rule))
@@ -124,11 +128,12 @@ def _render_model(model: Model) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _render_field(field: Field) -> str:
+def _render_field(design: Design, field: Field) -> str:
     field_class = FIELD_CLASSES[field.kind]
     arguments = [*FIXED_ARGUMENTS.get(field.kind, [])]
     if field.related_model:
-        arguments.append(f"to={get_label(field.related_model)!r}")
+        arguments.append(f"to={get_label(design.models[field.related_model])!r}")
+        arguments += _render_relation_options(design, field)
     if field.generated_from:
         arguments.append(
             f"expression=Cast({field.generated_from!r}, models.BigIntegerField()) + 1"
@@ -143,8 +148,20 @@ def _render_field(field: Field) -> str:
     return f"models.{field_class}({', '.join(arguments)})"
 
 
+def _render_relation_options(design: Design, field: Field) -> list[str]:
+    related_name = f"reverse_{field.identity}" if field.has_reverse_name else "+"
+    options = [f"related_name={related_name!r}"]
+    if field.to_field:
+        options.append(f"to_field={field.to_field!r}")
+    if field.has_through:
+        options.append(f"through={get_label(design.models[THROUGH])!r}")
+    return options
+
+
 def _render_column_options(field: Field) -> list[str]:
     options = []
+    if field.primary_key:
+        options.append("primary_key=True")
     if field.null:
         options.append("null=True")
     if field.db_column:
@@ -196,19 +213,26 @@ def _render_rule(model: Model, rule: Rule) -> str:
     return f"models.{rule_class}(fields={rule.field_names}, name={name!r})"
 
 
-def render_migration(change: Change, before: Design, dependency: str) -> str:
+def render_migration(
+    change: Change, before: Design, dependencies: list[tuple[str, str]]
+) -> str:
     """Return the migration for a hand-written change of the design ``before``."""
     attributes = ""
-    model = change.model.lower()
-    label = get_label(change.model)
+    subject = before.models[change.model]
+    model = subject.class_name.lower()
+    label = get_label(subject)
     match change:
         case changes.RenameColumn(name=name, new_name=new_name):
             arguments = f"{model!r}, {name!r}, {new_name!r}, stage=Stage.PRE_DEPLOY"
             operations = f"operations.RenameField({arguments})"
+        case changes.RenameModel():
+            renamed = replace(subject, renames=subject.renames + 1)
+            names = f"{subject.class_name!r}, {renamed.class_name!r}"
+            operations = f"operations.RenameModel({names}, stage=Stage.PRE_DEPLOY)"
         case changes.RenameByConversion():
-            operations = _render_rename(change, before.models[change.model])
+            operations = _render_rename(change, before)
         case changes.ConvertByHand():
-            operations = _render_conversion(change, before.models[change.model])
+            operations = _render_conversion(change, subject)
         case changes.FillWithBackfill(name=name, value=value, stage=stage):
             attributes = "atomic = False"
             arguments = f"{model!r}, {name!r}, {value}, stage={_render_stage(stage)}"
@@ -223,10 +247,7 @@ def render_migration(change: Change, before: Design, dependency: str) -> str:
         case _:
             raise TypeError(f"{change} has no hand-written migration.")
     return MIGRATION.format(
-        attributes=attributes,
-        app_label=APP_LABELS[change.model],
-        dependency=dependency,
-        operations=operations,
+        attributes=attributes, dependencies=dependencies, operations=operations
     )
 
 
@@ -239,15 +260,17 @@ def _render_run_python(function: str, arguments: str) -> str:
     return f"migrations.RunPython({code}, migrations.RunPython.noop)"
 
 
-def _render_rename(change: changes.RenameByConversion, model: Model) -> str:
+def _render_rename(change: changes.RenameByConversion, design: Design) -> str:
+    model = design.models[change.model]
     field = model.fields[change.name]
     needs_one_off_default = not field.null and field.default is None
     if needs_one_off_default:
         field = replace(field, default=1)
-    model_name = model.name.lower()
+    model_name = model.class_name.lower()
     return (
         f"migrations.AddField({model_name!r}, {change.new_name!r}, "
-        f"{_render_field(field)}, preserve_default={not needs_one_off_default}), "
+        f"{_render_field(design, field)}, "
+        f"preserve_default={not needs_one_off_default}), "
         f"operations.ConvertFields({model_name!r}, "
         f"forwards={{{change.new_name!r}: models.F({change.name!r})}}, "
         f"backwards={{{change.name!r}: models.F({change.new_name!r})}}), "
@@ -266,7 +289,7 @@ def _render_conversion(change: changes.ConvertByHand, model: Model) -> str:
         forwards = f"Coalesce({forwards}, {CONVERSION_OFFSET})"
     if target.null and not source.null:
         backwards = f"Coalesce({backwards}, 0)"
-    model_name = model.name.lower()
+    model_name = model.class_name.lower()
     return (
         f"operations.ConvertFields({model_name!r}, "
         f"forwards={{{change.target!r}: {forwards}}}, "
