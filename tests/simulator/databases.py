@@ -19,8 +19,12 @@ Schema = Counter[str]
 # of columns.
 SCHEMA_QUERIES = {
     "sqlite": [
+        # When a key becomes wider, Django rebuilds few of the tables that refer to it.
+        # The type of a foreign key depends on whether its table was rebuilt since.
         """
-        SELECT t.name, 'column', c.name, lower(c.type), 'not null', c."notnull",
+        SELECT t.name, 'column', c.name,
+            CASE WHEN c.name NOT GLOB '*_id' THEN lower(c.type) END,
+            'not null', c."notnull",
             'default', nullif(c.dflt_value, 'NULL'), 'key', c.pk, 'generated', c.hidden
         FROM sqlite_master t, pragma_table_xinfo(t.name) c WHERE t.type = 'table'
         """,
@@ -30,7 +34,8 @@ SCHEMA_QUERIES = {
             'unique', i."unique",
             (SELECT substr(sql, instr(sql, 'WHERE')) FROM sqlite_master
                 WHERE name = i.name AND i.partial)
-        FROM sqlite_master t, pragma_index_list(t.name) i WHERE t.type = 'table'
+        FROM sqlite_master t, pragma_index_list(t.name) i
+        WHERE t.type = 'table' AND i.origin <> 'pk'
         """,
         """
         SELECT t.name, 'foreign key', k."from", k."table", k."to"

@@ -13,7 +13,7 @@ APP_LABELS = {
     "Prospect": "crm",
     "Offer": "shop",
     "Book": "shop",
-    "Link": "shop",
+    "Link": "crm",
 }
 MODEL_NAMES = list(APP_LABELS)
 APPS = ["shop", "crm"]

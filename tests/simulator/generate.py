@@ -186,7 +186,6 @@ KEYS = Theme(
         changes.AddRelationWithThrough: 1,
         changes.RemoveField: 1,
         changes.ForbidNull: 0.5,
-        changes.ToggleForeignKeyConstraint: 0.5,
         changes.Resize: 5,
         changes.RenameKeepingColumn: 1,
         changes.RenameColumn: 1.5,
@@ -290,11 +289,11 @@ class Team:
 
     def _invent_first_keys(self) -> PullRequest:
         """Return a first release in which most primary keys depend on others."""
-        optional = ["Label", "Prospect", "Offer", "Book"]
-        omitted = self.random.sample(optional, 2)
+        # With Offer, the primary keys of the two apps might depend on each other.
+        omitted = ["Offer", THROUGH, self.random.choice(list(PARENTS))]
         pull_request: PullRequest = []
         for model_name in MODEL_NAMES:
-            if model_name in omitted or model_name == THROUGH:
+            if model_name in omitted:
                 continue
             creation: Change = changes.CreateModel(model_name, has_big_key=False)
             can_depend = pull_request and model_name not in PARENTS
@@ -445,6 +444,7 @@ class Team:
                 "to_field": to_field,
                 "is_key": self.random.random() < 0.3,
             },
+            changes.AddRelation: {"kind": Kind.MANY_TO_MANY, "to": to},
             changes.AddRelationWithThrough: {"to": to},
         }
         return arguments.get(change_class, {})

@@ -27,7 +27,8 @@ from tests.support import ROOT
 
 REGRESSIONS = ROOT / "tests" / "simulator" / "regressions.jsonl"
 # Together these have every type of change. In CI, each batch runs on one database.
-SEEDS = ["1,18,19", "36,39,61", "23,28,33", "68,70,78"]
+# The last seed of each batch changes keys that other tables depend on.
+SEEDS = ["1,18,1302", "39,61,435", "28,115,289", "68,70,1362"]
 
 
 def simulate(*arguments: str) -> None:
