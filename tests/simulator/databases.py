@@ -124,6 +124,12 @@ SCHEMA_QUERIES = {
     ],
 }
 
+FIND_MISMATCHED_FOREIGN_KEYS = """
+    SELECT conname FROM pg_constraint
+    JOIN pg_attribute own ON (own.attrelid, own.attnum) = (conrelid, conkey[1])
+    JOIN pg_attribute other ON (other.attrelid, other.attnum) = (confrelid, confkey[1])
+    WHERE (own.atttypid, own.atttypmod) <> (other.atttypid, other.atttypmod)
+"""
 TABLE_SIZE = """
     SELECT pg_relation_size('{table}') + coalesce(sum(pg_relation_size(relid)), 0)
     FROM pg_partition_tree('{table}')
@@ -239,6 +245,12 @@ class Database:
         return Counter(
             " ".join(map(str, part)) for part in parts if is_project_table(part[0])
         )
+
+    def find_mismatched_foreign_keys(self) -> list[str]:
+        """Return the foreign keys whose type isn't that of their target."""
+        if self.vendor != "postgresql":  # MySQL rejects most, and SQLite ignores them.
+            return []
+        return [name for (name,) in self.query_rows(FIND_MISMATCHED_FOREIGN_KEYS)]
 
     def take_snapshot(self) -> Snapshot:
         """Return the schema and all rows of the project's tables."""

@@ -59,6 +59,11 @@ class Reference:
             report = self._run_migrate(project)
         if report.status is not Status.SUCCEEDED:
             raise Stop(Outcome.IMPOSSIBLE, report.error)
+        # Django renders only a part of the models again after some operations. If the
+        # same migration then alters a key, Django may overlook a distant foreign key.
+        overlooked = self.database.find_mismatched_foreign_keys()
+        if overlooked:
+            raise Stop(Outcome.IMPOSSIBLE, f"Django hasn't altered {overlooked}")
         return rejected_keys
 
     def _run_migrate(self, project: Project) -> Report:

@@ -66,11 +66,19 @@ def _compare(steps: list[Step], sent: list[str]) -> None:
     for sql in sent:
         is_excused = any(_may_send(step, sql) for step in uncertain)
         assert sql in planned or is_excused, f"The plan lacks: {sql}"
+    if any(_rebuilds_several_tables(step) for step in steps):
+        planned, sent = sorted(planned), sorted(sent)
     if not uncertain:
         for expected, actual in zip_longest(filter(_DDL.match, planned), sent):
             assert actual == expected, (
                 f"The plan has {expected} where migrate has sent {actual}"
             )
+
+
+def _rebuilds_several_tables(step: Step) -> bool:
+    """On SQLite, Django rebuilds the tables that refer to a key in a random order."""
+    tables = re.findall(r'CREATE TABLE "new__(\w+)"', " ".join(step["sql"]))
+    return len(set(tables)) > 1
 
 
 def _may_send(step: Step, sql: str) -> bool:
