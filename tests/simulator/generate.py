@@ -14,11 +14,13 @@ from tests.simulator.changes import (
     Initial,
 )
 from tests.simulator.design import (
+    CHARS,
     DECIMALS,
     INTEGERS,
     MODEL_NAMES,
     PARENTS,
     SCALARS,
+    SIGNED_INTEGERS,
     TEXTS,
     THROUGH,
     UNIQUE_RULES,
@@ -33,6 +35,8 @@ T = TypeVar("T")
 
 ROLLOUTS = 3
 CHANGES_IN_FIRST_RELEASE = 12
+# With more relations, each model would refer directly to the head of each chain.
+CHANGES_IN_FIRST_KEYS = 5
 # How often the arguments of a change are drawn before another type of change is tried.
 ATTEMPTS = 20
 # Most themes have no proxies and no through model.
@@ -199,7 +203,7 @@ KEYS = Theme(
     model_names=MODEL_NAMES,
 )
 FIRST_KEYS_WEIGHTS: Mapping[type[Change], float] = {
-    changes.AddCode: 2,
+    changes.AddCode: 1,
     changes.AddReference: 6,
     changes.AddRelation: 1,
     changes.AddRelationWithThrough: 1,
@@ -302,7 +306,10 @@ class Team:
                 creation = changes.CreateDependentModel(model_name, "a", to=previous)
             creation.apply(self.design)
             pull_request.append(creation)
-        for _ in range(CHANGES_IN_FIRST_RELEASE):
+        code = changes.AddCode("Brand", "a", self.random.choice(self.theme.kinds))
+        code.apply(self.design)
+        pull_request.append(code)
+        for _ in range(CHANGES_IN_FIRST_KEYS):
             pull_request.append(self._invent_change(FIRST_KEYS_WEIGHTS))
         return pull_request
 
@@ -446,5 +453,6 @@ class Team:
             },
             changes.AddRelation: {"kind": Kind.MANY_TO_MANY, "to": to},
             changes.AddRelationWithThrough: {"to": to},
+            changes.Resize: {"kind": choose([*CHARS, *SIGNED_INTEGERS])},
         }
         return arguments.get(change_class, {})
