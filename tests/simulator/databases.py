@@ -19,8 +19,12 @@ Schema = Counter[str]
 # of columns.
 SCHEMA_QUERIES = {
     "sqlite": [
+        # When a key becomes wider, Django rebuilds few of the tables that refer to it.
+        # The type of a foreign key depends on whether its table was rebuilt since.
         """
-        SELECT t.name, 'column', c.name, lower(c.type), 'not null', c."notnull",
+        SELECT t.name, 'column', c.name,
+            CASE WHEN c.name NOT GLOB '*_id' THEN lower(c.type) END,
+            'not null', c."notnull",
             'default', nullif(c.dflt_value, 'NULL'), 'key', c.pk, 'generated', c.hidden
         FROM sqlite_master t, pragma_table_xinfo(t.name) c WHERE t.type = 'table'
         """,
@@ -30,7 +34,8 @@ SCHEMA_QUERIES = {
             'unique', i."unique",
             (SELECT substr(sql, instr(sql, 'WHERE')) FROM sqlite_master
                 WHERE name = i.name AND i.partial)
-        FROM sqlite_master t, pragma_index_list(t.name) i WHERE t.type = 'table'
+        FROM sqlite_master t, pragma_index_list(t.name) i
+        WHERE t.type = 'table' AND i.origin <> 'pk'
         """,
         """
         SELECT t.name, 'foreign key', k."from", k."table", k."to"
@@ -119,6 +124,12 @@ SCHEMA_QUERIES = {
     ],
 }
 
+FIND_MISMATCHED_FOREIGN_KEYS = """
+    SELECT conname FROM pg_constraint
+    JOIN pg_attribute own ON (own.attrelid, own.attnum) = (conrelid, conkey[1])
+    JOIN pg_attribute other ON (other.attrelid, other.attnum) = (confrelid, confkey[1])
+    WHERE (own.atttypid, own.atttypmod) <> (other.atttypid, other.atttypmod)
+"""
 TABLE_SIZE = """
     SELECT pg_relation_size('{table}') + coalesce(sum(pg_relation_size(relid)), 0)
     FROM pg_partition_tree('{table}')
@@ -234,6 +245,12 @@ class Database:
         return Counter(
             " ".join(map(str, part)) for part in parts if is_project_table(part[0])
         )
+
+    def find_mismatched_foreign_keys(self) -> list[str]:
+        """Return the foreign keys whose type isn't that of their target."""
+        if self.vendor != "postgresql":  # MySQL rejects most, and SQLite ignores them.
+            return []
+        return [name for (name,) in self.query_rows(FIND_MISMATCHED_FOREIGN_KEYS)]
 
     def take_snapshot(self) -> Snapshot:
         """Return the schema and all rows of the project's tables."""
