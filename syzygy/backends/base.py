@@ -287,10 +287,14 @@ class Backend:
             editor.create_model(model)
         return [statement.sql for statement in options.collected]
 
-    def migration_transaction(self) -> AbstractContextManager[object]:
+    def migration_transaction(
+        self, *, sees_commits: bool
+    ) -> AbstractContextManager[object]:
         """Return the transaction in which an atomic migration runs and is recorded.
 
-        Django's own transaction may end before the migration is recorded.
+        Django's own transaction may end before the migration is recorded. With
+        ``sees_commits``, each statement sees all that clients have committed before it,
+        whatever isolation level the project uses.
         """
         return nullcontext()
 

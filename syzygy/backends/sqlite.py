@@ -262,7 +262,7 @@ class SQLiteBackend(Backend):
     scratch_database = "file:syzygy_rehearsal_{}?mode=memory&cache=shared"
 
     @contextmanager
-    def migration_transaction(self) -> Iterator[None]:
+    def migration_transaction(self, *, sees_commits: bool) -> Iterator[None]:
         if self.connection.in_atomic_block:
             yield
             return

@@ -1,7 +1,7 @@
 """The steps that run one migration, or one operation of a temporary change."""
 
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -16,6 +16,7 @@ from syzygy.backends import timeouts
 from syzygy.backends.editor import EditorOptions
 from syzygy.backends.statements import Statement
 from syzygy.journal import ChangeKey, ChangeStatus, Kind, MigrationKey, TemporaryChange
+from syzygy.operations import find_conversions
 from syzygy.planning import project_code
 from syzygy.planning.collecting import CollectedSQL, Collector
 from syzygy.planning.online import Preparation
@@ -316,7 +317,7 @@ class Alteration:
     ) -> None:
         backend = self.database.backend
         connection = self.database.connection
-        transaction = backend.migration_transaction if is_atomic else nullcontext
+        transaction = self._begin_transaction if is_atomic else nullcontext
         running = timeouts.RunningMigration(
             name=str(self.migration),
             is_atomic=is_atomic,
@@ -341,6 +342,12 @@ class Alteration:
             self.database.journal.ensure_tables()
         with backend.editing(options):
             timeouts.run_migration(connection, attempt, running)
+
+    def _begin_transaction(self) -> AbstractContextManager[object]:
+        # With an older snapshot, a conversion would neither copy nor verify the rows
+        # that clients have written before it got the table's lock.
+        converts = bool(find_conversions([self.migration]))
+        return self.database.backend.migration_transaction(sees_commits=converts)
 
     def _check_builds(self, preparation: Preparation) -> None:
         """Raise ``CommandError`` if a prebuilt index or constraint is missing.

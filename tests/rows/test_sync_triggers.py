@@ -24,8 +24,10 @@ from tests.support.books import (
     find_sync_triggers,
     migrate,
     only_mysql,
+    only_postgresql,
 )
 from tests.support.interference import before_statement, press_ctrl_c
+from tests.support.moments import before, client
 
 PRE = "--pre-deploy"
 ADD = m.AddField("Book", "m", IntegerField(null=True))
@@ -151,3 +153,23 @@ def test_missing_trigger_is_created_again(books: Books, position: int) -> None:
     execute("INSERT INTO shop_book (title, n) VALUES ('a', 3)")
     execute("UPDATE shop_book SET n = 4 WHERE id = 1")
     assert column("m") == [400, 200, 300]
+
+
+@only_postgresql
+def test_conversion_in_one_command_sees_rows_that_are_newer_than_its_transaction(
+    books: Books,
+) -> None:
+    books.deploy("'a', 1", n=IntegerField(null=True))
+    books.add(ADD, CONVERT, REMOVE)
+
+    def write() -> None:
+        with client("INSERT INTO shop_book (title, n) VALUES ('a', 2)"):
+            pass
+
+    execute("SET default_transaction_isolation = 'repeatable read'")
+    try:
+        with before("ALTER TABLE .shop_book. ADD", write):
+            migrate()
+    finally:
+        connection.close()
+    assert column("m") == [100, 200]

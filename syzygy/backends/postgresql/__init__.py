@@ -304,7 +304,11 @@ class PostgreSQLBackend(Backend):
             self.execute(f"SET LOCAL statement_timeout = {milliseconds}")
             return super().count_rows(query, timeout)
 
-    def migration_transaction(self) -> AbstractContextManager[object]:
+    def migration_transaction(
+        self, *, sees_commits: bool
+    ) -> AbstractContextManager[object]:
+        if sees_commits:
+            return self.read_committed()
         return transaction.atomic(self.connection.alias)
 
     def find_beside_history(self, tables: Sequence[str]) -> FoundTables:
