@@ -26,6 +26,7 @@ from django.db.models import (
 from django.db.models.functions import Cast
 from django.test.utils import CaptureQueriesContext
 
+from syzygy.lock import migration_lock
 from syzygy.operations import ConvertFields
 from tests.support.books import (
     Books,
@@ -39,6 +40,7 @@ from tests.support.books import (
     read_status,
 )
 from tests.support.fields import char
+from tests.support.moments import client
 from tests.support.schema import JOURNAL, schema, snapshot
 
 PRE = "--pre-deploy"
@@ -497,6 +499,19 @@ def test_journal_is_not_created_in_the_first_schema(
         migrate(PRE)
     migrate()
     assert_finished(shop)
+
+
+@only_postgresql
+def test_logins_with_the_same_history_share_the_migration_lock(
+    shop: Books, second_schema: dict[str, str]
+) -> None:
+    execute("CREATE SCHEMA second")
+    with (
+        client() as other,
+        migration_lock(other.db, print),
+        connected(shop, **second_schema),
+    ):
+        assert "held by process" in migrate("--status")
 
 
 @pytest.fixture

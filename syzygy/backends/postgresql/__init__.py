@@ -189,7 +189,6 @@ _DISABLE_IDLE_TIMEOUTS = """
         AS timeouts (name)
     WHERE current_setting(name, true) IS NOT NULL
 """
-_FIND_SCHEMA_HASH = "SELECT hashtext(coalesce(current_schema(), ''))"
 _TRY_LOCKS = """
     SELECT bool_and(pg_try_advisory_xact_lock(hashtext(name), {schema}))
     FROM unnest(ARRAY[{names}]) AS name
@@ -204,7 +203,7 @@ _FIND_MIGRATION_LOCK_HOLDER = """
     JOIN pg_stat_activity USING (pid)
     WHERE locktype = 'advisory' AND granted AND datname = current_database()
         AND classid = hashtext('syzygy migrate')::oid
-        AND objid = hashtext(coalesce(current_schema(), ''))::oid
+        AND objid = hashtext(%s)::oid
 """
 
 # Replicas.
@@ -603,12 +602,21 @@ class PostgreSQLBackend(Backend):
     def _get_try_locks_sql(self, names: Sequence[str]) -> str:
         """Return the query that takes work locks, and tells whether it got them all."""
         # The schema is read here, because the lock's connection may have another.
-        schema_hash = self.query_value(_FIND_SCHEMA_HASH)
+        schema_hash = self.interpolate("hashtext(%s)", [self._find_history_schema()])
         literals = ", ".join(f"'syzygy {name}'" for name in names)
         return _TRY_LOCKS.format(schema=schema_hash, names=literals)
 
+    def _find_history_schema(self) -> str:
+        """Return the schema that has ``django_migrations``, or is going to get it.
+
+        Locks belong to that schema, because logins may differ in their search paths.
+        """
+        tenant = schemas.get_tenant_schema(self)
+        return str(self.query_value(_FIND_BESIDE_HISTORY, [], tenant) or "")
+
     def describe_migration_lock_holder(self) -> str | None:
-        description: str | None = self.query_value(_FIND_MIGRATION_LOCK_HOLDER)
+        schema = self._find_history_schema()
+        description: str | None = self.query_value(_FIND_MIGRATION_LOCK_HOLDER, schema)
         return description
 
     def lock_migration_history(self) -> None:
