@@ -384,6 +384,14 @@ def test_undo_spares_a_migration_that_was_recorded_again(shop: Books) -> None:
     assert "press.0001_step was recorded again" in refuse("--undo", "1")
 
 
+def test_undo_reverts_a_squashed_migration(shop: Books) -> None:
+    replaces = [("press", "0001_step"), ("press", "0002_step")]
+    shop.project.add("press", "0001_squashed", [CREATE_SHELF], replaces=replaces)
+    roll_out()
+    migrate("--undo")
+    assert "press_shelf" not in connection.introspection.table_names()
+
+
 @pytest.mark.parametrize("operations", [[], [ADD_INDEX, *CONVERSION]])
 def test_partially_applied_migration_is_edited(
     shop: Books, operations: list[Any]

@@ -184,7 +184,7 @@ def _find_foreign_records(loader: Loader, since: Rollout) -> list[Key]:
     times = {
         key: time
         for key, time in _get_record_times(loader).items()
-        if time >= since.began and not _has_recorded(since, key, time)
+        if time >= since.began and not _has_recorded(loader, since, key, time)
     }
     if not times:
         return []
@@ -192,14 +192,19 @@ def _find_foreign_records(loader: Loader, since: Rollout) -> list[Key]:
     return [
         key
         for key, time in times.items()
-        if not any(_has_recorded(rollout, key, time) for rollout in rollouts)
+        if not any(_has_recorded(loader, rollout, key, time) for rollout in rollouts)
     ]
 
 
-def _has_recorded(rollout: Rollout, key: Key, time: datetime) -> bool:
-    if key not in rollout.migrations:
-        return False
-    return rollout.ended is None or time <= rollout.ended
+def _has_recorded(loader: Loader, rollout: Rollout, key: Key, time: datetime) -> bool:
+    if key in rollout.migrations:
+        return rollout.ended is None or time <= rollout.ended
+    # Applying a squashed migration records the migrations that it replaces.
+    return any(
+        _has_recorded(loader, rollout, squashed_key, time)
+        for squashed_key, squashed in loader.replacements.items()
+        if key in squashed.replaces
+    )
 
 
 def check_undo(loader: Loader, undo: Undo) -> None:
