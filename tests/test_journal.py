@@ -290,6 +290,28 @@ def test_models_of_other_databases_are_not_missed(shop: Books, settings: Any) ->
     assert_finished(shop)
 
 
+class CreateModelElsewhere(m.CreateModel):
+    def database_forwards(self, *arguments: Any, **options: Any) -> None:
+        """Do nothing, as an operation for another vendor would."""
+
+
+@pytest.mark.parametrize("has_own_apply", [False, True])
+def test_table_that_custom_code_skips_is_not_missed(
+    shop: Books, has_own_apply: bool
+) -> None:
+    if has_own_apply:
+        shop.add(CREATE_SHELF)
+        with shop.project.path("shop", "0002_step").open("a") as file:
+            file.write("    def apply(self, state, editor):\n")
+            file.write("        return self.mutate_state(state)\n")
+    else:
+        shop.add(CreateModelElsewhere("Shelf", [KEY]))
+    migrate()
+    shop.add(ADD_SIZE)
+    roll_out()
+    assert column("size") == [3]
+
+
 def test_nothing_to_do_reads_no_column(shop: Books) -> None:
     shop.add(ADD_SIZE)
     roll_out()

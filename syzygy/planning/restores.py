@@ -23,11 +23,13 @@ from syzygy.journal import ROLLOUTS_TABLE, Kind, Rollout, Status, TemporaryChang
 from syzygy.loader import Loader
 from syzygy.output import format_database_options, format_migration
 from syzygy.planning import resume
+from syzygy.planning.project_code import has_project_code
 from syzygy.planning.usage import Name, Names, format_names
 from syzygy.stages.fields import ModelKey, find_field, get_column, get_join_table
 from syzygy.stages.ordering import Key
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_key, get_whole_key
+from syzygy.states import has_own_apply
 from syzygy.transitional.differences import get_table_name
 from syzygy.transitional.schema import TransitionalSchema
 
@@ -67,6 +69,8 @@ def _find_added(
     """Return the columns of ``state`` that operations add: one for each new table."""
     names = set()
     for operation in operations:
+        if has_project_code(operation):
+            continue  # A subclass may skip its work, for example on some databases.
         if isinstance(operation, AddField):
             model_name, field_name = operation.model_name_lower, operation.name
         elif isinstance(operation, CreateModel) and operation.fields:
@@ -216,7 +220,7 @@ class _Comparison:
         entry = rollout.migrations[key]
         if entry.is_faked or key not in self.loader.graph.nodes:
             return False
-        if key in self._interrupted:
+        if key in self._interrupted or has_own_apply(self.loader.disk_migrations[key]):
             return False
         if self._is_applied(key):
             return True
