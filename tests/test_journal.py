@@ -312,6 +312,15 @@ def test_table_that_custom_code_skips_is_not_missed(
     assert column("size") == [3]
 
 
+def test_table_with_a_quoted_name_is_not_missed(shop: Books) -> None:
+    table = connection.ops.quote_name("shelf")
+    shop.add(m.CreateModel("Shelf", [KEY], {"db_table": table}))
+    roll_out()
+    shop.add(ADD_SIZE)
+    roll_out()
+    assert_finished(shop)
+
+
 def test_nothing_to_do_reads_no_column(shop: Books) -> None:
     shop.add(ADD_SIZE)
     roll_out()

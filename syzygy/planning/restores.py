@@ -25,6 +25,7 @@ from syzygy.output import format_database_options, format_migration
 from syzygy.planning import resume
 from syzygy.planning.project_code import has_project_code
 from syzygy.planning.usage import Name, Names, format_names
+from syzygy.sql.text import unquote
 from syzygy.stages.fields import ModelKey, find_field, get_column, get_join_table
 from syzygy.stages.ordering import Key
 from syzygy.stages.schedule import Schedule
@@ -127,7 +128,9 @@ class _Catalog:
 
     def has(self, name: Name) -> bool:
         backend = get_backend(self.connection)
-        return backend.read_column(name.table, name.column) is not None
+        # db_table and db_column may be in quotes.
+        table, column = (unquote(backend.quote(part)) for part in name)
+        return backend.read_column(table, column) is not None
 
     def select_migrated(self, names: Names) -> Names:
         """Return the columns that Django creates in this database.
