@@ -321,6 +321,14 @@ def test_table_with_a_quoted_name_is_not_missed(shop: Books) -> None:
     assert_finished(shop)
 
 
+def test_initial_migration_is_recorded_again_with_fake_initial(shop: Books) -> None:
+    shop.project.add("press", "0001_step", [CREATE_SHELF])
+    roll_out()
+    migrate("press", "zero", "--fake")
+    assert "press.0001_step... FAKED" in migrate("--fake-initial")
+    assert_finished(shop)
+
+
 def test_nothing_to_do_reads_no_column(shop: Books) -> None:
     shop.add(ADD_SIZE)
     roll_out()

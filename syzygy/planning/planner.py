@@ -371,11 +371,18 @@ class Planner:
         self._refuse_squash_of_unfinished()
         self._refuse_held_target()
         self._refuse_hold_in_transaction()
-        restores.check(self.loader, self.schedule, schema)
+        restores.check(self.loader, self.schedule, schema, self._fakes_as_initial)
         if self.undo:
             rewrites.check_undo(self.loader, self.undo)
         self._refuse_irreversible()
         adopted_tables.refuse_lost_changes(schema, self.schedule, self.get_state)
+
+    def _fakes_as_initial(self, migration: Migration) -> bool:
+        """Return whether ``--fake-initial`` finds the tables of a migration."""
+        if not self.request.fakes_initial:
+            return False
+        is_soft_applied, _ = self.history.detect_soft_applied(None, migration)
+        return is_soft_applied
 
     def _refuse_squash_of_unfinished(self) -> None:
         """Refuse a squash of a migration that is partially applied, or held."""

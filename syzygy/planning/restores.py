@@ -6,14 +6,14 @@ tables that the migrations of the latest rollouts add. The error has the SQL tha
 both records match the catalog.
 """
 
-from collections.abc import Collection, Container, Iterable, Iterator
+from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
 from django.core.management import CommandError
-from django.db.migrations import AddField, CreateModel
+from django.db.migrations import AddField, CreateModel, Migration
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
@@ -157,12 +157,17 @@ class _Catalog:
 class _Comparison:
     """Compares the migrations of rollouts with the catalog.
 
-    ``models`` is the state of the applied migrations.
+    ``models`` is the state of the applied migrations. See :func:`check` for ``fakes``.
     """
 
     def __init__(
-        self, loader: Loader, schedule: Schedule, models: ProjectState
+        self,
+        loader: Loader,
+        schedule: Schedule,
+        models: ProjectState,
+        fakes: Callable[[Migration], bool],
     ) -> None:
+        self.fakes = fakes
         self.loader = loader
         self.journal = loader.journal
         self.catalog = _Catalog(loader)
@@ -228,7 +233,8 @@ class _Comparison:
         if self._is_applied(key):
             return True
         # Its record is missing, which matters if the command would apply it again.
-        if key not in map(get_key, self.schedule.planned):
+        is_planned = key in map(get_key, self.schedule.planned)
+        if not is_planned or self.fakes(self.loader.disk_migrations[key]):
             return False
         if rollout.status in {Status.EXPANDED, Status.HOLDING}:
             return entry.stage is not Stage.POST_DEPLOY
@@ -327,14 +333,22 @@ def _without_first_parts(rollout: Rollout, keys: Container[Key]) -> Rollout:
     return corrected
 
 
-def check(loader: Loader, schedule: Schedule, schema: TransitionalSchema) -> None:
-    """Raise ``CommandError`` if the catalog contradicts the journal."""
+def check(
+    loader: Loader,
+    schedule: Schedule,
+    schema: TransitionalSchema,
+    fakes: Callable[[Migration], bool],
+) -> None:
+    """Raise ``CommandError`` if the catalog contradicts the journal.
+
+    ``fakes`` returns whether the command is only going to record a pending migration.
+    """
     journal = loader.journal
     if not journal.exists():
         return
     pending = {get_key(migration) for migration in loader.get_unapplied()}
     stale = schema.find_discrepancies(pending)
-    comparison = _Comparison(loader, schedule, schema.models)
+    comparison = _Comparison(loader, schedule, schema.models, fakes)
     wrong = comparison.find_wrong()
     if not stale and not wrong:
         return
