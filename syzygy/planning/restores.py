@@ -126,11 +126,15 @@ class _Catalog:
     def models(self) -> ProjectState:
         return self.loader.project_state()
 
-    def has(self, name: Name) -> bool:
+    def has(self, name: Name, *, is_expected: bool = True) -> bool:
         backend = get_backend(self.connection)
         # db_table and db_column may be in quotes.
         table, column = (unquote(backend.quote(part)) for part in name)
-        return backend.read_column(table, column) is not None
+        if backend.read_column(table, column) is None:
+            return False
+        # A tenant's search path also leads to the tables of the public schema. The
+        # second query is slower, so it only confirms a surprise.
+        return is_expected or backend.has_table(table)
 
     def select_migrated(self, names: Names) -> Names:
         """Return the columns that Django creates in this database.
@@ -255,7 +259,11 @@ class _Comparison:
         names = {name for name in names if (name in self._declared) == is_applied}
         if is_exact:
             names = self.catalog.select_migrated(names)
-        agreeing = {name for name in names if self.catalog.has(name) == is_applied}
+        agreeing = {
+            name
+            for name in names
+            if self.catalog.has(name, is_expected=is_applied) == is_applied
+        }
         disagreeing = self.catalog.select_migrated(names - agreeing)
         creations = [each for each in operations if isinstance(each, CreateModel)]
         first_columns = _find_added(app_label, creations, self.catalog.models)

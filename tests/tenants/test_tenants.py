@@ -226,6 +226,19 @@ def test_app_that_is_also_shared_has_sync_triggers_in_each_schema(shop: Shop) ->
     assert not execute("SELECT * FROM acme.syzygy_temporary_change")
 
 
+def test_table_of_the_public_schema_is_not_taken_for_a_tenants(shop: Shop) -> None:
+    shop.write("config/settings.py", 'SHARED_APPS += ["shop"]')
+    execute("DELETE FROM public.django_migrations WHERE app = 'shop'")
+    create = (
+        'migrations.CreateModel("Shelf", [("id", models.AutoField(primary_key=True))])'
+    )
+    add_migration(shop, "0004_shelf", create)
+    succeed(shop, "migrate")
+    succeed(shop, "migrate_schemas shop 0003 --schema acme")
+    succeed(shop, "migrate_schemas --schema acme")
+    assert execute("SELECT * FROM acme.shop_shelf") == []
+
+
 def test_tenants_that_are_up_to_date_are_skipped(shop: Shop) -> None:
     succeed(shop, "migrate --schema acme")
     assert find_signalled(succeed(shop, "migrate")) == ["public", "template", "globex"]
