@@ -31,8 +31,9 @@ _LOST = "This command has lost the migration lock, so another process may be mig
 _LOST_WORK = (
     "This command has lost the lock that kept other processes from doing the same work."
 )
-# These statements change nothing: a read by the ORM, and the control of a session.
-_HARMLESS = re.compile(r"""SELECT ["`]|SET |SHOW """)
+# These statements change nothing: a read by the ORM, and the control of a session. A
+# RunSQL may have further statements after a semicolon.
+_HARMLESS = re.compile(r"""(SELECT ["`]|SET |SHOW )[^;]*""")
 _RETRY_INTERVAL = 0.3  # Seconds.
 _NAMES_SHOWN = 3
 # Servers limit the length of a lock's name.
@@ -97,7 +98,7 @@ class _Lock:
         can_roll_back = (
             connection.in_atomic_block and connection.features.can_rollback_ddl
         )
-        if can_roll_back or not self.was_taken or _HARMLESS.match(str(sql)):
+        if can_roll_back or not self.was_taken or _HARMLESS.fullmatch(str(sql)):
             return execute(sql, *args)
         self.check()
         # The lock may still be lost, for example while the statement waits for a row.

@@ -108,6 +108,15 @@ def test_statement_that_was_under_way_is_rolled_back(
 
 
 @only_postgresql
+def test_script_that_begins_with_a_setting_does_not_run(books: Books) -> None:
+    script = "SET lock_timeout = '1s'; UPDATE shop_book SET n = 1"
+    books.add(m.RunSQL("SELECT 7"), m.RunSQL(script), atomic=False)
+    with before("SELECT 7", lose_locks), pytest.raises(CommandError, match=LOST):
+        migrate()
+    assert column("n") == [None, None]
+
+
+@only_postgresql
 def test_backfill_command_stops_without_its_work_lock(books: Books) -> None:
     books.add(Backfill("Book", "n", 1), atomic=False)
     migrate("--pre-deploy")
