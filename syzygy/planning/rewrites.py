@@ -130,11 +130,15 @@ def advise_on_stranded(loader: Loader, stranded: Collection[TemporaryChange]) ->
     fix = "run this"
     if unused:
         fix = "and you no longer need the data, drop it"
+    caution = ""
+    # Only the columns of a conversion have NULL as their temporary default.
+    if unused and any(change.definition.get("is_null") for change in stranded):
+        caution = "Its conversion hasn't ended, so the other fields may lack its data. "
     return (
         f"{names} stays as it is: no migration of this release changes it, although "
-        f"the journal has it on record for {migrations}. If this is an old release, do "
-        f"nothing. If the migrations were rewritten or faked, {fix} in "
-        f"{name_shell(loader)}:\n{journal.format_sql(statements)}"
+        f"the journal has it on record for {migrations}. {caution}If this is an old "
+        f"release, do nothing. If the migrations were rewritten or faked, {fix} "
+        f"in {name_shell(loader)}:\n{journal.format_sql(statements)}"
     )
 
 
