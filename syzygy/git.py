@@ -33,14 +33,23 @@ def find_new(migrations: Collection[Key], ref: str) -> set[Key]:
 
     Raises ``CommandError`` if the commit doesn't exist, or outside of a git repository.
     """
-    commit = _resolve_commit(ref)
-    old_names = _list_files("ls-tree", "-r", "--full-tree", "--name-only", commit)
+    old_names = _list_committed_files(ref)
     current_names = _list_files(
         "ls-files", "--cached", "--others", "--exclude-standard", "--full-name", ":/"
     )
     added_names = current_names - old_names
     added_files = _select_migration_files(migrations, added_names)
     return added_files.keys() & migrations
+
+
+def find_committed(migrations: Collection[Key], ref: str) -> set[Key]:
+    """Return the migrations in the commit ``ref``, including those deleted since.
+
+    Only the apps of the given migrations are examined. Raises ``CommandError`` like
+    :func:`find_new`.
+    """
+    names = _list_committed_files(ref)
+    return set(_select_migration_files(migrations, names))
 
 
 def find_changed(migrations: Collection[Key], ref: str) -> list[ChangedFile]:
@@ -123,6 +132,11 @@ def _advise_on_missing_commit(ref: str) -> str:
     if output.strip() == "true":
         return 'This clone is shallow. Run "git fetch --unshallow".'
     return "Specify an existing branch, tag or commit."
+
+
+def _list_committed_files(ref: str) -> set[str]:
+    commit = _resolve_commit(ref)
+    return _list_files("ls-tree", "-r", "--full-tree", "--name-only", commit)
 
 
 def _list_files(subcommand: str, *arguments: str) -> set[str]:

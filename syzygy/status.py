@@ -27,6 +27,7 @@ from syzygy.loader import History
 from syzygy.output import format_database_options, format_time
 from syzygy.planning import holds, rewrites
 from syzygy.planning.usage import Name
+from syzygy.replicas import find_replicas
 from syzygy.rows.ranges import EnqueuedBackfill, find_enqueued
 
 _DESCRIPTIONS = {
@@ -63,6 +64,8 @@ class Report:
     held: list[TemporaryChange]
     # The queries that have used those columns and tables meanwhile.
     warnings: list[str]
+    # The aliases of the read replicas.
+    replicas: list[str]
     # Why the report omits some rows of the journal.
     unreadable: list[str]
     # What to do about the entries that no migration will end, if there are any.
@@ -153,6 +156,7 @@ def read_status(connection: BaseDatabaseWrapper) -> Report:
         warnings=list(holds.find_recent_uses(journal)),
         enqueued=find_enqueued(journal),
         unreadable=sorted(journal.problems),
+        replicas=find_replicas(connection),
     )
     if not report.has_leftovers:
         return report
@@ -202,6 +206,7 @@ def as_text(report: Report) -> str:
     )
     lines += [f"WARNING: {warning}" for warning in report.warnings]
     lines += [f"WARNING: {problem}" for problem in report.unreadable]
+    lines += _format_section("Replicas:", report.replicas)
     lock_holder = report.lock_holder or "free"
     lines.append(f"Migration lock: {lock_holder}")
     lines.append(f"Next: {report.next_step}")
@@ -265,6 +270,7 @@ def as_json(report: Report) -> dict[str, Any]:
         "held": [_serialize_held_drop(drop) for drop in report.held],
         "warnings": report.warnings + report.unreadable,
         "enqueued": [_serialize_backfill(backfill) for backfill in report.enqueued],
+        "replicas": report.replicas,
         "lock": report.lock_holder,
         "next": report.next_step,
     }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import socket
 import time
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from django.core.management import call_command
 from django.db import connection, connections
 from django.db import migrations as m
 from django.db.models import BigAutoField, IntegerField
@@ -185,6 +187,16 @@ def test_mirror_that_is_the_primary_is_not_waited_for(site: Site) -> None:
     # Only the server can tell that it is the same.
     site.configure(PORT=str(site.primary["PORT"]))
     assert "WARNING" not in site.run("migrate", "--pre-deploy", "--wait", "0.1")
+
+
+def test_status_names_the_replicas(
+    database: None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setitem(connections.settings["other"]["TEST"], "MIRROR", "default")
+    call_command("migrate", "--status")
+    assert "Replicas:\n  other\n" in capsys.readouterr().out
+    call_command("migrate", "--status", "--format=json")
+    assert json.loads(capsys.readouterr().out)["replicas"] == ["other"]
 
 
 def test_a_test_run_has_no_replicas(

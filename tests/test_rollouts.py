@@ -96,6 +96,16 @@ def test_each_step_prints_the_command_that_undoes_it(books: Books) -> None:
     assert "--undo" not in migrate()
 
 
+def test_run_that_does_nothing_prints_no_command_that_undoes_it(books: Books) -> None:
+    books.deploy()
+    books.add(m.AddField("Book", "code", char(null=True)))
+    assert "--undo" in migrate(PRE)
+    assert "--undo" not in migrate()
+    books.add(m.RemoveField("Book", "code"))
+    assert "--undo" not in migrate(PRE)
+    assert "--undo" in migrate()
+
+
 def test_undo_reverts_the_last_rollout_and_never_goes_further(
     two_rollouts: Books,
 ) -> None:

@@ -280,7 +280,7 @@ class Summary:
             self.stdout.write(f"To go forward again: {command}")
             return
         rollout = self.executor.rollouts.current
-        if rollout is None:
+        if rollout is None or not self.executor.has_changed_database:
             return
         # "--undo ID" also undoes the rollouts after that one.
         affected_rollouts = self._journal.get_since(rollout.id)

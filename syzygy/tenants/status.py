@@ -20,8 +20,8 @@ _DESCRIPTIONS = {
 _NAMES_SHOWN = 5
 
 
-def as_text(survey: Survey) -> str:
-    """Return a survey for people."""
+def as_text(survey: Survey, replicas: Sequence[str]) -> str:
+    """Return a survey, and the aliases of the read replicas, for people."""
     total = len(survey.records) + len(survey.unreadable)
     lines = [f"Schemas: {total}"]
     for state, members in _group_by_state(survey).items():
@@ -32,14 +32,17 @@ def as_text(survey: Survey) -> str:
         lines.append(f"  {len(survey.unreadable)} unreadable:")
     for schema, reason in survey.unreadable.items():
         lines.append(f"    {schema.name}: {reason}")
+    if replicas:
+        lines.append("Replicas:")
+        lines += [f"  {alias}" for alias in replicas]
     lines.append(
         "For the rollouts and the next command of one: migrate --status --schema NAME"
     )
     return "\n".join(lines)
 
 
-def as_json(survey: Survey) -> dict[str, object]:
-    """Return a survey for programs.
+def as_json(survey: Survey, replicas: Sequence[str]) -> dict[str, object]:
+    """Return a survey, and the aliases of the read replicas, for programs.
 
     "schemas" has the names by state, and "unreadable" has the reasons by name.
     """
@@ -47,7 +50,7 @@ def as_json(survey: Survey) -> dict[str, object]:
     for state, members in _group_by_state(survey).items():
         names_by_state[state.value] = [schema.name for schema in members]
     reasons = {schema.name: reason for schema, reason in survey.unreadable.items()}
-    return {"schemas": names_by_state, "unreadable": reasons}
+    return {"schemas": names_by_state, "unreadable": reasons, "replicas": replicas}
 
 
 def abbreviate(members: Sequence[Schema]) -> str:

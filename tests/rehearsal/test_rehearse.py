@@ -701,12 +701,8 @@ def test_command_prints_the_steps_and_fails_for_a_finding(
     assert capsys.readouterr().out.startswith("::error file=")
 
 
-@anywhere
-def test_since_rehearses_the_migrations_after_a_commit(
-    project: Project, database: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(project.folder)
-    develop(project, ProjectState(), BASE)
+def commit_all() -> None:
+    """Make the current directory a repository with one commit."""
     require_program("git")
     for command in (
         ["init", "-q"],
@@ -716,6 +712,15 @@ def test_since_rehearses_the_migrations_after_a_commit(
         subprocess.run(
             ["git", "-c", "user.name=x", "-c", "user.email=x", *command], check=True
         )
+
+
+@anywhere
+def test_since_rehearses_the_migrations_after_a_commit(
+    project: Project, database: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(project.folder)
+    develop(project, ProjectState(), BASE)
+    commit_all()
     project.add(
         "shop", "0002_size", [m.AddField("Product", "size", IntegerField(default=1))]
     )
@@ -724,3 +729,28 @@ def test_since_rehearses_the_migrations_after_a_commit(
     with pytest.raises(CommandError, match='no commit "nowhere"') as caught:
         call_command("rehearse", since="nowhere")
     assert caught.value.returncode == 2
+
+
+@anywhere
+@pytest.mark.parametrize("is_squash_committed", [True, False])
+def test_since_works_without_the_files_that_a_squashed_migration_replaces(
+    project: Project,
+    database: None,
+    monkeypatch: pytest.MonkeyPatch,
+    is_squash_committed: bool,
+) -> None:
+    monkeypatch.chdir(project.folder)
+    create = m.CreateModel("Product", [("id", BigAutoField(primary_key=True))])
+    project.add("shop", "0001_initial", [create])
+    if not is_squash_committed:
+        commit_all()
+    project.path("shop", "0001_initial").unlink()
+    project.add("shop", "0001_squashed", [create], replaces=[("shop", "0001_initial")])
+    if is_squash_committed:
+        commit_all()
+    project.add(
+        "shop", "0002_size", [m.AddField("Product", "size", IntegerField(default=1))]
+    )
+    report = run.rehearse("default", find_deployed("default", "HEAD"))
+    assert report.steps[0] == "migrate --pre-deploy: shop.0002_size"
+    assert not report.findings

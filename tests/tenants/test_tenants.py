@@ -292,6 +292,7 @@ def test_status_counts_the_stages_and_the_next_run_goes_on(shop: Shop) -> None:
     assert json.loads(succeed(shop, "migrate --status --format json")) == {
         "schemas": {"current": ["public", *TENANTS]},
         "unreadable": {},
+        "replicas": [],
     }
 
 

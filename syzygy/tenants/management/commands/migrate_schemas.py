@@ -68,6 +68,7 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options of django-tenants and of Syzygy."""
         super().add_arguments(parser)
+        parser.usage = migrate.USAGE
         is_command_line = bool(parser.called_from_command_line)
         add_own_options(parser, is_command_line=is_command_line)
         parser.add_argument(
@@ -374,10 +375,11 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
 
     def _show_status(self) -> None:
         survey = self._survey()
+        aliases = replicas.find_replicas(self.connection)
         if self.options["format"] == "json":
-            text = json.dumps(status.as_json(survey), indent=2)
+            text = json.dumps(status.as_json(survey, aliases), indent=2)
         else:
-            text = status.as_text(survey)
+            text = status.as_text(survey, aliases)
         self.stdout.write(text)
 
     def _preview(self) -> None:
