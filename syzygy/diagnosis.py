@@ -1,4 +1,7 @@
-"""Turn errors in migration files, and errors of the database, into short messages."""
+"""Turn errors in migration files, and errors of the database, into short messages.
+
+The command line gets them in place of a traceback, and callers in Python as notes.
+"""
 
 import sys
 from collections.abc import Iterator
@@ -9,12 +12,12 @@ from types import FrameType
 
 from django.core.exceptions import FieldDoesNotExist, FieldError, ImproperlyConfigured
 from django.core.management import CommandError
-from django.db import DatabaseError
+from django.db import DatabaseError, Error
 from django.db.migrations import Migration, exceptions
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.operations.base import Operation
 
-from syzygy.exceptions import StageError
+from syzygy.exceptions import QuorumDissolved, StageError
 
 # A frame in any other top-level package counts as the project's code.
 _FRAMEWORK_PACKAGES = {
@@ -57,18 +60,71 @@ def explained() -> Iterator[None]:
     try:
         yield
     except CommandError as error:
-        # Django prints only the message of a CommandError, so move the notes into it.
-        notes = _get_notes(error)
-        if notes:
-            del error.__notes__
-            message = "\n".join([str(error), *notes])
-            error.args = (message,)
+        _move_notes_into_message(error)
         raise
     except Exception as error:
         lines = _explain(error)
         if lines is None:
             raise
         raise CommandError("\n".join(lines)) from error
+
+
+@contextmanager
+def explained_in_notes() -> Iterator[None]:
+    """Raise what Django's command would raise, with the explanation in its notes.
+
+    Syzygy's own refusals, for which Django has no exception, are ``CommandError``.
+    """
+    try:
+        yield
+    except StageError as error:
+        raise CommandError(summarize(error)) from error
+    except CommandError as error:
+        _move_notes_into_message(error)
+        original = _find_original(error)
+        if original is None:
+            raise
+        _add_notes(original, str(error).splitlines())
+        raise original from original.__cause__
+    except Exception as error:
+        _add_notes(error, _explain(error) or [])
+        raise
+
+
+def summarize(error: Exception) -> str:
+    """Return the short message for an error, or else its own message and notes."""
+    lines = _explain(error) or [str(error), *_get_notes(error)]
+    return "\n".join(lines)
+
+
+def _move_notes_into_message(error: CommandError) -> None:
+    # Django prints only the message of a CommandError.
+    notes = _get_notes(error)
+    if notes:
+        del error.__notes__
+        message = "\n".join([str(error), *notes])
+        error.args = (message,)
+
+
+def _find_original(error: CommandError) -> BaseException | None:
+    """Return the error of the database or of a migration that ``error`` reports."""
+    cause = error.__cause__
+    if isinstance(cause, CommandError):
+        return _find_original(cause)
+    if isinstance(cause, Error):
+        return cause
+    # QuorumDissolved has a cause only in the process whose migrations have failed.
+    if isinstance(error, QuorumDissolved) and not isinstance(cause, StageError):
+        return cause
+    return None
+
+
+def _add_notes(error: BaseException, lines: list[str]) -> None:
+    """Add the lines of an explanation that an error doesn't show yet."""
+    shown = "\n".join([str(error), *_get_notes(error)])
+    for line in lines:
+        if line not in shown:
+            error.add_note(line)
 
 
 def find_origin(error: Exception) -> Origin:
@@ -98,7 +154,7 @@ def _is_project_code(frame: FrameType) -> bool:
     return package not in _FRAMEWORK_PACKAGES
 
 
-def _get_notes(error: Exception) -> list[str]:
+def _get_notes(error: BaseException) -> list[str]:
     return getattr(error, "__notes__", [])
 
 

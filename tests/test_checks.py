@@ -243,7 +243,7 @@ def test_files_that_are_no_migrations_are_ignored(shop: Project, settings: Any) 
     assert not check()
 
 
-def run_with_package(project: Project, files: dict[str, str]) -> str:
+def run_with_package(project: Project, files: dict[str, str], *options: str) -> str:
     """Return the output of "manage.py check" with "acme" installed before this app."""
     for name, text in files.items():
         path = project.folder / "site-packages/acme" / name
@@ -255,7 +255,7 @@ def run_with_package(project: Project, files: dict[str, str]) -> str:
     python_path = project.environment()["PYTHONPATH"]
     folders = f"{python_path}{os.pathsep}{project.folder}/site-packages"
     done = project.run(
-        "check", DJANGO_SETTINGS_MODULE="acme_settings", PYTHONPATH=folders
+        "check", *options, DJANGO_SETTINGS_MODULE="acme_settings", PYTHONPATH=folders
     )
     assert done.returncode == 0, done.stderr
     return done.stderr
@@ -292,6 +292,19 @@ def test_app_that_hides_the_migrate_command_gets_a_warning(
         project, {"__init__.py": "", "management/commands/migrate.py": command}
     )
     assert ("syzygy.W001" in found) == is_hidden
+
+
+def test_migrate_of_django_under_another_name_gets_a_warning(project: Project) -> None:
+    subclass = "from {} import migrate\nclass Command(migrate.Command): pass"
+    commands = {
+        "locked_migrate": subclass.format("django.core.management.commands"),
+        "good_migrate": subclass.format("syzygy.management.commands"),
+        "broken": "import missing",
+    }
+    files = {f"management/commands/{name}.py": text for name, text in commands.items()}
+    found = run_with_package(project, {"__init__.py": "", **files}, "--deploy")
+    assert found.count("syzygy.W008") == 1
+    assert 'The "locked_migrate" command' in found
 
 
 @pytest.mark.parametrize(

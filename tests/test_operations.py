@@ -166,7 +166,7 @@ def test_only_a_row_that_the_database_refuses_is_named(
         atomic=False,
     )
     with pytest.raises(CommandError) as error:
-        migrate()
+        migrate(short_errors=True)
     assert re.findall(r"Row \d+ of ", str(error.value)) == [row] * bool(row)
 
 

@@ -296,7 +296,7 @@ class Planner:
         is_omitted = dict.fromkeys(pending, True)
         for migration, is_reverted in plan:
             is_omitted[migration] = is_reverted
-        if not is_omitted:
+        if self.loader.graph.nodes and not is_omitted:
             return self.loader.project_state()
         migrations = [
             migration

@@ -40,6 +40,8 @@ class Command(migrate.Command):
         schema_name = connection.schema_name
         if schema_name != get_public_schema_name():
             self.autodetector = _NoChanges  # type: ignore[misc]
+        if options.get("progress_file"):
+            options["short_errors"] = True
         try:
             return super().execute(*args, **options)
         except Exception as error:

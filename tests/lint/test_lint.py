@@ -323,9 +323,8 @@ def test_migration_with_a_duplicate_default_really_fails(
     )
     write(shop, f'operations = [migrations.AlterField("product", "sku", {field})]')
     assert "duplicate-default" in codes()
-    with pytest.raises(CommandError) as error:
+    with pytest.raises(IntegrityError):
         call_command("migrate", "shop", verbosity=0)
-    assert isinstance(error.value.__cause__, IntegrityError)
 
 
 def test_migrations_up_to_the_baseline_are_not_checked(

@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import ProgrammingError, connection
+from django.db import IntegrityError, ProgrammingError, connection
 from django.db import migrations as m
-from django.db.models import BigAutoField, Func, IntegerField, UniqueConstraint
+from django.db.migrations.exceptions import InconsistentMigrationHistory
+from django.db.models import BigAutoField, Func, IntegerField, UniqueConstraint, Value
 
 from syzygy.operations import Backfill
 from syzygy.rows import batches
@@ -27,6 +28,51 @@ from tests.support.books import (
 from tests.support.fields import char
 
 PRE = "--pre-deploy"
+
+
+def get_notes(error: BaseException) -> str:
+    return "\n".join(error.__notes__)
+
+
+def test_caller_gets_the_error_of_the_database_with_notes(books: Books) -> None:
+    books.deploy("'a'", "'a'")
+    books.add(m.AlterField("Book", "title", char(unique=True)))
+    with pytest.raises(IntegrityError) as caught:
+        call_command("migrate", verbosity=0)
+    notes = get_notes(caught.value)
+    assert notes.count("shop.0002_step: Alter field title on Book") == 1
+    assert notes.count("This query finds them") == 1
+
+
+def test_caller_gets_the_error_of_a_row_in_a_backfill(books: Books) -> None:
+    books.deploy("'a', NULL", "'b', NULL", n=IntegerField(null=True, unique=True))
+    books.add(Backfill("Book", "n", Value(1)), atomic=False)
+    with pytest.raises(IntegrityError) as caught:
+        call_command("migrate", verbosity=0)
+    assert "Row 2 of shop_book can't be changed" in get_notes(caught.value)
+
+
+@pytest.mark.parametrize("command", ["migrate", "makemigrations"])
+def test_caller_gets_an_inconsistent_history_as_in_django(
+    books: Books, command: str, settings: Any
+) -> None:
+    books.deploy()
+    books.add(m.AddField("Book", "code", char(null=True)))
+    migrate()
+    execute("DELETE FROM django_migrations WHERE name LIKE '0001%'")
+    # makemigrations checks the history only if an installed app has a model.
+    settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "django.contrib.contenttypes"]
+    with pytest.raises(InconsistentMigrationHistory):
+        call_command(command, verbosity=0)
+    done = books.project.run(command)
+    assert done.stderr.startswith("CommandError: Migration shop.0002_step is applied")
+
+
+def test_caller_gets_a_refusal_as_command_error(books: Books) -> None:
+    books.deploy()
+    books.add(m.RenameField("Book", "title", "name"))
+    with pytest.raises(CommandError, match="no stage is safe"):
+        call_command("migrate", PRE, verbosity=0)
 
 
 def test_mistyped_constraint_name_fails(books: Books) -> None:

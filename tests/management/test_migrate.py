@@ -54,7 +54,9 @@ def shop(project: Project, database: None) -> Project:
 
 
 def migrate(*arguments: Any, **options: Any) -> None:
-    call_command("migrate", *arguments, **{"verbosity": 0, **options})
+    call_command(
+        "migrate", *arguments, **{"verbosity": 0, **options}, short_errors=True
+    )
 
 
 def applied(alias: str = "default") -> list[str]:
@@ -736,8 +738,9 @@ def test_bad_files_are_one_line(shop: Project, text: str, command: str) -> None:
     else:
         message = BAD_FILES[text]
     shop.write("shop", "0003_add", text)
+    options = {"short_errors": True} if command in {"migrate", "makemigrations"} else {}
     with pytest.raises(CommandError, match=message) as caught:
-        call_command(command)
+        call_command(command, **options)
     assert "\n" not in str(caught.value)
 
 

@@ -359,10 +359,20 @@ def test_each_error_has_its_exit_code_and_migrates_nothing(
     for name in filter(str.isupper, list(options)):
         setattr(local, name, options.pop(name))
     with pytest.raises(CommandError, match=message) as caught:
-        call_command("migrate", "shop", **options)
+        call_command("migrate", "shop", short_errors=True, **options)
     assert caught.value.returncode == code
     assert isinstance(caught.value, RuntimeError) == (code == 3)
     assert not clusters.runs
+
+
+def test_caller_whose_migration_fails_gets_its_exception(
+    clusters: Clusters, local: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clusters.mark("fail")
+    # As if the other cluster had joined.
+    monkeypatch.setattr("syzygy.quorum._wait_for_quorum", lambda *arguments: None)
+    with pytest.raises(LookupError, match="The shelf is empty"):
+        call_command("migrate", "shop", quorum=2, verbosity=0)
 
 
 def test_clusters_with_another_database_or_plan_do_not_count(

@@ -106,9 +106,9 @@ def drop_sync_triggers() -> None:
 
 
 def migrate(*arguments: str) -> str:
-    """Run the command, and return its output."""
+    """Run the command with the errors of the command line, and return its output."""
     output = StringIO()
-    call_command("migrate", *arguments, stdout=output, no_color=True)
+    call_command("migrate", *arguments, stdout=output, no_color=True, short_errors=True)
     return output.getvalue()
 
 

@@ -21,11 +21,15 @@ _PROBE = re.compile(r"syzygy_probe|pg_temp\.")
 Step = dict[str, Any]
 
 
+def _migrate(*arguments: str, **options: Any) -> None:
+    call_command("migrate", *arguments, short_errors=True, **options)
+
+
 def read_plan(*arguments: str) -> list[Step]:
     """Return the steps that ``migrate`` plans. Planning must not send any DDL."""
     output = StringIO()
     with recording_ddl() as sent:
-        call_command("migrate", *arguments, "--plan", "--format", "json", stdout=output)
+        _migrate(*arguments, "--plan", "--format", "json", stdout=output)
     assert not sent, f"--plan has sent {sent[0]}"
     steps: list[Step] = json.loads(output.getvalue())["steps"]
     return steps
@@ -52,10 +56,10 @@ def migrate_as_planned(*arguments: str, **options: Any) -> list[Step]:
     try:
         steps = read_plan(*arguments)
     except CommandError as refusal:
-        call_command("migrate", *arguments, **options)
+        _migrate(*arguments, **options)
         raise AssertionError(f"Only --plan has refused it: {refusal}") from None
     with recording_ddl() as sent:
-        call_command("migrate", *arguments, **options)
+        _migrate(*arguments, **options)
     _compare(steps, [_normalize(sql) for sql in sent])
     return steps
 

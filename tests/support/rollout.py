@@ -17,7 +17,7 @@ from tests.support.schema import snapshot
 
 
 def migrate(*arguments: str) -> None:
-    call_command("migrate", *arguments, verbosity=0)
+    call_command("migrate", *arguments, verbosity=0, short_errors=True)
 
 
 class Rollout:

@@ -23,12 +23,10 @@ from django_tenants.migration_executors.base import MigrationExecutor
 from syzygy import internals, memo, replicas
 from syzygy.backends import get_backend
 from syzygy.backends.postgresql.schemas import try_migration_lock
-from syzygy.checks import without_stages
 from syzygy.constants import Stage
-from syzygy.diagnosis import explained
 from syzygy.journal import Journal
 from syzygy.loader import Loader
-from syzygy.management import Interruptible
+from syzygy.management import DropIn, Interruptible
 from syzygy.management.commands import migrate
 from syzygy.output import format_time, printing_to
 from syzygy.planning import usage
@@ -59,11 +57,8 @@ _OPTIONS_OF_GOAL = (
 )
 
 
-class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
+class Command(Interruptible, DropIn, migrate_schemas.Command):  # type: ignore[misc]
     """Migrates the public schema, and then each tenant that has something to do."""
-
-    # The system check of the stages is redundant, because each schema lints its plan.
-    check = without_stages()(migrate_schemas.Command.check)
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options of django-tenants and of Syzygy."""
@@ -93,7 +88,6 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
         os.register_at_fork(after_in_child=_leave_signals_to_parent)
         super().run_from_argv(argv)
 
-    @explained()
     def handle(self, *args: Any, **options: Any) -> None:
         """Run the command in the selected schemas."""
         self.connection = get_connection(options["database"])
@@ -397,7 +391,9 @@ class Command(Interruptible, migrate_schemas.Command):  # type: ignore[misc]
         for schema in self._select(survey):
             output = StringIO()
             try:
-                self._run_here(schema, output, plan=True, check_unapplied=False)
+                self._run_here(
+                    schema, output, plan=True, check_unapplied=False, short_errors=True
+                )
             except CommandError as error:
                 errors[schema] = str(error)
             else:
