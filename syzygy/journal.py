@@ -390,6 +390,11 @@ class Journal:
             version=VERSION,
         )
 
+    def save_entries(self, rollout: Rollout) -> None:
+        """Write only the entries of a rollout, so that it keeps its end."""
+        rows = self._rollouts().filter(id=rollout.id)
+        rows.update(migrations=_to_json(rollout.migrations), version=VERSION)
+
     def set_first_part(self, key: MigrationKey, operations: Mapping[int, str]) -> None:
         """Record which operations of a migration have run.
 

@@ -106,6 +106,15 @@ def test_run_that_does_nothing_prints_no_command_that_undoes_it(books: Books) ->
     assert "--undo" in migrate()
 
 
+def test_fake_initial_works_after_a_faked_revert(books: Books) -> None:
+    books.deploy()
+    shelf = m.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))])
+    books.project.add("press", "0001_shelf", [shelf])
+    migrate()
+    migrate("press", "zero", "--fake")
+    assert "press.0001_shelf... FAKED" in migrate("--fake-initial")
+
+
 def test_undo_reverts_the_last_rollout_and_never_goes_further(
     two_rollouts: Books,
 ) -> None:
