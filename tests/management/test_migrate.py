@@ -54,7 +54,9 @@ def shop(project: Project, database: None) -> Project:
 
 
 def migrate(*arguments: Any, **options: Any) -> None:
-    call_command("migrate", *arguments, **{"verbosity": 0, **options})
+    call_command(
+        "migrate", *arguments, **{"verbosity": 0, **options}, short_errors=True
+    )
 
 
 def applied(alias: str = "default") -> list[str]:
@@ -736,8 +738,9 @@ def test_bad_files_are_one_line(shop: Project, text: str, command: str) -> None:
     else:
         message = BAD_FILES[text]
     shop.write("shop", "0003_add", text)
+    options = {"short_errors": True} if command in {"migrate", "makemigrations"} else {}
     with pytest.raises(CommandError, match=message) as caught:
-        call_command(command)
+        call_command(command, **options)
     assert "\n" not in str(caught.value)
 
 
@@ -797,3 +800,11 @@ def test_undo_refuses_a_squashed_migration_of_which_a_part_is_older(
     migrate("shop")
     with pytest.raises(CommandError, match="0002_squashed is a squashed migration"):
         migrate(undo=start)
+
+
+def test_help_begins_with_the_two_stages(project: Project) -> None:
+    beginning, _, _ = project.run("migrate", "--help").stdout.partition("\n\n")
+    first_command, first_stage, _, second_stage = beginning.splitlines()
+    assert "migrate --pre-deploy" in first_command
+    assert "Before the rollout" in first_stage
+    assert "After the rollout" in second_stage
