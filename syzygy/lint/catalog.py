@@ -19,14 +19,16 @@ from syzygy import conf
 from syzygy.backends.statements import Statement
 from syzygy.constants import Stage
 from syzygy.lint import edited, missing
+from syzygy.lint.copies import COPY_THEN_DROP, find_lost_copies
+from syzygy.lint.mentions import read_mentions
 from syzygy.lint.reporters import Finding
-from syzygy.lint.source import read_lines
 from syzygy.lint.subject import Subject
 from syzygy.sql.changes import find_created_tables, get_plain_name
 from syzygy.sql.locks import Blocks
 from syzygy.sql.text import parse
+from syzygy.stages.fields import ModelKey
 from syzygy.stages.ordering import is_schema_only
-from syzygy.stages.rules import DECLARED, OPAQUE, UNKNOWN, describe_failure, model_key
+from syzygy.stages.rules import DECLARED, OPAQUE, UNKNOWN, describe_failure
 
 Check: TypeAlias = Callable[[Subject], Iterator[Finding]]
 CHECKS: dict[str, Check] = {}
@@ -78,6 +80,7 @@ RESTRICTING_SQL = {
     "drop_default",
     "set_not_null",
 }
+_VIEW = re.compile(r"\b(create|replace|alter|drop|materialized)\s+view\b")
 
 
 @check("unsafe")
@@ -189,8 +192,8 @@ def check_undeclared_stage(subject: Subject) -> Iterator[Finding]:
     writes afterwards. Choose ``Stage.PRE_DEPLOY`` if the new release needs the result,
     and ``Stage.POST_DEPLOY`` otherwise.
 
-    The finding is an error if the next migration is post-deploy, and changes a model
-    that the Python code or SQL mentions.
+    The finding is an error if the next migration is post-deploy, and changes a model or
+    drops a field that the Python code or SQL mentions.
 
     Bad::
 
@@ -224,7 +227,8 @@ def _check_own_stage(subject: Subject) -> Iterator[Finding]:
             "Does the new release need the result? Then set stage = Stage.PRE_DEPLOY, "
             "otherwise Stage.POST_DEPLOY.\n"
             "To compute new fields from old fields of the same row, use ConvertFields "
-            "instead."
+            "instead. Any other copy needs a second, post-deploy migration for only "
+            "the rows without a copy, which misses the old release's updates."
         ),
     )
 
@@ -234,8 +238,7 @@ def _check_stage_of_previous_migration(subject: Subject) -> Iterator[Finding]:
 
     The migration is reported if it may prepare rows for this post-deploy operation.
     """
-    model = model_key(subject.operation, subject.migration.app_label)
-    if model is None or not subject.table:
+    if subject.model is None or not subject.table:
         return
     if subject.verdict.needs is not Stage.POST_DEPLOY:
         return
@@ -245,22 +248,40 @@ def _check_stage_of_previous_migration(subject: Subject) -> Iterator[Finding]:
     is_data_migration = previous.verdict.code == OPAQUE.code
     if not is_data_migration or previous.judged.verdict.is_declared:
         return
-    _, model_name = model
-    # SQL that mentions a view may depend on any table.
-    pattern = rf"\b({model_name}|{subject.table}|VIEW)\b"
-    if not re.search(pattern, _read_source(previous), re.IGNORECASE):
+    if not _may_prepare_for(previous, subject, subject.model):
         return
     data_migration = previous.migration
+    fix = (
+        f"Does the new release need the result of {data_migration.name}? "
+        "Then set stage = Stage.PRE_DEPLOY in it.\n"
+        f"If it only prepares rows for {subject.migration.name}, "
+        "set Stage.POST_DEPLOY."
+    )
+    for lost in find_lost_copies(subject):
+        if lost.copy.migration is data_migration:
+            fix = f"Set stage = Stage.PRE_DEPLOY in {data_migration.name}.\n{lost.fix}"
     yield Finding(
         reason=f"{data_migration} declares no stage, so it runs before the rollout.",
-        fix=(
-            f"Does the new release need the result of {data_migration.name}? "
-            "Then set stage = Stage.PRE_DEPLOY in it.\n"
-            f"If it only prepares rows for {subject.migration.name}, "
-            "set Stage.POST_DEPLOY."
-        ),
+        fix=fix,
         is_error=True,
     )
+
+
+def _may_prepare_for(previous: Subject, subject: Subject, model: ModelKey) -> bool:
+    """Return whether a data migration mentions what a later operation changes."""
+    models = subject.judged.models
+    for other in [*previous.earlier_in_migration, previous]:
+        if not other.is_data_migration:
+            continue
+        mentions = read_mentions(other.operation)
+        # SQL that mentions a view may depend on any table.
+        if any(_VIEW.search(text) for text in mentions.strings):
+            return True
+        if any(mentions.has_drop(drop, models) for drop in subject.drops):
+            return True
+        if not subject.drops and mentions.has_model(model, models):
+            return True
+    return False
 
 
 def _find_last_operation_of_previous_migration(subject: Subject) -> Subject | None:
@@ -270,12 +291,44 @@ def _find_last_operation_of_previous_migration(subject: Subject) -> Subject | No
     return None
 
 
-def _read_source(subject: Subject) -> str:
-    """Return the source of the module with an operation's Python function or SQL."""
-    # RunPython.code is the function, which may be defined in another module.
-    definition = getattr(subject.operation, "code", subject.migration)
-    lines = read_lines(definition.__module__)
-    return "".join(lines)
+@check(COPY_THEN_DROP)
+def check_copy_then_drop(subject: Subject) -> Iterator[Finding]:
+    """A data migration uses a field or model before the rollout, which then drops it.
+
+    The data migration misses what the old release writes afterwards, and the drop
+    destroys these values. If SQL can compute the new fields from the old fields of the
+    same row, use ``ConvertFields``. Otherwise add a post-deploy migration before the
+    drop, which copies only the rows without a copy. That misses the old release's
+    updates to the other rows. Don't run the first copy again: it would overwrite what
+    the new release has written.
+
+    The check reads the text of the SQL, or of the function and its helpers. If no value
+    can get lost, ignore the finding at either operation.
+
+    Bad::
+
+        stage = Stage.PRE_DEPLOY
+        operations = [
+            migrations.AddField("product", "code", models.IntegerField(null=True)),
+            migrations.RunSQL("UPDATE shop_product SET code = sku", ""),
+        ]
+
+    and in the next migration::
+
+        operations = [migrations.RemoveField("product", "sku")]
+
+    Good::
+
+        operations = [
+            migrations.AddField("product", "code", models.IntegerField(null=True)),
+            ConvertFields(
+                "product", {"code": models.F("sku")}, {"sku": models.F("code")}
+            ),
+            migrations.RemoveField("product", "sku"),
+        ]
+    """
+    for lost in find_lost_copies(subject):
+        yield Finding(lost.reason, lost.fix, is_error=True)
 
 
 @check("nulls-not-filled")

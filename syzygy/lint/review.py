@@ -115,22 +115,24 @@ class _Review:
         return self.report
 
     def _add_rollout(self, rollout: Sequence[JudgedMigration]) -> None:
-        findings = [
-            finding
-            for finding in lint(rollout, self.connection)
-            if not self._is_small(finding.locked_table)
-        ]
         # The schedule may move a migration to another stage than it has by itself.
         scheduled_verdicts: Mapping[Key, Verdict] = {}
+        refusal = None
         try:
             schedule = make_schedule(self.graph, rollout)
             scheduled_verdicts = schedule.verdicts
             refuse_destructive_sql(schedule)
         except StageError as error:
-            # If there already is an error, this one is usually its consequence.
-            has_errors = any(finding.is_error for finding in findings)
-            if self.has_old_release and not has_errors:
-                findings += as_findings(error)
+            refusal = error
+        findings = [
+            finding
+            for finding in lint(rollout, scheduled_verdicts, self.connection)
+            if not self._is_small(finding.locked_table)
+        ]
+        # If there already is an error, the refusal is usually its consequence.
+        has_errors = any(finding.is_error for finding in findings)
+        if refusal and self.has_old_release and not has_errors:
+            findings += as_findings(refusal)
         self._add_migrations(rollout, scheduled_verdicts, findings)
 
     def _add_migrations(

@@ -34,17 +34,36 @@ def locate(
     """
     if not findings:
         return
-    path = _get_path(migration.__module__)
-    lines = read_lines(migration.__module__)
-    tree = ast.parse("".join(lines))
-    other_spans = _find_operation_spans(tree, len(migration.operations))
-    line = _find_class_line(tree)
+    line, ignored_codes = _read_place(migration, position)
     if position is None:
         description = f"Migration {migration}"
     else:
         description = migration.operations[position].describe()
-        if other_spans:
-            line = other_spans.pop(position).line
+    for finding in findings:
+        if finding.code not in ignored_codes:
+            yield replace(
+                finding,
+                operation=description,
+                migration=str(migration),
+                path=_get_path(migration.__module__),
+                line=line,
+            )
+
+
+def is_ignored(code: str, migration: Migration, position: int) -> bool:
+    """Return whether a comment ignores a finding code for an operation."""
+    _, ignored_codes = _read_place(migration, position)
+    return code in ignored_codes
+
+
+def _read_place(migration: Migration, position: int | None) -> tuple[int, set[str]]:
+    """Return the line of an operation or a class, and the codes ignored there."""
+    lines = read_lines(migration.__module__)
+    tree = ast.parse("".join(lines))
+    other_spans = _find_operation_spans(tree, len(migration.operations))
+    line = _find_class_line(tree)
+    if position is not None and other_spans:
+        line = other_spans.pop(position).line
 
     # A comment applies unless it belongs to another operation.
     applicable_lines = []
@@ -52,17 +71,7 @@ def locate(
         is_in_other_operation = any(number in span.all_lines for span in other_spans)
         if number == line or not is_in_other_operation:
             applicable_lines.append(text)
-    ignored_codes = find_ignored_codes(applicable_lines)
-
-    for finding in findings:
-        if finding.code not in ignored_codes:
-            yield replace(
-                finding,
-                operation=description,
-                migration=str(migration),
-                path=path,
-                line=line,
-            )
+    return line, find_ignored_codes(applicable_lines)
 
 
 def find_ignored_codes(lines: Iterable[str]) -> set[str]:

@@ -1,6 +1,6 @@
 """What a check knows about the operation that it examines."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from django.db.migrations import Migration, RunSQL
@@ -10,12 +10,13 @@ from syzygy.backends.base import Backend
 from syzygy.constants import Stage
 from syzygy.sql.changes import SchemaChange, schema_changes
 from syzygy.stages.decision import JudgedMigration
-from syzygy.stages.fields import get_table
-from syzygy.stages.ordering import Effect, get_effect
+from syzygy.stages.drops import Drop
+from syzygy.stages.fields import ModelKey, get_table
+from syzygy.stages.ordering import Effect, Key, get_effect
 from syzygy.stages.rules import NO_EFFECT, Verdict, model_key
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False, repr=False)
 class Subject:
     """An operation in the context of its migration and its rollout."""
 
@@ -26,6 +27,12 @@ class Subject:
     backend: Backend
     # The operations that precede this one in the same rollout.
     earlier: "Sequence[Subject]"
+    # The index of the operation, or of the one that contains it, in its migration.
+    position: int
+    # The stage in which the operation runs, given the other migrations of the rollout.
+    stage: Stage
+    # What the operation drops that the old release writes to.
+    drops: Sequence[Drop]
 
     @property
     def migration(self) -> Migration:
@@ -36,6 +43,11 @@ class Subject:
     def earlier_in_migration(self) -> "list[Subject]":
         """The operations that precede this one in the same migration."""
         return [other for other in self.earlier if other.migration is self.migration]
+
+    @property
+    def model(self) -> ModelKey | None:
+        """The existing model that the operation changes, if there is one."""
+        return model_key(self.operation, self.migration.app_label)
 
     @property
     def table(self) -> str:
@@ -70,6 +82,11 @@ class Subject:
         return is_python_or_sql(self.operation, self.migration.app_label)
 
     @property
+    def is_data_migration(self) -> bool:
+        """Whether the operation runs Python or SQL, and names no model to alter."""
+        return self.runs_python_or_sql and self.model is None
+
+    @property
     def follows_post_deploy_data_migration(self) -> bool:
         """Whether an earlier operation may update all rows after the rollout."""
         for other in self.earlier:
@@ -77,6 +94,49 @@ class Subject:
             if other.runs_python_or_sql and Stage.POST_DEPLOY in stages:
                 return True
         return False
+
+
+def get_subjects(
+    rollout: Iterable[JudgedMigration],
+    scheduled: Mapping[Key, Verdict],
+    backend: Backend,
+) -> list[Subject]:
+    """Return the operations of migrations that are deployed together, in order.
+
+    ``scheduled`` has the verdicts of their schedule. A ``SeparateDatabaseAndState`` is
+    replaced by its database operations, if it has any.
+    """
+    subjects: list[Subject] = []
+    for judged in rollout:
+        for position, (operation, verdict) in enumerate(judged.operations):
+            nested = getattr(operation, "database_operations", None) or [operation]
+            for database_operation in nested:
+                is_last = database_operation is nested[-1]
+                subject = Subject(
+                    operation=database_operation,
+                    verdict=verdict,
+                    judged=judged,
+                    backend=backend,
+                    earlier=tuple(subjects),
+                    position=position,
+                    stage=_get_stage(judged, position, scheduled),
+                    drops=judged.drops[position] if is_last else (),
+                )
+                subjects.append(subject)
+    return subjects
+
+
+def _get_stage(
+    judged: JudgedMigration, position: int, scheduled: Mapping[Key, Verdict]
+) -> Stage:
+    if judged.first_part:
+        is_first = position in judged.first_part
+        return Stage.PRE_DEPLOY if is_first else Stage.POST_DEPLOY
+    verdict = scheduled.get(judged.key, judged.verdict)
+    if not judged.verdict.safe:
+        # This is the operation's stage once the migration is split.
+        verdict = judged.operations[position].verdict
+    return verdict.stage or Stage.PRE_DEPLOY
 
 
 def is_python_or_sql(operation: Operation, app_label: str) -> bool:

@@ -13,6 +13,7 @@ from django.db.migrations.operations.base import Operation
 from syzygy.constants import Stage
 from syzygy.executor import Executor
 from syzygy.journal import Journal
+from syzygy.lint.linter import find_warnings
 from syzygy.output import format_migration, format_time
 from syzygy.planning.long_locks import describe_postponed_locks
 from syzygy.planning.planner import Planner
@@ -86,6 +87,15 @@ class Summary:
             description = operation.describe()
             self.stdout.write(f"  {app_label}: {description}")
             self._print_violations(app_label, [operation])
+
+    def warn_of_risks(self) -> None:
+        """Before the rollout, print the risks that the command hasn't refused."""
+        schedule = self._schedule
+        if not self._is_pre_deploy or schedule.is_backward or self.options["fake"]:
+            return
+        for warning in find_warnings(schedule, self.planner.connection):
+            text = warning.replace("\n", "\n  ")
+            self._print_warning(f"WARNING: {text}")
 
     def warn_of_postponed_locks(self) -> None:
         """Before the rollout, print the long locks of the post-deploy stage."""

@@ -91,6 +91,15 @@ def find_altered_defaults(sql: SQL) -> Iterator[tuple[str, str]]:
                 yield from find_altered_defaults(string)
 
 
+def find_dropped_columns(sql: SQL) -> Iterator[tuple[str, str]]:
+    """Yield each table and column that a ``RunSQL`` drops with ALTER TABLE."""
+    for statement in parse(sql):
+        for action in statement.get_actions():
+            match = action.search(rf"^DROP (?:COLUMN )?(?:IF EXISTS )?({NAME})")
+            if match and _recognize(action) is ChangeKind.DROP_COLUMN:
+                yield get_plain_name(statement.table), unquote(action.unmask(match[1]))
+
+
 def find_destructive_keyword(sql: SQL) -> str | None:
     """Return the first DROP, RENAME or TRUNCATE in a ``RunSQL``, or ``None``.
 

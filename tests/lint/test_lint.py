@@ -129,6 +129,7 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
         "unsafe",
         "wrong-stage",
         "nulls-not-filled",
+        "copy-then-drop",
     }
     report = run("--since", "HEAD", status=int(kind == "bad" and is_error))
     found = set(re.findall(r"\[([\w-]+)\]", report)) & (
@@ -139,7 +140,7 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
     assert counts.count("\n") == 1
     for finding in findings:
         assert re.match(r"shop_\w+/000\d_change\.py:\d+: (error|warning)\[", finding)
-        assert finding.count("\n") in {2, 3}
+        assert finding.count("\n") in {2, 3, 4}
 
 
 def test_each_unsafe_code_of_the_rules_is_in_the_catalog() -> None:

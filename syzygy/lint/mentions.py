@@ -1,0 +1,235 @@
+"""Which models and fields the Python code or SQL of a data migration mentions.
+
+Nothing is run. Python code is read as it is compiled, so comments and the names of
+local variables don't count. Neither do the code and the SQL that revert the operation.
+"""
+
+import re
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from types import CodeType, FunctionType, MethodType, ModuleType
+
+from django.db.migrations import RunPython, RunSQL
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ModelState
+from django.db.models import Model, Q
+from django.db.models.expressions import Combinable
+
+from syzygy.sql.text import parse
+from syzygy.stages.drops import Drop
+from syzygy.stages.fields import (
+    ModelKey,
+    get_column,
+    get_join_table,
+    get_related_model,
+    get_table,
+)
+
+Models = Mapping[ModelKey, ModelState]
+
+# The statements that can copy values.
+_COPIES = (
+    r"^(INSERT|UPDATE|MERGE|REPLACE|WITH|SELECT|CREATE (\w+ )?TABLE\b.*\bSELECT)\b"
+)
+# These aren't the fields "order" and "group".
+_CLAUSES = re.compile(r"\b(?:ORDER|GROUP)\s+BY\b", re.IGNORECASE)
+_LIBRARIES = {"django", "syzygy", *sys.stdlib_module_names}
+
+
+@dataclass
+class Mentions:
+    """The text of a data migration."""
+
+    # The attributes and the global names in its Python code.
+    names: set[str] = field(default_factory=set)
+    # Its strings and SQL statements, in lower case.
+    strings: set[str] = field(default_factory=set)
+    # The names, and the words of the strings and of lookups, in lower case.
+    words: set[str] = field(default_factory=set)
+
+    def has_drop(self, drop: Drop, models: Models) -> bool:
+        """Return whether a dropped model is mentioned, or a field and its model."""
+        if drop.field is None:
+            return self.has_model(drop.model, models)
+        if self._has_word(get_join_table(drop.name, drop.field, drop.model, models)):
+            return True
+        names = [drop.name, get_column(drop.name, drop.field)]
+        if drop.field.remote_field:
+            reverse_names = _get_reverse_names(drop.model, drop.field.remote_field)
+            target = get_related_model(drop.field, drop.model)
+            if self._has_word(*reverse_names) and self._names_model(target, models):
+                return True
+        return self._has_word(*names) and self.has_model(drop.model, models)
+
+    def has_model(self, model: ModelKey, models: Models) -> bool:
+        """Return whether a model is named, or is reached from a model that is named."""
+        if self._names_model(model, models):
+            return True
+        return any(
+            self._names_model(origin, models)
+            for origin in self._find_origins(model, models)
+        )
+
+    def _find_origins(self, model: ModelKey, models: Models) -> Iterator[ModelKey]:
+        """Yield a model's subclasses, and the other ends of its mentioned relations."""
+        for owner, model_state in models.items():
+            if ".".join(model) in model_state.bases:
+                yield owner
+            for name, relation in model_state.fields.items():
+                if not relation.remote_field:
+                    continue
+                target = get_related_model(relation, owner)
+                if target == model and self._has_word(name):
+                    yield owner
+                reverse_names = _get_reverse_names(owner, relation.remote_field)
+                if owner == model and self._has_word(*reverse_names):
+                    yield target
+
+    def _names_model(self, model: ModelKey, models: Models) -> bool:
+        app_label, name = model
+        if self._has_word(get_table(model, models)):
+            return True
+        if f"{app_label}.{name}" in self.strings:
+            return True
+        is_imported = model in models and models[model].name in self.names
+        if name not in self.strings and not is_imported:
+            return False
+        # Several apps may have a model of this name.
+        labels = {label for label, other_name in models if other_name == name}
+        return app_label in self.strings or self.strings.isdisjoint(labels)
+
+    def _has_word(self, *words: str) -> bool:
+        return any(word.lower() in self.words for word in words)
+
+    def add_string(self, text: str) -> None:
+        """Add a string of Python code, or an SQL statement."""
+        self.strings.add(text.lower())
+        for word in re.findall(r"\w+", _CLAUSES.sub(" ", text).lower()):
+            self.words.update([word, *word.split("__")])
+        self.words.discard("")
+
+    def add_names(self, names: Iterable[str]) -> None:
+        """Add attributes or global names."""
+        for name in names:
+            self.names.add(name)
+            self.words.add(name.lower())
+
+
+def _get_reverse_names(owner: ModelKey, relation: object) -> list[str]:
+    """Return the names by which a relation of ``owner`` is followed backwards."""
+    _, model_name = owner
+    related_name = getattr(relation, "related_name", None)
+    if related_name:
+        return [related_name]
+    return [f"{model_name}_set", model_name]
+
+
+def read_mentions(operation: Operation, *, only_copies: bool = False) -> Mentions:
+    """Return the text of a ``RunSQL``, a ``RunPython`` or a custom operation.
+
+    With ``only_copies``, leave out the SQL statements that can't copy a value.
+    """
+    reader = _Reader()
+    if isinstance(operation, RunSQL):
+        for statement in parse(operation.sql):
+            if not only_copies or statement.search(_COPIES):
+                reader.mentions.add_string(statement.sql)
+        return reader.mentions
+    for name, value in vars(operation).items():
+        # Django keeps all arguments once more, for deconstruct().
+        if name != "reverse_code" and not name.startswith("_constructor"):
+            reader.read(value)
+    if type(operation) is not RunPython:
+        reader.read(type(operation).database_forwards)
+    return reader.mentions
+
+
+class _Reader:
+    """Collects the text of functions, and of the helpers and constants they use."""
+
+    def __init__(self) -> None:
+        self.mentions = Mentions()
+        # By id(). The values are kept, so that no id is used again.
+        self._seen: dict[int, object] = {}
+
+    def read(self, value: object) -> None:
+        if id(value) in self._seen:
+            return
+        self._seen[id(value)] = value
+        # Unlike isinstance(), this doesn't evaluate a lazy object.
+        kind = type(value)
+        if issubclass(kind, str):
+            self.mentions.add_string(str(value))
+        elif issubclass(kind, Combinable | Q):
+            self.mentions.add_string(repr(value))
+        elif kind.__module__ != "django.utils.functional":
+            for part in self._get_parts(value):
+                self.read(part)
+
+    def _get_parts(self, value: object) -> Iterable[object]:
+        match value:
+            case list() | tuple() | set() | frozenset():
+                return value
+            case dict():
+                return value.items()
+            case partial():
+                return [value.func, value.args, value.keywords]
+            case MethodType() | staticmethod() | classmethod():
+                return [value.__func__, getattr(value, "__self__", None)]
+            case FunctionType():
+                return self._read_function(value)
+        return _get_attributes(value)
+
+    def _read_function(self, function: FunctionType) -> Iterator[object]:
+        """Add the names in a function, and yield the values that it uses."""
+        # A decorator, even one of Django's, has the function in its closure.
+        yield from _get_closure(function)
+        if _is_library(function.__module__):
+            return
+        yield function.__defaults__
+        yield function.__kwdefaults__
+        for code in _get_code_objects(function.__code__):
+            self.mentions.add_names(code.co_names)
+            yield [value for value in code.co_consts if value != function.__doc__]
+            for name in code.co_names:
+                value = function.__globals__.get(name)
+                if type(value) is not ModuleType:
+                    yield value
+                elif not _is_library(value.__name__):
+                    yield [vars(value).get(other) for other in code.co_names]
+
+
+def _get_code_objects(code: CodeType) -> Iterator[CodeType]:
+    """Yield the code of a function, and of the functions that are nested in it."""
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _get_code_objects(constant)
+
+
+def _get_closure(function: FunctionType) -> Iterator[object]:
+    for cell in function.__closure__ or ():
+        try:
+            yield cell.cell_contents
+        except ValueError:  # The variable has no value.
+            continue
+
+
+def _get_attributes(value: object) -> list[object]:
+    """Return the attributes of a helper class, or of its instance. A model is none."""
+    cls = value if isinstance(value, type) else type(value)
+    if _is_library(cls.__module__) or issubclass(cls, Model | Operation):
+        return []
+    attributes = {**vars(cls), **getattr(value, "__dict__", {})}
+    return [
+        attribute
+        for name, attribute in attributes.items()
+        if name not in {"__doc__", "__module__", "__qualname__"}
+    ]
+
+
+def _is_library(module_name: str | None) -> bool:
+    package, _, _ = str(module_name).partition(".")
+    return package in _LIBRARIES

@@ -1,0 +1,55 @@
+"""Write migrations of the books as text, and read what the commands say about them."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from io import StringIO
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from tests.support.books import Books, applied, migrate
+
+SOURCE = """\
+from django.db import migrations as m, models
+from syzygy import Stage
+from syzygy.operations import Backfill, ConvertFields
+{head}
+class Migration(m.Migration):
+    {attributes}
+    dependencies = [("shop", "{previous:04}_step")]
+    operations = [{operations}]
+"""
+
+
+def write(
+    books: Books, number: int, operations: str, attributes: str = "", head: str = ""
+) -> None:
+    """Write the migration of this number, or replace it."""
+    name = f"{number:04}_step"
+    source = SOURCE.format(
+        head=head, attributes=attributes, previous=number - 1, operations=operations
+    )
+    books.project.write("shop", name, source)
+    sys.modules.pop(f"{books.project.packages['shop']}.{name}", None)
+    # Python can't tell two versions apart that have the same size and second.
+    for path in books.project.folder.glob(f"*/__pycache__/{name}.*"):
+        path.unlink()
+
+
+def check_migrations(*arguments: str) -> str:
+    """Return the report of the command."""
+    output = StringIO()
+    with suppress(SystemExit):
+        call_command("check_migrations", *arguments, stdout=output)
+    return output.getvalue()
+
+
+def refusal() -> str:
+    """Return the message with which ``migrate --pre-deploy`` applies nothing."""
+    before = applied()
+    with pytest.raises(CommandError) as error:
+        migrate("--pre-deploy")
+    assert applied() == before
+    return str(error.value)
