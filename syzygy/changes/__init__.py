@@ -24,6 +24,7 @@ ConvertFields     adds and backfills the    sync triggers compute    drops the o
 
 from collections.abc import Iterable
 
+from django.core.management import CommandError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
 from django.db.migrations import operations as ops
@@ -90,11 +91,17 @@ def get_change(
 
 
 def validate(rollout: PlannedRollout) -> None:
-    """Raise ``CommandError`` if an operation can't run during the rollout."""
+    """Raise ``CommandError`` with each operation that can't run during the rollout."""
+    refusals = []
     for migration in rollout.migrations:
         for operation in flatten(migration.operations):
             change = get_change(operation, migration.app_label)
-            change.validate(rollout)
+            try:
+                change.validate(rollout)
+            except CommandError as error:
+                refusals.append(f"{migration}: {error}")
+    if refusals:
+        raise CommandError("\n\n".join(refusals))
 
 
 def relax(

@@ -76,6 +76,8 @@ def get_pre_deploy_plan(plan: Plan) -> Plan:
 
     graph = _make_graph(migrations)
     schedule = make_schedule(graph, judged_migrations, is_backward=is_backward)
+    if schedule.problems:
+        raise schedule.problems[0].error
     return schedule.plan
 
 

@@ -3,7 +3,7 @@
 import html
 import json
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from textwrap import indent
 
@@ -86,6 +86,14 @@ def describe(finding: Finding) -> str:
     return f"{heading}\n{details}"
 
 
+def group_by_migration(findings: Iterable[Finding]) -> dict[str, list[Finding]]:
+    """Return the findings by the name of their migration, in their order."""
+    groups: dict[str, list[Finding]] = {}
+    for finding in findings:
+        groups.setdefault(finding.migration, []).append(finding)
+    return groups
+
+
 def pluralize(count: int, noun: str) -> str:
     """Return a count with its noun, such as "1 error" or "2 errors"."""
     if count == 1:
@@ -94,9 +102,10 @@ def pluralize(count: int, noun: str) -> str:
 
 
 def as_text(report: Report) -> str:
-    """Return the warnings, then the errors, then the totals."""
-    findings = report.warnings + report.errors
-    paragraphs = [describe(finding) for finding in findings]
+    """Return the findings of each migration, and then the totals."""
+    paragraphs = []
+    for findings in group_by_migration(report.findings).values():
+        paragraphs += [describe(finding) for finding in findings]
     paragraphs.append(_describe_totals(report))
     return "\n\n".join(paragraphs)
 

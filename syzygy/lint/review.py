@@ -1,6 +1,5 @@
 """Select the migrations that ``check_migrations`` examines, and build its report."""
 
-from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -11,21 +10,21 @@ from django.db.migrations.loader import MigrationLoader
 from syzygy import conf
 from syzygy.backends import get_backend
 from syzygy.constants import Stage
-from syzygy.exceptions import StageError
 from syzygy.git import find_new
 from syzygy.lint import locks
 from syzygy.lint.edited import find_edited_migrations
-from syzygy.lint.linter import as_findings, lint
-from syzygy.lint.reporters import Finding, Report, Summary
+from syzygy.lint.linter import lint
+from syzygy.lint.problems import report_problems
+from syzygy.lint.reporters import Finding, Report, Summary, group_by_migration
 from syzygy.planning.plan import PlannedStep
 from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.ordering import Key
 from syzygy.stages.rules import SPLIT, Verdict
 from syzygy.stages.schedule import (
+    find_destructive_sql,
     find_history,
     judge_selected,
     make_schedule,
-    refuse_destructive_sql,
 )
 
 
@@ -115,25 +114,16 @@ class _Review:
         return self.report
 
     def _add_rollout(self, rollout: Sequence[JudgedMigration]) -> None:
-        # The schedule may move a migration to another stage than it has by itself.
-        scheduled_verdicts: Mapping[Key, Verdict] = {}
-        refusal = None
-        try:
-            schedule = make_schedule(self.graph, rollout)
-            scheduled_verdicts = schedule.verdicts
-            refuse_destructive_sql(schedule)
-        except StageError as error:
-            refusal = error
+        schedule = make_schedule(self.graph, rollout)
         findings = [
             finding
-            for finding in lint(rollout, scheduled_verdicts, self.connection)
+            for finding in lint(rollout, schedule.verdicts, self.connection)
             if not self._is_small(finding.locked_table)
         ]
-        # If there already is an error, the refusal is usually its consequence.
-        has_errors = any(finding.is_error for finding in findings)
-        if refusal and self.has_old_release and not has_errors:
-            findings += as_findings(refusal)
-        self._add_migrations(rollout, scheduled_verdicts, findings)
+        if self.has_old_release:
+            problems = [*schedule.problems, *find_destructive_sql(schedule)]
+            findings += list(report_problems(problems, findings, may_ignore=True))
+        self._add_migrations(rollout, schedule.verdicts, findings)
 
     def _add_migrations(
         self,
@@ -142,17 +132,14 @@ class _Review:
         findings: Sequence[Finding],
     ) -> None:
         """Add the migrations of a rollout to the report, each with its findings."""
-        findings_by_migration: dict[str, list[Finding]] = defaultdict(list)
-        for finding in findings:
-            findings_by_migration[finding.migration].append(finding)
+        findings_by_migration = group_by_migration(findings)
         for judged in rollout:
-            verdict = scheduled_verdicts.get(judged.key, judged.verdict)
-            name = str(judged.migration)
-            own_findings = findings_by_migration.pop(name, [])
+            verdict = judged.verdict
+            if verdict.safe:
+                # The schedule may move a migration to another stage.
+                verdict = scheduled_verdicts[judged.key]
+            own_findings = findings_by_migration.get(str(judged.migration), [])
             self._add_migration(judged, verdict, own_findings)
-        # The schedule's error may name a migration that isn't among the selected ones.
-        for other_findings in findings_by_migration.values():
-            self.report.findings.extend(other_findings)
 
     def _add_migration(
         self, judged: JudgedMigration, verdict: Verdict, findings: Sequence[Finding]

@@ -25,12 +25,16 @@ class _Span:
 
 
 def locate(
-    findings: Collection[Finding], migration: Migration, position: int | None = None
+    findings: Collection[Finding],
+    migration: Migration,
+    position: int | None = None,
+    *,
+    may_ignore: bool = True,
 ) -> Iterator[Finding]:
     """Yield the findings with their file and line, unless a comment ignores them.
 
     ``position`` is the index of the operation that the findings are about, or ``None``
-    if they are about the whole migration.
+    if they are about the whole migration. Without ``may_ignore``, no comment counts.
     """
     if not findings:
         return
@@ -40,7 +44,7 @@ def locate(
     else:
         description = migration.operations[position].describe()
     for finding in findings:
-        if finding.code not in ignored_codes:
+        if not may_ignore or finding.code not in ignored_codes:
             yield replace(
                 finding,
                 operation=description,

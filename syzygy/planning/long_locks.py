@@ -47,27 +47,9 @@ class LongLockGuard:
         self._warn(planned)
 
     def _raise_if_refused(self, plan: Sequence[PlannedStep], outcome: str) -> None:
-        refusals = []
-        for planned in plan:
-            for lock in planned.long_locks:
-                if lock.is_refused:
-                    description = _describe(lock, planned.step)
-                    refusals.append(f"  {description}")
-        if not refusals:
-            return
-        locks = "\n".join(refusals)
-        advice = self.database.backend.long_lock_advice
-        if not advice:
-            advice = "Remove the cause, if you can."
-        raise CommandError(
-            "A step would block a table that is larger than "
-            "MIGRATION_LONG_LOCK_LIMIT:\n"
-            f"{locks}\n"
-            f"{outcome} {advice}\n"
-            'To accept the lock, run the command with "--allow-long-locks" while few '
-            'clients use the table, or add "allow_long_locks = True" to the class of '
-            "the migration."
-        )
+        locks = describe_refused_locks(self.database, plan)
+        if locks:
+            raise CommandError(f"{locks}\n{outcome}")
 
     def _warn(self, planned: PlannedStep) -> None:
         step = planned.step
@@ -77,6 +59,27 @@ class LongLockGuard:
                 self._warned_of.add(key)
                 description = _describe(lock, step)
                 say(f"  WARNING: {description}")
+
+
+def describe_refused_locks(database: Database, plan: Sequence[PlannedStep]) -> str:
+    """Return the message about the locks above the limit, or "" if there are none."""
+    refusals = []
+    for planned in plan:
+        for lock in planned.long_locks:
+            if lock.is_refused:
+                description = _describe(lock, planned.step)
+                refusals.append(f"  {description}")
+    if not refusals:
+        return ""
+    locks = "\n".join(refusals)
+    advice = database.backend.long_lock_advice or "Remove the cause, if you can."
+    return (
+        "A step would block a table that is larger than MIGRATION_LONG_LOCK_LIMIT:\n"
+        f"{locks}\n{advice}\n"
+        'To accept the lock, run the command with "--allow-long-locks" while few '
+        'clients use the table, or add "allow_long_locks = True" to the class of '
+        "the migration."
+    )
 
 
 def describe_postponed_locks(pre_deploy: Planner) -> Iterator[str]:

@@ -19,7 +19,6 @@ from syzygy.changes.adapter import Adapter
 from syzygy.changes.base import Context
 from syzygy.changes.data import with_historical_models
 from syzygy.constants import Stage
-from syzygy.exceptions import StageError
 from syzygy.journal import ROLLOUTS_TABLE, DraftJournal, Journal, Kind, TemporaryChange
 from syzygy.loader import History, Loader
 from syzygy.lock import claim
@@ -248,7 +247,7 @@ class Planner:
         return overtaken
 
     def make_schedule(self) -> Schedule:
-        """Divide the plan by stage. Raises ``AmbiguousStage`` and ``AmbiguousPlan``."""
+        """Divide the plan by stage. The result may have ``problems``."""
 
         def judge() -> list[JudgedMigration]:
             state = self._get_state_without_planned()
@@ -274,9 +273,9 @@ class Planner:
             # plain "migrate" does neither, so its own graph has to stay as it is.
             planner = Planner(self.connection, self.request)
             planner.select(self.targets)
-            try:
-                verdicts = planner.make_schedule().verdicts
-            except StageError:
+            schedule = planner.make_schedule()
+            verdicts = schedule.verdicts
+            if schedule.problems:
                 # A plain "migrate" has a plan even if the stages are ambiguous.
                 return {}
         explanations = {}

@@ -12,7 +12,6 @@ from syzygy import changes, replicas
 from syzygy.changes.alter_field import find_early_defaults
 from syzygy.changes.base import PlannedRollout
 from syzygy.constants import Stage
-from syzygy.exceptions import StageError
 from syzygy.journal import Kind, Status, TemporaryChange
 from syzygy.output import format_database_options
 from syzygy.planning import holds, prebuilt, relaxing, temporary
@@ -22,7 +21,7 @@ from syzygy.planning.undo import check_columns
 from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import ADDITIONS, Key, find_blockers, flatten
 from syzygy.stages.rules import model_key
-from syzygy.stages.schedule import Plan, refuse_destructive_sql
+from syzygy.stages.schedule import Plan, find_destructive_sql
 from syzygy.stages.split import get_key, is_applied
 from syzygy.transitional.schema import TransitionalSchema
 
@@ -47,14 +46,17 @@ class PreDeployPlanner(Planner):
             state = self.get_state()
             policy = holds.HoldPolicy(self.database, self.loader, state)
             policy.check_pre_deploy(self.order, held)
-        try:
-            self.schedule = self.make_schedule()
-            if self._applies_migrations():
-                refuse_destructive_sql(self.schedule)
-        except StageError as refusal:
-            self.note_forgotten_migrate(refusal)
-            self._note_held_blockers(refusal, held)
-            raise
+        self.schedule = self.make_schedule()
+        problems = list(self.schedule.problems)
+        if self._applies_migrations():
+            problems += find_destructive_sql(self.schedule)
+        if problems:
+            self.schedule = self.schedule._replace(problems=problems)
+            refusal, *others = (problem.error for problem in problems)
+            for other in others:
+                refusal.add_note(str(other))
+            self.note_causes(refusal)
+            raise refusal
         self._refuse_early_drops(held)
         self._note_applied_parts()
         return self.schedule.plan
@@ -90,6 +92,12 @@ class PreDeployPlanner(Planner):
         for key in self.schedule.verdicts:
             if is_applied(key, applied):
                 applied[key] = graph.nodes[key]
+
+    def note_causes(self, refusal: Exception) -> None:
+        """Add to a refusal what earlier rollouts have to do with it."""
+        self.note_forgotten_migrate(refusal)
+        if self.schedule.problems:
+            self._note_held_blockers(refusal, self._find_held_drops())
 
     def _note_held_blockers(self, refusal: Exception, held: set[Key]) -> None:
         """Add to a refusal the held migrations that this release can't overtake."""

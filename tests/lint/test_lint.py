@@ -595,7 +595,7 @@ def test_pre_deploy_refuses_a_migration_with_an_error_unless_it_is_ignored(
         CommandError, match=r"error\[wrong-stage\] Remove field name"
     ) as error:
         call_command("migrate", "shop", "--pre-deploy", verbosity=0)
-    assert 'write "# syzygy: ignore[CODE]" at the operation' in str(error.value)
+    assert "Nothing was applied." in str(error.value)
     assert "1 migration checked." in run(status=1)
     write(shop, f"stage = Stage.PRE_DEPLOY  # syzygy: ignore[wrong-stage]\n{remove}")
     call_command("migrate", "shop", "--pre-deploy", verbosity=0)

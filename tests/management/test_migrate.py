@@ -522,7 +522,7 @@ def test_a_mixed_migration_of_a_third_party_runs_in_two_parts(
         ([m.RunSQL("CREATE VIEW a")], "shop.0004 has to run before the rollout"),
         ([m.RenameField("Product", "name", "title")], "no stage is safe"),
         (
-            [m.RunSQL("DELETE FROM shop_product"), m.RemoveField("Product", "name")],
+            [m.RunSQL("DELETE FROM shop_product"), m.DeleteModel("Product")],
             "Does the new release need the result of 0004",
         ),
     ],

@@ -620,8 +620,8 @@ REFUSED = {
     "add-null-then-add-implicit-default": "NULL",
     "add-null-default-then-add-implicit-default": "NULL",
     "add-unique-null-then-add-unique-text": "NULL",
-    "add-with-together-then-add-with-check": "Move one",
-    "add-with-together-then-add-with-unique-set": "Move one",
+    "add-with-together-then-add-with-check": "Split the migration",
+    "add-with-together-then-add-with-unique-set": "Split the migration",
     # The second pull request lifts a restriction of the first, which is more than a
     # constraint.
     "db-default-removed-and-back": "lifts",

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import sys
+from collections.abc import Iterator
 from contextlib import suppress
 from io import StringIO
 
@@ -53,3 +55,22 @@ def refusal() -> str:
         migrate("--pre-deploy")
     assert applied() == before
     return str(error.value)
+
+
+def split_as_advised(
+    books: Books, message: str, operations: list[str]
+) -> Iterator[None]:
+    """Replace the second migration with the files that a message lists.
+
+    Yield whenever the files of one rollout are written.
+    """
+    files = re.findall(r"File (\d+), (.*):\n((?: +operation .*\n?)+)", message)
+    assert files, message
+    for number, remark, lines in files:
+        if "in a later rollout" in remark:
+            yield
+        positions = re.findall(r"operation (\d+):", lines)
+        selected = [operations[int(position) - 1] for position in positions]
+        attributes = re.findall(r"\w+ = [\w.]+", remark)
+        write(books, int(number) + 1, ", ".join(selected), "; ".join(attributes))
+    yield

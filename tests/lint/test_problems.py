@@ -1,0 +1,125 @@
+"""One run reports all problems, and its advice works."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import pytest
+from django.core.management import call_command
+from django.core.management.base import SystemCheckError
+from django.db.models import IntegerField
+
+from tests.support.books import Books, column, execute, migrate, only_postgresql
+from tests.support.sources import check_migrations, refusal, split_as_advised, write
+
+ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
+DROP = 'm.RemoveField("book", "pages")'
+RENAME = 'm.RenameField("book", "title", "name")'
+RENAME_TABLE = 'm.AlterModelTable("book", "books")'
+UPDATE = 'm.RunSQL("UPDATE shop_book SET title = title", "")'
+REQUIRE = 'm.AlterField("book", "pages", models.IntegerField(default=0))'
+VIEW = 'm.RunSQL("CREATE VIEW one AS SELECT 1 AS n", "")'
+DROP_VIEW = 'm.RunSQL("DROP VIEW IF EXISTS one", "")'
+
+
+@pytest.fixture
+def shop(books: Books) -> Books:
+    books.deploy("'a', 1", pages=IntegerField(null=True))
+    return books
+
+
+def find_errors(message: str) -> list[tuple[str, str]]:
+    return re.findall(r"(\d+)_step\.py:\d+: error\[([\w-]+)\]", message)
+
+
+def test_all_problems_are_reported_by_migration(shop: Books) -> None:
+    write(shop, 2, DROP_VIEW)
+    write(shop, 3, f"{ADD}, {DROP}")
+    write(shop, 4, VIEW)
+    write(shop, 5, f"{RENAME}, {RENAME_TABLE}")
+    for message in (check_migrations(), refusal()):
+        assert find_errors(message) == [
+            ("0002", "ambiguous-stage"),
+            ("0003", "undeclared-stage"),
+            ("0003", "ambiguous-stage"),
+            ("0004", "ambiguous-plan"),
+            ("0005", "rename-field"),
+            ("0005", "rename-table"),
+        ]
+
+
+def test_system_check_reports_all_problems_of_a_migration(shop: Books) -> None:
+    write(shop, 2, f"{ADD}, {DROP}, {RENAME}, {RENAME_TABLE}")
+    with pytest.raises(SystemCheckError) as error:
+        call_command("check", tags=["syzygy"])
+    assert str(error.value).count("shop.0002_step: (syzygy.E001)") == 3
+
+
+@only_postgresql
+def test_long_lock_is_reported_with_the_other_problems(
+    shop: Books, settings: Any
+) -> None:
+    shop.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 0
+    index = 'm.AddIndex("book", models.Index("title", name="by_title"))'
+    write(shop, 2, index, "atomic = False")
+    write(shop, 3, f"{ADD}, {DROP}")
+    message = refusal()
+    assert "error[ambiguous-stage]" in message
+    assert "shop.0002_step: shop_book is locked" in message
+
+
+@pytest.mark.parametrize(
+    ("operations", "rollouts"),
+    [
+        ([DROP, ADD], 1),
+        ([ADD, UPDATE, DROP], 1),
+        ([UPDATE, REQUIRE, 'm.AddIndex("book", models.Index("id", name="i"))'], 1),
+        ([ADD, REQUIRE, UPDATE, DROP], 2),
+    ],
+)
+def test_migration_deploys_once_it_is_split_as_advised(
+    shop: Books, operations: list[str], rollouts: int
+) -> None:
+    write(shop, 2, ", ".join(operations))
+    deployed = 0
+    for _ in split_as_advised(shop, refusal(), operations):
+        migrate("--pre-deploy")
+        migrate()
+        deployed += 1
+    assert deployed == rollouts
+    shop.assert_same_as_django()
+
+
+def test_unique_field_deploys_as_advised(shop: Books) -> None:
+    add = 'm.AddField("book", "slug", models.SlugField({}))'
+    unique = 'm.AlterField("book", "slug", models.SlugField(unique=True))'
+    write(shop, 2, add.format("default=''"))
+    write(shop, 3, unique)
+    message = refusal()
+    assert "Give slug null=True and no default in its AddField" in message
+    assert "with atomic = False" in message
+    assert 'Backfill("book", "slug", value=...)' in message
+
+    write(shop, 2, add.format("null=True"))
+    write(
+        shop, 3, 'Backfill("book", "slug", value=models.F("title"))', "atomic = False"
+    )
+    write(shop, 4, unique)
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('b'), ('c')")
+    migrate()
+    assert column("slug") == ["a", "b", "c"]
+
+
+def test_unique_field_with_a_callable_default_deploys_as_advised(shop: Books) -> None:
+    field = "models.UUIDField(default=uuid.uuid4{})"
+    unique = field.format(", unique=True")
+    write(shop, 2, f'm.AddField("book", "key", {field.format("")})', head="import uuid")
+    write(shop, 3, f'm.AlterField("book", "key", {unique})', head="import uuid")
+    assert "Set unique=True in the AddField itself" in refusal()
+    write(shop, 2, f'm.AddField("book", "key", {unique})', head="import uuid")
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('b'), ('c')")
+    migrate()
