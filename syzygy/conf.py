@@ -94,7 +94,8 @@ SETTINGS = {
         example='{"blog": Stage.POST_DEPLOY, "shop.0042_name": Stage.PRE_DEPLOY}',
         text=(
             "The stage of all migrations of an app, or of one migration. It overrides "
-            "the stage that the migration declares."
+            "the stage that the migration declares. An entry that names a migration "
+            "also :doc:`accepts that it breaks a release <downtime>`."
         ),
     ),
     "MIGRATION_STAGES_FALLBACK": _Setting(
@@ -275,6 +276,11 @@ def _find_stage(setting: str, app_label: str, name: str) -> Stage | None:
 def get_override(app_label: str, name: str) -> Stage | None:
     """Return the stage that the settings give to a migration in place of its own."""
     return _find_stage("MIGRATION_STAGES_OVERRIDE", app_label, name)
+
+
+def is_overridden_by_name(app_label: str, name: str) -> bool:
+    """Return whether the settings give a stage to this migration, not just its app."""
+    return f"{app_label}.{name}" in get("MIGRATION_STAGES_OVERRIDE")
 
 
 def get_fallback(app_label: str, name: str) -> Stage | None:

@@ -4,7 +4,7 @@ import html
 import json
 import os
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from textwrap import indent
 
 
@@ -62,6 +62,8 @@ class Report:
 
     findings: list[Finding]
     summaries: list[Summary]
+    # For each rollout with errors, what has to be written to accept them.
+    acceptances: list[str] = field(default_factory=list)
 
     @property
     def errors(self) -> list[Finding]:
@@ -74,12 +76,17 @@ class Report:
         return [finding for finding in self.findings if not finding.is_error]
 
 
+def shorten(path: str) -> str:
+    """Return a path relative to the working directory, if it is inside of that."""
+    relative_path = os.path.relpath(path)
+    if relative_path.startswith(os.pardir):
+        return path
+    return relative_path
+
+
 def describe(finding: Finding) -> str:
     """Return a finding as text for a terminal."""
-    path = os.path.relpath(finding.path)
-    if path.startswith(os.pardir):
-        path = finding.path
-    location = f"{path}:{finding.line}"
+    location = f"{shorten(finding.path)}:{finding.line}"
     label = f"{finding.level}[{finding.code}]"
     heading = f"{location}: {label} {finding.operation}"
     details = indent(finding.details, "    ")
@@ -106,6 +113,7 @@ def as_text(report: Report) -> str:
     paragraphs = []
     for findings in group_by_migration(report.findings).values():
         paragraphs += [describe(finding) for finding in findings]
+    paragraphs += report.acceptances
     paragraphs.append(_describe_totals(report))
     return "\n\n".join(paragraphs)
 

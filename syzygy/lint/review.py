@@ -12,6 +12,7 @@ from syzygy.backends import get_backend
 from syzygy.constants import Stage
 from syzygy.git import find_new
 from syzygy.lint import locks
+from syzygy.lint.accepting import describe_acceptance
 from syzygy.lint.edited import find_edited_migrations
 from syzygy.lint.linter import lint
 from syzygy.lint.problems import report_problems
@@ -120,10 +121,15 @@ class _Review:
             for finding in lint(rollout, schedule.verdicts, self.connection)
             if not self._is_small(finding.locked_table)
         ]
+        problems = list(schedule.problems)
         if self.has_old_release:
-            problems = [*schedule.problems, *find_destructive_sql(schedule)]
+            problems += find_destructive_sql(schedule)
             findings += list(report_problems(problems, findings, may_ignore=True))
         self._add_migrations(rollout, schedule.verdicts, findings)
+        if any(finding.is_error for finding in findings):
+            schedule = schedule._replace(problems=problems)
+            acceptance = describe_acceptance(self.graph, schedule, self.connection)
+            self.report.acceptances.append(acceptance)
 
     def _add_migrations(
         self,

@@ -49,7 +49,7 @@ def locate(
                 finding,
                 operation=description,
                 migration=str(migration),
-                path=_get_path(migration.__module__),
+                path=get_path(migration.__module__),
                 line=line,
             )
 
@@ -90,12 +90,13 @@ def find_ignored_codes(lines: Iterable[str]) -> set[str]:
 
 def read_lines(module_name: str) -> list[str]:
     """Return the source lines of an imported module, or none if it is only bytecode."""
-    path = _get_path(module_name)
+    path = get_path(module_name)
     linecache.checkcache(path)
     return linecache.getlines(path)
 
 
-def _get_path(module_name: str) -> str:
+def get_path(module_name: str) -> str:
+    """Return the absolute path of an imported module."""
     module = sys.modules.get(module_name)
     return getattr(module, "__file__", None) or "unknown"
 

@@ -138,6 +138,8 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
     assert bool(found) == (kind == "bad")
     *findings, counts = report.strip().split("\n\n")
     assert counts.count("\n") == 1
+    if kind == "bad" and is_error:
+        assert findings.pop().startswith("To accept these risks")
     for finding in findings:
         assert re.match(r"shop_\w+/000\d_change\.py:\d+: (error|warning)\[", finding)
         assert finding.count("\n") in {2, 3, 4}
@@ -595,7 +597,7 @@ def test_pre_deploy_refuses_a_migration_with_an_error_unless_it_is_ignored(
         CommandError, match=r"error\[wrong-stage\] Remove field name"
     ) as error:
         call_command("migrate", "shop", "--pre-deploy", verbosity=0)
-    assert "Nothing was applied." in str(error.value)
+    assert "# syzygy: ignore[wrong-stage]" in str(error.value)
     assert "1 migration checked." in run(status=1)
     write(shop, f"stage = Stage.PRE_DEPLOY  # syzygy: ignore[wrong-stage]\n{remove}")
     call_command("migrate", "shop", "--pre-deploy", verbosity=0)

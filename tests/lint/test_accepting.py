@@ -1,0 +1,118 @@
+"""Accepting that a release breaks takes one step."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import pytest
+from django.core.management import call_command
+from django.core.management.base import SystemCheckError
+from django.db.models import IntegerField
+
+from tests.support.books import Books, migrate, only_postgresql
+from tests.support.sources import check_migrations, refusal, write
+
+ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
+DROP = 'm.RemoveField("book", "pages")'
+RENAME = 'm.RenameField("book", "title", "name")'
+RETYPE = 'm.AlterField("book", "pages", models.CharField(max_length=20, null=True))'
+COPY = 'm.RunSQL("UPDATE shop_book SET total = pages", "")'
+REQUIRE = 'm.AlterField("book", "pages", models.IntegerField(default=0))'
+RENAME_REQUIRED = 'm.RenameField("book", "pages", "size")'
+ALLOW_NULL = 'm.AlterField("book", "pages", models.IntegerField(null=True))'
+
+
+@pytest.fixture
+def shop(books: Books) -> Books:
+    books.deploy("'a', 1", pages=IntegerField(null=True))
+    return books
+
+
+def check() -> None:
+    call_command("check", tags=["syzygy"])
+
+
+@pytest.mark.parametrize(
+    "migrations",
+    [
+        [RENAME],
+        [f"{ADD}, {DROP}, {RENAME}"],
+        [f"{ADD}, {COPY}, {DROP}"],
+        [REQUIRE, RENAME_REQUIRED],
+        [REQUIRE, ALLOW_NULL],
+        [f"{ADD}, {COPY}", DROP],
+    ],
+    ids=["rename", "mixed", "copy", "dependencies", "lifted", "undeclared"],
+)
+def test_one_message_has_all_that_accepts_the_break(
+    shop: Books, migrations: list[str]
+) -> None:
+    files = dict(enumerate(migrations, start=2))
+    for number, operations in files.items():
+        write(shop, number, operations)
+    _, _, acceptance = refusal().partition("To accept these risks")
+    assert acceptance.removesuffix("Nothing was applied.") in check_migrations()
+
+    for number, lines in re.findall(r"(\d+)_step.py:\n((?:    .*\n)+)", acceptance):
+        write(shop, int(number), files[int(number)], lines.strip())
+    check()
+    assert "0 errors" in check_migrations()
+    migrate("--pre-deploy")
+    migrate()
+    shop.assert_same_as_django()
+
+
+@pytest.mark.parametrize(
+    ("operations", "stage", "warning"),
+    [
+        (RETYPE, "pre_deploy", "The old release may fail until it is replaced."),
+        (f"{ADD}, {DROP}", "pre_deploy", "The old release uses the column."),
+        (f"{ADD}, {DROP}", "post_deploy", 'new release may fail until "migrate"'),
+    ],
+)
+def test_override_accepts_the_break_only_if_it_names_the_migration(
+    shop: Books, settings: Any, operations: str, stage: str, warning: str
+) -> None:
+    write(shop, 2, operations)
+    settings.MIGRATION_STAGES_OVERRIDE = {"shop": stage}
+    refusal()
+    settings.MIGRATION_STAGES_OVERRIDE = {"shop.0002_step": stage}
+    assert "0 errors" in check_migrations()
+    assert warning in migrate("--pre-deploy")
+    migrate()
+    shop.assert_same_as_django()
+
+
+def test_third_party_app_is_accepted_in_the_settings(
+    shop: Books, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
+    write(shop, 2, REQUIRE)
+    write(shop, 3, RENAME_REQUIRED)
+    names = re.findall(r'"(shop\.\w+)": Stage.PRE_DEPLOY,', refusal())
+    settings.MIGRATION_STAGES_OVERRIDE = dict.fromkeys(names, "pre_deploy")
+    assert migrate("--pre-deploy").count("WARNING") == 2
+    migrate()
+    shop.assert_same_as_django()
+
+
+@only_postgresql
+def test_override_does_not_accept_a_long_lock(shop: Books, settings: Any) -> None:
+    shop.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 0
+    settings.MIGRATION_STAGES_OVERRIDE = {"shop.0002_step": "pre_deploy"}
+    write(shop, 2, RETYPE, "atomic = False")
+    assert "MIGRATION_LONG_LOCK_LIMIT" in refusal()
+
+
+def test_check_passes_after_a_maintenance_window(shop: Books) -> None:
+    write(shop, 2, RENAME)
+    migrate()
+    with pytest.raises(SystemCheckError) as error:
+        check()
+    (lines,) = re.findall(r"0002_step.py:\n((?:    .*\n)+)", str(error.value))
+    write(shop, 2, RENAME, lines.strip())
+    check()
+    assert "0 errors" in check_migrations("--all")
