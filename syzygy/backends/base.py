@@ -13,7 +13,7 @@ from django.db.models import Field, Model
 from syzygy import conf, internals
 from syzygy.backends.editor import PLAIN_TEMPLATES, Editor, EditorOptions, Template
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.statements import Access, Statement, TableSize
+from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
 from syzygy.internals import Constraints
 from syzygy.sql.locks import NO_LOCK, Blocks, Lock, Work
 
@@ -425,6 +425,10 @@ class Backend:
         return []
 
     # What a statement does.
+
+    def find_obstacle(self, statement: Statement) -> Obstacle | None:
+        """Return why a statement blocks its table in any migration, if known."""
+        return None
 
     def estimate(self, statement: Statement) -> Access | None:
         """Return the worst that a statement may do to its table, without a query."""

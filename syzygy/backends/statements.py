@@ -90,6 +90,13 @@ class Access:
     reason: str = ""
 
 
+class Obstacle(NamedTuple):
+    """Why work on a table needs a long lock, as a clause, and how to avoid that."""
+
+    cause: str
+    remedy: str
+
+
 class TableSize(NamedTuple):
     """The size of a table with its partitions. ``rows`` is the server's estimate.
 

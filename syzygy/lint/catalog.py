@@ -16,13 +16,14 @@ from django.db.migrations import AlterField, RenameModel, RunPython, RunSQL
 from django.db.models import Field, Value
 
 from syzygy import conf
-from syzygy.backends.statements import Statement
+from syzygy.backends.statements import Obstacle, Statement
 from syzygy.constants import Stage
 from syzygy.lint import edited, missing
 from syzygy.lint.copies import COPY_THEN_DROP, find_lost_copies
 from syzygy.lint.mentions import read_mentions
 from syzygy.lint.reporters import Finding
 from syzygy.lint.subject import Subject
+from syzygy.planning.obstacles import ACCEPT_LOCK, find_obstacle
 from syzygy.sql.changes import find_created_tables, get_plain_name
 from syzygy.sql.locks import Blocks
 from syzygy.sql.text import parse
@@ -542,28 +543,28 @@ def check_long_lock(subject: Subject) -> Iterator[Finding]:
     blocking_kinds = backend.blocking_changes
     if _can_run_online(subject):
         blocking_kinds -= backend.online_changes
-    kind_by_table = {}
+    obstacles: dict[str, Obstacle | None] = {}
     for change in _find_table_changes(subject):
-        if change.table and change.kind in blocking_kinds:
-            kind_by_table[change.table] = change.kind
-    for table in _find_long_locks_of_sql(subject):
-        kind_by_table[table] = "sql"
+        if not change.table or change.kind not in blocking_kinds:
+            continue
+        obstacles[change.table] = None
+        if change.kind in backend.online_changes:
+            obstacles[change.table] = find_obstacle(subject.migration)
+    for table, statement in _find_long_locks_of_sql(subject):
+        obstacles[table] = backend.find_obstacle(statement)
 
-    for table, kind in kind_by_table.items():
-        if kind in backend.online_changes:
-            fix = (
-                "Move RunPython and RunSQL to a separate migration, and leave atomic "
-                "and MIGRATION_ONLINE_DDL on.\n"
-                "Then migrate runs Django's operations online."
-            )
-        else:
-            fix = "Run the migration when the table has little traffic."
-        reason = f"This can lock {table} for a long time if the table is large."
-        yield Finding(reason, fix, locked_table=table)
+    unavoidable = Obstacle(
+        cause="the server scans or rewrites the table for this change",
+        remedy=backend.long_lock_advice or ACCEPT_LOCK,
+    )
+    for table, obstacle in obstacles.items():
+        cause, remedy = obstacle or unavoidable
+        reason = f"This can lock {table} for a long time if it is large: {cause}."
+        yield Finding(reason, remedy, locked_table=table)
 
 
-def _find_long_locks_of_sql(subject: Subject) -> Iterator[str]:
-    """Yield each table in use that a ``RunSQL`` may scan or rewrite under a lock."""
+def _find_long_locks_of_sql(subject: Subject) -> Iterator[tuple[str, Statement]]:
+    """Yield each table in use, and the SQL that scans or rewrites it under a lock."""
     backend = subject.backend
     if not isinstance(subject.operation, RunSQL) or not backend.blocking_changes:
         return
@@ -572,14 +573,15 @@ def _find_long_locks_of_sql(subject: Subject) -> Iterator[str]:
     new_tables = subject.new_tables | find_created_tables(subject.operation.sql)
     locked_tables = set()
     for statement in parse(subject.operation.sql, vendor):
-        access = backend.estimate(Statement(statement.sql, vendor=vendor))
+        single = Statement(statement.sql, vendor=vendor)
+        access = backend.estimate(single)
         table = get_plain_name(statement.table)
         if access is None or not table or table in new_tables:
             continue
         if access.lock.blocks >= Blocks.WRITES:
             locked_tables.add(table)
         if access.work and table in locked_tables:
-            yield table
+            yield table, single
         if not (has_transaction and subject.migration.atomic):
             locked_tables.clear()
 

@@ -2,18 +2,18 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 
 from django.core.management import CommandError
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.migrations import Migration
 
 from syzygy.exceptions import StageError
 from syzygy.lint.reporters import Finding
 from syzygy.lint.source import locate
 from syzygy.lint.subject import find_table, is_python_or_sql
 from syzygy.operations import ConvertFields
-from syzygy.planning.plan import LongLock, PlannedStep, make_plan
-from syzygy.planning.planner import Planner, Request
+from syzygy.planning.plan import LongLock, PlannedStep, make_both_plans
+from syzygy.planning.planner import Request
 from syzygy.planning.pre_deploy import PreDeployPlanner
 from syzygy.planning.reports import describe_effect
 from syzygy.stages.decision import JudgedMigration
@@ -27,36 +27,22 @@ UNKNOWN_LOCKS = "depends on its Python code or SQL"
 def read_steps(connection: BaseDatabaseWrapper) -> dict[Key, list[PlannedStep]]:
     """Return the steps that the two stages would run for each pending migration."""
     steps: dict[Key, list[PlannedStep]] = defaultdict(list)
-    # Both plans start from the current database, so the second plan repeats the
-    # migrations that the first plan completes.
-    completed: set[Key | None] = set()
-    for planner_class in (PreDeployPlanner, Planner):
-        planner = planner_class(connection, Request())
-        try:
-            targets = planner.loader.graph.leaf_nodes()
-            planner.select(targets)
-            plan = make_plan(planner, validates=False)
-        except (CommandError, StageError):
-            continue  # The other checks report why migrate refuses these migrations.
-        for planned in plan:
-            owner = planned.step.owner
-            if owner and owner not in completed:
-                steps[owner].append(planned)
-        completed = _find_completed(plan, planner.schedule.postponed)
+    for planned in _plan_both_stages(connection):
+        if planned.step.owner:
+            steps[planned.step.owner].append(planned)
     return steps
 
 
-def _find_completed(
-    plan: Iterable[PlannedStep], postponed: Iterable[Migration]
-) -> set[Key | None]:
-    """Return the migrations that a plan runs without postponing any part of them."""
-    completed = set()
-    for planned in plan:
-        if planned.step.migration_run:
-            completed.add(planned.step.owner)
-    for migration in postponed:
-        completed.discard((migration.app_label, migration.name))
-    return completed
+def _plan_both_stages(connection: BaseDatabaseWrapper) -> list[PlannedStep]:
+    planner = PreDeployPlanner(connection, Request())
+    # The other checks report why migrate refuses these migrations.
+    try:
+        with suppress(StageError):  # A schedule with problems can still be previewed.
+            planner.select(planner.loader.graph.leaf_nodes())
+        pre_deploy, post_deploy = make_both_plans(planner)
+    except CommandError:
+        return []
+    return [*pre_deploy, *post_deploy]
 
 
 def revise_findings(
@@ -91,7 +77,7 @@ def _find_affected_tables(steps: Sequence[PlannedStep]) -> Iterator[str]:
 
 
 def _make_finding(lock: LongLock) -> Finding:
-    fix = 'Remove the cause, or migrate when traffic is low. See "migrate --plan".'
+    fix = lock.remedy
     if lock.is_refused:
         fix += (
             '\nAt the current size of the table, migrate requires "--allow-long-locks".'

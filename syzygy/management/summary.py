@@ -101,7 +101,8 @@ class Summary:
         """Before the rollout, print the long locks of the post-deploy stage."""
         if not self._is_pre_deploy:
             return
-        for warning in describe_postponed_locks(self.planner):
+        has_run = not self.options["plan"]
+        for warning in describe_postponed_locks(self.planner, has_run=has_run):
             self._print_warning(f"WARNING: {warning}")
 
     def _print_heading(self, text: str) -> None:

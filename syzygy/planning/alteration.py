@@ -11,20 +11,21 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 from django.db.models import Expression
 
-from syzygy import conf, internals, states
+from syzygy import internals, states
 from syzygy.backends import timeouts
 from syzygy.backends.editor import EditorOptions
-from syzygy.backends.statements import Statement
+from syzygy.backends.statements import Obstacle, Statement
 from syzygy.journal import ChangeKey, ChangeStatus, Kind, MigrationKey, TemporaryChange
 from syzygy.operations import find_conversions
 from syzygy.planning import project_code
 from syzygy.planning.collecting import CollectedSQL, Collector
+from syzygy.planning.obstacles import find_obstacle, suggest_separate_files
 from syzygy.planning.online import Preparation
 from syzygy.planning.prebuilt import forget_adopted_columns, has_leftovers
 from syzygy.planning.resume import resumed, skip_done
 from syzygy.planning.steps import Database, MigrationRun, Source, Step, StepKind, Steps
 from syzygy.stages.fields import get_table
-from syzygy.stages.ordering import flatten, is_schema_only
+from syzygy.stages.ordering import flatten
 from syzygy.stages.rules import model_key
 from syzygy.transitional.defaults import get_purpose
 from syzygy.transitional.differences import Differences, locate
@@ -183,24 +184,37 @@ class Alteration:
             return locate(self.get_resulting_state(), leftover.key) is None
         return True
 
-    def _find_obstacle(self) -> str | None:
+    @property
+    def _written_migration(self) -> Migration:
+        """The migration with the operations of its file, if it has one."""
+        if self.migration_run:
+            return self.migration_run.migration
+        return self.migration
+
+    def _find_obstacle(self) -> Obstacle | None:
         """Return the reason why no work can be done ahead, or ``None``."""
-        if not conf.get("MIGRATION_ONLINE_DDL"):
-            return "MIGRATION_ONLINE_DDL is off"
         if self.database.connection.in_atomic_block:
-            return "the command runs inside a transaction"
-        if not self.migration.atomic:
-            return "its migration has atomic = False"
-        if not is_schema_only(self.migration):
-            return "its migration also runs Python code or SQL"
-        return None
+            remedy = 'Call "migrate" outside of transaction.atomic().'
+            return Obstacle("the command runs inside a transaction", remedy)
+        obstacle = find_obstacle(self.migration)
+        if obstacle is None:
+            return None
+        # The remedy has to name the operations as the project has written them.
+        return find_obstacle(self._written_migration) or obstacle
+
+    def _explain(self, preparation: Preparation) -> Obstacle | None:
+        """Return the reason why a part of the work wasn't done ahead, or ``None``."""
+        if not preparation.obstacle:
+            return None
+        remedy = preparation.remedy or suggest_separate_files(self._written_migration)
+        return Obstacle(preparation.obstacle, remedy)
 
     def _make_step(
         self,
         collected: CollectedSQL,
         preparation: Preparation,
         options: EditorOptions,
-        obstacle: str | None,
+        obstacle: Obstacle | None,
     ) -> Step:
         backend = self.database.backend
         is_atomic = self.migration.atomic and backend.can_enclose_migrations()
@@ -229,7 +243,7 @@ class Alteration:
             runs_python=collected.runs_python,
             allows_long_locks=self._allows_long_locks,
             caveats=[*collected.caveats, *preparation.caveats],
-            obstacle=obstacle or preparation.obstacle,
+            obstacle=obstacle or self._explain(preparation),
             migration_run=self.migration_run,
             source=source,
         )

@@ -2,12 +2,13 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from textwrap import indent
 
 from django.core.management import CommandError
 from django.db.migrations.exceptions import IrreversibleError
 
 from syzygy.output import say
-from syzygy.planning.plan import LongLock, PlannedStep, make_plan
+from syzygy.planning.plan import LongLock, PlannedStep, make_both_plans, make_plan
 from syzygy.planning.planner import Planner
 from syzygy.planning.steps import Database, Step
 from syzygy.stages.ordering import Key
@@ -47,7 +48,7 @@ class LongLockGuard:
         self._warn(planned)
 
     def _raise_if_refused(self, plan: Sequence[PlannedStep], outcome: str) -> None:
-        locks = describe_refused_locks(self.database, plan)
+        locks = describe_refused_locks(plan)
         if locks:
             raise CommandError(f"{locks}\n{outcome}")
 
@@ -61,7 +62,7 @@ class LongLockGuard:
                 say(f"  WARNING: {description}")
 
 
-def describe_refused_locks(database: Database, plan: Sequence[PlannedStep]) -> str:
+def describe_refused_locks(plan: Sequence[PlannedStep]) -> str:
     """Return the message about the locks above the limit, or "" if there are none."""
     refusals = []
     for planned in plan:
@@ -72,32 +73,30 @@ def describe_refused_locks(database: Database, plan: Sequence[PlannedStep]) -> s
     if not refusals:
         return ""
     locks = "\n".join(refusals)
-    advice = database.backend.long_lock_advice or "Remove the cause, if you can."
     return (
         "A step would block a table that is larger than MIGRATION_LONG_LOCK_LIMIT:\n"
-        f"{locks}\n{advice}\n"
+        f"{locks}\n"
         'To accept the lock, run the command with "--allow-long-locks" while few '
         'clients use the table, or add "allow_long_locks = True" to the class of '
         "the migration."
     )
 
 
-def describe_postponed_locks(pre_deploy: Planner) -> Iterator[str]:
+def describe_postponed_locks(pre_deploy: Planner, *, has_run: bool) -> Iterator[str]:
     """Yield a warning for each long lock that the post-deploy stage is going to take.
 
-    ``pre_deploy`` is the planner of a ``migrate --pre-deploy`` that has run, or has
-    been previewed.
+    ``pre_deploy`` is the planner of a ``migrate --pre-deploy`` that ``has_run``, or
+    else has only been previewed.
     """
     database = pre_deploy.database
     postponed = pre_deploy.schedule.postponed
     if not postponed or not database.has_large_table():
         return
-    # A held migration also takes its lock, only later.
-    request = replace(pre_deploy.request, ignores_drop_delay=True)
-    post_deploy = Planner(database.connection, request)
     try:
-        post_deploy.select(pre_deploy.targets)
-        plan = make_plan(post_deploy, validates=False)
+        if has_run:
+            plan = _plan_post_deploy(pre_deploy)
+        else:
+            _, plan = make_both_plans(pre_deploy)
     except (CommandError, IrreversibleError) as error:
         yield f"The steps after the rollout can't be planned yet: {error}"
         return
@@ -109,10 +108,21 @@ def describe_postponed_locks(pre_deploy: Planner) -> Iterator[str]:
             description = _describe(lock, planned.step)
             warning = f"After the rollout, {description}"
             if lock.is_refused:
-                warning += ' "migrate" will refuse that without --allow-long-locks.'
+                warning += (
+                    '\n    "migrate" will refuse the lock without --allow-long-locks.'
+                )
             yield warning
+
+
+def _plan_post_deploy(pre_deploy: Planner) -> list[PlannedStep]:
+    # A held migration also takes its lock, only later.
+    request = replace(pre_deploy.request, ignores_drop_delay=True)
+    post_deploy = Planner(pre_deploy.connection, request)
+    post_deploy.select(pre_deploy.targets)
+    return make_plan(post_deploy, validates=False)
 
 
 def _describe(lock: LongLock, step: Step) -> str:
     title = step.migration or step.description
-    return f"{title}: {lock.sentence}"
+    remedy = indent(lock.remedy, "    ")
+    return f"{title}: {lock.sentence}\n{remedy}"

@@ -31,6 +31,7 @@ from syzygy.constants import Stage
 from syzygy.journal import MigrationKey
 from syzygy.planning.building import Builder
 from syzygy.planning.collecting import CollectedSQL
+from syzygy.planning.obstacles import ACCEPT_LOCK
 from syzygy.planning.prebuilt import PrebuiltObjects, drop_prebuilt
 from syzygy.planning.steps import (
     Database,
@@ -45,6 +46,11 @@ from syzygy.rows.batches import fill_table
 from syzygy.rows.verification import find_unverified_row
 from syzygy.rows.violations import CannotCheck
 from syzygy.sql.text import unquote
+
+_REMOVE_OR_CONVERT = (
+    "Remove that cause while you migrate. Or add a field of the new type, and use "
+    "ConvertFields."
+)
 
 # Returns the SQL that runs in place of one of Django's statements, or None.
 _Confirm: TypeAlias = Callable[[], Iterable[str] | None]
@@ -75,7 +81,8 @@ class Preparation:
     objects may exist.
 
     After :meth:`steps`, ``obstacle`` says why a part of the work can't be done ahead,
-    or is "". ``caveats`` says why the SQL may differ from the plan.
+    or is "". ``remedy`` is "" if the cause is another operation of the same migration.
+    ``caveats`` says why the SQL may differ from the plan.
     """
 
     def __init__(
@@ -88,6 +95,7 @@ class Preparation:
         self.editor = database.editor_class
         self.owner = owner
         self.obstacle = ""
+        self.remedy = ""
         self.caveats: list[str] = []
         self.prebuilt = PrebuiltObjects(database, owner, ahead)
         self.builder = Builder(self.prebuilt, self.caveats)
@@ -192,11 +200,12 @@ class Preparation:
 
     # Which tables are changed online.
 
-    def _block(self, table: str, obstacle: str) -> None:
+    def _block(self, table: str, obstacle: str, remedy: str = "") -> None:
         """Leave a table to Django's statements, and report the first obstacle."""
         self._blocked.add(table)
         if not self.obstacle:
             self.obstacle = obstacle
+            self.remedy = remedy
 
     def _is_online(self, table: str) -> bool:
         """Return whether the slow work on a table is done ahead."""
@@ -251,12 +260,13 @@ class Preparation:
                 )
             except shadow_columns.CannotReplace as error:
                 # The new type may change the values, so nothing else is done ahead.
-                self._block(table, str(error))
+                self._block(table, str(error), _REMOVE_OR_CONVERT)
                 continue
             except CannotProbe as error:
                 self.obstacle = (
                     f"the new type can't be tried on a temporary table: {error}"
                 )
+                self.remedy = "Let the role that migrates create temporary tables."
                 continue
             if not change.columns:
                 continue
@@ -398,7 +408,7 @@ class Preparation:
             values = self._find_backfill_values(table, backfills, state)
             if not self._has_primary_key(table):
                 reason = "it has no primary key, by which a backfill finds its batches"
-                self._block(table, reason)
+                self._block(table, reason, "Give the table a primary key first.")
             elif values is None:
                 reason = "its backfill depends on another statement of the migration"
                 self._block(table, reason)
@@ -508,6 +518,7 @@ class Preparation:
             self._block(
                 table,
                 f"Syzygy can't tell whether the constraint {error} accepts the default",
+                ACCEPT_LOCK,
             )
         except DatabaseError as error:
             if not _may_need_migration(error):

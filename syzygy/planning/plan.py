@@ -3,20 +3,23 @@
 import re
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from textwrap import shorten
 
 from django.core.management import CommandError
 from django.db import DatabaseError, connections
 from django.db.migrations import Migration
 from django.db.migrations.exceptions import IrreversibleError
 
+from syzygy import conf
 from syzygy.backends.base import PROBE_TABLE, UNKNOWN_WORK, Backend
 from syzygy.backends.errors import get_reason
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.statements import Access, Statement, TableSize
+from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
 from syzygy.changes import get_change
 from syzygy.changes.base import Context
 from syzygy.output import erasing_progress, show_progress
+from syzygy.planning.obstacles import ACCEPT_LOCK
 from syzygy.planning.planner import Planner
 from syzygy.planning.steps import (
     Database,
@@ -51,7 +54,8 @@ class TableEffect:
 
     ``size`` is ``None`` if the table doesn't exist yet. ``long_lock`` is the lock that
     blocks other clients for as long as the step scans or rewrites a table, if there is
-    one. For ``assumption`` and ``reason``, see ``Access``.
+    one. For ``assumption`` and ``reason``, see ``Access``. ``statement`` is the first
+    one that scans or rewrites the table while the step holds a blocking lock.
     """
 
     table: str
@@ -62,18 +66,20 @@ class TableEffect:
     long_lock: Lock | None = None
     assumption: str = ""
     reason: str = ""
+    statement: Statement | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True)
 class LongLock:
     """A lock that blocks clients while a step scans or rewrites a large table.
 
-    ``sentence`` names the locked table and the reason. If ``is_refused`` is true,
-    ``migrate`` refuses to take the lock.
+    ``sentence`` names the locked table and the cause, and ``remedy`` says how to avoid
+    the lock. If ``is_refused`` is true, ``migrate`` refuses to take the lock.
     """
 
     table: str
     sentence: str
+    remedy: str
     is_refused: bool
 
 
@@ -115,7 +121,25 @@ def make_plan(planner: Planner, *, validates: bool = True) -> list[PlannedStep]:
     This changes nothing, and needs no write privilege. It raises the errors with which
     the command would be refused, unless ``validates`` is false.
     """
-    preview = planner.for_preview()
+    return _assess_preview(planner.for_preview(), validates=validates)
+
+
+def make_both_plans(pre_deploy: Planner) -> tuple[list[PlannedStep], list[PlannedStep]]:
+    """Return the steps of ``migrate --pre-deploy``, and those of the next ``migrate``.
+
+    The second plan starts where the first one ends, and includes held migrations.
+    Neither is validated.
+    """
+    preview = pre_deploy.for_preview()
+    first_plan = _assess_preview(preview, validates=False)
+    request = replace(pre_deploy.request, ignores_drop_delay=True)
+    post_deploy = Planner(pre_deploy.connection, request)
+    post_deploy.continue_preview(preview)
+    post_deploy.select(pre_deploy.targets)
+    return first_plan, _assess_preview(post_deploy, validates=False)
+
+
+def _assess_preview(preview: Planner, *, validates: bool) -> list[PlannedStep]:
     plan = []
     with closing(_preview(preview, validates=validates)) as steps, erasing_progress():
         for step in steps:
@@ -261,7 +285,7 @@ def _find_effects(database: Database, step: Step) -> list[TableEffect]:
 
     tracker = _EffectTracker(database.backend, forecast)
     accesses_by_statement = list(_analyze_statements(database, step))
-    for accesses in [*accesses_by_statement, step.accesses]:
+    for source, accesses in [*accesses_by_statement, (None, step.accesses)]:
         if not step.is_atomic:
             tracker.release_locks()
         for access in accesses:
@@ -270,8 +294,10 @@ def _find_effects(database: Database, step: Step) -> list[TableEffect]:
                 tracker.assume_the_worst(access.assumption)
             elif table:
                 tracker.add_access(table, access)
-        if any(tracker.reads_existing_table(access) for access in accesses):
-            tracker.mark_locks_as_long()
+        for access in accesses:
+            if tracker.reads_existing_table(access):
+                tracker.mark_locks_as_long()
+                tracker.blame(access.table, source)
     if step.runs_python:
         tracker.assume_the_worst("Python code runs while the lock is held")
     return list(tracker.effects.values())
@@ -311,6 +337,12 @@ class _EffectTracker:
             effect = self.effects[table]
             self.effects[table] = replace(effect, long_lock=lock)
 
+    def blame(self, table: str, statement: Statement | None) -> None:
+        """Record which statement scans or rewrites a table under a blocking lock."""
+        effect = self.effects[table]
+        if effect.statement is None and self._get_blocking_locks():
+            self.effects[table] = replace(effect, statement=statement)
+
     def assume_the_worst(self, assumption: str) -> None:
         """Count work of unknown duration as a scan of each table that is locked."""
         for table, lock in self._get_blocking_locks().items():
@@ -339,12 +371,14 @@ class _EffectTracker:
         return TableEffect(table, size, is_large)
 
 
-def _analyze_statements(database: Database, step: Step) -> Iterator[list[Access]]:
-    """Yield the accesses of each statement of a step."""
+def _analyze_statements(
+    database: Database, step: Step
+) -> Iterator[tuple[Statement, list[Access]]]:
+    """Yield each statement of a step with its accesses."""
     forecast = database.forecast.copy()
     for script in step.statements:
         for statement in _split(script):
-            yield database.backend.analyze(statement, forecast)
+            yield statement, database.backend.analyze(statement, forecast)
             forecast.add(statement)
 
 
@@ -413,15 +447,43 @@ def _make_long_lock(
     """Return the lock on one table that lasts while it, or another one, is scanned."""
     subject = "it" if scanned is locked else scanned.table
     verb = "rewritten" if scanned.work is Work.REWRITE else "scanned"
-    reason = scanned.reason or step.obstacle or scanned.assumption
-    if not reason:
-        reason = "it has no online form"
+    cause, remedy = _find_obstacle(database.backend, step, scanned)
+    if step.owner and conf.is_third_party(step.owner[0]):
+        remedy = f"The migration belongs to a third-party app. {ACCEPT_LOCK}"
     is_accepted = database.accepts_long_locks or step.allows_long_locks
     return LongLock(
         table=locked.table,
-        sentence=f"{locked.table} is locked while {subject} is {verb}: {reason}.",
+        sentence=f"{locked.table} is locked while {subject} is {verb}: {cause}.",
+        remedy=remedy,
         is_refused=not is_accepted and is_above_lock_limit(scanned.size),
     )
+
+
+def _find_obstacle(backend: Backend, step: Step, scanned: TableEffect) -> Obstacle:
+    """Return the cause of a long lock, and its remedy."""
+    last_resort = backend.long_lock_advice or ACCEPT_LOCK
+    statement = scanned.statement
+    if scanned.reason:
+        return Obstacle(scanned.reason, last_resort)
+    # Such a statement would also block in a migration of its own.
+    obstacle = backend.find_obstacle(statement) if statement else None
+    if obstacle:
+        return obstacle
+    is_own_sql = statement and not (statement.parts or statement.is_prepared)
+    if statement and is_own_sql and statement.locking.lock.blocks >= Blocks.WRITES:
+        return Obstacle(f"it runs {_abbreviate(statement)}", last_resort)
+    if step.obstacle:
+        return step.obstacle
+    if scanned.assumption or statement is None:
+        cause = scanned.assumption or "it updates all rows in one transaction"
+        return Obstacle(cause, last_resort)
+    return Obstacle(
+        f"the server can't run {_abbreviate(statement)} online", last_resort
+    )
+
+
+def _abbreviate(statement: Statement) -> str:
+    return shorten(statement.sql, width=120, placeholder=" ...")
 
 
 def _get_statements_as_sent(database: Database, step: Step) -> list[Statement]:

@@ -157,6 +157,11 @@ class Planner:
         preview.database.backend = self.database.backend
         return preview
 
+    def continue_preview(self, preview: "Planner") -> None:
+        """Become a preview that starts as if the steps of another one had run."""
+        self.loader = self.history.loader = preview.loader
+        self.database = preview.database
+
     # Which migrations run.
 
     def select(self, targets: Iterable[Any]) -> Plan:

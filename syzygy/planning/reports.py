@@ -45,6 +45,8 @@ def _describe_step(planned: PlannedStep) -> Iterator[str]:
             yield describe_effect(effect)
     for lock in planned.long_locks:
         yield f"WARNING: {lock.sentence}"
+        for line in lock.remedy.splitlines():
+            yield f"  {line}"
     if planned.is_refused:
         yield "WARNING: migrate refuses this step without --allow-long-locks."
     if step.is_destructive:
@@ -122,6 +124,7 @@ def _step_as_json(planned: PlannedStep) -> dict[str, object]:
         "sql": [statement.sql for statement in step.statements],
         "unknown": list(planned.caveats),
         "warnings": [lock.sentence for lock in planned.long_locks],
+        "remedies": [lock.remedy for lock in planned.long_locks],
         "refused": planned.is_refused,
         "tables": [_effect_as_json(effect) for effect in planned.effects],
     }

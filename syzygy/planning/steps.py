@@ -13,7 +13,7 @@ from django.db.migrations.state import ProjectState
 from syzygy import conf
 from syzygy.backends import get_backend, timeouts
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.statements import Access, Statement, TableSize
+from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
 from syzygy.journal import Journal, MigrationKey
 from syzygy.output import format_migration
 from syzygy.sql.locks import NO_LOCK, ROW_LOCKS, Work
@@ -77,7 +77,7 @@ class Step:
     # Why the SQL may differ when the step runs.
     caveats: Sequence[str] = ()
     # Why the step can't run online.
-    obstacle: str = ""
+    obstacle: Obstacle | None = None
     migration_run: MigrationRun | None = None
     # Set only in a preview.
     source: Source | None = None

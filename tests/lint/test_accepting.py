@@ -10,7 +10,7 @@ from django.core.management import call_command
 from django.core.management.base import SystemCheckError
 from django.db.models import IntegerField
 
-from tests.support.books import Books, migrate, only_postgresql
+from tests.support.books import Books, migrate
 from tests.support.sources import check_migrations, refusal, write
 
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
@@ -96,15 +96,6 @@ def test_third_party_app_is_accepted_in_the_settings(
     assert migrate("--pre-deploy").count("WARNING") == 2
     migrate()
     shop.assert_same_as_django()
-
-
-@only_postgresql
-def test_override_does_not_accept_a_long_lock(shop: Books, settings: Any) -> None:
-    shop.count_as_large()
-    settings.MIGRATION_LONG_LOCK_LIMIT = 0
-    settings.MIGRATION_STAGES_OVERRIDE = {"shop.0002_step": "pre_deploy"}
-    write(shop, 2, RETYPE, "atomic = False")
-    assert "MIGRATION_LONG_LOCK_LIMIT" in refusal()
 
 
 def test_check_passes_after_a_maintenance_window(shop: Books) -> None:

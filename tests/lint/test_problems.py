@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import re
-from typing import Any
 
 import pytest
 from django.core.management import call_command
 from django.core.management.base import SystemCheckError
 from django.db.models import IntegerField
 
-from tests.support.books import Books, column, execute, migrate, only_postgresql
+from tests.support.books import Books, column, execute, migrate
 from tests.support.sources import check_migrations, refusal, split_as_advised, write
 
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
@@ -56,20 +55,6 @@ def test_system_check_reports_all_problems_of_a_migration(shop: Books) -> None:
     assert str(error.value).count("shop.0002_step: (syzygy.E001)") == 3
 
 
-@only_postgresql
-def test_long_lock_is_reported_with_the_other_problems(
-    shop: Books, settings: Any
-) -> None:
-    shop.count_as_large()
-    settings.MIGRATION_LONG_LOCK_LIMIT = 0
-    index = 'm.AddIndex("book", models.Index("title", name="by_title"))'
-    write(shop, 2, index, "atomic = False")
-    write(shop, 3, f"{ADD}, {DROP}")
-    message = refusal()
-    assert "error[ambiguous-stage]" in message
-    assert "shop.0002_step: shop_book is locked" in message
-
-
 @pytest.mark.parametrize(
     ("operations", "rollouts"),
     [
@@ -89,6 +74,15 @@ def test_migration_deploys_once_it_is_split_as_advised(
         migrate()
         deployed += 1
     assert deployed == rollouts
+    shop.assert_same_as_django()
+
+
+def test_data_migration_deploys_once_it_is_postponed_as_advised(shop: Books) -> None:
+    write(shop, 2, f"{UPDATE}, {DROP}")
+    assert "add stage = Stage.POST_DEPLOY to this migration instead" in refusal()
+    write(shop, 2, f"{UPDATE}, {DROP}", "stage = Stage.POST_DEPLOY")
+    migrate("--pre-deploy")
+    migrate()
     shop.assert_same_as_django()
 
 

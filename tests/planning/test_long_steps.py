@@ -79,10 +79,8 @@ def test_pre_deploy_warns_of_a_postponed_long_lock(huge: Books) -> None:
     huge.add(ADD_STOCK)
     huge.add(ADD_CHECK, atomic=False)
     for arguments in ([PRE, "--plan"], [PRE]):
-        warning = migrate(*arguments).splitlines()[-1]
-        assert warning.startswith(
-            "WARNING: After the rollout, shop.0003_step: shop_book is locked"
-        )
+        _, _, warning = migrate(*arguments).partition("WARNING: After the rollout, ")
+        assert warning.startswith("shop.0003_step: shop_book is locked")
         assert "will refuse" in warning
     assert applied() == ["0001", "0002"]
 

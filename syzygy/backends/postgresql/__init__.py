@@ -24,7 +24,7 @@ from syzygy.backends.base import (
 from syzygy.backends.editor import Editor
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import locks, privileges, schemas, triggers
-from syzygy.backends.statements import Access, Statement, TableSize
+from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
 from syzygy.internals import Constraints
 
 _MAX_NAME_LENGTH = 63
@@ -382,6 +382,9 @@ class PostgreSQLBackend(Backend):
     def find_views(self, table: str, column: str | None) -> list[str]:
         views = self.query_values(_FIND_VIEWS, self.quote(table), column, column)
         return sorted(views)
+
+    def find_obstacle(self, statement: Statement) -> Obstacle | None:
+        return locks.find_obstacle(statement)
 
     def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
         return locks.analyze(self, statement, forecast)

@@ -5,7 +5,7 @@ from dataclasses import replace
 from syzygy.backends.base import UNKNOWN_WORK, Backend
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import probe
-from syzygy.backends.statements import Access, Statement
+from syzygy.backends.statements import Access, Obstacle, Statement
 from syzygy.sql.locks import ACCESS_EXCLUSIVE, NO_LOCK, SHARE_ROW_EXCLUSIVE, Work
 from syzygy.sql.text import NAME, QUALIFIED_NAME, find_names, find_table, unquote
 
@@ -26,6 +26,50 @@ _FIND_PARTITIONED_INDEX = """
     JOIN pg_attribute ON attrelid = c.oid AND attnum = ANY(indkey)
     WHERE c.oid = to_regclass(%s) AND relkind = 'p' AND attname = %s
 """
+
+# The first pattern that matches a statement decides. These changes have no online form.
+_OBSTACLES = {
+    r"\bADD\b.*\bEXCLUDE\b": Obstacle(
+        "PostgreSQL can't build an exclusion constraint concurrently",
+        "If a UniqueConstraint can express the rule, use that instead.",
+    ),
+    r"\bADD\b.*\bGENERATED\b.*\bSTORED\b": Obstacle(
+        "PostgreSQL computes a stored generated column for each row",
+        "Add an ordinary field with null=True instead, and fill it with a Backfill.",
+    ),
+    r"\bADD COLUMN\b.*\b(DEFAULT .*\w\(|IDENTITY\b)": Obstacle(
+        "PostgreSQL computes the default of the new column for each row",
+        "Add the field with null=True and no db_default. Set db_default in a second "
+        "migration, and fill the existing rows with a Backfill in a third.",
+    ),
+}
+# These are only for the project's SQL, which is never changed to its online form.
+_OBSTACLES_IN_OWN_SQL = {
+    r"^CREATE (UNIQUE )?INDEX (?!CONCURRENTLY)": Obstacle(
+        "its SQL builds an index without CONCURRENTLY",
+        "Write CREATE INDEX CONCURRENTLY, alone in a migration with atomic = False.",
+    ),
+    r"\bADD (CONSTRAINT \S+ )?(CHECK|FOREIGN KEY)\b(?!.*NOT VALID)": Obstacle(
+        "its SQL adds a constraint without NOT VALID",
+        "Add NOT VALID, and run VALIDATE CONSTRAINT in a migration of its own.",
+    ),
+    r"\bALTER .*\b(TYPE|SET NOT NULL)\b|\bADD\b.*\bUNIQUE\b": Obstacle(
+        "its SQL changes a column or a constraint, and runs as it is written",
+        "Make the change with AlterField or AddConstraint, in a migration without "
+        "RunSQL. Then migrate makes it online.",
+    ),
+}
+
+
+def find_obstacle(statement: Statement) -> Obstacle | None:
+    """Return why a statement blocks its table in any migration, if known."""
+    obstacles = _OBSTACLES
+    if not (statement.parts or statement.is_prepared):
+        obstacles = _OBSTACLES | _OBSTACLES_IN_OWN_SQL
+    for pattern, obstacle in obstacles.items():
+        if statement.matches(pattern):
+            return obstacle
+    return None
 
 
 def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[Access]:

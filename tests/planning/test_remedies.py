@@ -1,0 +1,225 @@
+"""A long lock names its cause and a remedy, after which the migration deploys."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from django.core.management import CommandError
+from django.db import connection, transaction
+from django.db.models import IntegerField
+
+from tests.support.books import Books, execute, migrate, only_postgresql
+from tests.support.sources import check_migrations, refusal, split_as_advised, write
+
+pytestmark = only_postgresql
+
+ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
+INDEX = 'm.AddIndex("book", models.Index("title", name="by_title"))'
+PYTHON = "m.RunPython(lambda apps, editor: None)"
+WIDEN = 'm.AlterField("book", "pages", models.BigIntegerField(null=True))'
+BACKFILL = 'Backfill("book", "total", value=models.F("pages"))'
+NOT_ATOMIC = "atomic = False"
+CHECK = "ALTER TABLE shop_book ADD CONSTRAINT positive CHECK (pages > 0)"
+RANDOM = "models.FloatField(null=True, db_default=models.functions.Random())"
+GENERATED = (
+    "models.GeneratedField(expression=models.F('pages'), db_persist=True, "
+    "output_field=models.IntegerField())"
+)
+EXCLUSION = (
+    "ExclusionConstraint(name='one', expressions=[(models.Func('pages', 'pages', "
+    "function='int4range'), '=')])"
+)
+HEAD = "from django.contrib.postgres.constraints import ExclusionConstraint"
+
+
+def sql(statement: str) -> str:
+    return f"m.RunSQL({statement!r}, '')"
+
+
+@pytest.fixture
+def shop(books: Books, settings: Any) -> Books:
+    books.deploy("'a', 1", pages=IntegerField(null=True))
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 0
+    return books
+
+
+def deploy() -> None:
+    assert "WARNING" not in migrate("--pre-deploy")
+    migrate()
+
+
+@pytest.mark.parametrize(
+    ("before", "cause", "remedy", "after"),
+    [
+        ((INDEX, NOT_ATOMIC), "has atomic = False", "Remove atomic", [(INDEX, "")]),
+        (
+            (sql("CREATE INDEX i ON shop_book (title)"), ""),
+            "an index without CONCURRENTLY",
+            "Write CREATE INDEX CONCURRENTLY",
+            [(sql("CREATE INDEX CONCURRENTLY i ON shop_book (title)"), NOT_ATOMIC)],
+        ),
+        (
+            (sql(CHECK), ""),
+            "a constraint without NOT VALID",
+            "run VALIDATE CONSTRAINT in a migration of its own",
+            [
+                (sql(f"{CHECK} NOT VALID"), ""),
+                (sql("ALTER TABLE shop_book VALIDATE CONSTRAINT positive"), ""),
+            ],
+        ),
+        (
+            (sql("ALTER TABLE shop_book ALTER pages TYPE bigint"), ""),
+            "runs as it is written",
+            "Make the change with AlterField",
+            [(WIDEN, "")],
+        ),
+        (
+            (sql("ALTER TABLE shop_book ADD n int; UPDATE shop_book SET n = 1"), ""),
+            "also runs Python code or SQL",
+            "Move the change to the schema to a migration of its own",
+            [
+                (sql("ALTER TABLE shop_book ADD n int"), ""),
+                (sql("UPDATE shop_book SET n = 1"), ""),
+            ],
+        ),
+        (
+            (f'm.AddField("book", "total", {RANDOM})', ""),
+            "computes the default of the new column",
+            "Set db_default in a second migration",
+            [
+                ('m.AddField("book", "total", models.FloatField(null=True))', ""),
+                (f'm.AlterField("book", "total", {RANDOM})', ""),
+                (BACKFILL, NOT_ATOMIC),
+            ],
+        ),
+        (
+            (f'm.AddField("book", "total", {GENERATED})', ""),
+            "a stored generated column",
+            "Add an ordinary field",
+            [(ADD, ""), (BACKFILL, NOT_ATOMIC)],
+        ),
+        (
+            (f'm.AddConstraint("book", {EXCLUSION})', ""),
+            "an exclusion constraint",
+            "UniqueConstraint",
+            [('m.AddConstraint("book", models.UniqueConstraint("id", name="u"))', "")],
+        ),
+    ],
+    ids=["atomic", "index", "check", "type", "sql", "default", "stored", "exclusion"],
+)
+def test_migration_deploys_after_the_remedy(
+    shop: Books,
+    before: tuple[str, str],
+    cause: str,
+    remedy: str,
+    after: list[tuple[str, str]],
+) -> None:
+    write(shop, 2, *before, head=HEAD)
+    with pytest.raises(CommandError) as error:
+        migrate()
+    for text in (str(error.value), migrate("--plan"), check_migrations()):
+        assert cause in text
+        assert remedy in text
+    for number, migration in enumerate(after, start=2):
+        write(shop, number, *migration)
+    deploy()
+
+
+@pytest.mark.parametrize(
+    ("operations", "attributes"),
+    [
+        ([ADD, PYTHON, INDEX], ""),
+        ([INDEX, sql("CREATE INDEX CONCURRENTLY i ON shop_book (id)")], NOT_ATOMIC),
+        (
+            [
+                'm.CreateModel("Shelf", [("id", models.AutoField(primary_key=True))])',
+                'm.AddField("book", "shelf", '
+                'models.ForeignKey("shelf", models.CASCADE, null=True))',
+            ],
+            "",
+        ),
+    ],
+    ids=["python", "concurrent", "reference"],
+)
+def test_migration_deploys_once_it_is_split_as_advised(
+    shop: Books, operations: list[str], attributes: str
+) -> None:
+    write(shop, 2, ", ".join(operations), attributes)
+    for _ in split_as_advised(shop, refusal(), operations):
+        deploy()
+
+
+def test_causes_outside_of_the_migration_can_be_removed(
+    shop: Books, settings: Any
+) -> None:
+    write(shop, 2, WIDEN)
+    with transaction.atomic():
+        assert 'Call "migrate" outside of transaction.atomic()' in refusal()
+    settings.MIGRATION_ONLINE_DDL = False
+    assert "Remove MIGRATION_ONLINE_DDL from the settings" in refusal()
+    del settings.MIGRATION_ONLINE_DDL
+    execute("GRANT SELECT (pages) ON shop_book TO PUBLIC")
+    assert "Remove that cause while you migrate" in refusal()
+    execute("REVOKE SELECT (pages) ON shop_book FROM PUBLIC")
+    deploy()
+
+
+def test_backfill_deploys_once_the_table_has_a_primary_key(shop: Books) -> None:
+    execute("ALTER TABLE shop_book DROP CONSTRAINT shop_book_pkey")
+    write(shop, 2, 'm.AlterField("book", "pages", models.IntegerField(default=0))')
+    assert "Give the table a primary key first." in migrate("--plan")
+    execute("ALTER TABLE shop_book ADD PRIMARY KEY (id)")
+    deploy()
+
+
+def test_type_change_deploys_once_it_can_be_probed(shop: Books) -> None:
+    database = connection.ops.quote_name(connection.settings_dict["NAME"])
+    write(shop, 2, WIDEN)
+    execute(f"REVOKE TEMPORARY ON DATABASE {database} FROM PUBLIC")
+    try:
+        with shop.as_owner():
+            assert "create temporary tables" in refusal()
+    finally:
+        execute(f"GRANT TEMPORARY ON DATABASE {database} TO PUBLIC")
+    with shop.as_owner():
+        deploy()
+
+
+def test_long_lock_is_reported_with_the_other_problems(shop: Books) -> None:
+    write(shop, 2, INDEX, NOT_ATOMIC)
+    write(shop, 3, f'{ADD}, m.RemoveField("book", "pages")')
+    message = refusal()
+    assert "error[ambiguous-stage]" in message
+    assert "shop.0002_step: shop_book is locked" in message
+
+
+def test_override_does_not_accept_a_long_lock(shop: Books, settings: Any) -> None:
+    settings.MIGRATION_STAGES_OVERRIDE = {"shop.0002_step": "pre_deploy"}
+    write(shop, 2, INDEX, NOT_ATOMIC)
+    assert "MIGRATION_LONG_LOCK_LIMIT" in refusal()
+
+
+def test_plan_announces_no_lock_that_the_first_part_has_taken(
+    shop: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    require = 'm.AlterField("book", "total", models.IntegerField())'
+    write(shop, 2, f"{ADD}, {PYTHON}, {require}")
+    plan = migrate("--pre-deploy", "--plan")
+    assert plan.count("is locked while") == 1
+    assert 'third-party app. Migrate with "--allow-long-locks"' in plan
+    migrate("--pre-deploy", "--allow-long-locks")
+    execute("UPDATE shop_book SET total = 1")
+    migrate()
+
+
+def test_plan_announces_no_rewrite_of_a_column_that_is_already_wide(
+    shop: Books,
+) -> None:
+    execute("GRANT SELECT (pages) ON shop_book TO PUBLIC")
+    write(shop, 2, 'm.AlterField("book", "pages", models.BigIntegerField(default=0))')
+    assert migrate("--pre-deploy", "--plan").count("is rewritten") == 1
+    migrate("--pre-deploy", "--allow-long-locks")
+    migrate()
