@@ -58,6 +58,11 @@ def get_fetched_relations(row: Model) -> list[str]:
     return list(row._state.fields_cache)
 
 
+def has_resolved_relations(state: ProjectState) -> bool:
+    """Return whether a state keeps ``relations`` up to date, as it does once read."""
+    return vars(state)["_relations"] is not None
+
+
 def remove_model_field(model: Any, name: str) -> None:
     """Remove a field from a model class, if it has one of that name."""
     model._meta.local_fields = [

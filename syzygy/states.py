@@ -12,7 +12,7 @@ gets a *reduced state* with:
 - if the operation changes a key or the model's name, the models that refer to it.
 
 That is all that Django's operations and schema editors read, which
-``tests/django_suite/`` confirms for each supported version of Django. Anything else
+``tests/django_suite/`` confirms for Django 5.2 and 6.1. Anything else
 gets the whole state. Nothing is cached.
 """
 
@@ -33,6 +33,8 @@ from django.db.migrations.state import ModelState, ProjectState, StateApps
 from django.db.migrations.utils import resolve_relation
 from django.db.models import Field, Model
 from django.db.models.base import ModelBase
+
+from syzygy import internals
 
 # The app label, and the model's name in lower case.
 ModelKey: TypeAlias = tuple[str, str]
@@ -108,6 +110,11 @@ class State(ProjectState):
                 pending += _get_targets(deleted[key])
         return deleted
 
+    def discard_classes(self) -> None:
+        """Forget the rendered models, so that operations don't render them again."""
+        vars(self).pop("apps", None)
+        self.is_delayed = False
+
     def clone(self) -> Self:
         """Return a copy of the same class."""
         clone = copy(self)
@@ -128,13 +135,13 @@ class State(ProjectState):
         """
         for model in self.models.values():
             for name, field in model.fields.items():
-                if _get_named_fields(field):
+                if _get_referenced_names(field):
                     model.fields[name] = deepcopy(field)
         super().rename_field(*args, **options)
 
     def alter_field(self, *args: Any, **options: Any) -> None:
         """Replace a field."""
-        if "apps" in vars(self) or self._relations is not None:  # type: ignore[attr-defined]
+        if "apps" in vars(self) or internals.has_resolved_relations(self):
             super().alter_field(*args, **options)
         else:
             # Django would search all models for references to the field, only to decide
@@ -175,7 +182,7 @@ def get_models(state: ProjectState, keys: Iterable[ModelKey]) -> list[type[Model
     models = []
     for model in reduced.apps.get_models(include_auto_created=True):
         # For a join table, this is the model of the field. A migration may set True.
-        creator = model._meta.auto_created
+        creator: object = model._meta.auto_created
         owner: Any = creator if isinstance(creator, ModelBase) else model
         if (owner._meta.app_label, owner._meta.model_name) in reduced.models:
             models.append(model)
@@ -195,7 +202,8 @@ class _States(NamedTuple):
 class PreparedMigration(NamedTuple):
     """A migration that renders no model while it runs.
 
-    Pass ``state`` to the ``apply()`` or ``unapply()`` of ``migration``, once.
+    Pass ``state`` to the ``apply()`` or ``unapply()`` of ``migration``, once. Usually
+    it is empty, because the operations are bound to their own states.
     ``result`` is the whole state with the migration. It is ``None`` if the migration
     has an ``apply()`` of its own, which then returns that state.
     """
@@ -266,14 +274,14 @@ class _Binder:
         return [self._bind(operation) for operation in operations]
 
     def _bind(self, operation: Operation) -> Operation:
-        kind = _get_kind(operation)
-        if kind == "SeparateDatabaseAndState":
+        class_name = _get_implementing_class(operation)
+        if class_name == "SeparateDatabaseAndState":
             return self._bind_separate(operation)
-        if kind == "RunPython":
+        if class_name == "RunPython":
             states = self._get_states_for_python(operation)
-        elif kind in _READ_NO_MODEL:
+        elif class_name in _READ_NO_MODEL:
             states = self._advance_reduced(operation, keys=set())
-        elif kind in _READ_ONE_MODEL and not self._has_custom_objects(operation):
+        elif class_name in _READ_ONE_MODEL and not self._has_custom_objects(operation):
             keys = _find_needed_models(operation, self.app_label, self.state)
             states = self._advance_reduced(operation, keys)
         else:
@@ -286,25 +294,27 @@ class _Binder:
         inner = _Binder(self.app_label, self.state.clone(), self.renders_for_python)
         separate.database_operations = inner.bind_all(operation.database_operations)
         separate.state_operations = []
-        self._advance_reduced(operation, keys=set())
+        self.state.discard_classes()
+        operation.state_forwards(self.app_label, self.state)
         return separate
 
     def _get_states_for_python(self, operation: Any) -> _States:
-        # The code gets classes of its own, because it may modify them.
-        given: ProjectState = copy_models(self.state)
-        needed = given
-        if isinstance(operation.code, _CodeWithState):
-            given, needed = ProjectState(), operation.code.state
+        no_models = _States(ProjectState(), ProjectState())
         functions = [operation.code, operation.reverse_code]
         if all(code in (ops.RunPython.noop, None) for code in functions):
-            given = ProjectState()
-        elif self.renders_for_python:
-            _render(needed)
-        return _States(given, given)
+            return no_models
+        if isinstance(operation.code, _CodeWithState):
+            if self.renders_for_python:
+                _render(operation.code.state)
+            return no_models
+        # The code gets classes of its own, because it may modify them.
+        state = copy_models(self.state)
+        if self.renders_for_python:
+            _render(state)
+        return _States(state, state)
 
     def _advance_reduced(self, operation: Operation, keys: set[ModelKey]) -> _States:
-        vars(self.state).pop("apps", None)
-        self.state.is_delayed = False
+        self.state.discard_classes()
         before = _reduce(self.state, keys)
         operation.state_forwards(self.app_label, self.state)
         self._forget_deleted_targets(operation)
@@ -331,7 +341,7 @@ class _Binder:
         """Do as Django does. The next such operation continues with these classes."""
         before = self.state
         if isinstance(operation, ops.RunPython):
-            # It would itself render the classes again if some of them are out of date.
+            # Django's RunPython would render stale classes again, under a lock.
             before = copy_models(before)
         _render(before)
         after = before.clone()
@@ -384,7 +394,7 @@ def _render(state: ProjectState) -> None:
         state.apps  # noqa: B018
 
 
-def _get_kind(operation: Operation) -> str | None:
+def _get_implementing_class(operation: Operation) -> str | None:
     """Return the name of Django's class that runs an operation. None if custom."""
     if not _are_djangos(operation, *_METHODS_OF_OPERATION):
         return None
@@ -440,18 +450,19 @@ def _changes_key(
     if isinstance(operation, ops.AlterField):
         fields = [(operation.name, operation.field)]
     elif isinstance(operation, ops.RenameField):
+        # Only the new name matters.
         fields = [(operation.new_name, Field())]
     else:
         return False
     if model and operation.name in model.fields:
         fields.append((operation.name, model.fields[operation.name]))
-    named = _find_named_fields(state.models.values())
-    return any(_is_key(name, field, named) for name, field in fields)
+    referenced_names = _find_referenced_names(state.models.values())
+    return any(_is_key(name, field, referenced_names) for name, field in fields)
 
 
 def _find_referrers(state: ProjectState, key: ModelKey) -> set[ModelKey]:
     """Return the models that refer to a model, directly or through a chain of keys."""
-    named = _find_named_fields(state.models.values())
+    referenced_names = _find_referenced_names(state.models.values())
     referrers: set[ModelKey] = set()
     targets = {key}
     while targets:
@@ -464,40 +475,43 @@ def _find_referrers(state: ProjectState, key: ModelKey) -> set[ModelKey]:
         targets = {
             other_key
             for other_key, model in found.items()
-            if _passes_on_key(model, named)
+            if _passes_on_key(model, referenced_names)
         }
     return referrers
 
 
-def _passes_on_key(model: ModelState, named: set[str]) -> bool:
+def _passes_on_key(model: ModelState, referenced_names: set[str]) -> bool:
     """Return whether a relation to a model may end at the key of another model."""
     if any(_get_bases(model)):
         return True
     return any(
-        field.is_relation and _is_key(name, field, named)
+        field.is_relation and _is_key(name, field, referenced_names)
         for name, field in model.fields.items()
     )
 
 
-def _is_key(name: str, field: Field, named: set[str]) -> bool:
-    """Return whether a relation may use a field. See :func:`_find_named_fields`."""
+def _is_key(name: str, field: Field, referenced_names: set[str]) -> bool:
+    """Return whether a relation may use a field. See :func:`_find_referenced_names`."""
     if field.primary_key or getattr(field.remote_field, "parent_link", False):
         return True
     # to_field may also have the attname of a foreign key.
-    return name in named or f"{name}_id" in named
+    return name in referenced_names or f"{name}_id" in referenced_names
 
 
-def _find_named_fields(models: Iterable[ModelState]) -> set[str]:
-    """Return the names that any ``to_field`` or composite primary key has."""
+def _find_referenced_names(models: Iterable[ModelState]) -> set[str]:
+    """Return the names that any ``to_field`` or composite primary key has.
+
+    The result doesn't tell the models apart, so it may include too many fields.
+    """
     names: set[str] = set()
     for model in models:
         for field in model.fields.values():
             if field.is_relation or field.primary_key:
-                names.update(_get_named_fields(field))
+                names.update(_get_referenced_names(field))
     return names
 
 
-def _get_named_fields(field: Field) -> set[str]:
+def _get_referenced_names(field: Field) -> set[str]:
     """Return the fields that a relation or a composite primary key names."""
     names = {
         *getattr(field, "field_names", ()),
@@ -555,19 +569,21 @@ def _reduce(state: ProjectState, keys: set[ModelKey]) -> ProjectState:
 def _collect_models(state: ProjectState, keys: list[ModelKey]) -> list[ModelState]:
     """Return these models, and as much of other models as their classes need."""
     whole_models = _collect_whole_models(state, keys)
-    named = _find_named_fields(whole_models.values())
+    referenced_names = _find_referenced_names(whole_models.values())
     while True:
-        models = _with_outlines(state, whole_models, named)
+        models = _with_outlines(state, whole_models, referenced_names)
         # The key of an outline may in turn name a field of another outline.
-        now_named = _find_named_fields(models.values())
-        if now_named == named:
+        all_names = _find_referenced_names(models.values())
+        if all_names == referenced_names:
             # Django pairs the reverse relations of two states by their order.
             return [models[key] for key in sorted(models)]
-        named = now_named
+        referenced_names = all_names
 
 
 def _with_outlines(
-    state: ProjectState, whole_models: dict[ModelKey, ModelState], named: set[str]
+    state: ProjectState,
+    whole_models: dict[ModelKey, ModelState],
+    referenced_names: set[str],
 ) -> dict[ModelKey, ModelState]:
     """Return these models, and the outlines without which they can't be rendered."""
     models = dict(whole_models)
@@ -576,7 +592,7 @@ def _with_outlines(
         key = pending.pop()
         model = _find_model(state, key)
         if model and key not in models:
-            models[key] = _make_outline(model, named)
+            models[key] = _make_outline(model, referenced_names)
             pending += _get_targets(models[key])
     return models
 
@@ -622,7 +638,7 @@ def _find_model(state: ProjectState, key: ModelKey) -> ModelState | None:
     return None
 
 
-def _make_outline(model: ModelState, named: set[str]) -> ModelState:
+def _make_outline(model: ModelState, referenced_names: set[str]) -> ModelState:
     """Return a model whose only fields are its keys, unless custom code builds it."""
     metaclasses = {type(base) for base in model.bases if not isinstance(base, str)}
     if type(model) is not ModelState or not metaclasses <= {type, ModelBase}:
@@ -633,7 +649,7 @@ def _make_outline(model: ModelState, named: set[str]) -> ModelState:
     keys = [
         (name, field)
         for name, field in model.fields.items()
-        if _is_key(name, field, named)
+        if _is_key(name, field, referenced_names)
     ]
     options = {
         name: value

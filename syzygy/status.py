@@ -25,7 +25,7 @@ from syzygy.journal import (
 )
 from syzygy.loader import History
 from syzygy.output import format_database_options, format_time
-from syzygy.planning import holds, rewrites
+from syzygy.planning import holds, rewritten_history
 from syzygy.planning.usage import Name
 from syzygy.replicas import find_replicas
 from syzygy.rows.ranges import EnqueuedBackfill, find_enqueued
@@ -161,10 +161,10 @@ def read_status(connection: BaseDatabaseWrapper) -> Report:
     if not report.has_leftovers:
         return report
     history = History(connection)
-    stranded = rewrites.find_stranded(history)
+    stranded = rewritten_history.find_stranded(history)
     if not stranded:
         return report
-    advice = rewrites.advise_on_stranded(history.loader, stranded)
+    advice = rewritten_history.advise_on_stranded(history.loader, stranded)
     return replace(report, stranded=advice)
 
 

@@ -217,7 +217,8 @@ def test_related_rows_are_fetched_together(products: Project, settings: Any) -> 
     with CaptureQueriesContext(connection) as queries:
         migrate()
     assert sorted(slugs()) == ["b", "c", "d", "e", "old"]
-    assert sum("shop_brand" in query["sql"] for query in queries) == 2
+    reads = f"FROM {connection.ops.quote_name('shop_brand')}"
+    assert sum(reads in query["sql"] for query in queries) == 2
 
 
 def test_backfill_runs_after_the_rollout(products: Project) -> None:

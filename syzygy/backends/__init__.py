@@ -5,22 +5,23 @@ whose methods document the questions that each server has to answer.
 """
 
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.utils.module_loading import import_string
 
 from syzygy.backends.base import Backend
-from syzygy.backends.mysql import MySQLBackend
-from syzygy.backends.postgresql import PostgreSQLBackend
-from syzygy.backends.sqlite import SQLiteBackend
 
-_BACKENDS: dict[str, type[Backend]] = {
-    "mysql": MySQLBackend,
-    "postgresql": PostgreSQLBackend,
-    "sqlite": SQLiteBackend,
+# The classes are imported on demand, because most projects use only one of them.
+_BACKENDS = {
+    "mysql": "syzygy.backends.mysql.MySQLBackend",
+    "postgresql": "syzygy.backends.postgresql.PostgreSQLBackend",
+    "sqlite": "syzygy.backends.sqlite.SQLiteBackend",
 }
 
 
 def get_backend(connection: BaseDatabaseWrapper) -> Backend:
     """Return the backend for a connection. This is cheap, and sends no query."""
-    backend_class = _BACKENDS.get(connection.vendor, Backend)
+    if not is_supported(connection):
+        return Backend(connection)
+    backend_class: type[Backend] = import_string(_BACKENDS[connection.vendor])
     return backend_class(connection)
 
 

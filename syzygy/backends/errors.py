@@ -44,8 +44,6 @@ STATEMENT_TIMEOUT = {"57014", 3024, 1969}
 DEADLOCK = {"40P01", 1213}
 # A lock timeout, MySQL's answer to NOWAIT, or a deadlock.
 LOCK_NOT_GRANTED = {"55P03", 1205, 3572, *DEADLOCK}
-# The session or the server is read-only.
-READ_ONLY = {"25006", 1290, 1792, 1836}
 # MySQL's errors for a statement that runs a second time: the object that it creates
 # already exists, or the object that it drops no longer exists.
 ALREADY_DONE = {1050, 1051, 1060, 1061, 1091}

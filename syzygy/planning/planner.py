@@ -31,7 +31,7 @@ from syzygy.planning import (
     relaxing,
     restores,
     resume,
-    rewrites,
+    rewritten_history,
     temporary,
     usage,
 )
@@ -377,7 +377,7 @@ class Planner:
         self._refuse_hold_in_transaction()
         restores.check(self.loader, self.schedule, schema, self._fakes_as_initial)
         if self.undo:
-            rewrites.check_undo(self.loader, self.undo)
+            rewritten_history.check_undo(self.loader, self.undo)
         self._refuse_irreversible()
         adopted_tables.refuse_lost_changes(schema, self.schedule, self.get_state)
 
@@ -476,10 +476,10 @@ class Planner:
         """Yield what the user has to know before the first step."""
         if not self.journal.exists():
             return
-        stranded = rewrites.find_stranded(self.history)
+        stranded = rewritten_history.find_stranded(self.history)
         if stranded:
-            yield rewrites.advise_on_stranded(self.loader, stranded)
-        yield from rewrites.describe_unrecorded_changes(self.loader)
+            yield rewritten_history.advise_on_stranded(self.loader, stranded)
+        yield from rewritten_history.describe_unrecorded_changes(self.loader)
         if self.is_last_release:
             yield from self._describe_orphaned_rows()
 

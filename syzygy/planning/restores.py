@@ -86,7 +86,7 @@ def _find_added(
 
 
 @dataclass(frozen=True)
-class _Finding:
+class _Observation:
     """Which of the columns that a migration adds agree with its record.
 
     A column agrees if it exists exactly if the migration, or its first part, is
@@ -196,7 +196,7 @@ class _Comparison:
         changes = self.journal.get_changes()
         return {change.owner for change in changes if change.key.kind in kinds}
 
-    def find_wrong(self) -> list[_Finding]:
+    def find_wrong(self) -> list[_Observation]:
         """Return the migrations whose records the catalog contradicts.
 
         A backup has everything that is older than itself. So the search goes back only
@@ -214,11 +214,14 @@ class _Comparison:
                 continue
             keys = [key for key in rollout.migrations if key not in self.rollouts]
             self.rollouts.update(dict.fromkeys(keys, rollout))
-            findings = [self._look_up(key) for key in keys if self._has_run(key)]
-            contradicted = [finding for finding in findings if finding.disagreeing]
+            observations = [self._look_up(key) for key in keys if self._has_run(key)]
+            contradicted = [
+                observation for observation in observations if observation.disagreeing
+            ]
             wrong += contradicted
             if not contradicted and any(
-                finding.is_applied and finding.agreeing for finding in findings
+                observation.is_applied and observation.agreeing
+                for observation in observations
             ):
                 is_confirmed = True
         return wrong
@@ -244,10 +247,11 @@ class _Comparison:
             return entry.stage is not Stage.POST_DEPLOY
         return rollout.status is Status.COMPLETE
 
-    def _look_up(self, key: Key, *, is_exact: bool = False) -> _Finding:
+    def _look_up(self, key: Key, *, only_this_database: bool = False) -> _Observation:
         """Compare a migration with the catalog.
 
-        Without ``is_exact``, columns of other databases may count as agreeing.
+        Without ``only_this_database``, the columns of other databases may count as
+        agreeing.
         """
         app_label, _ = key
         operations = self.loader.disk_migrations[key].operations
@@ -257,7 +261,7 @@ class _Comparison:
         is_applied = self._is_applied(key)
         # Leave out the columns that other migrations rename, or create as well.
         names = {name for name in names if (name in self._declared) == is_applied}
-        if is_exact:
+        if only_this_database:
             names = self.catalog.select_migrated(names)
         agreeing = {
             name
@@ -268,33 +272,35 @@ class _Comparison:
         creations = [each for each in operations if isinstance(each, CreateModel)]
         first_columns = _find_added(app_label, creations, self.catalog.models)
         new_tables = {name.table for name in first_columns}
-        return _Finding(key, is_applied, agreeing, disagreeing, new_tables)
+        return _Observation(key, is_applied, agreeing, disagreeing, new_tables)
 
-    def find_affected(self, wrong: Collection[_Finding]) -> list[_Finding]:
+    def find_affected(self, wrong: Collection[_Observation]) -> list[_Observation]:
         """Return all migrations whose records have to change with the wrong ones.
 
         Many migrations add no column. They share the fate of the migrations of their
         app and rollout, and the history has to stay consistent.
         """
         keys = set()
-        for finding in wrong:
-            keys.add(finding.key)
-            siblings = self._find_siblings(finding)
-            if not any(self._look_up(key, is_exact=True).agreeing for key in siblings):
+        for observation in wrong:
+            keys.add(observation.key)
+            siblings = self._find_siblings(observation)
+            if not any(
+                self._look_up(key, only_this_database=True).agreeing for key in siblings
+            ):
                 keys.update(siblings)
         for key in list(keys):
             keys.update(self._find_relatives(key))
-        return [self._look_up(key, is_exact=True) for key in sorted(keys)]
+        return [self._look_up(key, only_this_database=True) for key in sorted(keys)]
 
-    def _find_siblings(self, finding: _Finding) -> list[Key]:
-        rollout = self.rollouts[finding.key]
-        app_label, _ = finding.key
+    def _find_siblings(self, observation: _Observation) -> list[Key]:
+        rollout = self.rollouts[observation.key]
+        app_label, _ = observation.key
         return [
             key
             for key in rollout.migrations
             if key[0] == app_label
             and self._has_run(key)
-            and self._is_applied(key) == finding.is_applied
+            and self._is_applied(key) == observation.is_applied
         ]
 
     def _find_relatives(self, key: Key) -> set[Key]:
@@ -308,24 +314,24 @@ class _Comparison:
         ancestors -= self.journal.get_postponed()
         return ancestors.difference(self.loader.applied_migrations)
 
-    def get_sql(self, affected: Collection[_Finding]) -> Iterator[str]:
+    def get_sql(self, affected: Collection[_Observation]) -> Iterator[str]:
         """Yield the statements that invert the records of these migrations."""
         history = self.journal.qualify("django_migrations")
         rollouts = self.journal.qualify(ROLLOUTS_TABLE)
-        for finding in affected:
-            app_label, name = finding.key
-            if finding.key in self.loader.applied_migrations:
+        for observation in affected:
+            app_label, name = observation.key
+            if observation.key in self.loader.applied_migrations:
                 where = f"app = '{app_label}' AND name = '{name}'"
                 yield f"DELETE FROM {history} WHERE {where}"
-            elif not finding.is_applied:
+            elif not observation.is_applied:
                 # The record gets the time of its rollout, so that --undo accepts it.
-                rollout = self.rollouts.get(finding.key)
+                rollout = self.rollouts.get(observation.key)
                 where = f" WHERE id = {rollout.id}" if rollout else ""
                 yield (
                     f"INSERT INTO {history} (app, name, applied) "
                     f"SELECT '{app_label}', '{name}', min(began) FROM {rollouts}{where}"
                 )
-        lost = {finding.key for finding in affected if finding.is_applied}
+        lost = {observation.key for observation in affected if observation.is_applied}
         for rollout in self.journal.get_open():
             corrected = _without_first_parts(rollout, lost)
             if corrected != rollout:
@@ -360,10 +366,10 @@ def check(
     wrong = comparison.find_wrong()
     if not stale and not wrong:
         return
-    problems = [finding.describe() for finding in wrong]
+    problems = [observation.describe() for observation in wrong]
     problems += [_describe_entry(entry, reason) for entry, reason in stale]
     affected = comparison.find_affected(wrong)
-    if any(finding.agreeing for finding in affected):
+    if any(observation.agreeing for observation in affected):
         raise _make_error(problems, _advise_on_partial(affected))
     statements = list(comparison.get_sql(affected))
     if stale:
@@ -406,7 +412,7 @@ def _make_error(problems: Iterable[str], advice: str) -> CommandError:
 
 
 def _advise(
-    loader: Loader, affected: Collection[_Finding], statements: list[str]
+    loader: Loader, affected: Collection[_Observation], statements: list[str]
 ) -> str:
     conditions = ["the tables are right"]
     lost = [format_migration(found.key) for found in affected if found.is_applied]
@@ -422,15 +428,19 @@ def _advise(
     )
 
 
-def _advise_on_partial(affected: Iterable[_Finding]) -> str:
+def _advise_on_partial(affected: Iterable[_Observation]) -> str:
     """Advise on migrations that can count neither as applied nor as pending."""
     existing: Names = set()
     missing: Names = set()
     tables: set[str] = set()
-    for finding in affected:
-        tables |= finding.new_tables
-        existing |= finding.agreeing if finding.is_applied else finding.disagreeing
-        missing |= finding.disagreeing if finding.is_applied else finding.agreeing
+    for observation in affected:
+        tables |= observation.new_tables
+        existing |= (
+            observation.agreeing if observation.is_applied else observation.disagreeing
+        )
+        missing |= (
+            observation.disagreeing if observation.is_applied else observation.agreeing
+        )
     return (
         "Otherwise, the database has only a part of these migrations. Either create "
         f"{_format(missing, tables)} by hand, or drop {_format(existing, tables)} "

@@ -199,9 +199,9 @@ def remove_comments(sql: str, vendor: str = "") -> str:
     return "".join(text for text, _ in pieces)
 
 
-def replace_name(sql: str, quoted_name: str, replacement: str, vendor: str) -> str:
-    """Replace a quoted name wherever it is a name, and not in strings."""
-    pieces = _tokenize(sql, vendor)
+def replace_name(sql: str, quoted_name: str, replacement: str) -> str:
+    """Replace a quoted name in PostgreSQL's SQL, but not in its strings."""
+    pieces = _tokenize(sql, "postgresql")
     return "".join(replacement if text == quoted_name else text for text, _ in pieces)
 
 

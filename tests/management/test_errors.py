@@ -185,7 +185,7 @@ def test_view_stops_nothing_in_a_new_database(books: Books) -> None:
 
 DESTRUCTIVE_SQL = [
     "DROP TABLE shop_book; CREATE TABLE shop_book (id bigint)",
-    'ALTER TABLE "shop-book" DROP COLUMN title',
+    "DO $$ BEGIN EXECUTE 'ALTER TABLE shop_book DROP COLUMN title'; END $$",
     "ALTER TABLE shop_book RENAME shop_novel",
     "# a comment\ntruncate shop_book",
     ["SELECT 1", ("DROP VIEW report", None)],

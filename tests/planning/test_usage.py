@@ -207,9 +207,6 @@ CENTS = [
     m.RemoveField("product", "price"),
 ]
 # Only on SQLite is the new name relaxed, too.
-RENAMED = (
-    "product.note (product.text)" if connection.vendor == "sqlite" else "product.note"
-)
 
 
 @pytest.mark.parametrize(
@@ -229,7 +226,7 @@ RENAMED = (
         ([m.RemoveField("product", "note")], "product.note", "(product.note)"),
         ([m.RemoveField("product", "sku")], "product.sku", "(product.sku)"),
         ([m.RemoveField("product", "brand")], "product.brand_id", "(product.brand_id)"),
-        ([m.RenameField("product", "note", "text")], RENAMED, "product.text"),
+        ([m.RenameField("product", "note", "text")], "", "product.text"),
         ([m.DeleteModel("Pen")], "pen", ""),
         ([m.CreateModel("Cup", [])], "", "cup"),
         (CENTS, "product.price (product.amount)", "product.amount (product.price)"),

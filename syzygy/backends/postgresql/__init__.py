@@ -320,7 +320,7 @@ class PostgreSQLBackend(Backend):
         return FoundTables(prefix, names)
 
     def get_grant_sql(self, table: str) -> list[str]:
-        return privileges.get_copy_sql(self, "django_migrations", table)
+        return privileges.get_table_sql(self, table)
 
     def get_search_path_sql(self) -> list[str]:
         names = self.query_values("SELECT unnest(current_schemas(false))")

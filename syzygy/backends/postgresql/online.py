@@ -333,7 +333,7 @@ def _use_shadow_columns(
         for (table, column), shadow in shadow_columns.items():
             if table == owner:
                 part = new_parts[key]
-                new_parts[key] = replace_name(part, column, shadow, "postgresql")
+                new_parts[key] = replace_name(part, column, shadow)
     return new_parts
 
 

@@ -50,11 +50,12 @@ def get_function_sql(backend: Backend, function: str, table: str) -> list[str]:
     return [f"ALTER FUNCTION {function}() OWNER TO {owner}"]
 
 
-def get_copy_sql(backend: Backend, source: str, target: str) -> list[str]:
-    """Return the SQL that gives a new table the owner and the grants of another table.
+def get_table_sql(backend: Backend, target: str) -> list[str]:
+    """Return the SQL that gives a new table the owner and grants of the history.
 
     Both tables have a sequence for their column ``id``. Grants to PUBLIC aren't copied.
     """
+    source = "django_migrations"
     statements = []
     owner = backend.query_value(_FIND_NEW_OWNER, source)
     if owner:

@@ -66,7 +66,8 @@ def _has_lost_owner(loader: Loader, change: TemporaryChange) -> bool:
         return False
     if change.owner not in loader.journal.get_first_parts():
         return True
-    # So does a first part, unless the app's whole history was recorded after it.
+    # A first part also belongs to a newer release, unless the app's whole history was
+    # recorded after that part.
     app_label, _ = change.owner
     times = _get_record_times(loader)
     return all(times[key] > change.since for key in times if key[0] == app_label)
@@ -129,7 +130,7 @@ def advise_on_stranded(loader: Loader, stranded: Collection[TemporaryChange]) ->
     migrations = ", ".join(format_migration(owner) for owner in sorted(owners))
     fix = "run this"
     if unused:
-        fix = "and you no longer need the data, drop it"
+        fix = f"and you no longer need the data, drop {names}"
     caution = ""
     # Only the columns of a conversion have NULL as their temporary default.
     if unused and any(change.definition.get("is_null") for change in stranded):
