@@ -17,6 +17,7 @@ from django.db.models import (
     CheckConstraint,
     DecimalField,
     F,
+    Field,
     ForeignKey,
     GeneratedField,
     Index,
@@ -68,6 +69,40 @@ class Secret(CharField):
         return f"{self.key} {value}"
 
 
+class Numbers(ArrayField):
+    """An array with another form field."""
+
+
+class SortedNumbers(ArrayField):
+    def get_db_prep_value(self, value: Any, *args: Any, **options: Any) -> Any:
+        return sorted(value)
+
+
+class FewNumbers(ArrayField):
+    def db_check(self, connection: Any) -> str:
+        return "cardinality(%(qn_column)s) < 3"
+
+
+class Cents(IntegerField):
+    def get_prep_value(self, value: Any) -> Any:
+        return value * 100
+
+
+class Vector(Field):
+    dimensions = 3
+
+    def db_type(self, connection: Any) -> str:
+        return f"vector({self.dimensions})"
+
+
+class Position(Vector):
+    """A vector with another form field."""
+
+
+class FlatPosition(Vector):
+    dimensions = 2
+
+
 class Mixin:
     """Methods of a model."""
 
@@ -85,6 +120,7 @@ def state() -> ProjectState:
         "total": total(),
         "brand": ForeignKey("shop.Brand", CASCADE),
         "sizes": ArrayField(IntegerField()),
+        "place": Vector(),
         "tags": ManyToManyField("shop.Tag"),
         "labels": ManyToManyField(
             "shop.Tag", related_name="labelled", db_table="labels"
@@ -172,6 +208,14 @@ CASES: list[tuple[str, Operation]] = [
     ("never", alter("size", IntegerField(primary_key=True))),
     ("pre", alter("sizes", ArrayField(BigIntegerField()))),
     ("never", alter("sizes", ArrayField(char()))),
+    ("-", alter("sizes", Numbers(IntegerField()))),
+    ("pre", alter("sizes", Numbers(BigIntegerField()))),
+    ("never", alter("sizes", Numbers(char()))),
+    ("never", alter("sizes", Numbers(Cents()))),
+    ("never", alter("sizes", SortedNumbers(IntegerField()))),
+    ("never", alter("sizes", FewNumbers(IntegerField()))),
+    ("-", alter("place", Position())),
+    ("never", alter("place", FlatPosition())),
     ("pre", alter("price", DecimalField(max_digits=9, decimal_places=3))),
     ("post", alter("price", DecimalField(max_digits=6, decimal_places=3))),
     ("post", alter("size", PositiveBigIntegerField())),
