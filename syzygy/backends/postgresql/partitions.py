@@ -142,7 +142,7 @@ def _find_free_name(backend: Backend, index: _AttachedIndex) -> str:
     suffix = kind
     number = 0
     while True:
-        name = _make_name(index.partition, index.columns, suffix)
+        name = make_name(index.partition, index.columns, suffix)
         is_taken = backend.query_rows(_IS_NAME_TAKEN, index.schema_oid, name)
         if not is_taken:
             return name
@@ -160,11 +160,11 @@ def get_rename_derived_sql(backend: Backend, build: online.Build) -> Iterator[st
     prefix = f"{build.temporary_name}_"
     for old_name in backend.query_values(_FIND_DERIVED_CONSTRAINTS, table, prefix):
         number = old_name.removeprefix(prefix)
-        new_name = _make_name(foreign_key, "", suffix=number)
+        new_name = make_name(foreign_key, "", suffix=number)
         yield f'ALTER TABLE {table} RENAME CONSTRAINT {old_name} TO "{new_name}"'
 
 
-def _make_name(first: str, second: str, suffix: str) -> str:
+def make_name(first: str, second: str, suffix: str) -> str:
     """Join the parts of a name as PostgreSQL does.
 
     The longer of ``first`` and ``second`` is shortened until the name fits.
