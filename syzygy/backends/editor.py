@@ -57,6 +57,9 @@ class EditorOptions:
     # Whether the editor makes or ends a temporary change. Such a change must keep
     # everything that raw SQL has added to a table.
     is_temporary: bool = False
+    # Whether a column that no model declares has to stay, because postponed SQL is
+    # going to drop it.
+    precedes_dropped_column: bool = False
     # Whether a new column gets its constraints from separate statements, so that they
     # can be built online.
     separates_constraints: bool = False

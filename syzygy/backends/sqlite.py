@@ -94,7 +94,8 @@ class SQLiteEditor(Editor):
     and loses everything else in the process. A rollout must not lose its sync triggers
     that way. A temporary change, for which Django wouldn't have copied the table at
     all, also keeps the columns and indexes that the model doesn't declare: raw SQL or a
-    newer release has added them.
+    newer release has added them. So does a migration that overtakes SQL which drops
+    such a column.
     """
 
     def __enter__(self) -> Self:
@@ -122,13 +123,18 @@ class SQLiteEditor(Editor):
     def _backend(self) -> Backend:
         return SQLiteBackend(self.connection)
 
+    @property
+    def _keeps_undeclared_objects(self) -> bool:
+        options = self.syzygy_options
+        return options.is_temporary or options.precedes_dropped_column
+
     def copy_table(
         self, run: Callable[[], None], model: type[Model], new_field: Field | None
     ) -> None:
         """Copy a table, and restore its triggers and the indexes unknown to Django."""
         table = model._meta.db_table
         unknown_columns = []
-        if self.syzygy_options.is_temporary:
+        if self._keeps_undeclared_objects:
             unknown_columns = self._find_unknown_columns(model)
         kept_objects = self._find_objects_to_keep(model, unknown_columns)
         if self.collect_sql:
@@ -205,7 +211,7 @@ class SQLiteEditor(Editor):
         self, model: type[Model], name: str, unknown_columns: list[_UnknownColumn]
     ) -> bool:
         """Return whether an index has to be restored after its table is copied."""
-        if not self.syzygy_options.is_temporary:
+        if not self._keeps_undeclared_objects:
             return False
         if name in _get_declared_names(model):
             return False  # Django creates the index itself.

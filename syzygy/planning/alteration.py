@@ -50,6 +50,8 @@ class Alteration:
     after: Differences = field(default_factory=dict)
     only_ends_changes: bool = False
     is_destructive: bool = False
+    # Whether the migration overtakes SQL that drops a column.
+    precedes_dropped_column: bool = False
     # The next three are set only for a migration of the project.
     migration_run: MigrationRun | None = None
     # Makes sure that no other process has run the migration.
@@ -113,6 +115,7 @@ class Alteration:
         return EditorOptions(
             find_views=find_views,
             is_temporary=self.migration_run is None,
+            precedes_dropped_column=self.precedes_dropped_column,
             separates_constraints=is_online and database.backend.builds_online,
             is_guarded=partial(
                 database.is_guarded, allows_long_locks=self._allows_long_locks

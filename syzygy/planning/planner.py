@@ -51,7 +51,7 @@ from syzygy.planning.undo import Undo, plan_undo, select_rollouts
 from syzygy.rows.orphans import describe_orphans
 from syzygy.stages.decision import JudgedMigration, judge_migrations
 from syzygy.stages.fields import find_field
-from syzygy.stages.ordering import Key, flatten
+from syzygy.stages.ordering import Key, flatten, overtakes_dropped_column
 from syzygy.stages.rules import Verdict
 from syzygy.stages.schedule import Plan, Schedule, make_schedule
 from syzygy.stages.split import get_first_part_key, get_key
@@ -778,12 +778,16 @@ class Planner:
             is_backward,
             allows_long_locks=key in self.database.accepting_migrations,
         )
+        precedes_dropped_column = self.database.is_in_use and overtakes_dropped_column(
+            self.loader.graph, _get_graph_key(migration), self.loader.applied_migrations
+        )
         return Alteration(
             database=self.database,
             description=description,
             migration=migration,
             state=state,
             owner=key,
+            precedes_dropped_column=precedes_dropped_column,
             migration_run=migration_run,
             claim=partial(claim, history.recorder, migration, is_applied=is_backward),
             run_and_record=run_and_record,

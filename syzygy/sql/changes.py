@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from enum import StrEnum
 from typing import NamedTuple
 
+from syzygy.sql.locks import locks_table
 from syzygy.sql.text import NAME, SQL, ParsedStatement, get_scripts, parse, unquote
 
 
@@ -53,6 +54,14 @@ _ACTIONS = {
     ChangeKind.ADD_CONSTRAINT: rf"{_ADD_CONSTRAINT}(?:CHECK|FOREIGN)\b",
     ChangeKind.ADD_NOT_NULL_COLUMN: rf"^ADD {_COLUMN}(?!{_HAS_DEFAULT}).*NOT NULL",
 }
+# The statements, and the actions of ALTER TABLE, that no new table, column or index can
+# need, except to take over a name.
+_POSTPONABLE_STATEMENT = r"^DROP (?:TABLE|INDEX) (?P<names>.+)"
+_POSTPONABLE_ACTION = r"^DROP (?!PRIMARY KEY|PARTITION)(?P<names>.+)"
+_KEYWORD_OF_DROP = re.compile(
+    r"^(?:(?:COLUMN|CONSTRAINT|FOREIGN KEY|INDEX|KEY|CHECK|CONCURRENTLY|IF EXISTS) )+",
+    re.IGNORECASE,
+)
 _INNERMOST_PARENTHESES = re.compile(r"\([^()]*\)")
 _DESTRUCTIVE_KEYWORD = re.compile(r"\b(?:DROP|RENAME|TRUNCATE)\b", re.IGNORECASE)
 
@@ -73,6 +82,31 @@ def find_created_tables(sql: SQL) -> set[str]:
         for statement in parse(sql)
         if statement.search(r"^CREATE (\w+ )?TABLE\b")
     }
+
+
+def find_reserved_names(sql: SQL) -> set[str] | None:
+    """Return the names that are taken for as long as a ``RunSQL`` is postponed.
+
+    These are the names of the tables, columns, indexes and constraints that it drops,
+    in lower case. Return ``None`` if the SQL may change the schema in any other way.
+    """
+    names: set[str] = set()
+    for statement in parse(sql):
+        actions = statement.get_actions()
+        pattern = _POSTPONABLE_ACTION if actions else _POSTPONABLE_STATEMENT
+        for part in actions or [statement]:
+            match = part.search(pattern)
+            if match:
+                names |= _read_names(part, _KEYWORD_OF_DROP.sub("", match["names"]))
+            elif actions or locks_table(statement.sql):
+                return None
+    return names
+
+
+def _read_names(statement: ParsedStatement, text: str) -> set[str]:
+    """Return the words in a part of ``masked``, without quotes and in lower case."""
+    words = re.findall(NAME, text)
+    return {get_plain_name(statement.unmask(word)).lower() for word in words}
 
 
 def find_altered_defaults(sql: SQL) -> Iterator[tuple[str, str]]:

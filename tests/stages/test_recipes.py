@@ -1,23 +1,35 @@
 """Changes that are safe go out, and similar ones that aren't are still held back."""
 
+from datetime import timedelta
 from typing import Any
 
 import pytest
 from django.core.management import CommandError
 from django.db import IntegrityError
 from django.db import migrations as m
-from django.db.models import CheckConstraint, IntegerField, PositiveIntegerField, Q
+from django.db.models import (
+    BigAutoField,
+    CheckConstraint,
+    Index,
+    IntegerField,
+    ManyToManyField,
+    PositiveIntegerField,
+    Q,
+)
 
 from tests.support.books import (
     Books,
     applied,
+    column,
     execute,
     migrate,
     only_postgresql,
 )
+from tests.support.fields import char
 from tests.support.planned import migrate_as_planned
 
 PRE = "--pre-deploy"
+ID = "id", BigAutoField(primary_key=True)
 ADD_STOCK = m.AddField("Book", "stock", IntegerField(default=1))
 
 
@@ -97,3 +109,85 @@ def test_removal_of_the_constraint_does_not_overtake_its_validation(
 ) -> None:
     validated.add(m.RemoveConstraint("Book", "positive"))
     assert_refused("lifts a restriction")
+
+
+# SQL that drops what the models no longer have
+
+DROP_CODE = "ALTER TABLE shop_book DROP COLUMN code"
+DROP_TAGS = "DROP TABLE shop_book_tags; DROP TABLE shop_tag"
+
+
+@pytest.fixture
+def forgotten(books: Books) -> Books:
+    """The books, after a release has removed fields and a model from the state."""
+    books.deploy("'a', 1, 'abc'", n=IntegerField(null=True), code=char(null=True))
+    removals = [
+        m.RemoveField("Book", "code"),
+        m.RemoveField("Book", "tags"),
+        m.DeleteModel("Tag"),
+    ]
+    books.add(
+        m.CreateModel("Tag", [ID]),
+        m.AddField("Book", "tags", ManyToManyField("shop.Tag")),
+        m.SeparateDatabaseAndState(state_operations=removals),
+    )
+    migrate()
+    return books
+
+
+def test_additions_overtake_sql_that_drops(forgotten: Books) -> None:
+    forgotten.add(m.RunSQL(f"{DROP_CODE}; {DROP_TAGS}"))
+    # SQLite copies the table for the new field.
+    forgotten.add(ADD_STOCK, m.CreateModel("Shelf", [ID, ("code", char())]))
+    migrate_as_planned(PRE, verbosity=0)
+    assert applied() == ["0001", "0002", "0004"]
+    assert column("code") == ["abc"]
+    migrate_as_planned(verbosity=0)
+    forgotten.assert_same_as_django()
+
+
+def test_rollback_keeps_the_column_of_an_overtaken_drop(forgotten: Books) -> None:
+    forgotten.add(m.RunSQL(DROP_CODE))
+    forgotten.add(m.AddField("Book", "stock", IntegerField(default=1, db_index=True)))
+    migrate(PRE)
+    migrate(PRE, "shop", "0002")
+    migrate("shop", "0002")
+    assert applied() == ["0001", "0002"]
+    assert column("code") == ["abc"]
+
+
+def test_addition_overtakes_sql_that_follows_a_held_drop(
+    forgotten: Books, settings: Any
+) -> None:
+    settings.MIGRATION_DROP_DELAY = timedelta(days=7)
+    forgotten.add(m.RemoveField("Book", "n"))
+    forgotten.add(m.RunSQL(DROP_CODE))
+    forgotten.add(ADD_STOCK)
+    migrate(PRE)
+    migrate()
+    assert applied() == ["0001", "0002", "0005"]
+    settings.MIGRATION_DROP_DELAY = None
+    migrate()
+    forgotten.assert_same_as_django()
+
+
+@pytest.mark.parametrize(
+    ("sql", "operation"),
+    [
+        (DROP_CODE, m.AddField("Book", "isbn", char(null=True, db_column="CODE"))),
+        (DROP_CODE, m.RunSQL("DELETE FROM shop_book")),
+        (f"{DROP_CODE}, ADD COLUMN stock integer", ADD_STOCK),
+        (
+            f"DROP INDEX IF EXISTS by_n; {DROP_CODE}",
+            m.AddIndex("Book", Index(fields=["n"], name="by_n")),
+        ),
+        (DROP_TAGS, m.CreateModel("Tag", [ID])),
+        (DROP_TAGS, m.AddField("Book", "tags", ManyToManyField("shop.Book"))),
+    ],
+)
+def test_what_may_need_the_drop_does_not_overtake_it(
+    forgotten: Books, sql: str, operation: Any
+) -> None:
+    forgotten.add(m.RunSQL(sql))
+    forgotten.add(operation)
+    assert_refused("It depends on shop.0003_step")
