@@ -10,13 +10,17 @@ from django.db import migrations as m
 from django.db.models import (
     BigAutoField,
     CheckConstraint,
+    Deferrable,
+    F,
     Index,
     IntegerField,
     ManyToManyField,
     PositiveIntegerField,
     Q,
+    UniqueConstraint,
 )
 
+from syzygy.operations import ConvertFields
 from tests.support.books import (
     Books,
     applied,
@@ -191,3 +195,168 @@ def test_what_may_need_the_drop_does_not_overtake_it(
     forgotten.add(m.RunSQL(sql))
     forgotten.add(operation)
     assert_refused("It depends on shop.0003_step")
+
+
+# Unique constraints that the old release can't violate
+
+
+def unique(*fields: str, name: str = "new", **options: Any) -> UniqueConstraint:
+    return UniqueConstraint(fields=fields, name=name, **options)
+
+
+def is_postponed(books: Books) -> bool:
+    """Run the pre-deploy stage, and return whether it postpones the last migration."""
+    migrate(PRE)
+    return f"{books.count:04}" not in applied()
+
+
+ADD_WEAKER = m.AddConstraint("Book", unique("title", "n"))
+ONE_TITLE = {"constraints": [unique("title", name="old")]}
+REMOVE_OLD = m.RemoveConstraint("Book", "old")
+
+
+@pytest.mark.parametrize(
+    "operations",
+    [
+        [REMOVE_OLD, ADD_WEAKER],
+        [REMOVE_OLD, m.AlterUniqueTogether("Book", {("n", "title")})],
+        [REMOVE_OLD, m.AlterField("Book", "title", char(unique=True))],
+    ],
+)
+def test_weaker_unique_constraint_replaces_the_old_one_at_once(
+    books: Books, operations: list[Any]
+) -> None:
+    books.deploy("'a', 1", n=IntegerField(null=True), options=ONE_TITLE)
+    books.add(*operations)
+    assert not is_postponed(books)
+    with pytest.raises(IntegrityError):
+        insert("a", 1)
+    migrate()
+    books.assert_same_as_django()
+    # In a rollback, it stays until the new release has stopped.
+    migrate(PRE, "shop", "0001")
+    assert applied() == ["0001", "0002"]
+
+
+@pytest.mark.parametrize(
+    ("old", "earlier", "new"),
+    [
+        (unique("title", "n", name="old"), [], unique("title")),
+        (unique("title", name="old", condition=Q(n=1)), [], unique("title", "n")),
+        (
+            unique("title", name="old", deferrable=Deferrable.DEFERRED),
+            [],
+            unique("title", "n"),
+        ),
+        (unique("n", name="old"), [], unique("n", nulls_distinct=False)),
+        # The old release doesn't have the constraint that implies the new one.
+        (
+            unique("id", name="old"),
+            [m.AlterField("Book", "title", char(unique=True))],
+            unique("title", "n"),
+        ),
+        (
+            unique("title", name="old"),
+            [m.AlterField("Book", "title", char(5))],
+            unique("title", "n"),
+        ),
+    ],
+)
+def test_unique_constraint_that_the_old_release_may_violate_is_postponed(
+    books: Books, old: UniqueConstraint, earlier: list[Any], new: UniqueConstraint
+) -> None:
+    books.deploy(n=IntegerField(null=True), options={"constraints": [old]})
+    books.add(*earlier)
+    books.add(m.AddConstraint("Book", new))
+    assert is_postponed(books)
+
+
+def test_constraint_that_a_held_migration_has_lifted_implies_nothing(
+    books: Books, settings: Any
+) -> None:
+    settings.MIGRATION_DROP_DELAY = timedelta(days=7)
+    options = {"unique_together": {("title",)}}
+    fields = {name: char(null=True) for name in ("n", "code", "note")}
+    books.deploy(options=options, **fields)
+    books.add(m.AlterUniqueTogether("Book", {("n",)}), m.RemoveField("Book", "code"))
+    migrate(PRE)
+    migrate()
+    books.add(m.AddConstraint("Book", unique("title", "note")))
+    assert is_postponed(books)
+    execute("INSERT INTO shop_book (title, note) VALUES ('a', 'b'), ('a', 'b')")
+
+
+def test_weaker_unique_together_can_follow_a_postponed_migration(books: Books) -> None:
+    options = {"unique_together": {("title",)}}
+    books.deploy("'a', 1", n=IntegerField(null=True), options=options)
+    books.add(m.RunSQL("UPDATE shop_book SET n = n", ""), stage="post_deploy")
+    books.add(m.AlterUniqueTogether("Book", {("title", "n")}))
+    assert is_postponed(books)
+    insert("a", 2)
+
+
+# Checks that the old release can't violate
+
+ADD_SIZE = m.AddField("Book", "size", IntegerField(null=True))
+
+
+def add_check(condition: Q) -> m.AddConstraint:
+    return m.AddConstraint("Book", CheckConstraint(condition=condition, name="valid"))
+
+
+@pytest.mark.parametrize(
+    "condition",
+    [
+        ~Q(size=0),
+        Q(size__isnull=True) | Q(size__in=[1, 2]),
+        ~(Q(size__isnull=False) & ~Q(size__range=(1, F("size")))),
+    ],
+)
+def test_check_that_null_satisfies_is_added_with_its_field(
+    books: Books, condition: Q
+) -> None:
+    books.deploy(n=IntegerField(null=True))
+    books.add(ADD_SIZE, add_check(condition))
+    assert not is_postponed(books)
+    insert("a")
+    with pytest.raises(IntegrityError):
+        execute("UPDATE shop_book SET size = 0")
+
+
+POSITIVE = Q(size__gt=0)
+
+
+@pytest.mark.parametrize(
+    ("field", "condition", "later"),
+    [
+        (IntegerField(null=True), Q(size__isnull=False), []),
+        (IntegerField(null=True), ~(Q(size__isnull=True) | Q(size=1)), []),
+        (IntegerField(null=True), ~Q(size=None), []),
+        (IntegerField(null=True), POSITIVE & Q(n__gt=0), []),
+        (IntegerField(null=True, default=0), POSITIVE, []),
+        (IntegerField(null=True, db_default=0), POSITIVE, []),
+        (
+            IntegerField(null=True),
+            POSITIVE,
+            [m.AlterField("Book", "size", IntegerField(default=0))],
+        ),
+        (
+            IntegerField(null=True),
+            POSITIVE,
+            [
+                ConvertFields("Book", {"size": F("n")}, {"n": F("size")}),
+                m.RemoveField("Book", "n"),
+            ],
+        ),
+    ],
+)
+def test_check_that_the_old_release_may_violate_is_postponed(
+    books: Books, field: Any, condition: Q, later: list[Any]
+) -> None:
+    books.deploy(n=IntegerField(null=True))
+    books.add(m.AddField("Book", "size", field))
+    books.add(add_check(condition))
+    books.add(*later)
+    migrate(PRE)
+    assert "0003" not in applied()
+    insert("a", 0)

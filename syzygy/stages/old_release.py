@@ -1,0 +1,291 @@
+"""Which new constraints the old release can't violate.
+
+There are two cases: a unique constraint that one of the old release implies, and a
+check on columns that are NULL in all rows of the old release. If there is any doubt,
+the answer is that the old release can violate the constraint.
+"""
+
+import re
+from collections.abc import Collection, Iterator, Sequence
+from datetime import date, time, timedelta
+from decimal import Decimal
+from uuid import UUID
+
+from django.db.migrations import Migration
+from django.db.migrations import operations as ops
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ModelState, ProjectState
+from django.db.models import BaseConstraint, F, Field, Q, UniqueConstraint
+
+from syzygy.sql.text import get_scripts
+from syzygy.stages.fields import (
+    ModelKey,
+    can_hold,
+    find_custom_classes,
+    find_field,
+    get_column,
+    is_automatic_timestamp,
+)
+from syzygy.stages.ordering import Effect, flatten, get_effect
+from syzygy.stages.restrictions import get_unique_sets
+
+# The arguments of a UniqueConstraint that every server enforces, at once and in all
+# rows.
+_PLAIN_ARGUMENTS = {"name", "fields", "violation_error_code", "violation_error_message"}
+# These arguments don't make a UniqueConstraint reject more writes.
+_HARMLESS_ARGUMENTS = {*_PLAIN_ARGUMENTS, "condition", "include"}
+
+# The lookups whose result is NULL if the column is NULL. A check accepts that result.
+_COMPARISONS = {
+    *("exact", "gt", "gte", "lt", "lte", "in", "range"),
+    *("contains", "startswith", "endswith", "regex"),
+    *("iexact", "icontains", "istartswith", "iendswith", "iregex"),
+}
+_CONSTANTS = (str, bytes, int, float, Decimal, date, time, timedelta, UUID)
+# SQL that may put a value into a column which an INSERT omits.
+_FILLS_COLUMN = re.compile(r"\b(?:DEFAULT|FUNCTION|RULE|TRIGGER)\b", re.IGNORECASE)
+
+
+class OldRelease:
+    """What is certain about the rows that the old release writes during a rollout.
+
+    ``state`` is the state before the ``migrations`` of the rollout. Without arguments,
+    nothing is certain.
+    """
+
+    def __init__(
+        self, state: ProjectState | None = None, migrations: Sequence[Migration] = ()
+    ) -> None:
+        self._migrations = migrations
+        self._operations = [
+            (migration.app_label, operation)
+            for migration in migrations
+            for operation in flatten(migration.operations)
+        ]
+        # Copies, because the operations modify the state. There is often only one
+        # migration, so that most models need no copy.
+        self._models: dict[ModelKey, ModelState] = {}
+        if state is not None:
+            for model in self._find_restricted_models():
+                if model in state.models:
+                    self._models[model] = state.models[model].clone()
+        self._unique_sets = {
+            model: _find_unique_sets(model_state)
+            for model, model_state in self._models.items()
+        }
+
+    def _find_restricted_models(self) -> Iterator[ModelKey]:
+        """Yield the models that may get a unique constraint."""
+        for app_label, operation in self._operations:
+            if isinstance(operation, ops.AddConstraint | ops.AlterField):
+                yield app_label, operation.model_name_lower
+            elif isinstance(operation, ops.AlterUniqueTogether):
+                yield app_label, operation.name_lower
+
+    def forget_removed_constraints(self, state: ProjectState) -> None:
+        """Stop relying on the unique constraints that a state no longer has.
+
+        Call this after each migration that may be postponed. If it is still pending
+        from an earlier rollout, the old release has it, and a temporary change has
+        dropped the constraint.
+        """
+        for model, unique_sets in self._unique_sets.items():
+            if model in state.models:
+                remaining = _find_unique_sets(state.models[model])
+                unique_sets.intersection_update(remaining)
+
+    def keeps_unique(
+        self, model: ModelKey, field_names: Collection[str], state: ProjectState
+    ) -> bool:
+        """Return whether the old release writes no duplicates to these fields.
+
+        ``state`` is the state before the operation that makes the fields unique.
+        """
+        old_model = self._models.get(model)
+        if old_model is None:
+            return False
+        for name in field_names:
+            old = old_model.fields.get(name)
+            current = find_field(state, *model, name)
+            if old is not None and not _compares_equally(name, old, current):
+                return False
+        names = frozenset(field_names)
+        return any(unique <= names for unique in self._unique_sets[model])
+
+    def obeys_unique(
+        self, model: ModelKey, constraint: UniqueConstraint, state: ProjectState
+    ) -> bool:
+        """Return whether the old release can't violate a unique constraint."""
+        if not _is_unique_with(constraint, _HARMLESS_ARGUMENTS):
+            return False
+        return self.keeps_unique(model, constraint.fields, state)
+
+    def obeys_check(self, model: ModelKey, condition: object) -> bool:
+        """Return whether the old release can't violate the condition of a check."""
+        null_fields = self.find_null_fields(model)
+        try:
+            return _accepts_null(condition, null_fields, is_negated=False)
+        except _NotSimple:
+            return False
+
+    def find_null_fields(self, model: ModelKey) -> dict[str, Field]:
+        """Return the new fields that are NULL in each row of the old release, by name.
+
+        That has to hold until the rollout is over, so all its operations count.
+        """
+        added = {}
+        for migration in self._migrations:
+            # A nested AddField may describe a column that has values already.
+            for operation in migration.operations:
+                if type(operation) is not ops.AddField:
+                    continue
+                is_in_model = (migration.app_label, operation.model_name_lower) == model
+                if is_in_model and _is_null_if_omitted(operation.field):
+                    added[operation.name] = operation.field
+        return {
+            name: field
+            for name, field in added.items()
+            if not self._may_fill(model, name, field)
+        }
+
+    def _may_fill(self, model: ModelKey, name: str, field: Field) -> bool:
+        """Return whether the rollout may fill a new field in old-release rows."""
+        column = get_column(name, field)
+        for app_label, operation in self._operations:
+            if isinstance(operation, ops.RunSQL) and _may_fill_column(
+                operation, column
+            ):
+                return True
+            names_model = any(
+                (app_label, model_name) == model
+                for model_name in _get_model_names(operation)
+            )
+            if names_model and _may_fill_field(operation, app_label, name):
+                return True
+        return False
+
+
+def _find_unique_sets(model_state: ModelState) -> set[frozenset[str]]:
+    """Return each set of fields for which every server rejects duplicates."""
+    options = model_state.options
+    unique_together = get_unique_sets(options.get("unique_together"))
+    unique_sets = {frozenset(names) for names in unique_together}
+    for name, field in model_state.fields.items():
+        if field.unique:
+            unique_sets.add(frozenset([name]))
+    for constraint in options.get("constraints", ()):
+        if _is_unique_with(constraint, _PLAIN_ARGUMENTS):
+            unique_sets.add(frozenset(constraint.fields))
+    return unique_sets
+
+
+def _is_unique_with(constraint: BaseConstraint, arguments: set[str]) -> bool:
+    """Return whether a constraint is a ``UniqueConstraint`` with no other arguments."""
+    if type(constraint) is not UniqueConstraint:
+        return False
+    _, expressions, options = constraint.deconstruct()
+    return not expressions and options.keys() <= arguments
+
+
+def _compares_equally(name: str, old: Field, current: Field | None) -> bool:
+    """Return whether the distinct values of an old field are still distinct."""
+    if current is None or get_column(name, old) != get_column(name, current):
+        return False
+    old_collation = getattr(old, "db_collation", None)
+    collation = getattr(current, "db_collation", None)
+    return old_collation == collation and can_hold(current, old)
+
+
+def _is_null_if_omitted(field: Field) -> bool:
+    """Return whether a field is NULL in a row that is inserted without it."""
+    if not field.null or field.generated or field.many_to_many:
+        return False
+    if field.has_default() or field.has_db_default() or is_automatic_timestamp(field):
+        return False
+    # A custom type, such as a domain, may have a default of its own.
+    return not find_custom_classes(field, {"db_type"})
+
+
+def _may_fill_column(operation: ops.RunSQL, column: str) -> bool:
+    """Return whether SQL may give values to a column that an INSERT omits."""
+    sql = " ".join(get_scripts(operation.sql)).lower()
+    return column.lower() in sql and _FILLS_COLUMN.search(sql) is not None
+
+
+def _get_model_names(operation: Operation) -> list[str]:
+    """Return the names, in lower case, of the model whose fields may be affected."""
+    if isinstance(operation, ops.RenameModel):
+        return [operation.old_name_lower, operation.new_name_lower]
+    return [getattr(operation, "model_name", "").lower()]
+
+
+def _may_fill_field(operation: Operation, app_label: str, name: str) -> bool:
+    """Return whether an operation on a model may give values to one of its fields."""
+    if isinstance(operation, ops.RenameModel):
+        return True  # Operations on the other name of the model aren't examined.
+    if isinstance(operation, ops.RenameField):
+        return name in {operation.old_name, operation.new_name}
+    if isinstance(operation, ops.AddField | ops.AlterField):
+        return operation.name == name and not _is_null_if_omitted(operation.field)
+    computed_fields = getattr(operation, "forwards", None)  # Of ConvertFields.
+    if computed_fields is not None:
+        return name in computed_fields
+    # An operation of a third-party app may create a trigger.
+    return get_effect(operation, app_label) is Effect.UNKNOWN
+
+
+class _NotSimple(Exception):
+    """A condition does more than compare new, nullable fields."""
+
+
+def _accepts_null(
+    condition: object, null_fields: dict[str, Field], *, is_negated: bool
+) -> bool:
+    """Return whether a condition is true or NULL if all its fields are NULL.
+
+    ``is_negated`` tells that the condition is inside an odd number of negations. Raises
+    :class:`_NotSimple`.
+    """
+    if isinstance(condition, tuple):
+        path, value = condition
+        return _lookup_accepts_null(path, value, null_fields, is_negated=is_negated)
+    if not isinstance(condition, Q) or not condition.children:
+        raise _NotSimple
+    if condition.connector not in {Q.AND, Q.OR}:
+        raise _NotSimple
+    if condition.negated:
+        is_negated = not is_negated
+    results = [
+        _accepts_null(child, null_fields, is_negated=is_negated)
+        for child in condition.children
+    ]
+    # A negation turns AND into OR, and OR into AND.
+    needs_all = (condition.connector == Q.AND) != is_negated
+    return all(results) if needs_all else any(results)
+
+
+def _lookup_accepts_null(
+    path: str, value: object, null_fields: dict[str, Field], *, is_negated: bool
+) -> bool:
+    name, _, lookup = path.partition("__")
+    lookup = lookup or "exact"
+    if name not in null_fields:
+        raise _NotSimple
+    # A project may register a lookup of its own under one of Django's names.
+    lookup_class = null_fields[name].get_lookups().get(lookup)
+    if lookup_class is None or not lookup_class.__module__.startswith("django."):
+        raise _NotSimple
+    if lookup == "isnull":
+        return bool(value) != is_negated
+    if lookup not in _COMPARISONS:
+        raise _NotSimple
+
+    operands = [value]
+    if lookup in {"in", "range"} and isinstance(value, list | tuple | set) and value:
+        operands = list(value)
+    for operand in operands:
+        is_null_field = type(operand) is F and operand.name in null_fields
+        if not (is_null_field or isinstance(operand, _CONSTANTS)):
+            raise _NotSimple
+    # Under a negation, Django adds "AND column IS NOT NULL", so the negation is true.
+    return True
