@@ -92,7 +92,8 @@ def check_unsafe(subject: Subject) -> Iterator[Finding]:
     ``add-unique-field``, ``alter-generated``, ``alter-join-table``, ``alter-order``,
     ``alter-target``, ``alter-type``, ``both-stages``, ``existing-table``,
     ``no-constraint``, ``primary-key``, ``rename-by-sql``, ``rename-column``,
-    ``rename-field``, ``rename-model``, ``rename-table`` or ``replace-field``.
+    ``rename-field``, ``rename-model``, ``rename-table``, ``replace-field`` or
+    ``unique-by-sql``.
 
     Operations that are safe individually can also conflict. ``ambiguous-stage`` means
     that one migration contains both pre-deploy and post-deploy operations.
@@ -169,6 +170,8 @@ def _check_declared_stage(subject: Subject) -> Iterator[Finding]:
 
 
 def _check_pre_deploy_sql(subject: Subject) -> Iterator[Finding]:
+    if subject.verdict.code == "unique-by-sql":
+        return  # The rule knows whether the old release may violate the index.
     for change in subject.sql_changes:
         if change.kind not in RESTRICTING_SQL:
             continue

@@ -9,7 +9,15 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from syzygy.sql.locks import locks_table
-from syzygy.sql.text import NAME, SQL, ParsedStatement, get_scripts, parse, unquote
+from syzygy.sql.text import (
+    NAME,
+    QUALIFIED_NAME,
+    SQL,
+    ParsedStatement,
+    get_scripts,
+    parse,
+    unquote,
+)
 
 
 class ChangeKind(StrEnum):
@@ -32,6 +40,22 @@ class SchemaChange(NamedTuple):
     kind: ChangeKind
     # The name as it is written, without quotes and schema.
     table: str
+
+
+class UniqueIndex(NamedTuple):
+    """A unique index or constraint that SQL creates. All names are in lower case."""
+
+    table: str
+    # "" if the server chooses the name.
+    name: str
+    # The keys that are plain columns, which make the index accept each row that
+    # differs in one of them or has NULL there. An option such as NULLS NOT DISTINCT
+    # leaves it empty.
+    columns: frozenset[str]
+    # All words in the keys, among them the columns in expressions.
+    words: frozenset[str]
+    # Whether it only turns an existing index into a constraint.
+    adopts_index: bool
 
 
 # The keyword COLUMN is optional, so a column is any name that doesn't introduce
@@ -62,6 +86,20 @@ _KEYWORD_OF_DROP = re.compile(
     r"^(?:(?:COLUMN|CONSTRAINT|FOREIGN KEY|INDEX|KEY|CHECK|CONCURRENTLY|IF EXISTS) )+",
     re.IGNORECASE,
 )
+_CREATE_UNIQUE_INDEX = (
+    r"^CREATE UNIQUE INDEX (?:CONCURRENTLY )?(?:IF NOT EXISTS )?"
+    rf"(?:(?!ON\b)(?P<name>{QUALIFIED_NAME}) )?(?P<definition>.*)"
+)
+_ADD_UNIQUE = (
+    rf"^ADD (?:CONSTRAINT (?:(?P<name>{NAME}) )?)?UNIQUE\b ?(?P<definition>.*)"
+)
+_DROP_LEFTOVER_INDEX = (
+    rf"^DROP INDEX (?:CONCURRENTLY )?IF EXISTS (?:{NAME}\.)?(?P<name>{NAME})$"
+)
+_HOUSEKEEPING = r"^(?:SET|RESET|BEGIN|COMMIT|LOCK|ANALYZE|COMMENT)\b"
+_QUERY = r"^(?:SELECT|WITH|INSERT|UPDATE|DELETE)\b"
+_PLAIN_KEY = rf"^({NAME})(?: ASC| DESC)?$"
+_STRICTER_OPTION = re.compile(r"\b(?:NOT DISTINCT|DEFERRABLE)\b", re.IGNORECASE)
 _INNERMOST_PARENTHESES = re.compile(r"\([^()]*\)")
 _DESTRUCTIVE_KEYWORD = re.compile(r"\b(?:DROP|RENAME|TRUNCATE)\b", re.IGNORECASE)
 
@@ -88,7 +126,8 @@ def find_reserved_names(sql: SQL) -> set[str] | None:
     """Return the names that are taken for as long as a ``RunSQL`` is postponed.
 
     These are the names of the tables, columns, indexes and constraints that it drops,
-    in lower case. Return ``None`` if the SQL may change the schema in any other way.
+    in lower case. Return ``None`` if the SQL may change the schema in any other way
+    than by these drops and by unique indexes.
     """
     names: set[str] = set()
     for statement in parse(sql):
@@ -98,9 +137,75 @@ def find_reserved_names(sql: SQL) -> set[str] | None:
             match = part.search(pattern)
             if match:
                 names |= _read_names(part, _KEYWORD_OF_DROP.sub("", match["names"]))
+            elif _read_unique_index(part, statement.table):
+                continue
             elif actions or locks_table(statement.sql):
                 return None
     return names
+
+
+def find_unique_indexes(sql: SQL) -> list[UniqueIndex]:
+    """Return the unique indexes and constraints that a ``RunSQL`` adds to tables."""
+    indexes = []
+    for statement in parse(sql):
+        for part in statement.get_actions() or [statement]:
+            index = _read_unique_index(part, statement.table)
+            if index:
+                indexes.append(index)
+    return indexes
+
+
+def only_adds_unique_indexes(sql: SQL, *, may_change_rows: bool) -> bool:
+    """Return whether a ``RunSQL`` does nothing but add unique indexes.
+
+    It may first drop an index of the same name, which a failed attempt has left.
+    """
+    index_names = {index.name for index in find_unique_indexes(sql)}
+    for statement in parse(sql):
+        drop = statement.search(_DROP_LEFTOVER_INDEX)
+        if drop and _read_names(statement, drop["name"]) <= index_names:
+            continue
+        if statement.search(_HOUSEKEEPING):
+            continue
+        if may_change_rows and statement.search(_QUERY):
+            continue
+        parts = statement.get_actions() or [statement]
+        if not all(_read_unique_index(part, statement.table) for part in parts):
+            return False
+    return True
+
+
+def _read_unique_index(part: ParsedStatement, table: str) -> UniqueIndex | None:
+    """Return the unique index that a statement or an action creates, if any."""
+    match = part.search(_CREATE_UNIQUE_INDEX) or part.search(_ADD_UNIQUE)
+    if match is None:
+        return None
+    definition = match["definition"]
+    keys = _get_first_parentheses(definition)
+    columns = set()
+    is_strict = _STRICTER_OPTION.search(definition) is not None
+    for key in part.split_list(keys):
+        plain_key = key.search(_PLAIN_KEY)
+        if plain_key and not is_strict:
+            columns |= _read_names(part, plain_key[1])
+    return UniqueIndex(
+        table=get_plain_name(table).lower(),
+        name=get_plain_name(part.unmask(match["name"] or "")).lower(),
+        columns=frozenset(columns),
+        words=frozenset(_read_names(part, keys)),
+        adopts_index=definition.upper().startswith("USING INDEX ") and not is_strict,
+    )
+
+
+def _get_first_parentheses(text: str) -> str:
+    """Return the text in the first pair of parentheses, or "" if there is none."""
+    _, _, remainder = text.partition("(")
+    depth = 1
+    for parenthesis in re.finditer(r"[()]", remainder):
+        depth += 1 if parenthesis[0] == "(" else -1
+        if depth == 0:
+            return remainder[: parenthesis.start()]
+    return ""
 
 
 def _read_names(statement: ParsedStatement, text: str) -> set[str]:

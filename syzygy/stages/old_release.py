@@ -17,12 +17,14 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import BaseConstraint, F, Field, Q, UniqueConstraint
 
+from syzygy.sql.changes import find_unique_indexes
 from syzygy.sql.text import get_scripts
 from syzygy.stages.fields import (
     ModelKey,
     can_hold,
     find_custom_classes,
     find_field,
+    find_model,
     get_column,
     is_automatic_timestamp,
 )
@@ -66,7 +68,7 @@ class OldRelease:
         # migration, so that most models need no copy.
         self._models: dict[ModelKey, ModelState] = {}
         if state is not None:
-            for model in self._find_restricted_models():
+            for model in self._find_restricted_models(state):
                 if model in state.models:
                     self._models[model] = state.models[model].clone()
         self._unique_sets = {
@@ -74,13 +76,18 @@ class OldRelease:
             for model, model_state in self._models.items()
         }
 
-    def _find_restricted_models(self) -> Iterator[ModelKey]:
+    def _find_restricted_models(self, state: ProjectState) -> Iterator[ModelKey]:
         """Yield the models that may get a unique constraint."""
         for app_label, operation in self._operations:
             if isinstance(operation, ops.AddConstraint | ops.AlterField):
                 yield app_label, operation.model_name_lower
             elif isinstance(operation, ops.AlterUniqueTogether):
                 yield app_label, operation.name_lower
+            elif isinstance(operation, ops.RunSQL):
+                for index in find_unique_indexes(operation.sql):
+                    model = find_model(index.table, state.models)
+                    if model:
+                        yield model
 
     def forget_removed_constraints(self, state: ProjectState) -> None:
         """Stop relying on the unique constraints that a state no longer has.

@@ -28,6 +28,7 @@ from tests.support.books import (
     execute,
     migrate,
     only_postgresql,
+    only_servers,
 )
 from tests.support.fields import char
 from tests.support.planned import migrate_as_planned
@@ -360,3 +361,88 @@ def test_check_that_the_old_release_may_violate_is_postponed(
     migrate(PRE)
     assert "0003" not in applied()
     insert("a", 0)
+
+
+# Unique indexes in RunSQL
+
+UNIQUE_TITLE = "CREATE UNIQUE INDEX one ON shop_book (title)"
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        UNIQUE_TITLE,
+        f"DELETE FROM shop_book WHERE title = ''; {UNIQUE_TITLE}",
+        pytest.param(
+            "ALTER TABLE shop_book ADD CONSTRAINT one UNIQUE (title)",
+            marks=only_servers,
+        ),
+        pytest.param(
+            [
+                "DROP INDEX CONCURRENTLY IF EXISTS one",
+                'CREATE UNIQUE INDEX CONCURRENTLY one ON "shop_book" (lower("title"))',
+            ],
+            marks=only_postgresql,
+        ),
+        pytest.param(
+            [UNIQUE_TITLE, "ALTER TABLE shop_book ADD UNIQUE USING INDEX one"],
+            marks=only_postgresql,
+        ),
+    ],
+)
+def test_unique_index_of_sql_is_postponed(books: Books, sql: Any) -> None:
+    books.deploy("'a', 1", n=IntegerField(null=True))
+    books.add(m.RunSQL(sql), atomic=False)
+    books.add(m.AddField("Book", "note", char(null=True)))
+    migrate(PRE)
+    assert applied() == ["0001", "0003"]
+    insert("a", 2)
+    execute("DELETE FROM shop_book WHERE n = 2")
+    migrate()
+    books.assert_same_as_django()
+
+
+@pytest.mark.parametrize(
+    "operations",
+    [
+        [m.RunSQL("CREATE UNIQUE INDEX one ON shop_book (title, n)")],
+        [ADD_SIZE, m.RunSQL("CREATE UNIQUE INDEX one ON shop_book (title, size)")],
+        [
+            m.CreateModel("Shelf", [ID, ("title", char())]),
+            m.RunSQL("CREATE UNIQUE INDEX one ON shop_shelf (title)"),
+        ],
+    ],
+)
+def test_unique_index_that_the_old_release_obeys_is_not_postponed(
+    books: Books, operations: list[Any]
+) -> None:
+    books.deploy(n=IntegerField(null=True, unique=True))
+    books.add(*operations)
+    assert not is_postponed(books)
+    insert("a", 1)
+    insert("a", 2)
+
+
+@pytest.mark.parametrize(
+    ("operations", "reason"),
+    [
+        (
+            [m.RunSQL(f"ALTER TABLE shop_book ADD x integer; {UNIQUE_TITLE}")],
+            "a RunSQL of its own",
+        ),
+        (
+            [ADD_STOCK, m.RunSQL(f"UPDATE shop_book SET stock = n; {UNIQUE_TITLE}")],
+            "a RunSQL of its own",
+        ),
+        (
+            [ADD_STOCK, m.RunSQL("CREATE UNIQUE INDEX one ON shop_book (stock)")],
+            "has to run after the rollout",
+        ),
+    ],
+)
+def test_unique_index_next_to_a_new_column_is_refused(
+    books: Books, operations: list[Any], reason: str
+) -> None:
+    books.deploy(n=IntegerField(null=True))
+    books.add(*operations)
+    assert_refused(reason)
