@@ -11,6 +11,7 @@ from enum import StrEnum, auto
 from typing import ClassVar
 
 from tests.simulator.design import (
+    CHARS,
     CONDITIONAL_RULES,
     DECIMALS,
     INDEXABLE,
@@ -95,6 +96,8 @@ class FieldChange(Change):
         model = self.get_model(design)
         require(self.name in model.fields)
         require(not model.fields[self.name].is_spare)
+        # Django's operations don't take an undeclared index into account.
+        require(not model.fields[self.name].has_sql_index)
         require(self.accepts_key or not model.fields[self.name].is_key)
         return model.fields[self.name]
 
@@ -469,6 +472,43 @@ class ToggleRule(FieldChange):
 
 
 @dataclass(frozen=True)
+class WeakenUnique(FieldChange):
+    """Replace ``unique=True`` with a unique constraint on this field and another."""
+
+    kind: RuleKind
+    other_name: str
+
+    def apply(self, design: Design) -> None:
+        field = self.get_field(design)
+        require(field.unique and self.other_name != self.name)
+        rule = Rule(self.kind, [self.name, self.other_name])
+        require(rule not in self.get_model(design).rules)
+        ToggleRule(self.model, self.name, self.kind, self.other_name).apply(design)
+        field.unique = False
+
+
+@dataclass(frozen=True)
+class AddCheckedField(FieldChange):
+    """Add an integer field, together with a check on it."""
+
+    initial: Initial
+
+    def apply(self, design: Design) -> None:
+        AddField(self.model, self.name, Kind.INTEGER, self.initial).apply(design)
+        self.get_model(design).rules.append(Rule(RuleKind.CHECK, [self.name]))
+
+
+@dataclass(frozen=True)
+class ToggleSubclass(FieldChange):
+    """Replace the class of a field with a subclass, or with its base class again."""
+
+    def apply(self, design: Design) -> None:
+        field = self.get_field(design)
+        require(field.kind in CHARS)
+        field.is_subclass = not field.is_subclass
+
+
+@dataclass(frozen=True)
 class RenameKeepingColumn(FieldChange):
     """Rename a field but keep its column (``db_column``), as makemigrations says."""
 
@@ -601,6 +641,51 @@ class ConvertByHand(HandWritten):
 
 
 @dataclass(frozen=True)
+class ForgetField(HandWritten):
+    """Remove a nullable integer field from the state, and leave its column."""
+
+    def apply(self, design: Design) -> None:
+        field = self.get_field(design)
+        model = self.get_model(design)
+        # The reverse SQL of DropForgottenColumn restores only such a column.
+        require(field == Field(field.identity, Kind.INTEGER, null=True))
+        require(not model.get_rules(self.name))
+        RemoveField(self.model, self.name).apply(design)
+        model.forgotten_columns.append(self.name)
+
+
+@dataclass(frozen=True)
+class DropForgottenColumn(HandWritten):
+    """Drop the column that ``ForgetField`` has left, with ``RunSQL``."""
+
+    def apply(self, design: Design) -> None:
+        model = self.get_model(design)
+        require(self.name in model.forgotten_columns)
+        model.forgotten_columns.remove(self.name)
+
+
+@dataclass(frozen=True)
+class AddAndValidateCheck(HandWritten):
+    """Add a check with ``AddConstraintNotValid``, and then ``ValidateConstraint``."""
+
+    def apply(self, design: Design) -> None:
+        rule = Rule(RuleKind.CHECK, [self.name])
+        require(rule not in self.get_model(design).rules)
+        ToggleRule(self.model, self.name, RuleKind.CHECK, self.name).apply(design)
+
+
+@dataclass(frozen=True)
+class CreateUniqueIndex(HandWritten):
+    """Make a field unique with ``RunSQL``. The field never changes again."""
+
+    def apply(self, design: Design) -> None:
+        field = self.get_field(design)
+        require(field.kind in [*CHARS, *INTEGERS] and field.db_column is None)
+        require(field.db_default is None)
+        field.has_sql_index = True
+
+
+@dataclass(frozen=True)
 class FillNulls(HandWritten):
     """A data migration that replaces the NULLs of a field by a constant."""
 
@@ -642,6 +727,8 @@ class Squash(Change):
 
 
 CHANGE_CLASSES: list[type[Change]] = [
+    AddAndValidateCheck,
+    AddCheckedField,
     AddCode,
     AddField,
     AddGeneratedField,
@@ -655,10 +742,13 @@ CHANGE_CLASSES: list[type[Change]] = [
     ConvertByHand,
     CreateDependentModel,
     CreateModel,
+    CreateUniqueIndex,
     DeleteModel,
+    DropForgottenColumn,
     FillWithBackfill,
     FillWithRunPython,
     ForbidNull,
+    ForgetField,
     RemoveField,
     RenameByConversion,
     RenameColumn,
@@ -672,6 +762,8 @@ CHANGE_CLASSES: list[type[Change]] = [
     ToggleForeignKeyConstraint,
     ToggleIndex,
     ToggleRule,
+    ToggleSubclass,
     ToggleUnique,
+    WeakenUnique,
     WidenKey,
 ]

@@ -136,6 +136,10 @@ class Field:
     is_converted: bool = False
     # A spare field is the future target of a conversion. No release uses it yet.
     is_spare: bool = False
+    # Whether the field is an EmailField, which is a CharField with the same column.
+    is_subclass: bool = False
+    # Whether SQL has created a unique index, which the model doesn't declare.
+    has_sql_index: bool = False
 
     @property
     def is_written(self) -> bool:
@@ -157,6 +161,8 @@ class Model:
     rules: list[Rule] = field(default_factory=list)
     # The simulator knows a model by ``name``, even after its class has been renamed.
     renames: int = 0
+    # The columns whose fields were removed only from the state.
+    forgotten_columns: list[str] = field(default_factory=list)
 
     @property
     def class_name(self) -> str:
@@ -176,7 +182,7 @@ class Model:
 
     def is_unique(self, field_name: str) -> bool:
         """Return whether a field is unique, alone or as a part of a constraint."""
-        if self.fields[field_name].unique:
+        if self.fields[field_name].unique or self.fields[field_name].has_sql_index:
             return True
         return any(rule.kind in UNIQUE_RULES for rule in self.get_rules(field_name))
 
@@ -195,6 +201,7 @@ class Model:
     def is_name_free(self, field_name: str) -> bool:
         """Return whether neither a field nor a column has this name."""
         columns = {other.db_column for other in self.fields.values()}
+        columns.update(self.forgotten_columns)
         return field_name not in self.fields and columns.isdisjoint(
             [field_name, f"{field_name}_id"]
         )

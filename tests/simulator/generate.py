@@ -43,6 +43,7 @@ ATTEMPTS = 20
 ORDINARY_MODELS = ["Brand", "Product", "Lead", "Offer", "Book"]
 
 ADDITIONS = [
+    changes.AddCheckedField,
     changes.AddCode,
     changes.AddField,
     changes.AddGeneratedField,
@@ -202,6 +203,27 @@ KEYS = Theme(
     focus=0.1,
     model_names=MODEL_NAMES,
 )
+# Recipes of careful teams, among the changes that they overtake or that overtake them.
+RECIPES = Theme(
+    weights={
+        changes.AddAndValidateCheck: 2,
+        changes.AddCheckedField: 3,
+        changes.AddField: 4,
+        changes.CreateUniqueIndex: 2,
+        changes.ForbidNull: 1,
+        changes.ForgetField: 3,
+        changes.RemoveField: 1,
+        changes.Resize: 1,
+        changes.SetDatabaseDefault: 0.5,
+        changes.ToggleRule: 1,
+        changes.ToggleSubclass: 1,
+        changes.ToggleUnique: 2,
+        changes.WeakenUnique: 4,
+    },
+    kinds=[Kind.INTEGER, Kind.INTEGER, Kind.POSITIVE_INTEGER, Kind.CHAR_10],
+    pull_request_counts=[2, 2, 3],
+    focus=0.3,
+)
 FIRST_KEYS_WEIGHTS: Mapping[type[Change], float] = {
     changes.AddCode: 1,
     changes.AddReference: 6,
@@ -217,7 +239,9 @@ def generate_history(
     """Return the history for a seed. Its changes don't depend on the pipelines."""
     random = Random(seed)
     theme = random.choice([SCHEMA, SCHEMA, SCHEMA, DATA, DATA, COPIES, KEYS])
-    if has_partitions and theme is KEYS:  # It needs unique fields.
+    if seed % 10 == 5:  # So the seeds 5, 15, 25 and so on select this theme.
+        theme = RECIPES
+    if has_partitions and theme in (KEYS, RECIPES):  # They need unique fields.
         theme = SCHEMA
     extra = random.choice(list(Extra)) if theme is COPIES else Extra.NONE
     has_large_tables = random.random() < 0.75
@@ -316,7 +340,7 @@ class Team:
     def invent_release(self) -> list[PullRequest]:
         """Return the pull requests of a rollout."""
         count = self.random.choice(self.theme.pull_request_counts)
-        pull_requests = []
+        pull_requests = self._drop_forgotten_columns()
         for _ in range(count):
             pull_request = self._invent_pull_request()
             pull_requests.append(pull_request)
@@ -326,6 +350,16 @@ class Team:
                 and self.random.random() < 0.7
             ):
                 pull_requests += self._invent_conversion(pull_request[0])
+        return pull_requests
+
+    def _drop_forgotten_columns(self) -> list[PullRequest]:
+        """Return a pull request for each column that an earlier release has left."""
+        pull_requests: list[PullRequest] = []
+        for model in self.design.get_models():
+            for name in list(model.forgotten_columns):
+                drop = changes.DropForgottenColumn(model.name, name)
+                drop.apply(self.design)
+                pull_requests.append([drop])
         return pull_requests
 
     def _invent_conversion(self, spare: changes.AddSpareField) -> list[PullRequest]:
@@ -397,6 +431,8 @@ class Team:
         arguments = self._draw_arguments(change_class, subject.model)
         if self.theme is KEYS:
             arguments |= self._draw_key_arguments(change_class)
+        if change_class is changes.WeakenUnique:
+            arguments["kind"] = self.random.choice(UNIQUE_RULES)
         if issubclass(change_class, FieldChange):
             arguments["name"] = subject.name
         return change_class(subject.model, **arguments)
@@ -418,6 +454,8 @@ class Team:
                 "kind": relation,
                 "to": choose(self.theme.model_names),
             },
+            changes.AddCheckedField: {"initial": initial},
+            changes.WeakenUnique: {"other_name": other_name},
             changes.AddGeneratedField: {"source": other_name},
             changes.AddSpareField: {"null": self._toss()},
             changes.ForbidNull: {"add_default": self.random.random() < 0.7},

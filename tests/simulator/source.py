@@ -7,6 +7,7 @@ from tests.simulator import changes
 from tests.simulator.changes import CONVERSION_OFFSET, Change, DeclaredStage
 from tests.simulator.design import (
     APP_LABELS,
+    CHARS,
     CONDITIONAL_RULES,
     DECIMALS,
     PARENTS,
@@ -51,6 +52,31 @@ class Migration(migrations.Migration):
 
 # In a module of their own, so that squashed migrations can import the functions.
 DATA_MIGRATIONS = """\
+from django.db import connection, migrations
+
+
+def add_and_validate(model_name, constraint):
+    if connection.vendor != "postgresql":
+        return [migrations.AddConstraint(model_name, constraint)]
+    from django.contrib.postgres import operations
+
+    return [
+        operations.AddConstraintNotValid(model_name, constraint),
+        operations.ValidateConstraint(model_name, constraint.name),
+    ]
+
+
+def create_unique_index(name, table, column):
+    # On SQLite, Django loses an undeclared index whenever it copies the table.
+    if connection.vendor == "sqlite":
+        return []
+    create = f"CREATE UNIQUE INDEX {name} ON {table} ({column})"
+    drop = f"DROP INDEX {name}"
+    if connection.vendor == "mysql":
+        drop += f" ON {table}"
+    return [migrations.RunSQL(create, drop)]
+
+
 def save_all_rows(apps, schema_editor, *, model):
     for row in apps.get_model(model).objects.all():
         row.save()
@@ -130,6 +156,8 @@ def _render_model(design: Design, model: Model) -> str:
 
 def _render_field(design: Design, field: Field) -> str:
     field_class = FIELD_CLASSES[field.kind]
+    if field.is_subclass and field.kind in CHARS:
+        field_class = "EmailField"
     arguments = [*FIXED_ARGUMENTS.get(field.kind, [])]
     if field.related_model:
         arguments.append(f"to={get_label(design.models[field.related_model])!r}")
@@ -244,11 +272,36 @@ def render_migration(
         case changes.SaveAllRows(stage=stage):
             attributes = f"stage = {_render_stage(stage)}"
             operations = _render_run_python("save_all_rows", f"model={label!r}")
+        case changes.HandWritten():
+            operations = _render_recipe(change, subject)
         case _:
             raise TypeError(f"{change} has no hand-written migration.")
     return MIGRATION.format(
         attributes=attributes, dependencies=dependencies, operations=operations
     )
+
+
+def _render_recipe(change: changes.HandWritten, model: Model) -> str:
+    """Return the operations of a recipe that teams also use without Syzygy."""
+    model_name = model.class_name.lower()
+    table = f"{APP_LABELS[model.name]}_{model_name}"
+    name = change.name
+    match change:
+        case changes.ForgetField():
+            removal = f"migrations.RemoveField({model_name!r}, {name!r})"
+            return f"migrations.SeparateDatabaseAndState(state_operations=[{removal}])"
+        case changes.DropForgottenColumn():
+            drop = f"ALTER TABLE {table} DROP COLUMN {name}"
+            add = f"ALTER TABLE {table} ADD COLUMN {name} integer NULL"
+            return f"migrations.RunSQL({drop!r}, {add!r})"
+        case changes.AddAndValidateCheck():
+            check = _render_rule(model, Rule(RuleKind.CHECK, [name]))
+            return f"*data_migrations.add_and_validate({model_name!r}, {check})"
+        case changes.CreateUniqueIndex():
+            index = f"unique_by_sql_{model.fields[name].identity}"
+            arguments = f"{index!r}, {table!r}, {name!r}"
+            return f"*data_migrations.create_unique_index({arguments})"
+    raise TypeError(f"{change} has no hand-written migration.")
 
 
 def _render_stage(stage: DeclaredStage) -> str:
