@@ -7,6 +7,7 @@ import pytest
 from django.core.management import CommandError
 from django.db import IntegrityError
 from django.db import migrations as m
+from django.db.migrations.state import ProjectState
 from django.db.models import (
     BigAutoField,
     CheckConstraint,
@@ -30,6 +31,7 @@ from tests.support.books import (
     only_postgresql,
     only_servers,
 )
+from tests.support.changes import develop
 from tests.support.fields import char
 from tests.support.planned import migrate_as_planned
 
@@ -296,6 +298,19 @@ def test_weaker_unique_together_can_follow_a_postponed_migration(books: Books) -
     insert("a", 2)
 
 
+def test_weaker_unique_together_can_share_a_post_deploy_migration(books: Books) -> None:
+    options = {"unique_together": {("title",)}}
+    books.deploy(n=IntegerField(null=True), code=char(null=True), options=options)
+    books.add(
+        m.RunSQL("UPDATE shop_book SET n = n", ""),
+        m.AlterUniqueTogether("Book", {("title", "n")}),
+        m.RemoveField("Book", "code"),
+    )
+    assert is_postponed(books)
+    insert("a", 1)
+    insert("a", 2)
+
+
 # Checks that the old release can't violate
 
 ADD_SIZE = m.AddField("Book", "size", IntegerField(null=True))
@@ -361,6 +376,19 @@ def test_check_that_the_old_release_may_violate_is_postponed(
     migrate(PRE)
     assert "0003" not in applied()
     insert("a", 0)
+
+
+def test_check_from_makemigrations_can_wait_for_a_later_default(books: Books) -> None:
+    check = CheckConstraint(condition=POSITIVE, name="valid")
+    checked = {"Book.size": IntegerField(null=True), "Book": {"constraints": [check]}}
+    steps = [{"Book.title": char()}, checked, {"Book.size": IntegerField(default=0)}]
+    state = ProjectState()
+    for step in steps:
+        state = develop(books.project, state, step, disable_syzygy=False)
+        if not applied():
+            migrate()
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title) VALUES ('a')")
 
 
 # Unique indexes in RunSQL
