@@ -15,7 +15,14 @@ from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ModelState, ProjectState
-from django.db.models import BaseConstraint, F, Field, Q, UniqueConstraint
+from django.db.models import (
+    BaseConstraint,
+    CheckConstraint,
+    F,
+    Field,
+    Q,
+    UniqueConstraint,
+)
 
 from syzygy.sql.changes import find_unique_indexes
 from syzygy.sql.text import get_scripts
@@ -127,11 +134,13 @@ class OldRelease:
             return False
         return self.keeps_unique(model, constraint.fields, state)
 
-    def obeys_check(self, model: ModelKey, condition: object) -> bool:
-        """Return whether the old release can't violate the condition of a check."""
+    def obeys_check(self, model: ModelKey, constraint: BaseConstraint) -> bool:
+        """Return whether a constraint is a check that the old release can't violate."""
+        if type(constraint) is not CheckConstraint:
+            return False
         null_fields = self.find_null_fields(model)
         try:
-            return _accepts_null(condition, null_fields, is_negated=False)
+            return _accepts_null(constraint.condition, null_fields, is_negated=False)
         except _NotSimple:
             return False
 
@@ -291,7 +300,7 @@ def _lookup_accepts_null(
     if lookup in {"in", "range"} and isinstance(value, list | tuple | set) and value:
         operands = list(value)
     for operand in operands:
-        is_null_field = type(operand) is F and operand.name in null_fields
+        is_null_field = any(operand == F(other) for other in null_fields)
         if not (is_null_field or isinstance(operand, _CONSTANTS)):
             raise _NotSimple
     # Under a negation, Django adds "AND column IS NOT NULL", so the negation is true.

@@ -381,7 +381,11 @@ def test_check_that_the_old_release_may_violate_is_postponed(
 def test_check_from_makemigrations_can_wait_for_a_later_default(books: Books) -> None:
     check = CheckConstraint(condition=POSITIVE, name="valid")
     checked = {"Book.size": IntegerField(null=True), "Book": {"constraints": [check]}}
-    steps = [{"Book.title": char()}, checked, {"Book.size": IntegerField(default=0)}]
+    steps: list[Any] = [
+        {"Book.title": char()},
+        checked,
+        {"Book.size": IntegerField(default=0)},
+    ]
     state = ProjectState()
     for step in steps:
         state = develop(books.project, state, step, disable_syzygy=False)
