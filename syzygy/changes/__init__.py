@@ -51,10 +51,9 @@ from syzygy.changes.data import RunSQLChange
 from syzygy.changes.models import CreateModelChange, DeleteModelChange
 from syzygy.changes.remove_field import RemoveFieldChange
 from syzygy.operations import ConvertFields
-from syzygy.stages.fields import ModelKey
 from syzygy.stages.ordering import flatten
 from syzygy.stages.rules import model_key
-from syzygy.states import get_model
+from syzygy.states import ModelKey, get_model
 from syzygy.transitional.parts import Parts
 
 _CHANGES: dict[type[Operation], type[Change]] = {

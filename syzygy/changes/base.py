@@ -20,8 +20,9 @@ from django.db.models import Field
 
 from syzygy.constants import Stage
 from syzygy.operations import LocatedConversion
-from syzygy.stages.fields import ModelKey, find_field
+from syzygy.stages.fields import find_field
 from syzygy.stages.rules import model_key
+from syzygy.states import ModelKey
 from syzygy.transitional.parts import PartKey, Parts, field_key, get_relaxed_field
 from syzygy.transitional.schema import TransitionalSchema
 

@@ -27,9 +27,9 @@ from syzygy.planning.obstacles import ACCEPT_LOCK, find_obstacle
 from syzygy.sql.changes import find_created_tables, get_plain_name
 from syzygy.sql.locks import Blocks
 from syzygy.sql.text import parse
-from syzygy.stages.fields import ModelKey
 from syzygy.stages.ordering import is_schema_only
 from syzygy.stages.rules import DECLARED, OPAQUE, UNKNOWN, describe_failure
+from syzygy.states import ModelKey
 
 Check: TypeAlias = Callable[[Subject], Iterator[Finding]]
 CHECKS: dict[str, Check] = {}

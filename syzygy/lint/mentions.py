@@ -20,12 +20,12 @@ from django.db.models.expressions import Combinable
 from syzygy.sql.text import parse
 from syzygy.stages.drops import Drop
 from syzygy.stages.fields import (
-    ModelKey,
     get_column,
     get_join_table,
     get_related_model,
     get_table,
 )
+from syzygy.states import ModelKey
 
 Models = Mapping[ModelKey, ModelState]
 

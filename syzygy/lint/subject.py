@@ -11,9 +11,10 @@ from syzygy.constants import Stage
 from syzygy.sql.changes import SchemaChange, schema_changes
 from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.drops import Drop
-from syzygy.stages.fields import ModelKey, get_table
+from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import Effect, Key, get_effect
 from syzygy.stages.rules import NO_EFFECT, Verdict, model_key
+from syzygy.states import ModelKey
 
 
 @dataclass(frozen=True, eq=False, repr=False)

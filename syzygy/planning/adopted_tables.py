@@ -16,9 +16,10 @@ from django.db.migrations.utils import resolve_relation
 from syzygy import changes
 from syzygy.output import format_database_options
 from syzygy.planning.usage import Name, find_names
-from syzygy.stages.fields import ModelKey, find_field, get_table
+from syzygy.stages.fields import find_field, get_table
 from syzygy.stages.schedule import Plan, Schedule
 from syzygy.stages.split import FirstPart
+from syzygy.states import ModelKey
 from syzygy.transitional.differences import locate
 from syzygy.transitional.parts import PartKey
 from syzygy.transitional.schema import TransitionalSchema

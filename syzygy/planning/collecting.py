@@ -22,8 +22,9 @@ from syzygy.internals import Constraints
 from syzygy.operations import Backfill, ConvertFields
 from syzygy.planning.steps import Database
 from syzygy.sql.locks import ROW_LOCKS, Work
-from syzygy.stages.fields import ModelKey, get_table
+from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import Effect, get_effect
+from syzygy.states import ModelKey
 
 
 @dataclass

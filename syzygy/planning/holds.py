@@ -39,10 +39,9 @@ from syzygy.planning import usage
 from syzygy.planning.steps import Database, Step, StepKind, Steps
 from syzygy.planning.usage import Name, Names, format_names
 from syzygy.stages.decision import judge_migrations
-from syzygy.stages.fields import ModelKey
 from syzygy.stages.ordering import Key, find_blockers, flatten
 from syzygy.stages.split import get_key
-from syzygy.states import copy_models, get_model
+from syzygy.states import ModelKey, copy_models, get_model
 
 
 @dataclass(frozen=True)

@@ -26,11 +26,11 @@ from syzygy.planning import resume
 from syzygy.planning.project_code import has_project_code
 from syzygy.planning.usage import Name, Names, format_names
 from syzygy.sql.text import unquote
-from syzygy.stages.fields import ModelKey, find_field, get_column, get_join_table
+from syzygy.stages.fields import find_field, get_column, get_join_table
 from syzygy.stages.ordering import Key
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_key, get_whole_key
-from syzygy.states import has_own_apply
+from syzygy.states import ModelKey, has_own_apply
 from syzygy.transitional.differences import get_table_name
 from syzygy.transitional.schema import TransitionalSchema
 

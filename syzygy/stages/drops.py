@@ -10,13 +10,13 @@ from django.db.models import Field
 
 from syzygy.sql.changes import ChangeKind, find_dropped_columns, schema_changes
 from syzygy.stages.fields import (
-    ModelKey,
     get_column,
     get_join_table,
     get_table,
     has_through_model,
 )
 from syzygy.stages.rules import NO_EFFECT, ReleaseChanges, judge
+from syzygy.states import ModelKey
 
 
 class Drop(NamedTuple):

@@ -27,7 +27,6 @@ from django.db.models import (
 from syzygy.sql.changes import find_unique_indexes
 from syzygy.sql.text import get_scripts
 from syzygy.stages.fields import (
-    ModelKey,
     can_hold,
     find_custom_classes,
     find_field,
@@ -37,6 +36,7 @@ from syzygy.stages.fields import (
 )
 from syzygy.stages.ordering import Effect, flatten, get_effect
 from syzygy.stages.restrictions import get_unique_sets
+from syzygy.states import ModelKey
 
 # The arguments of a UniqueConstraint that every server enforces, at once and in all
 # rows.

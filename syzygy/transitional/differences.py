@@ -17,7 +17,7 @@ from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import Field
 
 from syzygy.journal import ChangeKey, Definition, Kind, TemporaryChange
-from syzygy.stages.fields import ModelKey, change, get_column
+from syzygy.stages.fields import change, get_column
 from syzygy.stages.ordering import flatten
 from syzygy.stages.restrictions import (
     Restriction,
@@ -25,6 +25,7 @@ from syzygy.stages.restrictions import (
     find_restrictions,
     get_unique_sets,
 )
+from syzygy.states import ModelKey
 from syzygy.transitional.defaults import Purpose, get_purpose, is_null_default
 from syzygy.transitional.parts import (
     PartKey,

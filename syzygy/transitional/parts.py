@@ -6,8 +6,9 @@ from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import BaseConstraint, Field, Model
 
 from syzygy.rows.fields import get_column, get_field
-from syzygy.stages.fields import ModelKey, can_hold, change, has_constraint
+from syzygy.stages.fields import can_hold, change, has_constraint
 from syzygy.stages.restrictions import UniqueSets, get_unique_sets
+from syzygy.states import ModelKey
 
 # Identifies a part within its model. It is one of:
 # - the name of a field;

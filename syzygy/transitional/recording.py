@@ -21,8 +21,7 @@ from syzygy.journal import (
     MigrationKey,
     TemporaryChange,
 )
-from syzygy.stages.fields import ModelKey
-from syzygy.states import advance, get_model
+from syzygy.states import ModelKey, advance, get_model
 from syzygy.transitional.differences import (
     Difference,
     Differences,
