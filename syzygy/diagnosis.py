@@ -25,6 +25,9 @@ _FRAMEWORK_PACKAGES = {
     "django",
     "MySQLdb",
     "psycopg",
+    "psycopg2",
+    "psycopg_binary",
+    "psycopg_c",
     "syzygy",
     *sys.stdlib_module_names,
 }

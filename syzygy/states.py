@@ -604,9 +604,16 @@ def _collect_whole_models(
     models = _with_bases(state, keys)
     targets: list[ModelKey] = []
     for model in models.values():
-        if not all(_is_djangos(type(field)) for field in model.fields.values()):
+        if any(_has_custom_column(field) for field in model.fields.values()):
             targets += _get_targets(model)
     return models | _with_bases(state, targets)
+
+
+def _has_custom_column(field: Field) -> bool:
+    """Return whether custom code defines a field's column, or its relation."""
+    if field.is_relation:
+        return not _is_djangos(type(field))
+    return not _are_djangos(field, "db_check", "db_parameters", "db_type")
 
 
 def _with_bases(
