@@ -693,6 +693,13 @@ class Backend:
         """Describe the holder of the migration lock. ``None``: the lock is free."""
         return None
 
+    def get_block_writes_sql(self, table: str) -> list[str]:
+        """Return the SQL that blocks writes to a table until the transaction ends.
+
+        There is none if a statement of DDL would release the lock.
+        """
+        return []
+
     def lock_migration_history(self) -> None:
         """Keep other processes from recording a migration during this transaction."""
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import connection
+from django.db import OperationalError, connection
 from django.db import migrations as m
 from django.db.models import F, IntegerField
 from django.utils import timezone
@@ -173,3 +173,23 @@ def test_conversion_in_one_command_sees_rows_that_are_newer_than_its_transaction
     finally:
         connection.close()
     assert column("m") == [100, 200]
+
+
+@only_postgresql
+def test_conversion_without_triggers_accepts_no_write_before_the_drop(
+    books: Books,
+) -> None:
+    books.deploy("'a', 1", n=IntegerField(null=True))
+    books.add(ADD)
+    books.add(CONVERT, REMOVE)
+
+    def write() -> None:
+        with (
+            client("SET lock_timeout = '50ms'") as cursor,
+            pytest.raises(OperationalError, match="lock timeout"),
+        ):
+            cursor.execute("INSERT INTO shop_book (title, n) VALUES ('a', 2)")
+
+    with before("ALTER TABLE .shop_book. DROP COLUMN", write):
+        migrate()
+    assert column("m") == [100]

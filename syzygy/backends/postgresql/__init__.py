@@ -681,6 +681,9 @@ class PostgreSQLBackend(Backend):
         description: str | None = self.query_value(_FIND_MIGRATION_LOCK_HOLDER, schema)
         return description
 
+    def get_block_writes_sql(self, table: str) -> list[str]:
+        return [f"LOCK TABLE {self.quote(table)} IN SHARE ROW EXCLUSIVE MODE"]
+
     def lock_migration_history(self) -> None:
         if self.connection.in_atomic_block:
             self.execute('LOCK TABLE "django_migrations" IN SHARE ROW EXCLUSIVE MODE')
