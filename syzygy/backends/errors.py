@@ -32,6 +32,9 @@ _INTERRUPTIONS = (
     "57",  # The statement was cancelled, or the session was ended.
     "58",  # An I/O error.
 )
+# On MySQL and MariaDB: a lock timeout, a deadlock, KILL QUERY, KILL CONNECTION, the
+# statement timeouts, and a lost connection.
+_INTERRUPTIONS_OF_MYSQL = {1205, 1213, 1317, 1927, 1969, 3024, 2006, 2013}
 _DUPLICATE_FOREIGN_KEY = 1826
 _CANNOT_CREATE_TABLE = 1005
 
@@ -78,12 +81,14 @@ def is_caused_by_rows(error: Error) -> bool:
 
 
 def is_interruption(error: Error) -> bool:
-    """Return whether a statement that has failed on PostgreSQL may succeed later."""
+    """Return whether a statement that has failed on a server may succeed later."""
     code = get_code(error)
     if code is None:
         # The driver reports a lost connection without a code.
         return isinstance(error, OperationalError)
-    return str(code).startswith(_INTERRUPTIONS)
+    if isinstance(code, int):
+        return code in _INTERRUPTIONS_OF_MYSQL
+    return code.startswith(_INTERRUPTIONS)
 
 
 def is_duplicate_foreign_key(error: Error) -> bool:

@@ -16,7 +16,7 @@ from django.db.migrations.state import ProjectState
 
 from syzygy import internals, states
 from syzygy.backends.editor import EditorOptions
-from syzygy.backends.errors import get_reason
+from syzygy.backends.errors import get_reason, is_interruption
 from syzygy.backends.statements import Access, Statement
 from syzygy.internals import Constraints
 from syzygy.operations import Backfill, ConvertFields
@@ -150,9 +150,17 @@ class Collector:
             with self._savepoint():
                 method(app_label, schema_editor, from_state, to_state)
         except (CommandError, DatabaseError, ObjectDoesNotExist, ValueError) as error:
+            if self._is_interruption(error):
+                # Without its SQL, the operation would run under a long lock.
+                raise
             # The operation may depend on an earlier statement, which hasn't run. If it
             # doesn't, it fails again in the migration.
             self._note_failure(operation, error)
+
+    def _is_interruption(self, error: Exception) -> bool:
+        if not self.backend.backfills_online:
+            return False
+        return isinstance(error, DatabaseError) and is_interruption(error)
 
     def _note_failure(self, operation: Operation, error: Exception) -> None:
         reason = get_reason(error).rstrip(".")

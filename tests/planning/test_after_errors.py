@@ -5,14 +5,23 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from itertools import count
 from typing import Any
 
 import pytest
 from django.core.management import CommandError
 from django.db import OperationalError, connection
 from django.db import migrations as m
-from django.db.models import F, Func, Index, IntegerField, TextField
+from django.db.models import (
+    BigIntegerField,
+    F,
+    Func,
+    Index,
+    IntegerField,
+    PositiveIntegerField,
+    TextField,
+)
 
 from syzygy.operations import ConvertFields
 from tests.support.books import (
@@ -214,3 +223,36 @@ def test_cleanup_does_not_wait_for_ever(
     migrate()
     assert applied() == ["0001", "0002"]
     assert not query(FIND_INVALID)
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "statement",
+    ["CREATE TEMP TABLE", r"(?s)\s*SELECT\s+c.conname"],
+    ids=["probe", "sql"],
+)
+@pytest.mark.parametrize("failing_call", [1, 2, 3])
+def test_interrupted_preparation_does_not_lead_to_a_rewrite(
+    books: Books, statement: str, failing_call: int
+) -> None:
+    books.deploy("'a', 1", n=PositiveIntegerField())
+    books.count_as_large()
+    books.add(m.AlterField("Book", "n", BigIntegerField()))
+    file_of_table = "SELECT pg_relation_filenode('shop_book')"
+    original_file = query(file_of_table)
+    calls = count(1)
+
+    def cancel(execute: Any, sql: str, params: Any, *args: Any) -> Any:
+        if re.match(statement, str(sql)) and next(calls) == failing_call:
+            sql, params = (
+                "SELECT pg_cancel_backend(pg_backend_pid()), pg_sleep(9)",
+                None,
+            )
+        return execute(sql, params, *args)
+
+    with connection.execute_wrapper(cancel), suppress(CommandError):
+        migrate()
+    assert next(calls) > 1
+    migrate()
+    assert query(file_of_table) == original_file
+    books.assert_same_as_django()

@@ -80,8 +80,8 @@ def empty_copy(backend: Backend, table: str, forecast: Forecast) -> Iterator[Non
             yield
             transaction.set_rollback(True, connection.alias)
     except DatabaseError as error:
-        is_disconnected = not connection.needs_rollback and not connection.is_usable()
-        if is_disconnected:
+        # Otherwise a passing failure would make a change run under a long lock.
+        if errors.is_interruption(error):
             raise
         raise CannotProbe(errors.get_reason(error)) from error
 
