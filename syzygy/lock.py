@@ -8,6 +8,7 @@ taken over. It never takes the lock again: its plan would be out of date.
 """
 
 import re
+import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Generator, Iterator
@@ -23,6 +24,7 @@ from django.db.migrations import Migration
 from syzygy import conf, internals, output
 from syzygy.backends import get_backend
 from syzygy.backends.base import Backend
+from syzygy.backends.errors import get_reason
 from syzygy.loader import Recorder
 
 T = TypeVar("T")
@@ -74,13 +76,19 @@ class _Lock:
             return
         advice = self.backend.lost_lock_advice
         message = f"{self.loss} The command changes nothing more. {advice}"
+        # The check may be part of the cleanup after an error, which mustn't get lost.
+        cause = sys.exception()
+        if isinstance(cause, Error):
+            message += f"\nBefore that, a statement has failed: {get_reason(cause)}"
+        else:
+            cause = None
         try:
             is_held = next(self.attempts, False)
         except Error as error:
             raise CommandError(f"{message}\n{error}".strip()) from error
         if not is_held:
             self.attempts.close()
-            raise CommandError(message)
+            raise CommandError(message) from cause
 
     @contextmanager
     def guarding(self) -> Iterator[None]:

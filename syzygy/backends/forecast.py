@@ -20,7 +20,7 @@ _CHANGES_CONSTRAINTS = (
     r"|^(?:CREATE|DROP) TABLE\b"
 )
 _SYNC_TRIGGER = re.compile(
-    r"(?P<action>CREATE|DROP) (?:TRIGGER|FUNCTION) (?:IF EXISTS )?"
+    r"(?P<action>CREATE|DROP) (?:OR REPLACE )?(?:TRIGGER|FUNCTION) (?:IF EXISTS )?"
     r'(?:(?:"[^"]+"|\w+)\.)?(?P<name>syzygy_\w+)'
 )
 

@@ -434,7 +434,10 @@ def test_does_not_wait_for_a_connection_that_is_gone(shop: Project) -> None:
     own = "pg_terminate_backend(pg_backend_pid())"
     sql = f"SELECT {own}" if VENDOR == "postgresql" else "KILL CONNECTION_ID()"
     shop.add("shop", "0002_gone", [m.RunSQL(sql)])
-    with pytest.raises(CommandError, match=r"shop\.0002_gone: Raw SQL operation"):
+    expected = r"shop\.0002_gone: Raw SQL operation"
+    if VENDOR == "mysql":  # The migration lock ends with that connection.
+        expected = "(?s)lost the migration lock.*a statement has failed"
+    with pytest.raises(CommandError, match=expected):
         migrate()
 
 

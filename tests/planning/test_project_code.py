@@ -87,7 +87,7 @@ def migrate_behind_a_report(*arguments: str) -> None:
                 return super().write(text)
 
         output = Output()
-        call_command("migrate", *arguments, stdout=output)
+        call_command("migrate", *arguments, stdout=output, short_errors=True)
     assert "Waiting for a lock" in output.getvalue()
 
 

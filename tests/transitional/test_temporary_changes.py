@@ -95,7 +95,7 @@ CHANGES = {
     "unique-together": Change(
         IntegerField(),
         {"unique_together": {("title", "n")}},
-        m.AlterUniqueTogether("Book", {("id", "n")}),
+        m.AlterUniqueTogether("Book", {("n",)}),
         {"dropped unique_together"},
     ),
 }
