@@ -77,6 +77,23 @@ def test_migration_deploys_once_it_is_split_as_advised(
     shop.assert_same_as_django()
 
 
+def test_new_field_takes_the_name_of_a_dropped_one_as_advised(shop: Books) -> None:
+    rename = 'm.RenameField("book", "total", "pages")'
+    operations = [ADD, DROP, rename]
+    write(shop, 2, ", ".join(operations))
+    message = refusal()
+    assert "keep its name in the database with db_column" in message
+    next(split_as_advised(shop, message, operations))
+    migrate("--pre-deploy")
+    migrate()
+
+    field = 'models.IntegerField(null=True, db_column="total")'
+    write(shop, 4, f'm.AlterField("book", "total", {field}), {rename}')
+    migrate("--pre-deploy")
+    migrate()
+    shop.assert_same_as_django()
+
+
 def test_data_migration_deploys_once_it_is_postponed_as_advised(shop: Books) -> None:
     write(shop, 2, f"{UPDATE}, {DROP}")
     assert "add stage = Stage.POST_DEPLOY to this migration instead" in refusal()
