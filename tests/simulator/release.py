@@ -231,6 +231,20 @@ class Release:
                 values = self._get_probe_values(related_model, related_key)
                 rows.create(pk=related_key, **values)
 
+    def can_delete(self) -> bool:
+        """Return whether Django is able to delete the rows of these models.
+
+        On MySQL, it sets a nullable foreign key to NULL before it deletes the row. That
+        fails if the ``to_field`` of another relation refers to this foreign key.
+        """
+        if self.connection.features.can_defer_constraint_checks:
+            return True
+        return not any(
+            field.is_key and field.null and field.related_model
+            for model in self.design.get_models()
+            for field in model.fields.values()
+        )
+
     def delete(self, model: Model, key: int) -> None:
         """Delete a row, and those that refer to it."""
         self._get_rows(model).filter(pk=key).delete()

@@ -5,6 +5,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from tests.simulator.changes import CreateDependentModel, CreateModel, FieldChange
+from tests.simulator.design import PARENTS
 from tests.simulator.history import Extra, History, Pipeline, Rollout
 from tests.simulator.results import Result
 
@@ -148,5 +149,8 @@ def _with_simpler_circumstances(history: History) -> Iterator[History]:
 def _without_first_changes(history: History) -> Iterator[History]:
     for first_release in _without_each(history.first_release):
         # Without any migration, the database would count as new.
-        if any(isinstance(change, CreateModel) for change in first_release):
+        if any(
+            isinstance(change, CreateModel) and change.model not in PARENTS
+            for change in first_release
+        ):
             yield replace(history, first_release=first_release)

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from dataclasses import replace
 
+from tests.settings import VENDOR
 from tests.simulator import changes
 from tests.simulator.changes import CONVERSION_OFFSET, Change, DeclaredStage
 from tests.simulator.design import (
@@ -287,6 +288,11 @@ def _render_recipe(change: changes.HandWritten, model: Model) -> str:
     table = f"{APP_LABELS[model.name]}_{model_name}"
     name = change.name
     match change:
+        # On SQLite, Django loses an undeclared column whenever it copies the table.
+        case changes.ForgetField() if VENDOR == "sqlite":
+            return f"migrations.RemoveField({model_name!r}, {name!r})"
+        case changes.DropForgottenColumn() if VENDOR == "sqlite":
+            return ""
         case changes.ForgetField():
             removal = f"migrations.RemoveField({model_name!r}, {name!r})"
             return f"migrations.SeparateDatabaseAndState(state_operations=[{removal}])"

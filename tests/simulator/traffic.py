@@ -147,6 +147,8 @@ class Traffic:
 
     def _delete(self, role: str, key: int) -> None:
         release = self.releases[role]
+        if not release.can_delete():
+            return
         for model in release.design.get_models():
             action = f"delete from {model.name}"
             with self.expecting_success(role, action), release.rolled_back():
