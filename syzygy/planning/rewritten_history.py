@@ -1,6 +1,6 @@
 """Notices that the journal is about another history than the migration files.
 
-That happens if migrations are written anew, faked, or recorded without the journal.
+That happens if migrations are rewritten, faked, or recorded without the journal.
 """
 
 from collections.abc import Collection, Iterator
@@ -70,7 +70,8 @@ def _has_lost_owner(loader: Loader, change: TemporaryChange) -> bool:
     # recorded after that part.
     app_label, _ = change.owner
     times = _get_record_times(loader)
-    return all(times[key] > change.since for key in times if key[0] == app_label)
+    app_times = [time for (label, _), time in times.items() if label == app_label]
+    return all(time > change.since for time in app_times)
 
 
 def _get_record_times(loader: Loader) -> dict[Key, datetime]:

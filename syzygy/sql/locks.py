@@ -52,7 +52,7 @@ class Locking(NamedTuple):
 
     lock: Lock
     work: Work = Work.NONE
-    # Whether the statement gets a lock timeout. DDL with a weak lock does, too, because
+    # Whether the statement gets a lock timeout. DDL with a weak lock also does, because
     # its transaction may hold other locks while it waits.
     has_timeout: bool = True
     # Whether only the server can tell if the statement rewrites its table.

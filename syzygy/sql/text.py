@@ -102,7 +102,9 @@ class ParsedStatement:
         if match is None:
             raise ValueError(f"The statement names no table: {self.sql}")
         start, end = match.span("table")
-        return self.unmask(self.masked[:start] + table + self.masked[end:])
+        before = self.masked[:start]
+        after = self.masked[end:]
+        return self.unmask(before + table + after)
 
     def search(self, pattern: str) -> re.Match[str] | None:
         """Search ``masked`` for a regular expression, and ignore case."""

@@ -41,7 +41,8 @@ def find_drops(
     """
     drops = []
     for drop in _find_all(operation, app_label, state):
-        is_new = drop.model in new.models or (*drop.model, drop.name) in new.fields
+        field_key = (*drop.model, drop.name)
+        is_new = drop.model in new.models or field_key in new.fields
         if not is_new and drop not in drops:
             drops.append(drop)
     return drops

@@ -65,5 +65,6 @@ def get_table_sql(backend: Backend, target: str) -> list[str]:
     names = {"TABLE": target, "SEQUENCE": f"{target}_id_seq"}
     for kind, privileges, role in backend.query_rows(_FIND_GRANTS, source, source):
         if role != owner:
-            statements.append(f"GRANT {privileges} ON {kind} {names[kind]} TO {role}")
+            name = names[kind]
+            statements.append(f"GRANT {privileges} ON {kind} {name} TO {role}")
     return statements
