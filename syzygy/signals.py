@@ -2,8 +2,8 @@
 
 Both have the arguments ``using`` (the alias of the database), ``migration`` (such as
 "shop.0002_order", or ``None``), ``description`` and ``table`` (or ``None``). The sender
-is the class :class:`syzygy.executor.Executor`. An error in a receiver is logged, and
-doesn't stop the migration.
+is the class of Syzygy's executor. An error in a receiver is logged, and doesn't stop
+the migration.
 """
 
 from django.dispatch import Signal

@@ -245,7 +245,7 @@ def test_backfill_reports_its_progress(
     capsys: pytest.CaptureFixture[str],
     settings: Any,
 ) -> None:
-    monkeypatch.setattr("syzygy.output.LOG_PROGRESS_EVERY", 0)
+    monkeypatch.setattr("syzygy.utils.output.LOG_PROGRESS_EVERY", 0)
     settings.MIGRATION_BACKFILL_PAUSE = "tests.test_operations.pause_once"
     monkeypatch.setattr(batches, "SMALLEST_BATCH", 3)
     products.add("shop", "0002_fill", [Backfill("Product", "slug", "x")], atomic=False)

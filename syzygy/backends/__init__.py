@@ -1,7 +1,8 @@
-"""All server-specific SQL: catalog queries, locks, online DDL and triggers.
+"""All server-specific SQL: catalog queries, locks, online DDL, triggers and replicas.
 
-The other packages ask :func:`get_backend` for a :class:`~syzygy.backends.base.Backend`,
-whose methods document the questions that each server has to answer.
+The other packages ask :func:`get_backend` for a ``Backend``. Begin with ``base.py``,
+whose methods document the questions that each server has to answer. ``postgresql/``,
+``mysql/`` and ``sqlite.py`` answer them.
 """
 
 from django.db.backends.base.base import BaseDatabaseWrapper

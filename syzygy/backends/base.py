@@ -10,12 +10,13 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.models import Field, Model
 
-from syzygy import conf, internals
+from syzygy import conf
 from syzygy.backends.editor import PLAIN_TEMPLATES, Editor, EditorOptions, Template
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
-from syzygy.internals import Constraints
-from syzygy.sql.locks import NO_LOCK, Blocks, Lock, Work
+from syzygy.utils import internals
+from syzygy.utils.internals import Constraints
+from syzygy.utils.sql.locks import NO_LOCK, Blocks, Lock, Work
 
 # A smaller table is altered in milliseconds, so online DDL isn't worth its extra
 # statements.

@@ -10,8 +10,8 @@ from django.db.models import Field, Model
 
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Statement
-from syzygy.internals import EditorHooks
 from syzygy.stages.fields import has_computed_default
+from syzygy.utils.internals import EditorHooks
 
 # The arguments of a schema editor's execute().
 EditorSQL: TypeAlias = ddl_references.Statement | str

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from django.db.models import Expression
 
 from syzygy.backends.statements import Statement
-from syzygy.sql.text import unquote
+from syzygy.utils.sql.text import unquote
 
 # Matches statements that may add, drop or rename a table's constraints and indexes, or
 # rename the columns that they cover.

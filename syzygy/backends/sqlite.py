@@ -16,14 +16,14 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.models import Field, Model
 
-from syzygy import internals
 from syzygy.backends.base import Backend, Column
 from syzygy.backends.editor import Editor
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Access, Statement, TableSize
-from syzygy.internals import Fragment
-from syzygy.sql.locks import Blocks, Lock, Work
-from syzygy.sql.text import PLACEHOLDER, parse
+from syzygy.utils import internals
+from syzygy.utils.internals import Fragment
+from syzygy.utils.sql.locks import Blocks, Lock, Work
+from syzygy.utils.sql.text import PLACEHOLDER, parse
 
 DATABASE_LOCK = Lock(Blocks.WRITES, "database lock")
 

@@ -21,8 +21,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from syzygy.backends import errors
 from syzygy.backends.base import Backend, Blocker
-from syzygy.output import say
-from syzygy.sql.locks import locks_table, refuses_transaction
+from syzygy.utils.output import say
+from syzygy.utils.sql.locks import locks_table, refuses_transaction
 
 T = TypeVar("T")
 

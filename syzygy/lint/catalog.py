@@ -23,13 +23,13 @@ from syzygy.lint.copies import COPY_THEN_DROP, find_lost_copies
 from syzygy.lint.mentions import read_mentions
 from syzygy.lint.reporters import Finding
 from syzygy.lint.subject import Subject
-from syzygy.planning.obstacles import ACCEPT_LOCK, find_obstacle
-from syzygy.sql.changes import find_created_tables, get_plain_name
-from syzygy.sql.locks import Blocks
-from syzygy.sql.text import parse
+from syzygy.online.obstacles import ACCEPT_LOCK, find_obstacle
 from syzygy.stages.ordering import is_schema_only
 from syzygy.stages.rules import DECLARED, OPAQUE, UNKNOWN, describe_failure
-from syzygy.states import ModelKey
+from syzygy.utils.sql.actions import find_created_tables, get_plain_name
+from syzygy.utils.sql.locks import Blocks
+from syzygy.utils.sql.text import parse
+from syzygy.utils.states import ModelKey
 
 Check: TypeAlias = Callable[[Subject], Iterator[Finding]]
 CHECKS: dict[str, Check] = {}

@@ -12,7 +12,7 @@ from itertools import zip_longest
 
 from django.db.migrations import Migration
 
-from syzygy.git import ChangedFile, find_changed
+from syzygy.lint.git import ChangedFile, find_changed
 from syzygy.lint.reporters import Finding
 from syzygy.lint.source import locate
 from syzygy.stages.ordering import Key

@@ -17,7 +17,6 @@ from django.db.migrations.state import ModelState
 from django.db.models import Model, Q
 from django.db.models.expressions import Combinable
 
-from syzygy.sql.text import parse
 from syzygy.stages.drops import Drop
 from syzygy.stages.fields import (
     get_column,
@@ -25,7 +24,8 @@ from syzygy.stages.fields import (
     get_related_model,
     get_table,
 )
-from syzygy.states import ModelKey
+from syzygy.utils.sql.text import parse
+from syzygy.utils.states import ModelKey
 
 Models = Mapping[ModelKey, ModelState]
 

@@ -10,14 +10,14 @@ from django.db.migrations.loader import MigrationLoader
 from syzygy import conf
 from syzygy.backends import get_backend
 from syzygy.constants import Stage
-from syzygy.git import find_new
 from syzygy.lint import locks
 from syzygy.lint.accepting import describe_acceptance
 from syzygy.lint.edited import find_edited_migrations
+from syzygy.lint.git import find_new
 from syzygy.lint.linter import lint
 from syzygy.lint.problems import report_problems
 from syzygy.lint.reporters import Finding, Report, Summary, group_by_migration
-from syzygy.planning.plan import PlannedStep
+from syzygy.preview.plan import PlannedStep
 from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.ordering import Key
 from syzygy.stages.rules import SPLIT, Verdict

@@ -8,13 +8,13 @@ from django.db.migrations.operations.base import Operation
 
 from syzygy.backends.base import Backend
 from syzygy.constants import Stage
-from syzygy.sql.changes import SchemaChange, schema_changes
 from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.drops import Drop
 from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import Effect, Key, get_effect
 from syzygy.stages.rules import NO_EFFECT, Verdict, model_key
-from syzygy.states import ModelKey
+from syzygy.utils.sql.actions import SchemaChange, schema_changes
+from syzygy.utils.states import ModelKey
 
 
 @dataclass(frozen=True, eq=False, repr=False)

@@ -11,18 +11,18 @@ from django.db.migrations import Migration
 from django.db.migrations.operations.base import Operation
 
 from syzygy.constants import Stage
-from syzygy.executor import Executor
-from syzygy.journal import Journal
+from syzygy.deployment.executor import Executor
+from syzygy.journal.tables import Journal
 from syzygy.lint.linter import find_warnings
-from syzygy.output import format_migration, format_time
-from syzygy.planning.long_locks import describe_postponed_locks
 from syzygy.planning.planner import Planner
 from syzygy.planning.undo import LAST, Undo
+from syzygy.preview.long_locks import describe_postponed_locks
 from syzygy.rows.violations import describe_violations
 from syzygy.stages.rules import FALLBACK, describe_failure
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.skipping import Skipped
 from syzygy.stages.split import get_key
+from syzygy.utils.output import format_migration, format_time
 
 
 @dataclass(frozen=True)

@@ -13,16 +13,16 @@ from django.db.migrations import CreateModel, Migration, SeparateDatabaseAndStat
 from django.db.migrations.state import ProjectState
 from django.db.migrations.utils import resolve_relation
 
-from syzygy import changes
-from syzygy.output import format_database_options
-from syzygy.planning.usage import Name, find_names
+from syzygy.changes import strategies
+from syzygy.changes.differences import locate
+from syzygy.changes.elements import PartKey
+from syzygy.changes.schema import TransitionalSchema
+from syzygy.planning.waiting import Name, find_names
 from syzygy.stages.fields import find_field, get_table
 from syzygy.stages.schedule import Plan, Schedule
 from syzygy.stages.split import FirstPart
-from syzygy.states import ModelKey
-from syzygy.transitional.differences import locate
-from syzygy.transitional.parts import PartKey
-from syzygy.transitional.schema import TransitionalSchema
+from syzygy.utils.output import format_database_options
+from syzygy.utils.states import ModelKey
 
 
 def refuse_lost_changes(
@@ -120,7 +120,7 @@ def _is_relaxed(
             return True
     # A reverted migration leaves the same temporary changes as a postponed one needs.
     in_applying_order = reverted[::-1]
-    parts = changes.relax(in_applying_order, state, schema.connection)
+    parts = strategies.relax(in_applying_order, state, schema.connection)
     model_parts = {key: part for key, part in parts.items() if key.model == model}
     strict_schema = TransitionalSchema(schema.journal, state, known_defaults={})
     return any(strict_schema.compare(model_parts))

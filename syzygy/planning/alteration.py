@@ -11,26 +11,32 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 from django.db.models import Expression
 
-from syzygy import internals, states
 from syzygy.backends import timeouts
 from syzygy.backends.editor import EditorOptions
 from syzygy.backends.statements import Obstacle, Statement
-from syzygy.journal import ChangeKey, ChangeStatus, Kind, MigrationKey, TemporaryChange
+from syzygy.changes.differences import Differences, locate
+from syzygy.changes.elements import get_state_field
+from syzygy.changes.recording import recorded
+from syzygy.journal.tables import (
+    ChangeKey,
+    ChangeStatus,
+    Kind,
+    MigrationKey,
+    TemporaryChange,
+)
+from syzygy.online.obstacles import find_obstacle, suggest_separate_files
+from syzygy.online.planner import Preparation
+from syzygy.online.prebuilt import forget_adopted_columns, has_leftovers
 from syzygy.operations import find_conversions
-from syzygy.planning import project_code
-from syzygy.planning.collecting import CollectedSQL, Collector
-from syzygy.planning.obstacles import find_obstacle, suggest_separate_files
-from syzygy.planning.online import Preparation
-from syzygy.planning.prebuilt import forget_adopted_columns, has_leftovers
-from syzygy.planning.resume import resumed, skip_done
-from syzygy.planning.steps import Database, MigrationRun, Source, Step, StepKind, Steps
+from syzygy.rows.defaults import get_purpose
 from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import flatten
 from syzygy.stages.rules import model_key
-from syzygy.transitional.defaults import get_purpose
-from syzygy.transitional.differences import Differences, locate
-from syzygy.transitional.parts import get_state_field
-from syzygy.transitional.recording import recorded
+from syzygy.steps import project_code
+from syzygy.steps.collecting import CollectedSQL, Collector
+from syzygy.steps.resume import resumed, skip_done
+from syzygy.steps.step import Database, MigrationRun, Source, Step, StepKind, Steps
+from syzygy.utils import internals, states
 
 
 @dataclass

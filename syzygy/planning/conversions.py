@@ -13,9 +13,10 @@ from django.db.migrations import Migration, RunPython, RunSQL
 from django.db.migrations.state import ProjectState
 
 from syzygy.backends import timeouts
-from syzygy.changes.base import PlannedRollout
-from syzygy.changes.convert_fields import ConvertFieldsChange
-from syzygy.journal import (
+from syzygy.changes.strategies.base import PlannedRollout
+from syzygy.changes.strategies.convert_fields import ConvertFieldsChange
+from syzygy.journal.loader import Loader
+from syzygy.journal.tables import (
     ChangeKey,
     ChangeStatus,
     Journal,
@@ -23,9 +24,12 @@ from syzygy.journal import (
     MigrationKey,
     TemporaryChange,
 )
-from syzygy.loader import Loader
 from syzygy.operations import ConvertFields, RevertConversion, find_conversions
-from syzygy.planning.steps import (
+from syzygy.rows.conversions import Conversion, Side
+from syzygy.stages.ordering import flatten
+from syzygy.stages.schedule import Plan, Schedule
+from syzygy.stages.split import get_key
+from syzygy.steps.step import (
     Database,
     Record,
     Step,
@@ -33,10 +37,6 @@ from syzygy.planning.steps import (
     make_backfill_step,
     make_check_step,
 )
-from syzygy.rows.conversions import Conversion, Side
-from syzygy.stages.ordering import flatten
-from syzygy.stages.schedule import Plan, Schedule
-from syzygy.stages.split import get_key
 
 
 def has_triggers(database: Database, conversion: Conversion) -> bool:

@@ -9,8 +9,8 @@ Only ``--undo`` and a named target also end the changes of later migrations.
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
-from syzygy.journal import Journal, TemporaryChange
-from syzygy.loader import Loader
+from syzygy.journal.loader import Loader
+from syzygy.journal.tables import Journal, TemporaryChange
 from syzygy.planning.undo import Undo
 from syzygy.stages.ordering import Key
 from syzygy.stages.schedule import Schedule

@@ -12,41 +12,43 @@ from django.db.migrations import AddField, Migration, RemoveField, RunPython
 from django.db.migrations.exceptions import InvalidMigrationPlan, IrreversibleError
 from django.db.migrations.state import ProjectState
 
-from syzygy import changes, conf, memo
+from syzygy import conf
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Statement
-from syzygy.changes.adapter import Adapter
-from syzygy.changes.base import Context
-from syzygy.changes.data import with_historical_models
+from syzygy.changes import strategies
+from syzygy.changes.defaults import has_own_values
+from syzygy.changes.differences import find_differences
+from syzygy.changes.elements import PartKey, Parts, field_key
+from syzygy.changes.recording import select_local, select_staying, with_origins
+from syzygy.changes.schema import AppOperation, TransitionalSchema
+from syzygy.changes.strategies.adapter import Adapter
+from syzygy.changes.strategies.base import Context
+from syzygy.changes.strategies.data import with_historical_models
 from syzygy.constants import Stage
-from syzygy.journal import ROLLOUTS_TABLE, DraftJournal, Journal, Kind, TemporaryChange
-from syzygy.loader import History, Loader
-from syzygy.lock import claim
+from syzygy.journal.loader import History, Loader
+from syzygy.journal.lock import claim
+from syzygy.journal.tables import (
+    ROLLOUTS_TABLE,
+    DraftJournal,
+    Journal,
+    Kind,
+    TemporaryChange,
+)
+from syzygy.online import prebuilt
 from syzygy.operations import find_conversions
 from syzygy.planning import (
     adopted_tables,
-    holds,
+    drop_delay,
     ownership,
-    prebuilt,
     relaxing,
     restores,
-    resume,
     rewritten_history,
     temporary,
-    usage,
+    waiting,
 )
 from syzygy.planning.alteration import Alteration
 from syzygy.planning.conversions import Synchronizer
 from syzygy.planning.ownership import Ownership
-from syzygy.planning.steps import (
-    Begin,
-    Database,
-    MigrationRun,
-    Record,
-    Step,
-    StepKind,
-    Steps,
-)
 from syzygy.planning.undo import Undo, plan_undo, select_rollouts
 from syzygy.rows.orphans import describe_orphans
 from syzygy.stages.decision import JudgedMigration, judge_migrations
@@ -55,12 +57,18 @@ from syzygy.stages.ordering import Key, flatten, overtakes_dropped_column
 from syzygy.stages.rules import Verdict
 from syzygy.stages.schedule import Plan, Schedule, make_schedule
 from syzygy.stages.split import get_first_part_key, get_key
-from syzygy.states import advance, copy_models
-from syzygy.transitional.defaults import has_own_values
-from syzygy.transitional.differences import find_differences
-from syzygy.transitional.parts import PartKey, Parts, field_key
-from syzygy.transitional.recording import select_local, select_staying, with_origins
-from syzygy.transitional.schema import AppOperation, TransitionalSchema
+from syzygy.steps import resume
+from syzygy.steps.step import (
+    Begin,
+    Database,
+    MigrationRun,
+    Record,
+    Step,
+    StepKind,
+    Steps,
+)
+from syzygy.utils import memo
+from syzygy.utils.states import advance, copy_models
 
 # Steps, and the state that the database has after them.
 StepsToState = Generator[Step | Record | Begin, None, ProjectState]
@@ -121,7 +129,7 @@ class Planner:
         # With --undo or a named migration, no newer release is coming.
         self.is_last_release = bool(self.undo or request.migration_name)
         # The losses for which --wait has waited already, for all tenants together.
-        self.awaited = usage.Losses(dropped=set(), defaults=set())
+        self.awaited = waiting.Losses(dropped=set(), defaults=set())
 
         # select() sets these.
         self.targets: list[Any] = []
@@ -129,7 +137,7 @@ class Planner:
         self.order: list[Migration] = []
         self.schedule = Schedule(plan=[], postponed=[], verdicts={}, is_backward=False)
         # The migrations that MIGRATION_DROP_DELAY leaves pending.
-        self.holds: list[holds.Hold] = []
+        self.holds: list[drop_delay.Hold] = []
 
         # steps() sets these.
         # The models as their tables are after the last step.
@@ -219,7 +227,7 @@ class Planner:
             return []
         return self.history.migration_plan([key])
 
-    def _select_holds(self) -> list[holds.Hold]:
+    def _select_holds(self) -> list[drop_delay.Hold]:
         request = self.request
         if request.is_fake or request.drop_now or request.ignores_drop_delay:
             return []
@@ -227,10 +235,10 @@ class Planner:
             return []
         if not conf.get("MIGRATION_DROP_DELAY"):
             return []
-        if not holds.may_drop(self.order):
+        if not drop_delay.may_drop(self.order):
             return []
         state = self.get_state()
-        policy = holds.HoldPolicy(self.database, self.loader, state)
+        policy = drop_delay.HoldPolicy(self.database, self.loader, state)
         return policy.select(self.order)
 
     def _find_overtaken(self) -> list[Key]:
@@ -468,7 +476,7 @@ class Planner:
         losses = self.find_losses(schema)
         dropped = losses.dropped - self.awaited.dropped
         defaults = losses.defaults - self.awaited.defaults
-        yield from usage.wait_until_unused(
+        yield from waiting.wait_until_unused(
             self.database, dropped, defaults, self.request.wait
         )
 
@@ -494,16 +502,16 @@ class Planner:
             for line in describe_orphans(model, key.field_name, self.connection):
                 yield f"The old release may fail to read these rows. {line}"
 
-    def find_losses(self, schema: TransitionalSchema) -> usage.Losses:
+    def find_losses(self, schema: TransitionalSchema) -> waiting.Losses:
         """Return the columns that the command drops, and those that lose a default."""
         parts = self._find_strict_parts(schema)
         plan = self.schedule.plan
         restorations = schema.compare(parts)
         changes_schema = plan or any(restorations)
         if not changes_schema:
-            return usage.Losses(dropped=set(), defaults=set())
+            return waiting.Losses(dropped=set(), defaults=set())
         final_state = self.get_state(plan)
-        return usage.find_losses(schema, parts, final_state)
+        return waiting.find_losses(schema, parts, final_state)
 
     # The tables of the records.
 
@@ -584,7 +592,7 @@ class Planner:
         forget_ended = partial(schema.forget_ended, is_own=owned.owns)
         yield Record(forget_ended)
         yield from self._drop_abandoned_prebuilt(schema, owned)
-        yield from holds.begin(database, self.holds)
+        yield from drop_delay.begin(database, self.holds)
 
     def _drop_abandoned_prebuilt(
         self, schema: TransitionalSchema, owned: Ownership
@@ -686,7 +694,7 @@ class Planner:
         # The release relies on the parts that held migrations relax. They stay as they
         # are, whichever migration owns their temporary changes.
         held = self.find_held()
-        held_parts = changes.relax(held, schema.models, self.connection)
+        held_parts = strategies.relax(held, schema.models, self.connection)
         return {key: part for key, part in parts.items() if key not in held_parts}
 
     def find_held(self) -> list[Migration]:
@@ -981,7 +989,7 @@ class Planner:
         earlier = current.carry_back(migration, state)
 
         # Reverting the migration leaves the same schema as postponing it.
-        relaxed_parts = changes.relax([migration], earlier.state, self.connection)
+        relaxed_parts = strategies.relax([migration], earlier.state, self.connection)
         earlier.assume(relaxed_parts)
         returning_fields = self._relax_returning_fields(migration, state)
         earlier.assume(returning_fields)
@@ -1035,7 +1043,7 @@ class Planner:
         position = self.order.index(migration)
         earlier = self.order[:position]
         converting = [other for other in earlier if find_conversions([other])]
-        relaxed = changes.relax(converting, state, self.connection)
+        relaxed = strategies.relax(converting, state, self.connection)
         return {key: field for key, field in relaxed.items() if key in removed}
 
 

@@ -8,22 +8,24 @@ from django.core.management import CommandError
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
-from syzygy import changes, replicas
-from syzygy.changes.alter_field import find_early_defaults
-from syzygy.changes.base import PlannedRollout
+from syzygy.backends import replicas
+from syzygy.changes import strategies
+from syzygy.changes.schema import TransitionalSchema
+from syzygy.changes.strategies.alter_field import find_early_defaults
+from syzygy.changes.strategies.base import PlannedRollout
 from syzygy.constants import Stage
-from syzygy.journal import Kind, Status, TemporaryChange
-from syzygy.output import format_database_options
-from syzygy.planning import holds, prebuilt, relaxing, temporary
+from syzygy.journal.tables import Kind, Status, TemporaryChange
+from syzygy.online import prebuilt
+from syzygy.planning import drop_delay, relaxing, temporary
 from syzygy.planning.planner import Planner, StepsToState
-from syzygy.planning.steps import Step, StepKind, Steps
 from syzygy.planning.undo import check_columns
 from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import ADDITIONS, Key, find_blockers, flatten
 from syzygy.stages.rules import model_key
 from syzygy.stages.schedule import Plan, find_destructive_sql
 from syzygy.stages.split import get_key, is_applied
-from syzygy.transitional.schema import TransitionalSchema
+from syzygy.steps.step import Step, StepKind, Steps
+from syzygy.utils.output import format_database_options
 
 
 class PreDeployPlanner(Planner):
@@ -44,7 +46,7 @@ class PreDeployPlanner(Planner):
         held = self._find_held_drops()
         if held:
             state = self.get_state()
-            policy = holds.HoldPolicy(self.database, self.loader, state)
+            policy = drop_delay.HoldPolicy(self.database, self.loader, state)
             policy.check_pre_deploy(self.order, held)
         self.schedule = self.make_schedule()
         problems = list(self.schedule.problems)
@@ -65,7 +67,7 @@ class PreDeployPlanner(Planner):
         """Return whether the command neither reverts nor fakes its migrations."""
         return not (self.schedule.is_backward or self.request.is_fake)
 
-    def _select_holds(self) -> list[holds.Hold]:
+    def _select_holds(self) -> list[drop_delay.Hold]:
         # This stage postpones such migrations anyway.
         return []
 
@@ -83,7 +85,7 @@ class PreDeployPlanner(Planner):
             key = get_key(migration)
             if key in held:
                 reason = f"This release needs {migration} before the rollout."
-                raise holds.make_refusal(self.loader, key, reason)
+                raise drop_delay.make_refusal(self.loader, key, reason)
 
     def _note_applied_parts(self) -> None:
         """Mark both parts of a split migration as applied, if the migration is."""
@@ -107,7 +109,7 @@ class PreDeployPlanner(Planner):
         for key in self._get_planned_keys() - already_held:
             blockers.update(find_blockers(graph, key, held))
         for blocker in sorted(blockers):
-            advice = holds.advise_drop_now(self.loader, blocker)
+            advice = drop_delay.advise_drop_now(self.loader, blocker)
             refusal.add_note(advice)
 
     def note_forgotten_migrate(self, refusal: Exception) -> None:
@@ -165,7 +167,7 @@ class PreDeployPlanner(Planner):
             return
         try:
             rollout = self._get_rollout(schema)
-            changes.validate(rollout)
+            strategies.validate(rollout)
         except CommandError as refusal:
             self.note_forgotten_migrate(refusal)
             raise

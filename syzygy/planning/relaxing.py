@@ -6,21 +6,21 @@ from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
-from syzygy import changes
-from syzygy.planning import temporary
-from syzygy.planning.steps import Database, Steps
-from syzygy.stages.fields import change
-from syzygy.stages.ordering import Key
-from syzygy.stages.split import get_key
-from syzygy.transitional.defaults import get_purpose
-from syzygy.transitional.parts import (
+from syzygy.changes import strategies
+from syzygy.changes.elements import (
     Part,
     PartKey,
     Parts,
     get_state_field,
     keep_relaxations,
 )
-from syzygy.transitional.schema import TransitionalSchema
+from syzygy.changes.schema import TransitionalSchema
+from syzygy.planning import temporary
+from syzygy.rows.defaults import get_purpose
+from syzygy.stages.fields import change
+from syzygy.stages.ordering import Key
+from syzygy.stages.split import get_key
+from syzygy.steps.step import Database, Steps
 
 
 def relax(
@@ -31,7 +31,7 @@ def relax(
     Existing temporary changes stay. ``schema`` is updated after each change.
     """
     models = schema.models
-    needed_parts = changes.relax(postponed, models, database.connection)
+    needed_parts = strategies.relax(postponed, models, database.connection)
     target_parts = _with_current_relaxations(schema, needed_parts)
     for key, part in target_parts.items():
         for alteration in schema.compare({key: part}):
@@ -59,7 +59,7 @@ def _find_owner(
     final_schema.assume({key: needed})
     for count, migration in enumerate(app_migrations, start=1):
         migrations_so_far = app_migrations[:count]
-        parts = changes.relax(migrations_so_far, models, database.connection)
+        parts = strategies.relax(migrations_so_far, models, database.connection)
         if key not in parts:
             continue
         part_so_far = parts[key]

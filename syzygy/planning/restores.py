@@ -18,21 +18,21 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 from syzygy.backends import get_backend
+from syzygy.changes.differences import get_table_name
+from syzygy.changes.schema import TransitionalSchema
 from syzygy.constants import Stage
-from syzygy.journal import ROLLOUTS_TABLE, Kind, Rollout, Status, TemporaryChange
-from syzygy.loader import Loader
-from syzygy.output import format_database_options, format_migration
-from syzygy.planning import resume
-from syzygy.planning.project_code import has_project_code
-from syzygy.planning.usage import Name, Names, format_names
-from syzygy.sql.text import unquote
+from syzygy.journal.loader import Loader
+from syzygy.journal.tables import ROLLOUTS_TABLE, Kind, Rollout, Status, TemporaryChange
+from syzygy.planning.waiting import Name, Names, format_names
 from syzygy.stages.fields import find_field, get_column, get_join_table
 from syzygy.stages.ordering import Key
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_key, get_whole_key
-from syzygy.states import ModelKey, has_own_apply
-from syzygy.transitional.differences import get_table_name
-from syzygy.transitional.schema import TransitionalSchema
+from syzygy.steps import resume
+from syzygy.steps.project_code import has_project_code
+from syzygy.utils.output import format_database_options, format_migration
+from syzygy.utils.sql.text import unquote
+from syzygy.utils.states import ModelKey, has_own_apply
 
 _SAFEST_FIX = (
     "Nothing was changed. If you have restored a backup, restore the apps' tables, "

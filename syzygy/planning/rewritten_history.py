@@ -10,15 +10,15 @@ from django.core.management import CommandError
 from django.db.migrations import AddField
 
 from syzygy.backends import get_backend
-from syzygy.journal import ROLLOUTS_TABLE, Kind, Rollout, Status, TemporaryChange
-from syzygy.loader import History, Loader
-from syzygy.output import format_database_options, format_migration
+from syzygy.changes.differences import locate
+from syzygy.journal.loader import History, Loader
+from syzygy.journal.tables import ROLLOUTS_TABLE, Kind, Rollout, Status, TemporaryChange
 from syzygy.planning.restores import find_declared, get_name, name_shell
 from syzygy.planning.undo import LAST, Undo
-from syzygy.planning.usage import Name, Names, format_names
+from syzygy.planning.waiting import Name, Names, format_names
 from syzygy.stages.fields import find_field
 from syzygy.stages.ordering import Key
-from syzygy.transitional.differences import locate
+from syzygy.utils.output import format_database_options, format_migration
 
 # Entries that no migration will end.
 

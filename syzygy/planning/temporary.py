@@ -12,10 +12,17 @@ from django.db.models import Field, Model
 from django.utils.text import capfirst
 
 from syzygy.backends.errors import is_caused_by_rows
-from syzygy.journal import Kind, MigrationKey
-from syzygy.output import format_migration
+from syzygy.changes.defaults import has_own_values
+from syzygy.changes.differences import Differences, find_differences
+from syzygy.changes.elements import Part, PartKey, Parts, get_state_field
+from syzygy.changes.schema import AppOperation, TransitionalSchema
+from syzygy.journal.tables import Kind, MigrationKey
 from syzygy.planning.alteration import Alteration
-from syzygy.planning.steps import (
+from syzygy.rows import batches
+from syzygy.rows.fields import get_field
+from syzygy.rows.violations import find_rounded, loses_decimal_places
+from syzygy.stages.fields import change, find_field
+from syzygy.steps.step import (
     Begin,
     Database,
     Record,
@@ -24,20 +31,8 @@ from syzygy.planning.steps import (
     make_backfill_step,
     make_check_step,
 )
-from syzygy.rows import batches
-from syzygy.rows.fields import get_field
-from syzygy.rows.violations import find_rounded, loses_decimal_places
-from syzygy.stages.fields import change, find_field
-from syzygy.states import advance
-from syzygy.transitional.defaults import has_own_values
-from syzygy.transitional.differences import Differences, find_differences
-from syzygy.transitional.parts import (
-    Part,
-    PartKey,
-    Parts,
-    get_state_field,
-)
-from syzygy.transitional.schema import AppOperation, TransitionalSchema
+from syzygy.utils.output import format_migration
+from syzygy.utils.states import advance
 
 # Yields steps, and returns the operations that have failed because existing rows
 # violate them.

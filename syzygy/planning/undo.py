@@ -19,12 +19,12 @@ from django.db.models import Model
 from django.utils import timezone
 
 from syzygy.backends import get_backend
-from syzygy.journal import Entry, Journal, Rollout, Status
-from syzygy.loader import Loader
-from syzygy.output import format_database_options, format_migration, format_time
+from syzygy.journal.loader import Loader
+from syzygy.journal.tables import Entry, Journal, Rollout, Status
 from syzygy.stages.ordering import Key, may_overtake
 from syzygy.stages.schedule import Plan
 from syzygy.stages.split import get_key, get_whole_key
+from syzygy.utils.output import format_database_options, format_migration, format_time
 
 # The value of "--undo" without an argument.
 LAST = "last"

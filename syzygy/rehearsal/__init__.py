@@ -1,1 +1,5 @@
-"""``rehearse``: a deployment in a scratch database. Start at ``run.rehearse()``."""
+"""``rehearse``: a deployment in a scratch database, which both releases use.
+
+Begin with ``run.py``. ``releases.py`` uses the models of each release, ``rows.py``
+generates the rows for them, and ``causes.py`` traces a failure to its operation.
+"""

@@ -8,8 +8,8 @@ from django.core.management import CommandError
 from django.db import DatabaseError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from syzygy import internals
 from syzygy.backends import get_backend
+from syzygy.utils import internals
 
 
 @contextmanager

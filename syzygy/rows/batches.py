@@ -27,11 +27,9 @@ from django.db.models.functions import Random
 from django.db.models.sql import UpdateQuery
 from django.db.models.sql.constants import ROW_COUNT
 
-from syzygy import internals
 from syzygy.backends import errors, get_backend
+from syzygy.backends.replicas import poll_pause
 from syzygy.backends.timeouts import LockTimeouts, get_lock_timeouts
-from syzygy.output import format_duration, show_progress
-from syzygy.replicas import poll_pause
 from syzygy.rows.fields import (
     Rows,
     filter_nulls,
@@ -40,6 +38,8 @@ from syzygy.rows.fields import (
     get_key_columns,
 )
 from syzygy.rows.verification import format_key, require_visible_rows
+from syzygy.utils import internals
+from syzygy.utils.output import format_duration, show_progress
 
 # The seconds that a batch should take. A client may have to wait that long for one of
 # the rows in the batch.

@@ -20,8 +20,7 @@ from django.db.models.sql.where import WhereNode
 
 from syzygy.backends import get_backend
 from syzygy.backends.base import Backend, SyncedSide
-from syzygy.journal import ChangeStatus, Journal, Kind, TemporaryChange
-from syzygy.output import say
+from syzygy.journal.tables import ChangeStatus, Journal, Kind, TemporaryChange
 from syzygy.rows import batches
 from syzygy.rows.fields import (
     Rows,
@@ -32,6 +31,7 @@ from syzygy.rows.fields import (
 )
 from syzygy.rows.verification import find_unverified_row, require_visible_rows
 from syzygy.stages.fields import get_kind
+from syzygy.utils.output import say
 
 # Maps the name of each field to the expression that computes it from the other side.
 Side: TypeAlias = Mapping[str, Any]

@@ -10,7 +10,7 @@ from typing import Any, Self
 from django.core.management import CommandError
 from django.core.serializers.json import DjangoJSONEncoder
 
-from syzygy.journal import (
+from syzygy.journal.tables import (
     ChangeKey,
     ChangeStatus,
     Journal,

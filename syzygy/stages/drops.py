@@ -8,7 +8,6 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
-from syzygy.sql.changes import ChangeKind, find_dropped_columns, schema_changes
 from syzygy.stages.fields import (
     get_column,
     get_join_table,
@@ -16,7 +15,8 @@ from syzygy.stages.fields import (
     has_through_model,
 )
 from syzygy.stages.rules import NO_EFFECT, ReleaseChanges, judge
-from syzygy.states import ModelKey
+from syzygy.utils.sql.actions import ChangeKind, find_dropped_columns, schema_changes
+from syzygy.utils.states import ModelKey
 
 
 class Drop(NamedTuple):

@@ -24,8 +24,6 @@ from django.db.models import (
     UniqueConstraint,
 )
 
-from syzygy.sql.changes import find_unique_indexes
-from syzygy.sql.text import get_scripts
 from syzygy.stages.fields import (
     can_hold,
     find_custom_classes,
@@ -36,7 +34,9 @@ from syzygy.stages.fields import (
 )
 from syzygy.stages.ordering import Effect, flatten, get_effect
 from syzygy.stages.restrictions import get_unique_sets
-from syzygy.states import ModelKey
+from syzygy.utils.sql.actions import find_unique_indexes
+from syzygy.utils.sql.text import get_scripts
+from syzygy.utils.states import ModelKey
 
 # The arguments of a UniqueConstraint that every server enforces, at once and in all
 # rows.

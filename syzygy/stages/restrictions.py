@@ -18,7 +18,7 @@ from django.db.models import Field
 from django.db.models.options import normalize_together
 
 from syzygy.stages.fields import can_hold, find_field, get_options, has_constraint
-from syzygy.states import ModelKey
+from syzygy.utils.states import ModelKey
 
 # The entries of unique_together, each a tuple of field names.
 UniqueSets: TypeAlias = set[tuple[str, ...]]

@@ -9,8 +9,8 @@ from django.core.management import BaseCommand, CommandParser
 from django.core.management.commands import migrate
 from django_tenants.utils import get_tenant_base_migrate_command_class
 
-from syzygy import internals
 from syzygy.tenants import schema
+from syzygy.utils import internals
 
 
 def get_schema_command_class() -> type[schema.Command]:

@@ -12,11 +12,11 @@ from django.db.migrations.autodetector import MigrationAutodetector
 from django_tenants.utils import get_public_schema_name
 
 from syzygy.backends.errors import get_reason
-from syzygy.diagnosis import explained
-from syzygy.journal import Status
+from syzygy.journal.tables import Status
 from syzygy.management.commands import migrate
 from syzygy.planning.planner import Planner
-from syzygy.planning.usage import Losses, Name, Names
+from syzygy.planning.waiting import Losses, Name, Names
+from syzygy.utils.diagnosis import explained
 
 if TYPE_CHECKING:
     from django_tenants.postgresql_backend.base import DatabaseWrapper

@@ -12,8 +12,8 @@ from django_tenants import utils
 from syzygy.backends import get_backend
 from syzygy.backends.errors import get_reason
 from syzygy.backends.postgresql import schemas
-from syzygy.journal import MigrationKey, Status, describe_unknown_format
-from syzygy.loader import Loader
+from syzygy.journal.loader import Loader
+from syzygy.journal.tables import MigrationKey, Status, describe_unknown_format
 
 
 @dataclass(frozen=True)

@@ -8,8 +8,8 @@ from django.db.migrations import RunSQL
 from django.db.migrations.state import ProjectState
 
 from syzygy import Stage
-from syzygy.changes import get_change
-from syzygy.changes.base import Context
+from syzygy.changes.strategies import get_change
+from syzygy.changes.strategies.base import Context
 
 
 def test_sql_may_be_an_object_that_django_converts_to_a_string() -> None:

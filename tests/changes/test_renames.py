@@ -17,7 +17,7 @@ from django.db.models import (
 )
 
 from syzygy.constants import Stage
-from syzygy.journal import Journal
+from syzygy.journal.tables import Journal
 from syzygy.operations import AlterField, ConvertFields, RenameField, RenameModel
 from tests.support.books import Books, applied, column, execute, migrate
 from tests.support.fields import char

@@ -39,4 +39,4 @@ def fail_at_question(*arguments: object) -> NoReturn:
 
 mock.patch.object(Apps, "populate", populate).start()
 mock.patch.object(Apps, "set_available_apps", set_available_apps).start()
-mock.patch("syzygy.internals.ask_for_choice", fail_at_question).start()
+mock.patch("syzygy.utils.internals.ask_for_choice", fail_at_question).start()

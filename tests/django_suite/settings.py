@@ -1,4 +1,4 @@
-"""Settings for Django's test runner, with which all operations use ``syzygy.states``.
+"""Settings for Django's test runner, with which all operations get reduced states.
 
 Django's tests run an operation either in a migration, or by calling its methods. Both
 ways are patched.
@@ -13,7 +13,7 @@ from django.db.migrations import Migration, operations
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
-from syzygy import states
+from syzygy.utils import states
 from tests import settings
 
 DATABASES = settings.DATABASES

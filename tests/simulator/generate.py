@@ -177,7 +177,7 @@ COPIES = Theme(
     focus=0.2,
 )
 # Changes that reach the tables of other models, through chains of one-to-one keys,
-# to_field, proxies and a through model. syzygy.states has to find all of those models.
+# to_field, proxies and a through model. The reduced states need all of those models.
 KEYS = Theme(
     weights={
         changes.CreateModel: 0.5,

@@ -9,7 +9,7 @@ from typing import Any
 from django.db import connection, connections
 from django.db.migrations.recorder import MigrationRecorder
 
-from syzygy.journal import CHANGES_TABLE, ROLLOUTS_TABLE
+from syzygy.journal.tables import CHANGES_TABLE, ROLLOUTS_TABLE
 
 JOURNAL = CHANGES_TABLE, ROLLOUTS_TABLE
 

@@ -25,9 +25,9 @@ from syzygy.backends.mysql import binlog, locks, online, probe, server
 from syzygy.backends.mysql.editor import MySQLEditor
 from syzygy.backends.mysql.online import Algorithm
 from syzygy.backends.statements import Access, Statement, TableSize
-from syzygy.output import say
-from syzygy.sql.locks import locks_table
-from syzygy.sql.text import find_table
+from syzygy.utils.output import say
+from syzygy.utils.sql.locks import locks_table
+from syzygy.utils.sql.text import find_table
 
 _FIND_COLUMN = """
     SELECT is_nullable = 'YES', column_default,

@@ -4,7 +4,7 @@ from syzygy.backends.forecast import Forecast
 from syzygy.backends.mysql import online, probe
 from syzygy.backends.mysql.online import Algorithm, Refusal
 from syzygy.backends.statements import Access, Statement
-from syzygy.sql.locks import ROW_LOCKS, Blocks, Lock, Work
+from syzygy.utils.sql.locks import ROW_LOCKS, Blocks, Lock, Work
 
 # Every ALTER TABLE takes the metadata lock for a moment. While it works, the server
 # holds one of the other two locks, which are named after its LOCK clause. See "Online

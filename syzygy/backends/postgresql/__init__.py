@@ -26,7 +26,7 @@ from syzygy.backends.editor import Editor
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import locks, partitions, privileges, schemas, triggers
 from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
-from syzygy.internals import Constraints
+from syzygy.utils.internals import Constraints
 
 _MAX_NAME_LENGTH = 63
 

@@ -1,4 +1,4 @@
-"""Refines the rules of ``syzygy.sql.locks`` with what a PostgreSQL server can tell."""
+"""Refines the rules of ``utils/sql/locks.py`` with what a PostgreSQL server knows."""
 
 from dataclasses import replace
 
@@ -6,8 +6,8 @@ from syzygy.backends.base import UNKNOWN_WORK, Backend
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import probe
 from syzygy.backends.statements import Access, Obstacle, Statement
-from syzygy.sql.locks import ACCESS_EXCLUSIVE, NO_LOCK, SHARE_ROW_EXCLUSIVE, Work
-from syzygy.sql.text import NAME, QUALIFIED_NAME, find_names, find_table, unquote
+from syzygy.utils.sql.locks import ACCESS_EXCLUSIVE, NO_LOCK, SHARE_ROW_EXCLUSIVE, Work
+from syzygy.utils.sql.text import NAME, QUALIFIED_NAME, find_names, find_table, unquote
 
 _REFERENCED_TABLE = rf"\bREFERENCES ({QUALIFIED_NAME})"
 _RETYPED_COLUMN = rf"\bALTER (?:COLUMN )?({NAME}) (?:SET DATA )?TYPE\b"

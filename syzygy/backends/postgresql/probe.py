@@ -13,8 +13,8 @@ from syzygy.backends import errors
 from syzygy.backends.base import PROBE_TABLE, Backend
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Statement
-from syzygy.sql.locks import Work
-from syzygy.sql.text import parse
+from syzygy.utils.sql.locks import Work
+from syzygy.utils.sql.text import parse
 
 COPY = f"pg_temp.{PROBE_TABLE}"
 

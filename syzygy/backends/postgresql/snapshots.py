@@ -10,7 +10,7 @@ import time
 
 from syzygy.backends import timeouts
 from syzygy.backends.base import Backend
-from syzygy.output import say
+from syzygy.utils.output import say
 
 _POLL_SECONDS = 0.1
 # Short transactions end all the time, so only a longer wait is reported.

@@ -11,15 +11,15 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from syzygy.backends import get_backend
 from syzygy.backends.timeouts import lock_timeouts
-from syzygy.diagnosis import explained
-from syzygy.executor import Executor
-from syzygy.journal import Journal
+from syzygy.deployment import work_locks
+from syzygy.deployment.backfill import AheadPlanner, Job
+from syzygy.deployment.executor import Executor
+from syzygy.journal.tables import Journal
 from syzygy.lint.reporters import pluralize
 from syzygy.management import Interruptible
 from syzygy.operations import Backfill
-from syzygy.output import format_database_options, printing_to
-from syzygy.planning import exclusion
-from syzygy.planning.ahead import AheadPlanner, Job
+from syzygy.utils.diagnosis import explained
+from syzygy.utils.output import format_database_options, printing_to
 
 
 class _Next(Enum):
@@ -106,7 +106,7 @@ class Command(Interruptible):
         if planned.backfills and not self.queue:
             backfilling.append(planned.key)
         journal = Journal(self.connection)
-        with exclusion.holding(journal, planned.locks, backfilling):
+        with work_locks.holding(journal, planned.locks, backfilling):
             # Hours may have passed, and other releases may have been deployed.
             planner = self._make_planner()
             jobs = list(planner.find_jobs())
@@ -143,7 +143,7 @@ class Command(Interruptible):
 
     def _enqueue(self, planner: AheadPlanner, job: Job, position: int) -> int:
         """Enqueue the tasks of a ``Backfill``, and return their number."""
-        from syzygy import workers
+        from syzygy.deployment import workers
 
         return workers.enqueue(
             journal=planner.database.journal,
@@ -198,6 +198,6 @@ def _check_workers(connection: BaseDatabaseWrapper, queue: str) -> None:
             "select.",
             returncode=2,
         )
-    from syzygy import workers
+    from syzygy.deployment import workers
 
     workers.check_backend(queue)

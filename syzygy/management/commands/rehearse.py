@@ -7,14 +7,14 @@ from typing import Any
 from django.core.management.base import CommandParser, OutputWrapper
 from django.db import connections
 
-from syzygy.diagnosis import explained
-from syzygy.executor import find_refusal
+from syzygy.deployment.executor import find_refusal
 from syzygy.lint.missing import find_missing_migrations
 from syzygy.management import Interruptible
-from syzygy.output import erasing_progress, printing_to
 from syzygy.rehearsal.releases import find_deployed
 from syzygy.rehearsal.reports import FORMATS
 from syzygy.rehearsal.run import rehearse
+from syzygy.utils.diagnosis import explained
+from syzygy.utils.output import erasing_progress, printing_to
 
 
 class Command(Interruptible):

@@ -20,20 +20,18 @@ from django_tenants import utils
 from django_tenants.management.commands import SyncCommon, migrate_schemas
 from django_tenants.migration_executors.base import MigrationExecutor
 
-from syzygy import internals, memo, replicas
-from syzygy.backends import get_backend
+from syzygy.backends import get_backend, replicas
 from syzygy.backends.postgresql.schemas import try_migration_lock
 from syzygy.constants import Stage
-from syzygy.journal import Journal
-from syzygy.loader import Loader
+from syzygy.journal.loader import Loader
+from syzygy.journal.rollouts import RolloutTracker
+from syzygy.journal.tables import Journal
 from syzygy.management import DropIn, Interruptible
 from syzygy.management.commands import migrate
-from syzygy.output import format_time, printing_to
-from syzygy.planning import usage
-from syzygy.planning.steps import Database, Step
+from syzygy.planning import waiting
 from syzygy.planning.undo import LAST
 from syzygy.quorum import Quorum, waiting_for_turn
-from syzygy.rollouts import RolloutTracker
+from syzygy.steps.step import Database, Step
 from syzygy.tenants import running, status
 from syzygy.tenants.options import (
     add_own_options,
@@ -42,6 +40,8 @@ from syzygy.tenants.options import (
 )
 from syzygy.tenants.schema import get_connection
 from syzygy.tenants.survey import Schema, Survey, list_tenants, make_survey
+from syzygy.utils import internals, memo
+from syzygy.utils.output import format_time, printing_to
 
 # With one of these, even a tenant that is up to date may have something to do.
 _OPTIONS_FOR_EVERY_TENANT = ("no_skip", "undo", "app_label", "prune", "run_syncdb")
@@ -313,7 +313,7 @@ class Command(Interruptible, DropIn, migrate_schemas.Command):  # type: ignore[m
             return
         database = Database(Journal(self.connection))
         dropped, defaults = self._find_losses()
-        steps = usage.wait_until_unused(database, dropped, defaults, options["wait"])
+        steps = waiting.wait_until_unused(database, dropped, defaults, options["wait"])
         with printing_to(self.stdout):
             for step in steps:
                 if isinstance(step, Step):
@@ -343,11 +343,11 @@ class Command(Interruptible, DropIn, migrate_schemas.Command):  # type: ignore[m
                 # Lag alone mustn't hold up a deployment without migrations.
                 replicas.wait_until_migrated(self.connection, seconds)
 
-    def _find_losses(self) -> usage.Losses:
+    def _find_losses(self) -> waiting.Losses:
         """Return the columns that are dropped, or lose a default, in any schema."""
         survey = self._survey()
         command_class = get_schema_command_class()
-        total = usage.Losses(set(), set())
+        total = waiting.Losses(set(), set())
         planned: set[int] = set()
         for schema in self._select(survey):
             fingerprint = survey.records[schema].fingerprint

@@ -1,0 +1,324 @@
+"""Translates between the transitional ``ProjectState`` and the rows of the journal.
+
+:func:`find_differences` returns how the state of the database differs from the declared
+models. :func:`build_parts` does the reverse, from the rows of the journal. Neither
+reads a database. Differences are identified by table and column, so they outlast the
+renaming of a field that keeps its column.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple, cast
+
+from django.db import connection, models
+from django.db.backends.utils import truncate_name
+from django.db.migrations import AddField, Migration, RenameField, RenameModel
+from django.db.migrations.state import ModelState, ProjectState
+from django.db.models import Field
+
+from syzygy.changes.elements import (
+    PartKey,
+    PartName,
+    Parts,
+    get_relaxed_field,
+    get_state_field,
+    with_type,
+)
+from syzygy.journal.tables import ChangeKey, Definition, Kind, TemporaryChange
+from syzygy.rows.defaults import Purpose, get_purpose, is_null_default
+from syzygy.stages.fields import change, get_column
+from syzygy.stages.ordering import flatten
+from syzygy.stages.restrictions import (
+    Restriction,
+    UniqueSets,
+    find_restrictions,
+    get_unique_sets,
+)
+from syzygy.utils.states import ModelKey
+
+if TYPE_CHECKING:
+    from django.contrib.postgres.fields import ArrayField
+
+# The options of a field that set the size of its column.
+_SIZES = ("max_length", "max_digits", "decimal_places")
+
+
+@dataclass(frozen=True)
+class Difference:
+    """One way in which the table of a model differs from the declared model.
+
+    ``definition`` has the parameters that the journal stores as JSON. Only these kinds
+    of changes have any:
+
+    - a temporary default: its ``purpose``, and ``is_null`` if its value is NULL;
+    - a widened column: the internal ``type`` of the field, its sizes, and for an array
+      the same about its ``base_field``.
+
+    ``origin`` is the key that the change had before its table or column was renamed.
+    """
+
+    model: ModelKey
+    definition: Definition
+    origin: ChangeKey | None = None
+
+
+Differences = dict[ChangeKey, Difference]
+
+
+class _TableDifference(NamedTuple):
+    """A difference within one table. ``column`` is as in ``ChangeKey``."""
+
+    kind: Kind
+    column: str
+    definition: Definition
+
+
+def get_table_name(model: ModelState) -> str:
+    """Return the name of a model's table, as its ``_meta.db_table`` has it."""
+    db_table: str | None = model.options.get("db_table")
+    if db_table:
+        return db_table
+    default = f"{model.app_label}_{model.name_lower}"
+    return truncate_name(default, connection.ops.max_name_length())
+
+
+# From states to the journal.
+
+
+def find_differences(declared: ProjectState, actual: ProjectState) -> Differences:
+    """Return the temporary changes that turn the state ``declared`` into ``actual``."""
+    differences = {}
+    for model, declared_model in declared.models.items():
+        actual_model = actual.models.get(model)
+        if actual_model is None:
+            continue
+        for kind, column, definition in _compare_models(declared_model, actual_model):
+            table = get_table_name(declared_model)
+            key = ChangeKey(kind, table, column)
+            differences[key] = Difference(model, definition)
+    return differences
+
+
+def _compare_models(
+    declared: ModelState, actual: ModelState
+) -> Iterator[_TableDifference]:
+    for name, field in actual.fields.items():
+        declared_field = declared.fields.get(name)
+        if declared_field is not None and field is not declared_field:
+            yield from _compare_fields(name, declared_field, field)
+
+    enforced = {constraint.name for constraint in actual.options["constraints"]}
+    for constraint in declared.options["constraints"]:
+        if constraint.name not in enforced:
+            yield _TableDifference(Kind.DROPPED_CONSTRAINT, constraint.name, {})
+
+    dropped_sets = _get_unique_sets(declared) - _get_unique_sets(actual)
+    for names in dropped_sets:
+        columns = _join_columns(declared, names)
+        yield _TableDifference(Kind.DROPPED_UNIQUE_TOGETHER, columns, {})
+
+
+def _compare_fields(
+    name: str, declared: Field, actual: Field
+) -> Iterator[_TableDifference]:
+    """Yield a difference for each declared restriction that a column doesn't have."""
+    column = get_column(name, actual)
+    lifted = find_restrictions(old=actual, new=declared)
+    if Restriction.NO_DEFAULT in lifted:
+        definition = _describe_default(actual)
+        yield _TableDifference(Kind.TEMPORARY_DEFAULT, column, definition)
+    if Restriction.NOT_NULL in lifted:
+        yield _TableDifference(Kind.DROPPED_NOT_NULL, column, {})
+    if Restriction.UNIQUE in lifted:
+        yield _TableDifference(Kind.DROPPED_UNIQUE, column, {})
+    if Restriction.FOREIGN_KEY in lifted:
+        yield _TableDifference(Kind.DROPPED_FOREIGN_KEY, column, {})
+    if Restriction.SMALLER_TYPE in lifted:
+        definition = _describe_type(actual)
+        yield _TableDifference(Kind.WIDENED_COLUMN, column, definition)
+
+
+def _describe_default(field: Field) -> Definition:
+    """Return the definition of a temporary default."""
+    purpose = get_purpose(field) or Purpose.EARLY
+    return {"purpose": purpose.value, "is_null": is_null_default(field)}
+
+
+def _describe_type(field: Field) -> Definition:
+    """Return the definition of a widened column. :func:`build_type` reads it."""
+    definition: Definition = {"type": field.get_internal_type()}
+    for name in _SIZES:
+        if hasattr(field, name):
+            definition[name] = getattr(field, name)
+    if hasattr(field, "base_field"):
+        definition["base_field"] = _describe_type(field.base_field)
+    return definition
+
+
+def _get_unique_sets(model: ModelState) -> UniqueSets:
+    return get_unique_sets(model.options.get("unique_together"))
+
+
+def _join_columns(model: ModelState, names: Iterable[str]) -> str:
+    """Return the columns of a ``unique_together`` entry, as the journal has them."""
+    columns = []
+    distinct_names = dict.fromkeys(names)
+    for name in distinct_names:
+        field = model.fields.get(name)
+        if field is None:
+            # Django's state keeps the name of a removed field in unique_together.
+            columns.append(name)
+        else:
+            columns.append(get_column(name, field))
+    return ", ".join(columns)
+
+
+# From the journal to states.
+
+
+def locate(declared: ProjectState, key: ChangeKey) -> PartKey | None:
+    """Return the part that a change affects, or ``None`` if no model declares it."""
+    for model, model_state in declared.models.items():
+        if not _manages_table(model_state, key.table):
+            continue
+        name = _locate_in_model(model_state, key)
+        if name is not None:
+            app_label, model_name = model
+            return PartKey(app_label, model_name, name)
+    return None
+
+
+def _manages_table(model: ModelState, table: str) -> bool:
+    """Return whether the migrations of a model create and alter a table."""
+    options = model.options
+    is_managed = options.get("managed", True)
+    if not is_managed or options.get("proxy"):
+        return False
+    return get_table_name(model) == table
+
+
+def _locate_in_model(model: ModelState, key: ChangeKey) -> PartName | None:
+    # What the journal stores as the "column" depends on the kind of change.
+    names_by_column: dict[str, PartName] = {}
+    if key.kind is Kind.DROPPED_CONSTRAINT:
+        for constraint in model.options["constraints"]:
+            names_by_column[constraint.name] = (constraint.name,)
+    elif key.kind is Kind.DROPPED_UNIQUE_TOGETHER:
+        for names in _get_unique_sets(model):
+            columns = _join_columns(model, names)
+            names_by_column[columns] = names
+    else:
+        for name, field in model.fields.items():
+            column = get_column(name, field)
+            names_by_column[column] = name
+    return names_by_column.get(key.column)
+
+
+def find_earlier_place(
+    key: ChangeKey, part: PartKey, migration: Migration, before: ProjectState
+) -> ChangeKey:
+    """Return the key of a change with its table and column from before a migration.
+
+    ``key`` and its ``part`` have the names after the migration, and ``before`` is the
+    state before it. The key is returned unchanged if the model or the field is new.
+    """
+    if part.app_label != migration.app_label:
+        return key
+    earlier_part = _get_earlier_key(part, key.kind, migration)
+    if earlier_part is None or earlier_part.model not in before.models:
+        return key
+    model_state = before.models[earlier_part.model]
+    name = earlier_part.name
+    column = key.column
+    if key.kind is Kind.DROPPED_UNIQUE_TOGETHER:
+        column = _join_columns(model_state, name)
+    elif name in model_state.fields:
+        field = get_state_field(before, earlier_part)
+        column = get_column(earlier_part.field_name, field)
+    return ChangeKey(key.kind, get_table_name(model_state), column)
+
+
+def _get_earlier_key(part: PartKey, kind: Kind, migration: Migration) -> PartKey | None:
+    """Return the key that a part has before a migration renames its model or fields.
+
+    Return ``None`` if the part is a field that the migration adds.
+    """
+    app_label, model_name, name = part
+    operations = list(flatten(migration.operations))
+    for operation in reversed(operations):
+        if isinstance(operation, RenameModel):
+            if operation.new_name_lower == model_name:
+                model_name = operation.old_name_lower
+        elif isinstance(operation, AddField):
+            if operation.model_name_lower == model_name and operation.name == name:
+                return None
+        elif isinstance(operation, RenameField):
+            is_same_model = operation.model_name_lower == model_name
+            if is_same_model and kind is not Kind.DROPPED_CONSTRAINT:
+                name = _revert_rename(name, operation)
+    return PartKey(app_label, model_name, name)
+
+
+def _revert_rename(name: PartName, rename: RenameField) -> PartName:
+    """Return the name of a field, or an entry of ``unique_together``, as it was."""
+    old_names = {rename.new_name: rename.old_name}
+    if isinstance(name, str):
+        return old_names.get(name, name)
+    return tuple(old_names.get(field_name, field_name) for field_name in name)
+
+
+def build_parts(
+    declared: ProjectState,
+    changes: Iterable[tuple[PartKey, TemporaryChange]],
+    get_default: Callable[[TemporaryChange, Field], object],
+) -> Parts:
+    """Return the declared fields and constraints with temporary changes applied.
+
+    ``changes`` has each change with the key of its part. ``get_default`` returns the
+    expression of a temporary default, which the journal doesn't store.
+    """
+    parts: Parts = {}
+    for key, row in changes:
+        if not key.is_field:
+            # The only temporary change of a constraint is that it is dropped.
+            parts[key] = None
+            continue
+        declared_field = get_state_field(declared, key)
+        field = get_relaxed_field(parts, key, declared_field)
+        parts[key] = _apply_change(field, row, get_default)
+    return parts
+
+
+def _apply_change(
+    field: Field,
+    row: TemporaryChange,
+    get_default: Callable[[TemporaryChange, Field], object],
+) -> Field:
+    """Return a field with one temporary change applied."""
+    kind = row.key.kind
+    if kind is Kind.TEMPORARY_DEFAULT and not field.has_db_default():
+        default = get_default(row, field)
+        return change(field, db_default=default)
+    if kind is Kind.DROPPED_NOT_NULL:
+        return change(field, null=True)
+    if kind is Kind.DROPPED_UNIQUE:
+        return change(field, unique=False)
+    if kind is Kind.DROPPED_FOREIGN_KEY:
+        return change(field, db_constraint=False)
+    if kind is Kind.WIDENED_COLUMN:
+        return build_type(field, row.definition)
+    return field
+
+
+def build_type(declared: Field, definition: Definition) -> Field:
+    """Return a field with the type that the journal has recorded for its column."""
+    if "base_field" in definition:
+        array = cast("ArrayField[object, object]", declared)
+        base_field = build_type(array.base_field, definition["base_field"])
+        return change(declared, base_field=base_field)
+    sizes = {name: definition[name] for name in _SIZES if name in definition}
+    internal_type = definition["type"]
+    if internal_type == declared.get_internal_type():
+        return change(declared, **sizes)
+    field_class = getattr(models, internal_type)
+    return with_type(declared, field_class(**sizes))

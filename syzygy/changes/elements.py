@@ -1,0 +1,158 @@
+"""The parts of a model that can have temporary changes: fields and constraints."""
+
+from typing import NamedTuple, TypeAlias
+
+from django.db.migrations.state import ModelState, ProjectState
+from django.db.models import BaseConstraint, Field, Model
+
+from syzygy.rows.fields import get_column, get_field
+from syzygy.stages.fields import can_hold, change, has_constraint
+from syzygy.stages.restrictions import UniqueSets, get_unique_sets
+from syzygy.utils.states import ModelKey
+
+# Identifies a part within its model. It is one of:
+# - the name of a field;
+# - a tuple that only has the name of a constraint;
+# - a tuple of field names, for an entry of unique_together.
+PartName: TypeAlias = str | tuple[str, ...]
+# A field, a constraint, or the field names in an entry of unique_together.
+Part: TypeAlias = Field | BaseConstraint | tuple[str, ...]
+
+
+class PartKey(NamedTuple):
+    """Identifies a field, a constraint or an entry of ``unique_together``."""
+
+    app_label: str
+    # In lower case.
+    model_name: str
+    name: PartName
+
+    @property
+    def model(self) -> ModelKey:
+        """The key of the part's model."""
+        return self.app_label, self.model_name
+
+    @property
+    def is_field(self) -> bool:
+        """Whether the part is a field."""
+        return isinstance(self.name, str)
+
+    @property
+    def field_name(self) -> str:
+        """The name of the field. Raises ``TypeError`` for any other part."""
+        if not isinstance(self.name, str):
+            raise TypeError(f"{self} isn't the key of a field.")
+        return self.name
+
+
+# The value is None for a constraint or an entry of unique_together that is dropped.
+Parts: TypeAlias = dict[PartKey, Part | None]
+
+# The options of a field that affect its column, apart from the column's type.
+_OPTIONS_BESIDE_TYPE = (
+    "blank",
+    "db_collation",
+    "db_column",
+    "db_comment",
+    "db_default",
+    "db_index",
+    "default",
+    "null",
+    "unique",
+)
+
+
+def field_key(model: ModelKey, name: str) -> PartKey:
+    """Return the key of a model's field."""
+    app_label, model_name = model
+    return PartKey(app_label, model_name, name)
+
+
+def constraint_key(model: ModelKey, name: str) -> PartKey:
+    """Return the key of a constraint in a model's ``Meta.constraints``."""
+    app_label, model_name = model
+    return PartKey(app_label, model_name, (name,))
+
+
+def unique_together_key(model: ModelKey, names: tuple[str, ...]) -> PartKey:
+    """Return the key of an entry in a model's ``Meta.unique_together``."""
+    app_label, model_name = model
+    return PartKey(app_label, model_name, names)
+
+
+def keep_relaxations(declared: Field, actual: Field, altered: Field) -> Field:
+    """Return the field of an ``AlterField`` with the temporary changes that outlast it.
+
+    ``declared`` is the field as the applied migrations declare it, ``actual`` is the
+    field with its temporary changes, and ``altered`` is the field of the operation. A
+    temporary change is kept if the operation doesn't change that property of the
+    column. The caller handles defaults.
+    """
+    field = altered
+
+    is_widened = can_hold(actual, altered) and not can_hold(altered, actual)
+    if is_widened and can_hold(altered, declared):
+        field = with_type(altered, actual)
+
+    is_not_null_dropped = actual.null and not declared.null
+    if is_not_null_dropped and not altered.null:
+        field = change(field, null=True)
+
+    is_unique_dropped = declared.unique and not actual.unique
+    if is_unique_dropped and altered.unique:
+        field = change(field, unique=False)
+
+    is_foreign_key_dropped = has_constraint(declared) and not has_constraint(actual)
+    if is_foreign_key_dropped and has_constraint(altered):
+        field = change(field, db_constraint=False)
+    return field
+
+
+def with_type(field: Field, other: Field) -> Field:
+    """Return a field with the options of ``field``, and the type of ``other``."""
+    options = {name: getattr(field, name, None) for name in _OPTIONS_BESIDE_TYPE}
+    return change(other, **options)
+
+
+def get_part(state: ProjectState, key: PartKey) -> Part | None:
+    """Return a field, a constraint or an entry of ``unique_together``.
+
+    Return ``None`` if the model has no such part. Raise ``KeyError`` if the state has
+    no such model.
+    """
+    model_state: ModelState = state.models[key.model]
+    name = key.name
+    if isinstance(name, str):
+        return model_state.fields.get(name)
+    constraints: list[BaseConstraint] = model_state.options["constraints"]
+    for constraint in constraints:
+        if name == (constraint.name,):
+            return constraint
+    if name in get_unique_together(state, key.model):
+        return name
+    return None
+
+
+def get_state_field(state: ProjectState, key: PartKey) -> Field:
+    """Return the field with a key. Raise ``KeyError`` if the state has none."""
+    model_state: ModelState = state.models[key.model]
+    return model_state.fields[key.field_name]
+
+
+def get_relaxed_field(parts: Parts, key: PartKey, declared: Field) -> Field:
+    """Return a field as ``parts`` has it, or ``declared`` if it isn't among them."""
+    relaxed = parts.get(key)
+    if isinstance(relaxed, Field):
+        return relaxed
+    return declared
+
+
+def get_unique_together(state: ProjectState, model: ModelKey) -> UniqueSets:
+    """Return the tuples of field names in the ``unique_together`` of a model."""
+    options = state.models[model].options
+    return get_unique_sets(options.get("unique_together"))
+
+
+def get_model_column(model: type[Model], name: str) -> str:
+    """Return the column of a concrete field of a model class."""
+    return get_column(get_field(model, name))

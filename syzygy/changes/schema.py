@@ -1,0 +1,331 @@
+"""The schema of a database: the declared models, plus the changes in the journal."""
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
+from typing import NamedTuple, Self
+
+from django.db.migrations import Migration
+from django.db.migrations import operations as ops
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+from django.db.models import BaseConstraint, Field
+
+from syzygy.backends import get_backend
+from syzygy.changes import catalog
+from syzygy.changes.differences import (
+    Differences,
+    build_parts,
+    find_differences,
+    find_earlier_place,
+    locate,
+)
+from syzygy.changes.elements import (
+    Part,
+    PartKey,
+    Parts,
+    get_part,
+    get_state_field,
+    get_unique_together,
+)
+from syzygy.journal.tables import (
+    ChangeKey,
+    ChangeStatus,
+    Journal,
+    Kind,
+    MigrationKey,
+    TemporaryChange,
+)
+from syzygy.rows.defaults import get_purpose, is_null_default
+from syzygy.stages.fields import change
+from syzygy.utils.states import copy_models, get_model
+
+# With these statuses, the statement of a change may or may not have run.
+_UNCERTAIN = {ChangeStatus.INTENDED, ChangeStatus.ENDING}
+# The temporary changes with which a migration can add a column.
+_OF_NEW_COLUMNS = {Kind.TEMPORARY_DEFAULT, Kind.DROPPED_NOT_NULL, Kind.DROPPED_UNIQUE}
+
+
+class AppOperation(NamedTuple):
+    """An operation that alters the transitional schema, with the label of its app."""
+
+    app_label: str
+    operation: Operation
+
+
+class TransitionalSchema:
+    """The schema of a database during a rollout.
+
+    A new instance has no temporary changes until :meth:`read_journal` is called.
+
+    - ``models`` is the state as the applied migrations declare it.
+    - ``state`` is the state as the database has it.
+    - ``changes`` has each temporary change with the key of its field or constraint.
+    - ``known_defaults`` has the temporary defaults that the running command has set, by
+      table and column. The other defaults are read from the catalog.
+    """
+
+    def __init__(
+        self,
+        journal: Journal,
+        models: ProjectState,
+        known_defaults: Mapping[tuple[str, str], object],
+    ) -> None:
+        self.journal = journal
+        self.connection = journal.connection
+        self.backend = get_backend(self.connection)
+        self.known_defaults = known_defaults
+        self.models = models
+        self.state = models
+        self.changes: list[tuple[PartKey, TemporaryChange]] = []
+
+    # Building the state from the journal.
+
+    def read_journal(self) -> Self:
+        """Add the temporary changes in effect to ``state``, and return the schema."""
+        for row in self._read_rows():
+            if self._is_in_effect(row):
+                self._include(row, place=row.key)
+        self._build_state()
+        return self
+
+    def carry_back(self, migration: Migration, models: ProjectState) -> Self:
+        """Return the schema as it is going to be when a migration is reverted.
+
+        ``models`` is the state before the migration.
+        """
+        schema_class = type(self)
+        earlier = schema_class(self.journal, models, self.known_defaults)
+        for key, row in self.changes:
+            place = find_earlier_place(row.key, key, migration, before=models)
+            earlier._include(row, place)  # noqa: SLF001
+        earlier._build_state()  # noqa: SLF001
+        return earlier
+
+    def _read_rows(self) -> list[TemporaryChange]:
+        """Return the journal's rows about the schema that both releases share."""
+        rows = self.journal.get_changes()
+        return [row for row in rows if row.key.kind.is_transitional]
+
+    def _include(self, row: TemporaryChange, place: ChangeKey) -> None:
+        """Add a row to ``changes``, unless no model has a part for it.
+
+        ``place`` is the row's key with the names that ``models`` has for the table and
+        the column. It differs from the row's key if a rename is about to be reverted.
+        """
+        if place.kind is Kind.SYNC_TRIGGER:
+            return
+        key = self._locate(place)
+        if key is not None:
+            self.changes.append((key, row))
+
+    def _build_state(self) -> None:
+        parts = self._build_parts(self.changes)
+        self.assume(parts)
+
+    def _locate(self, place: ChangeKey) -> PartKey | None:
+        """Return the part that a change affects, if the models declare that part."""
+        return locate(self.models, place)
+
+    def _is_declared(self, row: TemporaryChange) -> bool:
+        """Return whether the models have the part that a change affects."""
+        return self._locate(row.key) is not None
+
+    def _build_parts(self, changes: Iterable[tuple[PartKey, TemporaryChange]]) -> Parts:
+        return build_parts(self.models, changes, self._get_default)
+
+    def _get_default(self, row: TemporaryChange, field: Field) -> object:
+        column = (row.key.table, row.key.column)
+        known_default = self.known_defaults.get(column)
+        if known_default:
+            return known_default
+        return catalog.read_default(self.backend, row, field)
+
+    # Comparing the journal with the catalog.
+
+    def _is_in_effect(self, row: TemporaryChange) -> bool:
+        """Return whether the database has a change.
+
+        After an interruption, only the catalog can tell.
+        """
+        if row.status in _UNCERTAIN:
+            return self._find_discrepancy(row) is None
+        return True
+
+    def _find_discrepancy(self, row: TemporaryChange) -> str | None:
+        """Return how the catalog contradicts a row, or ``None`` if it doesn't."""
+        if row.key.kind is Kind.SYNC_TRIGGER:
+            # If a trigger is missing, the verification finds the rows that it missed.
+            return None
+        key = self._locate(row.key)
+        if key is None:
+            return None
+        model = get_model(self.models, key.model)
+        return catalog.find_discrepancy(self.backend, row, model, key.name)
+
+    def _has_column(self, key: ChangeKey) -> bool:
+        """Return whether the catalog has the column of a change."""
+        column = self.backend.read_column(key.table, key.column)
+        return column is not None
+
+    def find_discrepancies(
+        self, pending: Collection[MigrationKey]
+    ) -> list[tuple[TemporaryChange, str]]:
+        """Return the rows that the catalog contradicts, each with a clause on how.
+
+        ``pending`` has the migrations that aren't applied.
+        """
+        discrepancies = []
+        for row in self._read_rows():
+            if row.status is not ChangeStatus.DONE:
+                continue
+            discrepancy = self._find_discrepancy(row)
+            # No model has the column yet, if its migration was lost in a restore.
+            may_be_lost = row.owner in pending and row.key.kind in _OF_NEW_COLUMNS
+            if may_be_lost and not self._has_column(row.key):
+                discrepancy = "the column doesn't exist"
+            if discrepancy:
+                discrepancies.append((row, discrepancy))
+        return discrepancies
+
+    def settle_journal(self) -> None:
+        """Record which temporary changes of an interrupted step are in effect."""
+        for row in self._read_rows():
+            if row.status not in _UNCERTAIN:
+                continue
+            if not self._is_in_effect(row):
+                self.journal.delete_change(row)
+            elif self._is_declared(row):
+                confirmed = replace(row, status=ChangeStatus.DONE)
+                self.journal.save_change(confirmed)
+
+    def forget_ended(self, is_own: Callable[[TemporaryChange], bool]) -> None:
+        """Delete the journal's rows whose changes have ended without a step for that.
+
+        That happens with ``--fake``, and when a table or a sync trigger is dropped.
+        ``is_own`` returns whether the running command is responsible for a row. Other
+        rows are kept, except for those of sync triggers.
+        """
+        differences = self.differences
+        for row in self._read_rows():
+            if self._has_ended(row, differences, is_own):
+                self.journal.delete_change(row)
+
+    def _has_ended(
+        self,
+        row: TemporaryChange,
+        differences: Differences,
+        is_own: Callable[[TemporaryChange], bool],
+    ) -> bool:
+        key = row.key
+        if key.kind is Kind.SYNC_TRIGGER:
+            trigger_name = key.column
+            return not self.backend.has_sync_triggers(trigger_name)
+        if key in differences or not is_own(row):
+            return False
+        if not self._has_column(key):
+            return True
+        # If the models have the part, and it doesn't differ, the change is gone.
+        return self._is_declared(row)
+
+    # Inspecting and changing the state.
+
+    @property
+    def differences(self) -> Differences:
+        """How ``state`` differs from the models."""
+        return find_differences(self.models, self.state)
+
+    @property
+    def changed_keys(self) -> list[PartKey]:
+        """The fields and constraints that have temporary changes, each listed once."""
+        keys = [key for key, _ in self.changes]
+        return list(dict.fromkeys(keys))
+
+    def get_restored_parts(self, is_ending: Callable[[TemporaryChange], bool]) -> Parts:
+        """Return the parts that have ending changes, as they are after those end."""
+        ending_keys = set()
+        staying = []
+        for key, row in self.changes:
+            if is_ending(row):
+                ending_keys.add(key)
+            else:
+                staying.append((key, row))
+        still_relaxed = self._build_parts(staying)
+        parts: Parts = {}
+        # The keys are sorted as text, because a str and a tuple can't be compared.
+        for key in sorted(ending_keys, key=str):
+            declared = get_part(self.models, key)
+            parts[key] = still_relaxed.get(key, declared)
+        return parts
+
+    def assume(self, parts: Parts) -> None:
+        """Update ``state`` as if the database had these parts."""
+        if any(self.compare(parts)):
+            self.state = copy_models(self.state)
+        for app_label, operation in self.compare(parts):
+            operation.state_forwards(app_label, self.state)
+
+    def compare(self, parts: Parts) -> Iterator[AppOperation]:
+        """Yield the operations that make the database match these parts.
+
+        A part is compared with ``state`` only when its turn comes, so the caller may
+        apply the operations meanwhile.
+        """
+        for key, target in parts.items():
+            for operation in self._compare_part(key, target):
+                yield AppOperation(key.app_label, operation)
+
+    def _compare_part(self, key: PartKey, target: Part | None) -> Iterator[Operation]:
+        """Yield the operations that turn a part of ``state`` into ``target``."""
+        if isinstance(target, Field):
+            field = get_state_field(self.state, key)
+            yield from _get_alterations(key, field, target)
+            return
+        current = get_part(self.state, key)
+        part = current or target
+        if isinstance(part, tuple):
+            if current != target:
+                yield self._get_unique_together_change(key, part)
+        elif isinstance(target, BaseConstraint) and current is None:
+            yield ops.AddConstraint(key.model_name, target)
+        elif isinstance(current, BaseConstraint) and target is None:
+            yield ops.RemoveConstraint(key.model_name, current.name)
+
+    def _get_unique_together_change(
+        self, key: PartKey, names: tuple[str, ...]
+    ) -> Operation:
+        """Return the operation that removes an entry if it exists, or adds it."""
+        unique_sets = get_unique_together(self.state, key.model)
+        if names in unique_sets:
+            unique_sets.remove(names)
+        else:
+            unique_sets.add(names)
+        return ops.AlterUniqueTogether(key.model_name, unique_sets)
+
+
+def _get_alterations(
+    key: PartKey, current: Field, target: Field
+) -> Iterator[Operation]:
+    """Yield the operations that turn the field ``current`` into ``target``."""
+    model_name = key.model_name
+    name = key.field_name
+    becomes_nullable = target.null and not current.null
+    if becomes_nullable and target.has_db_default():
+        # MySQL needs the column to be nullable before it gets the default.
+        nullable = change(current, null=True)
+        yield ops.AlterField(model_name, name, nullable)
+    if _get_signature(current) != _get_signature(target):
+        yield ops.AlterField(model_name, name, target)
+
+
+def _get_signature(field: Field) -> tuple[object, ...]:
+    """Return a value that is equal for two fields if their columns are the same.
+
+    It omits the field's ``default``, and the value of a temporary default.
+    """
+    _, path, args, options = field.deconstruct()
+    db_default = options.get("db_default")
+    purpose = get_purpose(field)
+    if purpose is not None:
+        db_default = (purpose, is_null_default(field))
+    options = {**options, "default": None, "db_default": db_default}
+    return path, args, options

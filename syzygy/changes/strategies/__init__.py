@@ -1,0 +1,141 @@
+"""What each kind of operation needs while two releases use the database.
+
+There is one module for each kind, with a subclass of ``Change``. Begin with that class,
+in ``base.py``. These classes return operations, and never run them.
+
+================  ========================  =======================  =================
+Operation         ``migrate --pre-deploy``  While both releases run  ``migrate``
+================  ========================  =======================  =================
+AddField          adds the column           it has a default         drops the default
+RemoveField       gives the column a        the new release omits    drops the column
+                  default, or allows NULL;  the column
+                  drops its foreign key
+                  constraint
+DeleteModel       drops its foreign keys    its rows don't prevent   drops the table
+                                            any deletion
+AlterField        widens the column         it accepts the values    alters the column
+                                            of both releases
+RemoveConstraint  drops the constraint
+ConvertFields     adds and backfills the    sync triggers compute    drops the old
+                  new fields                each side                fields
+================  ========================  =======================  =================
+"""
+
+from collections.abc import Iterable
+
+from django.core.management import CommandError
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import Migration
+from django.db.migrations import operations as ops
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+
+from syzygy.changes.elements import Parts
+from syzygy.changes.strategies.add_field import AddFieldChange
+from syzygy.changes.strategies.alter_field import AlterFieldChange
+from syzygy.changes.strategies.base import (
+    Change,
+    LocatedOperation,
+    PlannedRollout,
+    Relaxation,
+    follow_renamed_fields,
+    follow_renamed_models,
+)
+from syzygy.changes.strategies.constraints import (
+    AddConstraintChange,
+    AlterUniqueTogetherChange,
+    RemoveConstraintChange,
+)
+from syzygy.changes.strategies.convert_fields import ConvertFieldsChange
+from syzygy.changes.strategies.data import RunSQLChange
+from syzygy.changes.strategies.models import CreateModelChange, DeleteModelChange
+from syzygy.changes.strategies.remove_field import RemoveFieldChange
+from syzygy.operations import ConvertFields
+from syzygy.stages.ordering import flatten
+from syzygy.stages.rules import model_key
+from syzygy.utils.states import ModelKey, get_model
+
+_CHANGES: dict[type[Operation], type[Change]] = {
+    ops.AddField: AddFieldChange,
+    ops.RemoveField: RemoveFieldChange,
+    ops.AlterField: AlterFieldChange,
+    ConvertFields: ConvertFieldsChange,
+    ops.AddConstraint: AddConstraintChange,
+    ops.RemoveConstraint: RemoveConstraintChange,
+    ops.AlterUniqueTogether: AlterUniqueTogetherChange,
+    ops.CreateModel: CreateModelChange,
+    ops.DeleteModel: DeleteModelChange,
+    ops.RunSQL: RunSQLChange,
+}
+
+
+def get_change(
+    operation: Operation, app_label: str, model: ModelKey | None = None
+) -> Change:
+    """Return the change for an operation.
+
+    ``model`` defaults to the model that the operation names. An operation without a
+    class of its own here runs unchanged. :mod:`syzygy.stages` has decided when that is
+    safe.
+    """
+    if model is None:
+        model = model_key(operation, app_label)
+    if model is None:  # The operation names no existing model.
+        model = (app_label, "")
+    for operation_class, change_class in _CHANGES.items():
+        if isinstance(operation, operation_class):
+            return change_class(operation, model)
+    return Change(operation, model)
+
+
+def validate(rollout: PlannedRollout) -> None:
+    """Raise ``CommandError`` with each operation that can't run during the rollout."""
+    refusals = []
+    for migration in rollout.migrations:
+        for operation in flatten(migration.operations):
+            change = get_change(operation, migration.app_label)
+            try:
+                change.validate(rollout)
+            except CommandError as error:
+                refusals.append(f"{migration}: {error}")
+    if refusals:
+        raise CommandError("\n\n".join(refusals))
+
+
+def relax(
+    migrations: Iterable[Migration],
+    models: ProjectState,
+    connection: BaseDatabaseWrapper,
+) -> Parts:
+    """Return the fields and constraints that migrations change, for both releases.
+
+    Each part is relaxed so that it accepts the writes of both releases while the
+    migrations are postponed. ``models`` is the state after the applied migrations.
+    Models that a router excludes from the connection's database are skipped.
+    """
+    operations: list[tuple[str, Operation]] = []
+    for migration in migrations:
+        app_label = migration.app_label
+        flattened = flatten(migration.operations)
+        operations += [(app_label, operation) for operation in flattened]
+    located_operations = follow_renamed_models(operations, models)
+    follow_renamed_fields(located_operations, models)
+    # Conversions come last, so that no other operation overrides their fields.
+    located_operations.sort(key=_is_conversion)
+
+    relaxation = Relaxation(connection, models)
+    model_keys = {located.model for located in located_operations}
+    model_classes = {key: get_model(models, key) for key in model_keys}
+    for located in located_operations:
+        operation = located.operation
+        app_label, _ = located.model
+        model = model_classes[located.model]
+        if operation.allow_migrate_model(connection.alias, model):
+            change = get_change(operation, app_label, located.model)
+            relaxed_parts = change.relax(relaxation)
+            relaxation.parts.update(relaxed_parts)
+    return relaxation.parts
+
+
+def _is_conversion(located: LocatedOperation) -> bool:
+    return isinstance(located.operation, ConvertFields)

@@ -1,0 +1,102 @@
+"""Fits the operations of a migration to the transitional schema."""
+
+from collections.abc import Sequence
+from copy import copy
+from dataclasses import replace
+
+from django.db.migrations import Migration, SeparateDatabaseAndState
+from django.db.migrations.operations.base import Operation
+
+from syzygy.changes.differences import Differences, find_differences
+from syzygy.changes.strategies import get_change
+from syzygy.changes.strategies.base import Change, Context
+from syzygy.constants import Stage
+from syzygy.stages.rules import model_key
+from syzygy.utils.states import copy_models
+
+
+class Adapter:
+    """Adapts one migration that is about to be applied or reverted.
+
+    ``context`` has the states before the migration. The adapter advances its own copies
+    of them. After :meth:`adapt`, ``destroys_data`` is whether the migration loses data.
+    """
+
+    def __init__(self, context: Context, *, is_backward: bool) -> None:
+        self.context = replace(
+            context,
+            declared=copy_models(context.declared),
+            actual=copy_models(context.actual),
+        )
+        self.is_backward = is_backward
+        self.destroys_data = False
+        # The temporary changes from the database operations of a
+        # SeparateDatabaseAndState. The states don't show them.
+        self._database_only: Differences = {}
+
+    @property
+    def differences(self) -> Differences:
+        """How the database differs from the models after the adapted operations."""
+        context = self.context
+        in_state = find_differences(context.declared, context.actual)
+        return self._database_only | in_state
+
+    def adapt(self, migration: Migration) -> Migration:
+        """Return a copy of the migration, with operations that fit the database."""
+        adapted = copy(migration)
+        app_label = migration.app_label
+        adapted.operations = self.adapt_operations(migration.operations, app_label)
+        return adapted
+
+    def adapt_operations(
+        self, operations: Sequence[Operation], app_label: str
+    ) -> list[Operation]:
+        """Advance the states past the operations, and return their replacements."""
+        adapted: list[Operation] = []
+        for position, operation in enumerate(operations):
+            following = operations[position + 1 :]
+            context = replace(self.context, following=following)
+            if isinstance(operation, SeparateDatabaseAndState):
+                replacements = [self._adapt_separate(operation, app_label)]
+            else:
+                change = get_change(operation, app_label)
+                if change.destroys_data(context, is_backward=self.is_backward):
+                    self.destroys_data = True
+                replacements = self._get_replacements(change, context)
+
+            operation.state_forwards(app_label, context.declared)
+            for replacement in replacements:
+                replacement.state_forwards(app_label, context.actual)
+            adapted += replacements
+        return adapted
+
+    def _get_replacements(self, change: Change, context: Context) -> list[Operation]:
+        """Return the operations that run in place of the operation of a change."""
+        model = model_key(change.operation, change.app_label)
+        if model is not None and model not in context.actual.models:
+            return [change.operation]
+        if self.is_backward:
+            return change.abort(context)
+        if context.stage is Stage.PRE_DEPLOY:
+            return change.expand(context)
+        return change.contract(context)
+
+    def _adapt_separate(
+        self, operation: SeparateDatabaseAndState, app_label: str
+    ) -> Operation:
+        """Adapt the database operations, and note their temporary changes."""
+        if not operation.database_operations:
+            return operation
+        # As in Django, the database operations have a state of their own.
+        inner = Adapter(self.context, is_backward=self.is_backward)
+        differences_before = inner.differences
+        adapted = copy(operation)
+        adapted.database_operations = inner.adapt_operations(
+            operation.database_operations, app_label
+        )
+        for key, difference in inner.differences.items():
+            if key not in differences_before:
+                self._database_only[key] = difference
+        if inner.destroys_data:
+            self.destroys_data = True
+        return adapted

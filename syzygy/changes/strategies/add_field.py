@@ -1,0 +1,179 @@
+"""``AddField``. The old release omits the new column, which needs a default."""
+
+from django.core.management import CommandError
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.migrations import AddField, AlterField, RunPython
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import StateApps
+from django.db.models import NOT_PROVIDED
+
+from syzygy.changes.defaults import has_own_values, needs_distinct_values, with_default
+from syzygy.changes.elements import Parts, field_key
+from syzygy.changes.strategies.base import (
+    Change,
+    Context,
+    PlannedRollout,
+    Relaxation,
+    with_field,
+)
+from syzygy.operations import ConvertFields, RevertConversion
+from syzygy.rows import batches
+from syzygy.rows.defaults import NULL
+from syzygy.stages.fields import change, get_column
+from syzygy.stages.ordering import Effect, flatten, get_effect
+
+
+class AddFieldChange(Change):
+    """Adds a column with a temporary default, which is dropped after the rollout."""
+
+    operation: AddField
+
+    def validate(self, rollout: PlannedRollout) -> None:
+        """Refuse a column that another field still uses.
+
+        The order of migrations only considers the names of fields, not ``db_column``.
+        """
+        operation = self.operation
+        model_state = rollout.state.models.get(self.model)
+        if rollout.is_backward or model_state is None:
+            return
+        # Inside SeparateDatabaseAndState, two fields may share a column on purpose.
+        is_top_level = any(
+            operation in migration.operations for migration in rollout.migrations
+        )
+        if not is_top_level:
+            return
+        added = model_state.fields.get(operation.name)
+        if added is None or added.many_to_many:
+            return
+        column = get_column(operation.name, added)
+        for name, field in model_state.fields.items():
+            if field is added or field.many_to_many:
+                continue
+            if get_column(name, field) == column:
+                raise CommandError(
+                    f"{operation.describe()}: until the rollout is over, the column "
+                    f"{column} belongs to the field {name}. Nothing was applied.\n"
+                    "Give the new field another db_column, or add it in a later "
+                    "rollout."
+                )
+
+    def relax(self, relaxation: Relaxation) -> Parts:
+        """Let an INSERT omit the column if it already exists, as during a rollback."""
+        name = self.operation.name
+        added = self.operation.field
+        field = relaxation.get_field(self.model, name)
+        if field is None or field.db_column != added.db_column:
+            return {}
+        connection = relaxation.connection
+        if field.has_default():
+            optional = with_default(field, connection)
+        else:
+            # With preserve_default=False, only the operation's field has the default.
+            optional = with_default(added, connection)
+        is_nullable = field.null or optional.null
+        relaxed = change(field, null=is_nullable, db_default=optional.db_default)
+        return {field_key(self.model, name): relaxed}
+
+    def expand(self, context: Context) -> list[Operation]:
+        """Add the column with a temporary default."""
+        field = self.operation.field
+        is_converted = self._find_conversion(context) is not None
+        is_backfilled = is_converted or needs_distinct_values(field)
+        if is_backfilled or self._is_added_as_null(context):
+            return self.contract(context)
+        optional = with_default(field, context.connection)
+        return [with_field(self.operation, optional)]
+
+    def contract(self, context: Context) -> list[Operation]:
+        """Add the column as Django does, unless each row needs a value of its own."""
+        conversion = self._find_conversion(context)
+        if conversion is not None:
+            return self._add_converted_field(context, conversion)
+        if needs_distinct_values(self.operation.field):
+            return self._add_unique_field(context)
+        return [self.operation]
+
+    def abort(self, context: Context) -> list[Operation]:
+        """Drop the column. If it is converted, the old fields get its data first."""
+        conversion = self._find_conversion(context)
+        if conversion is not None:
+            return self._add_converted_field(context, conversion)
+        return [self.operation]
+
+    def destroys_data(self, context: Context, *, is_backward: bool) -> bool:
+        """Return whether the column is dropped."""
+        return is_backward
+
+    def _is_added_as_null(self, context: Context) -> bool:
+        """Return whether Django ignores the field's default for the existing rows.
+
+        On MySQL it does so for nullable text and JSON fields, unless the default is
+        empty.
+        """
+        field = self.operation.field
+        if not field.null or field.is_relation:
+            return False
+        connection = context.connection
+        editor = connection.SchemaEditorClass(connection)
+        if not editor.skip_default_on_alter(field):
+            return False
+        return not editor.skip_default(field)
+
+    def _find_conversion(self, context: Context) -> ConvertFields | None:
+        """Return the conversion that computes the new field, if there is one."""
+        name = self.operation.name
+        for located in context.conversions:
+            conversion = located.operation
+            if located.model == self.model and name in conversion.forwards:
+                return conversion
+        return None
+
+    def _add_converted_field(
+        self, context: Context, conversion: ConvertFields
+    ) -> list[Operation]:
+        # NULL tells the sync triggers that a release hasn't written the column.
+        field = change(self.operation.field, db_default=NOT_PROVIDED)
+        field = with_default(field, context.connection, empty=NULL)
+        addition = with_field(self.operation, field)
+        reversal = RevertConversion(
+            model_name=conversion.model_name,
+            forwards=conversion.forwards,
+            backwards=conversion.backwards,
+        )
+        return [addition, reversal]
+
+    def _add_unique_field(self, context: Context) -> list[Operation]:
+        """Add the column empty, because Django would give all rows the same value."""
+        operation = self.operation
+        field = operation.field
+        empty = change(field, null=True, default=NOT_PROVIDED)
+        is_required = has_own_values(field)
+        if is_required:
+            field = with_default(field, context.connection)
+        operations: list[Operation] = [
+            with_field(operation, empty),
+            AlterField(operation.model_name, operation.name, field),
+        ]
+        # A required field is backfilled by a later step, in short transactions, unless
+        # a data migration needs it now. In a nullable field, that step couldn't tell
+        # which NULLs a release has written.
+        if self._precedes_custom_code(context) or not is_required:
+            # Otherwise MySQL would run all batches in one transaction.
+            operations.append(RunPython(self._fill, atomic=False))
+        return operations
+
+    def _precedes_custom_code(self, context: Context) -> bool:
+        """Return whether a later operation of the migration may read the rows."""
+        for operation in flatten(context.following):
+            effect = get_effect(operation, self.app_label)
+            if effect is not Effect.KNOWN:
+                return True
+        return False
+
+    def _fill(self, apps: StateApps, editor: BaseDatabaseSchemaEditor) -> None:
+        """Give each existing row its own default value."""
+        model = apps.get_model(*self.model)
+        name = self.operation.name
+        field = self.operation.field
+        batches.fill_defaults(editor.connection, model, name, field)

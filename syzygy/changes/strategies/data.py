@@ -1,0 +1,115 @@
+"""Data migrations: ``RunSQL`` and ``RunPython``. They run as they are written."""
+
+from collections.abc import Iterable
+from copy import copy
+
+from django.db.migrations import Migration
+from django.db.migrations import operations as ops
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+from django.db.models import NOT_PROVIDED
+
+from syzygy.changes.differences import find_differences
+from syzygy.changes.strategies.base import Change, Context
+from syzygy.journal.tables import Kind
+from syzygy.stages.fields import change, get_column
+from syzygy.utils.sql.actions import ChangeKind, find_altered_defaults, schema_changes
+from syzygy.utils.sql.text import parse
+from syzygy.utils.states import copy_models, with_own_state
+
+
+class RunSQLChange(Change):
+    """Runs SQL, which may replace a temporary default."""
+
+    operation: ops.RunSQL
+
+    def contract(self, context: Context) -> list[Operation]:
+        """Run the SQL, and forget the temporary defaults that it replaces.
+
+        Otherwise the defaults that the SQL sets would be dropped after the rollout. The
+        catalog can't show the replacement, because the SQL usually sets the same value
+        that the column already has.
+        """
+        state_operations = self._get_default_removals(context)
+        if not state_operations:
+            return [self.operation]
+        return [
+            ops.SeparateDatabaseAndState(state_operations=state_operations),
+            self.operation,
+        ]
+
+    def destroys_data(self, context: Context, *, is_backward: bool) -> bool:
+        """Return whether the SQL drops a table or a column, or deletes rows."""
+        operation = self.operation
+        sql = operation.reverse_sql if is_backward else operation.sql
+        if not sql:
+            return False
+        for schema_change in schema_changes(sql):
+            if schema_change.kind in {ChangeKind.DROP_TABLE, ChangeKind.DROP_COLUMN}:
+                return True
+        return any(statement.search("^(DELETE|TRUNCATE)") for statement in parse(sql))
+
+    def _get_default_removals(self, context: Context) -> list[Operation]:
+        """Return an ``AlterField`` for each temporary default that the SQL replaces."""
+        altered = find_altered_defaults(self.operation.sql)
+        columns = {_to_lower_case(table, column) for table, column in altered}
+        differences = find_differences(context.declared, context.actual)
+        removals: list[Operation] = []
+        for key, difference in differences.items():
+            if key.kind is not Kind.TEMPORARY_DEFAULT:
+                continue
+            app_label, model_name = difference.model
+            column = _to_lower_case(key.table, key.column)
+            if app_label != self.app_label or column not in columns:
+                continue
+            model_state = context.actual.models[difference.model]
+            for name, field in model_state.fields.items():
+                if get_column(name, field) == key.column:
+                    without_default = change(field, db_default=NOT_PROVIDED)
+                    removal = ops.AlterField(model_name, name, without_default)
+                    removals.append(removal)
+        return removals
+
+
+def _to_lower_case(table: str, column: str) -> tuple[str, str]:
+    """Return the names of a column for comparison, because SQL may ignore case."""
+    return table.lower(), column.lower()
+
+
+def with_historical_models(migration: Migration, state: ProjectState) -> Migration:
+    """Return a copy of a migration whose ``RunPython`` gets the models of a state.
+
+    ``state`` is the state before the migration in Django's order. With the state of the
+    database, a data migration would see temporary defaults, and would cascade a
+    deletion along a foreign key whose removal is only postponed.
+    """
+    adapted = copy(migration)
+    app_label = migration.app_label
+    adapted.operations = _bind_operations(migration.operations, app_label, state)
+    return adapted
+
+
+def _bind_operations(
+    operations: Iterable[Operation], app_label: str, state: ProjectState
+) -> list[Operation]:
+    """Return the operations, with each ``RunPython`` bound to the state before it."""
+    state = copy_models(state)
+    bound_operations = []
+    for operation in operations:
+        bound = _bind_operation(operation, app_label, state)
+        bound_operations.append(bound)
+        operation.state_forwards(app_label, state)
+    return bound_operations
+
+
+def _bind_operation(
+    operation: Operation, app_label: str, state: ProjectState
+) -> Operation:
+    if isinstance(operation, ops.SeparateDatabaseAndState):
+        bound = copy(operation)
+        nested = operation.database_operations
+        bound.database_operations = _bind_operations(nested, app_label, state)
+        return bound
+    if isinstance(operation, ops.RunPython) and operation.code is not operation.noop:
+        return with_own_state(operation, state)
+    return operation

@@ -1,0 +1,318 @@
+"""The report of ``migrate --status``: the state of a rollout, and the next command.
+
+The report is based on the journal and ``django_migrations``, not on migration files, so
+either release gives the same answer. Only the advice on leftovers needs the files.
+Reading the status takes no lock.
+"""
+
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Any
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations.recorder import MigrationRecorder
+from django.utils import timezone
+
+from syzygy.backends import get_backend
+from syzygy.backends.replicas import find_replicas
+from syzygy.constants import Stage
+from syzygy.journal.loader import History
+from syzygy.journal.tables import (
+    Kind,
+    MigrationKey,
+    Rollout,
+    Status,
+    TemporaryChange,
+    TolerantJournal,
+)
+from syzygy.planning import drop_delay, rewritten_history
+from syzygy.planning.waiting import Name
+from syzygy.rows.ranges import EnqueuedBackfill, find_enqueued
+from syzygy.utils.output import format_database_options, format_time
+
+_DESCRIPTIONS = {
+    Status.EXPANDING: '"migrate --pre-deploy" has begun, and has not succeeded yet',
+    Status.EXPANDED: 'pre-deployed, waiting for "migrate"',
+    Status.APPLYING: '"migrate" has begun, and has not succeeded yet',
+    Status.HOLDING: "ended, and its drops are held back",
+    Status.COMPLETE: "complete",
+    Status.UNDOING: "being undone",
+    Status.UNDONE: "undone",
+}
+# These kinds of temporary changes have their own sections in the report.
+_LISTED_SEPARATELY = {Kind.HELD_DROP, Kind.ENQUEUED_BACKFILL}
+_SECONDS_PER_UNIT = {
+    "day": 86_400,
+    "hour": 3_600,
+    "minute": 60,
+}
+
+
+@dataclass(frozen=True)
+class Report:
+    """The state of a database."""
+
+    alias: str
+    # The open rollouts and the last rollout, the oldest first.
+    rollouts: list[Rollout]
+    postponed: list[MigrationKey]
+    temporary: list[TemporaryChange]
+    enqueued: list[EnqueuedBackfill]
+    # A description of the process that is migrating, if there is one.
+    lock_holder: str | None
+    # The columns and tables whose drop MIGRATION_DROP_DELAY holds back.
+    held: list[TemporaryChange]
+    # The queries that have used those columns and tables meanwhile.
+    warnings: list[str]
+    # The aliases of the read replicas.
+    replicas: list[str]
+    # Why the report omits some rows of the journal.
+    unreadable: list[str]
+    # What to do about the entries that no migration will end, if there are any.
+    stranded: str = ""
+
+    @property
+    def next_step(self) -> str:
+        """What to do next, as a sentence with the command."""
+        option = format_database_options(self.alias)
+        if self.lock_holder:
+            return "Wait for the process that is migrating."
+        if self.unreadable:
+            return f"With a newer version of Syzygy: migrate --status{option}"
+        undoing = self._find_rollout_to_undo()
+        if undoing is not None:
+            command = f"migrate --undo {undoing.id}{option}"
+            return f"When only the old release is running: {command}"
+        unfinished = self._find_last_unfinished_rollout()
+        if unfinished is None:
+            return self.stranded or self._get_cleanup_step(option)
+        if unfinished.status is Status.EXPANDING:
+            command = f"migrate --pre-deploy{option}"
+            return f"Before the rollout, with the new release: {command}"
+        return f"When only the new release is running: migrate{option}"
+
+    @property
+    def has_leftovers(self) -> bool:
+        """Whether all rollouts have ended, and the journal still has entries."""
+        if self.unreadable or self._find_last_unfinished_rollout():
+            return False
+        return bool(self.held or self.temporary)
+
+    def _find_rollout_to_undo(self) -> Rollout | None:
+        """Return the oldest rollout that is being undone along with all later ones."""
+        oldest = None
+        for rollout in reversed(self.rollouts):
+            # "--undo ID" also reverts all later rollouts, so don't suggest the command
+            # if another rollout has begun since.
+            if rollout.status is not Status.UNDOING:
+                break
+            oldest = rollout
+        return oldest
+
+    def _find_last_unfinished_rollout(self) -> Rollout | None:
+        for rollout in reversed(self.rollouts):
+            status = rollout.status
+            if not status.is_closed and status is not Status.HOLDING:
+                return rollout
+        return None
+
+    def _get_cleanup_step(self, option: str) -> str:
+        if self.held:
+            due_times = [drop_delay.get_due_time(drop.since) for drop in self.held]
+            first_due = format_time(min(due_times))
+            return f"After {first_due}, to drop what is held: migrate{option}"
+        # The changes of a migration that "backfill" has prepared aren't left over.
+        prepared = {change.owner for change in self.temporary if change.ahead}
+        if any(change.owner not in prepared for change in self.temporary):
+            return (
+                "Temporary changes are left over. If rows violate the models, correct "
+                "them. Then name the last migration of the app: "
+                f"migrate APP NAME{option}"
+            )
+        return "Nothing."
+
+
+def read_status(connection: BaseDatabaseWrapper) -> Report:
+    """Return the state of a database. Changes nothing."""
+    journal = TolerantJournal(connection)
+    rollouts = journal.get_open()
+    postponed = _find_postponed(connection, rollouts)
+    last_rollout = journal.get_last()
+    if last_rollout and last_rollout not in rollouts:
+        rollouts.append(last_rollout)
+    lock_holder = get_backend(connection).describe_migration_lock_holder()
+    temporary = [
+        change
+        for change in journal.get_changes()
+        if change.key.kind not in _LISTED_SEPARATELY
+    ]
+    report = Report(
+        alias=connection.alias,
+        rollouts=rollouts,
+        postponed=postponed,
+        temporary=temporary,
+        lock_holder=lock_holder,
+        held=journal.get_held_drops(),
+        warnings=list(drop_delay.find_recent_uses(journal)),
+        enqueued=find_enqueued(journal),
+        unreadable=sorted(journal.problems),
+        replicas=find_replicas(connection),
+    )
+    if not report.has_leftovers:
+        return report
+    history = History(connection)
+    stranded = rewritten_history.find_stranded(history)
+    if not stranded:
+        return report
+    advice = rewritten_history.advise_on_stranded(history.loader, stranded)
+    return replace(report, stranded=advice)
+
+
+def _find_postponed(
+    connection: BaseDatabaseWrapper, rollouts: list[Rollout]
+) -> list[MigrationKey]:
+    """Return the post-deploy migrations that the rollouts still have to apply."""
+    applied = MigrationRecorder(connection).applied_migrations()
+    postponed = []
+    for rollout in rollouts:
+        if rollout.status is Status.UNDOING:
+            continue
+        for key, entry in rollout.migrations.items():
+            if entry.stage is Stage.POST_DEPLOY and key not in applied:
+                postponed.append(key)
+    return postponed
+
+
+def as_text(report: Report) -> str:
+    """Return a report as text for a terminal."""
+    lines = [_describe_rollout(rollout) for rollout in report.rollouts]
+    if not lines and not report.unreadable:
+        lines.append("No rollout is on record.")
+    lines += _format_section(
+        "Postponed migrations:",
+        [".".join(key) for key in report.postponed],
+    )
+    lines += _format_section(
+        "Temporary changes:",
+        [_describe_temporary_change(change) for change in report.temporary],
+    )
+    lines += _format_section(
+        "Enqueued backfills:",
+        [_describe_enqueued_backfill(backfill) for backfill in report.enqueued],
+    )
+    lines += _format_section(
+        "Held back by MIGRATION_DROP_DELAY:",
+        [_describe_held_drop(drop) for drop in report.held],
+    )
+    lines += [f"WARNING: {warning}" for warning in report.warnings]
+    lines += [f"WARNING: {problem}" for problem in report.unreadable]
+    lines += _format_section("Replicas:", report.replicas)
+    lock_holder = report.lock_holder or "free"
+    lines.append(f"Migration lock: {lock_holder}")
+    lines.append(f"Next: {report.next_step}")
+    return "\n".join(lines)
+
+
+def _format_section(heading: str, items: list[str]) -> list[str]:
+    """Return the heading and the indented items, or no lines if there are no items."""
+    if not items:
+        return []
+    indented_items = [f"  {item}" for item in items]
+    return [heading, *indented_items]
+
+
+def _describe_rollout(rollout: Rollout) -> str:
+    age = _format_age(rollout.began)
+    description = _DESCRIPTIONS[rollout.status]
+    return f"Rollout {rollout.id} began {age} ago: {description}."
+
+
+def _describe_temporary_change(change: TemporaryChange) -> str:
+    migration = ".".join(change.owner)
+    age = _format_age(change.since)
+    return f"{change.describe()}, for {migration}, {age} old"
+
+
+def _describe_enqueued_backfill(backfill: EnqueuedBackfill) -> str:
+    key = backfill.row.key
+    name = f"{key.table}.{key.column}"
+    migration = ".".join(backfill.row.owner)
+    progress = backfill.describe()
+    return f"{name}, for {migration}: {progress}"
+
+
+def _describe_held_drop(drop: TemporaryChange) -> str:
+    name = Name(drop.key.table, drop.key.column).describe()
+    migration = ".".join(drop.owner)
+    due_time = drop_delay.get_due_time(drop.since)
+    return f"{name}, for {migration}, until {format_time(due_time)}"
+
+
+def _format_age(moment: datetime) -> str:
+    """Return the time since ``moment`` in its largest unit, such as "3 hours"."""
+    age = timezone.now() - moment
+    seconds = max(0, int(age.total_seconds()))
+    for unit, unit_seconds in _SECONDS_PER_UNIT.items():
+        count = seconds // unit_seconds
+        if count >= 2:
+            return f"{count} {unit}s"
+    if seconds == 1:
+        return "1 second"
+    return f"{seconds} seconds"
+
+
+def as_json(report: Report) -> dict[str, Any]:
+    """Return a report as data for ``json.dumps()``. Times are in ISO 8601."""
+    return {
+        "rollouts": [_serialize_rollout(rollout) for rollout in report.rollouts],
+        "postponed": [".".join(key) for key in report.postponed],
+        "temporary": [_serialize_change(change) for change in report.temporary],
+        "held": [_serialize_held_drop(drop) for drop in report.held],
+        "warnings": report.warnings + report.unreadable,
+        "enqueued": [_serialize_backfill(backfill) for backfill in report.enqueued],
+        "replicas": report.replicas,
+        "lock": report.lock_holder,
+        "next": report.next_step,
+    }
+
+
+def _serialize_rollout(rollout: Rollout) -> dict[str, object]:
+    ended = None
+    if rollout.ended:
+        ended = rollout.ended.isoformat()
+    return {
+        "id": rollout.id,
+        "status": rollout.status.value,
+        "began": rollout.began.isoformat(),
+        "ended": ended,
+        "migrations": [".".join(key) for key in rollout.migrations],
+    }
+
+
+def _serialize_change(change: TemporaryChange) -> dict[str, object]:
+    return {
+        "kind": change.key.kind.value,
+        "table": change.key.table,
+        "column": change.key.column,
+        "migration": ".".join(change.owner),
+        "since": change.since.isoformat(),
+    }
+
+
+def _serialize_held_drop(drop: TemporaryChange) -> dict[str, object]:
+    return {
+        "table": drop.key.table,
+        "column": drop.key.column or None,
+        "migration": ".".join(drop.owner),
+        "since": drop.since.isoformat(),
+        "until": drop_delay.get_due_time(drop.since).isoformat(),
+    }
+
+
+def _serialize_backfill(backfill: EnqueuedBackfill) -> dict[str, object]:
+    return {
+        "table": backfill.row.key.table,
+        "column": backfill.row.key.column,
+        "migration": ".".join(backfill.row.owner),
+        "ranges": backfill.count(),
+    }

@@ -1,0 +1,280 @@
+"""Django's loader, which allows for migrations that ran early, or in part."""
+
+from collections.abc import Container, Sequence
+from functools import cached_property, partial
+from typing import Any, NamedTuple, cast
+
+from django.core.management import CommandError
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import Migration
+from django.db.migrations.exceptions import InconsistentMigrationHistory
+from django.db.migrations.executor import MigrationExecutor
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.recorder import MigrationRecorder
+from django.db.migrations.state import ProjectState
+
+from syzygy.journal.tables import Entry, Journal
+from syzygy.stages.ordering import Key, may_overtake
+from syzygy.stages.schedule import get_ancestry
+from syzygy.stages.skipping import has_overtaken, restore_skipped
+from syzygy.stages.split import (
+    FirstPart,
+    get_first_part_key,
+    get_whole_key,
+    is_applied,
+    split,
+)
+from syzygy.utils import memo
+from syzygy.utils.output import format_migration
+from syzygy.utils.states import State, copy_models
+
+
+class _Files(NamedTuple):
+    """What Django's loader reads from the disk."""
+
+    migrations: dict[Key, Migration]
+    migrated_apps: set[str]
+    unmigrated_apps: set[str]
+
+
+class Loader(MigrationLoader):
+    """Loads the migrations, some of which may be applied out of order, or in part."""
+
+    # Django's stubs have the wrong type for the records.
+    applied_migrations: dict[Key, Any]
+
+    @cached_property
+    def journal(self) -> Journal:
+        """The journal of the database. Only a loader with a connection has one."""
+        if self.connection is None:
+            raise ValueError("A loader without a connection has no journal.")
+        return Journal(self.connection)
+
+    def load_disk(self) -> None:
+        """Load the migrations from their files. For many tenants, that is done once."""
+        files = memo.recall("files", self._read_disk)
+        # A copy, because the first parts of this database are added to it.
+        self.disk_migrations = dict(files.migrations)
+        self.migrated_apps = files.migrated_apps
+        self.unmigrated_apps = files.unmigrated_apps
+
+    def _read_disk(self) -> _Files:
+        super().load_disk()
+        return _Files(self.disk_migrations, self.migrated_apps, self.unmigrated_apps)
+
+    def build_graph(self) -> None:
+        """Build the graph, in which a partially applied migration has two nodes."""
+        super().build_graph()
+        if self.connection is not None and self.applied_migrations:
+            self._restore_first_parts()
+        if has_overtaken(self.graph, self.applied_migrations):
+            restore_skipped(self.graph, self.applied_migrations)
+
+    def _restore_first_parts(self) -> None:
+        for key, entry in self.journal.get_first_parts().items():
+            if key not in self.graph.nodes:
+                continue
+            found = self.name_operations(key, entry.first_part)
+            if list(found.values()) != entry.operations:
+                if key in self.applied_migrations:
+                    continue
+                raise _make_edited_error(key, entry)
+            first_key = split(self.graph, key, entry.first_part)
+            first_part = self.get_node(first_key)
+            self.applied_migrations[first_key] = first_part
+            # "migrate --prune" forgets each applied migration that isn't on disk.
+            self.disk_migrations[first_key] = first_part
+
+    def name_operations(self, key: Key, positions: Container[int]) -> dict[int, str]:
+        """Return the class name of each operation at these positions in a file."""
+        operations = self.disk_migrations[key].operations
+        return {
+            position: type(operation).__name__
+            for position, operation in enumerate(operations)
+            if position in positions
+        }
+
+    def get_node(self, key: Key) -> Migration:
+        """Return a migration as the graph has it: maybe split, or with skipped parts.
+
+        Raises ``KeyError`` if the graph doesn't have the migration.
+        """
+        migration: Migration | None = self.graph.nodes[key]
+        # A node is None only while the graph is built.
+        if migration is None:
+            raise KeyError(key)
+        return migration
+
+    def get_nodes(self) -> list[Migration]:
+        """Return all migrations of the graph."""
+        return [self.get_node(key) for key in self.graph.nodes]
+
+    def get_unapplied(self) -> list[Migration]:
+        """Return the migrations of the graph that aren't applied."""
+        applied = self.applied_migrations
+        return [
+            self.get_node(key)
+            for key in self.graph.nodes
+            if not is_applied(key, applied)
+        ]
+
+    def get_known(self) -> set[Key]:
+        """Return the migrations of this release, including those it has squashed."""
+        known = set(self.disk_migrations)
+        for migration in self.replacements.values():
+            for key in migration.replaces:
+                known.add(key)
+        return known
+
+    def project_state(self, nodes: Any = None, at_end: bool = True) -> ProjectState:
+        """Return the same models as Django's method, in a :class:`State`."""
+        if nodes is None:
+            nodes = self.graph.leaf_nodes()
+        elif isinstance(nodes, tuple) and isinstance(nodes[0], str):
+            nodes = [nodes]
+        if not nodes:
+            # Django leaves out the apps without migrations in this case.
+            return State()
+        keys = get_ancestry(self.graph, nodes)
+        migrations = [self.get_node(key) for key in keys if at_end or key not in nodes]
+        return self.replay(migrations)
+
+    def replay(self, migrations: Sequence[Migration]) -> ProjectState:
+        """Return the state after these migrations, in this order."""
+
+        def compute() -> ProjectState:
+            state = State(real_apps=self.unmigrated_apps)
+            for migration in migrations:
+                migration.mutate_state(state, preserve=False)
+            return state
+
+        key = "state", memo.identify(migrations)
+        shared_state = memo.recall(key, compute)
+        return copy_models(shared_state)
+
+    def check_consistent_history(self, connection: BaseDatabaseWrapper) -> None:
+        """Raise ``InconsistentMigrationHistory`` as Django does.
+
+        A migration that may overtake a pending one is no inconsistency.
+        """
+        key = "consistency", frozenset(self.applied_migrations or ())
+        check = partial(super().check_consistent_history, connection)
+        try:
+            memo.recall(key, check)
+        except InconsistentMigrationHistory:
+            loader = self
+            if not self.connection:
+                # It takes a connection to tell which squashed migrations are in use.
+                loader = type(self)(connection)
+            if loader.has_forbidden_overtaking():
+                raise
+
+    def has_forbidden_overtaking(self) -> bool:
+        """Return whether a migration is applied before one that it may not overtake."""
+        applied = self.applied_migrations
+        for key in self.graph.nodes.keys() - applied.keys():
+            pending = self.get_node(key)
+            for later_key in self.graph.backwards_plan(key):
+                if later_key not in applied:
+                    continue
+                later = self.get_node(later_key)
+                if not may_overtake(later, pending):
+                    return True
+        return False
+
+
+def _make_edited_error(key: Key, entry: Entry) -> CommandError:
+    operations = ", ".join(
+        f"{name} (number {position + 1})"
+        for position, name in zip(entry.first_part, entry.operations, strict=True)
+    )
+    return CommandError(
+        f"{format_migration(key)} is partially applied, and its file has changed "
+        f"since. These operations have run: {operations}. Nothing was changed. Restore "
+        "the file, and put the changes into a new migration."
+    )
+
+
+class Recorder(MigrationRecorder):
+    """Records migrations in Django's table, and their first parts in the journal."""
+
+    def __init__(self, connection: BaseDatabaseWrapper, loader: Loader) -> None:
+        super().__init__(connection)
+        self.loader = loader
+        self.journal = loader.journal
+
+    def applied_migrations(self) -> dict[Key, Any]:
+        """Return the keys of the applied migrations and first parts, but no records."""
+        first_parts = self.journal.get_first_parts()
+        applied: dict[Key, None] = {}
+        if self.has_table():
+            applied = dict.fromkeys(self.migration_qs.values_list("app", "name"))
+        for key in first_parts:
+            applied[get_first_part_key(key)] = None
+        return applied
+
+    def is_recorded(self, migration: Migration) -> bool:
+        """Ask the database whether a migration is applied, or one that it replaces."""
+        key = migration.app_label, migration.name
+        whole_key = get_whole_key(key)
+        if key != whole_key:
+            return whole_key in self.journal.get_first_parts()
+        replaced_names = [name for _, name in migration.replaces]
+        records = self.migration_qs.filter(
+            app=migration.app_label, name__in=[migration.name, *replaced_names]
+        )
+        return records.exists()
+
+    def record_applied(self, app: str, name: str) -> None:
+        """Record that a migration, or its first part, was applied."""
+        key = app, name
+        whole_key = get_whole_key(key)
+        if key == whole_key:
+            super().record_applied(app, name)
+        else:
+            first_part = cast("FirstPart", self.loader.get_node(key))
+            operations = self.loader.name_operations(whole_key, first_part.positions)
+            self.journal.set_first_part(whole_key, operations)
+
+    def record_unapplied(self, app: str, name: str) -> None:
+        """Record that a migration, or its first part, was reverted."""
+        key = app, name
+        whole_key = get_whole_key(key)
+        if key == whole_key:
+            super().record_unapplied(app, name)
+        else:
+            self.journal.set_first_part(whole_key, {})
+
+    def forget_completed_parts(self) -> None:
+        """Forget the first parts of migrations that are now applied completely.
+
+        They are removed from the journal, and from the loader's applied migrations.
+        """
+        applied = self.loader.applied_migrations
+        for key in list(applied):
+            whole_key = get_whole_key(key)
+            if key != whole_key and whole_key in applied:
+                self.record_unapplied(*key)
+                del applied[key]
+
+
+class History(MigrationExecutor):
+    """Django's executor with Syzygy's loader and recorder.
+
+    It is used to plan, and to run one migration at a time.
+    """
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        self.connection = connection
+        self.loader: Loader = Loader(connection)
+        self.recorder: Recorder = Recorder(connection, self.loader)
+        self.progress_callback = None
+
+    def get_full_plan(self) -> list[tuple[Migration, bool]]:
+        """Return the plan that applies all migrations to an empty database."""
+        leaves = self.loader.graph.leaf_nodes()
+        return self.migration_plan(leaves, clean_start=True)
+
+    def get_all_in_order(self) -> list[Migration]:
+        """Return all migrations, in the order of :meth:`get_full_plan`."""
+        return [migration for migration, _ in self.get_full_plan()]

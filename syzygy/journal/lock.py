@@ -1,0 +1,254 @@
+"""Ensure that one process at a time migrates a database, and each migration runs once.
+
+The work locks do the same for a piece of slow work, which ``backfill`` may do in place
+of ``migrate``.
+
+A process that has lost a lock changes nothing more, because another process may have
+taken over. It never takes the lock again: its plan would be out of date.
+"""
+
+import re
+import sys
+import threading
+import time
+from collections.abc import Callable, Collection, Generator, Iterator
+from contextlib import closing, contextmanager
+from hashlib import sha256
+from typing import NamedTuple, TypeVar
+
+from django.core.management import CommandError
+from django.db import Error
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import Migration
+
+from syzygy import conf
+from syzygy.backends import get_backend
+from syzygy.backends.base import Backend
+from syzygy.backends.errors import get_reason
+from syzygy.journal.loader import Recorder
+from syzygy.utils import internals, output
+
+T = TypeVar("T")
+
+_LOST = "This command has lost the migration lock, so another process may be migrating."
+_LOST_WORK = (
+    "This command has lost the lock that kept other processes from doing the same work."
+)
+# These statements change nothing: a read by the ORM, and the control of a session. A
+# RunSQL may have further statements after a semicolon.
+_HARMLESS = re.compile(r"""(SELECT ["`]|SET |SHOW )[^;]*""")
+_RETRY_INTERVAL = 0.3  # Seconds.
+_NAMES_SHOWN = 3
+# Servers limit the length of a lock's name.
+_DIGEST_LENGTH = 24
+
+
+class _Holder(NamedTuple):
+    """A thread that works on a database."""
+
+    thread_id: int
+    alias: str
+
+
+class _Lock:
+    """One or more locks of the server, which a connection needs to change anything.
+
+    ``attempts`` is from :meth:`Backend.attempt_work_locks`. ``loss`` is the first
+    sentence of the error if the lock is lost.
+    """
+
+    def __init__(
+        self, backend: Backend, attempts: Generator[bool, None, None], loss: str
+    ) -> None:
+        self.backend = backend
+        self.connection = backend.connection
+        self.attempts = attempts
+        self.loss = loss
+        self.was_taken = False
+
+    def try_to_take(self) -> bool:
+        """Try to take the lock without waiting, and return whether that succeeded."""
+        self.was_taken = next(self.attempts)
+        return self.was_taken
+
+    def check(self) -> None:
+        """Raise ``CommandError`` if the lock was taken, and has been lost."""
+        if not self.was_taken:
+            return
+        advice = self.backend.lost_lock_advice
+        message = f"{self.loss} The command changes nothing more. {advice}"
+        # The check may be part of the cleanup after an error, which mustn't get lost.
+        cause = sys.exception()
+        if isinstance(cause, Error):
+            message += f"\nBefore that, a statement has failed: {get_reason(cause)}"
+        else:
+            cause = None
+        try:
+            is_held = next(self.attempts, False)
+        except Error as error:
+            raise CommandError(f"{message}\n{error}".strip()) from error
+        if not is_held:
+            self.attempts.close()
+            raise CommandError(message) from cause
+
+    @contextmanager
+    def guarding(self) -> Iterator[None]:
+        """Check the lock before each lasting change, and release it after the block."""
+        with (
+            closing(self.attempts),
+            self.connection.execute_wrapper(self._execute),
+            internals.checking_commits(self.connection, self.check),
+        ):
+            yield
+
+    def _execute(self, execute: Callable[..., T], sql: object, *args: object) -> T:
+        connection = self.connection
+        # The commit of a transaction is checked instead of its statements.
+        can_roll_back = (
+            connection.in_atomic_block and connection.features.can_rollback_ddl
+        )
+        if can_roll_back or not self.was_taken or _HARMLESS.fullmatch(str(sql)):
+            return execute(sql, *args)
+        self.check()
+        # The lock may still be lost, for example while the statement waits for a row.
+        with self.backend.committing_separately(str(sql)):
+            return execute(sql, *args)
+
+
+# The migration locks that are held.
+_held: dict[_Holder, _Lock] = {}
+# The names of the work locks that are held.
+_held_work: dict[_Holder, frozenset[str]] = {}
+
+
+def _get_holder(connection: BaseDatabaseWrapper) -> _Holder:
+    return _Holder(threading.get_ident(), connection.alias)
+
+
+@contextmanager
+def migration_lock(
+    connection: BaseDatabaseWrapper, say: Callable[[str], None]
+) -> Iterator[None]:
+    """Wait until no other process migrates this database, and hold the lock.
+
+    ``say`` prints a line of progress. The lock is released at the end of the block, or
+    if the process dies. ``MIGRATION_LOCK = False`` turns it off.
+
+    If the lock is lost, the connection's next change or commit raises ``CommandError``.
+    """
+    holder = _get_holder(connection)
+    # A migration that calls "migrate" runs under the lock of the outer command.
+    if holder in _held or not conf.get("MIGRATION_LOCK"):
+        yield
+        return
+    backend = get_backend(connection)
+    lock = _Lock(backend, backend.attempt_migration_lock(), _LOST)
+    with lock.guarding():
+        if not lock.try_to_take():
+            say("Another process is migrating this database. Waiting for it to finish.")
+            # The server may close the connection while it is idle.
+            connection.close()
+            while not lock.try_to_take():
+                time.sleep(_RETRY_INTERVAL)
+        _held[holder] = lock
+        try:
+            yield
+        finally:
+            del _held[holder]
+
+
+@contextmanager
+def work_locks(
+    connection: BaseDatabaseWrapper, names: Collection[str]
+) -> Iterator[None]:
+    """Wait until no other process has any of these locks, and hold them all.
+
+    The locks are released at the end of the block, or if the process dies.
+    ``MIGRATION_LOCK = False`` turns them off.
+    """
+    with try_work_locks(connection, names) as attempt:
+        if not attempt():
+            _announce_wait(connection, names)
+            backend = get_backend(connection)
+            while not attempt():
+                time.sleep(_RETRY_INTERVAL)
+                # Otherwise the server may close the connection as idle.
+                backend.query_value("SELECT 1")
+        yield
+
+
+def _announce_wait(connection: BaseDatabaseWrapper, names: Collection[str]) -> None:
+    busy = [name for name in sorted(names) if not _probe_lock(connection, name)]
+    subject = ", ".join(busy[:_NAMES_SHOWN]) or "the same table"
+    output.say(
+        f'"backfill" or "migrate" is working on {subject}. '
+        "Waiting for it to finish. It is safe to stop a backfill instead."
+    )
+
+
+def _probe_lock(connection: BaseDatabaseWrapper, name: str) -> bool:
+    """Try to take a lock, release it, and return whether it was free."""
+    with try_work_locks(connection, [name]) as attempt:
+        return attempt()
+
+
+@contextmanager
+def try_work_locks(
+    connection: BaseDatabaseWrapper, names: Collection[str]
+) -> Iterator[Callable[[], bool]]:
+    """Provide a function that takes all of these locks, or none of them.
+
+    The function doesn't wait, and returns whether it has succeeded. The locks are held
+    until the end of the block. If they are lost, the connection's next change or commit
+    raises ``CommandError``.
+    """
+    holder = _get_holder(connection)
+    # A migration may call "migrate", and then the thread has some locks already.
+    held_before = _held_work.get(holder, frozenset())
+    missing = set(names) - held_before
+    if not missing or not conf.get("MIGRATION_LOCK"):
+        yield lambda: True
+        return
+
+    def attempt() -> bool:
+        is_taken = lock.try_to_take()
+        if is_taken:
+            _held_work[holder] = held_before | missing
+        return is_taken
+
+    digests = sorted(_get_digest(name) for name in missing)
+    backend = get_backend(connection)
+    lock = _Lock(backend, backend.attempt_work_locks(digests), _LOST_WORK)
+    try:
+        with lock.guarding():
+            yield attempt
+    finally:
+        _held_work[holder] = held_before
+
+
+def _get_digest(name: str) -> str:
+    digest = sha256(name.encode()).hexdigest()
+    return digest[:_DIGEST_LENGTH]
+
+
+def claim(recorder: Recorder, migration: Migration, *, is_applied: bool) -> None:
+    """Make sure that no other process applies or reverts a migration, or has done so.
+
+    ``is_applied`` is the state of the migration that the plan expects. Call this at the
+    start of the migration's transaction: it blocks other processes until that
+    transaction ends, even if the migration lock is lost in the meantime.
+
+    Raises ``CommandError`` if the lock is lost, or the migration is in another state.
+    """
+    connection = recorder.connection
+    lock = _held.get(_get_holder(connection))
+    if lock:
+        # Python code may have effects that the check of the commit can't prevent.
+        lock.check()
+    get_backend(connection).lock_migration_history()
+    is_recorded = recorder.is_recorded(migration)
+    if is_recorded != is_applied:
+        verb = "reverted" if is_applied else "applied"
+        raise CommandError(
+            f"Another process has {verb} {migration}. Run the command again."
+        )

@@ -1,0 +1,289 @@
+"""The journal entries of prebuilt objects, and the steps that drop these objects.
+
+A prebuilt object is an index, a constraint, a column or a shadow column that is created
+before its migration runs. It has an entry in the journal until the migration adopts it,
+so that the next run can reuse it or drop it after an interruption.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+
+from django.core.management import CommandError
+from django.db import Error
+from django.db.migrations.state import ProjectState
+
+from syzygy.backends import errors, timeouts
+from syzygy.backends.postgresql import online
+from syzygy.backends.statements import Statement
+from syzygy.changes.differences import locate
+from syzygy.constants import Stage
+from syzygy.journal.tables import (
+    ChangeKey,
+    ChangeStatus,
+    Kind,
+    MigrationKey,
+    TemporaryChange,
+)
+from syzygy.online import conflicts
+from syzygy.steps.step import Database, Record, Steps
+from syzygy.utils.output import format_database_options, say
+
+# For how many seconds the cleanup after a failure retries to get a lock. The failure is
+# reported only afterwards.
+CLEANUP_SECONDS = 20
+
+
+class PrebuiltObjects:
+    """The objects that this run builds or reuses for the migration ``owner``.
+
+    ``ahead`` is set by ``backfill``. It is the first stage in which the objects may
+    exist. ``partitions`` has the unquoted names of the partitions that get an object.
+    """
+
+    def __init__(
+        self, database: Database, owner: MigrationKey | None, ahead: Stage | None
+    ) -> None:
+        self.database = database
+        self.journal = database.journal
+        self.owner = owner
+        self.ahead = ahead
+        self.partitions: set[str] = set()
+        self._keys: set[ChangeKey] = set()
+        # The objects that can't reject a write.
+        self._harmless_keys: set[ChangeKey] = set()
+
+    def make_entry(
+        self, kind: Kind, table: str, name: str, definition: dict[str, str]
+    ) -> TemporaryChange:
+        """Return the journal entry of an object that is about to be built."""
+        if self.ahead:
+            definition = {**definition, "ahead": self.ahead.value}
+        return TemporaryChange(
+            key=ChangeKey(kind, table, name),
+            owner=self.owner or ("", ""),
+            definition=definition,
+            status=ChangeStatus.INTENDED,
+        )
+
+    def add(self, key: ChangeKey, *, can_reject_writes: bool) -> None:
+        """Count an object among those of the migration. This writes no entry."""
+        self._keys.add(key)
+        if not can_reject_writes:
+            self._harmless_keys.add(key)
+
+    def make_record(self, entry: TemporaryChange, status: ChangeStatus) -> Record:
+        """Return the ``Record`` that writes an entry with the given status."""
+        updated_entry = replace(entry, status=status)
+        write = partial(self.journal.put_change, updated_entry)
+        return Record(write)
+
+    def _read_entries(self) -> list[TemporaryChange]:
+        if not self._keys:
+            return []
+        entries = self.journal.get_changes()
+        return [entry for entry in entries if entry.key in self._keys]
+
+    def forget_adopted(self) -> None:
+        """Delete the entries of the objects that the migration has just adopted."""
+        for entry in self._read_entries():
+            if entry.key.table in self.partitions:
+                # There may be hundreds of partitions, and the table is locked.
+                # drop_unused() deletes their entries after the transaction.
+                continue
+            # An adopted column keeps its name. Other objects lose their temporary name.
+            is_column = entry.key.kind is Kind.PREBUILT_COLUMN
+            if is_column or not _get_drop_sql(self.database, entry):
+                self.journal.delete_change(entry)
+
+    def forget_all(self) -> None:
+        """Delete all entries. A preview expects the migration to adopt every object."""
+        for entry in self._read_entries():
+            self.journal.delete_change(entry)
+
+    def drop_unused(self) -> Steps:
+        """Drop the objects that the migration hasn't adopted."""
+        yield from drop_prebuilt(self.database, self._read_entries())
+
+    def drop_after_failure(self, error: BaseException) -> Steps:
+        """Drop the objects of a failed migration, so that they reject no write.
+
+        After an interruption, the objects that can't reject a write stay, and the next
+        run reuses them. If the cleanup fails, add a note to ``error``.
+        """
+        if not self._keys or self.database.is_preview:
+            return
+        connection = self.database.connection
+        is_open = connection.connection is not None
+        if is_open and not connection.is_usable():
+            connection.close()
+        try:
+            with (
+                timeouts.giving_up_after(connection, CLEANUP_SECONDS),
+                self.database.backend.limiting_all_lock_waits(CLEANUP_SECONDS),
+            ):
+                entries = self._read_entries()
+                if _is_interruption(error):
+                    entries = [entry for entry in entries if not self._may_stay(entry)]
+                yield from drop_prebuilt(self.database, entries)
+        except (CommandError, Error) as failure:
+            error.add_note(
+                "The temporary objects of this migration couldn't be dropped "
+                f"({failure}). They may reject writes until you run the command again."
+            )
+
+    def _may_stay(self, entry: TemporaryChange) -> bool:
+        """Return whether an object rejects no write, and the next run can reuse it."""
+        if entry.key not in self._harmless_keys:
+            return False
+        kind, table, name = entry.key
+        if kind is not Kind.PREBUILT_INDEX:
+            return True
+        # No query uses the invalid index of a failed build, but writes may update it.
+        backend = self.database.backend
+        indexes = online.find_objects(backend, backend.quote(table), name)
+        return all(index.is_valid for index in indexes)
+
+    def drop_conflicting_leftovers(
+        self,
+        statements: Sequence[Statement],
+        is_obsolete: Callable[[TemporaryChange], bool],
+    ) -> Steps:
+        """Drop the objects of other runs that are obsolete or about to be invalid.
+
+        ``statements`` are those of the migration.
+        """
+        if not self.database.is_in_use:
+            return
+        entries = _find_prebuilt(self.database)
+        leftovers = [entry for entry in entries if entry.key not in self._keys]
+        invalid = []
+        # The migrations that lose a shadow column.
+        owners_of_shadows = set()
+        for entry in leftovers:
+            if is_obsolete(entry) or self._is_invalidated(entry, statements):
+                invalid.append(entry)
+                if entry.key.kind is Kind.SHADOW_COLUMN:
+                    owners_of_shadows.add(entry.owner)
+        # The foreign key of another table may refer to a shadow column.
+        for entry in leftovers:
+            is_constraint = entry.key.kind is Kind.PREBUILT_CONSTRAINT
+            if is_constraint and entry.owner in owners_of_shadows:
+                invalid.append(entry)
+        oldest_first = [entry for entry in leftovers if entry in invalid]
+        yield from drop_prebuilt(self.database, oldest_first)
+
+    def _is_invalidated(
+        self, entry: TemporaryChange, statements: Sequence[Statement]
+    ) -> bool:
+        editor = self.database.editor_class
+        return any(
+            conflicts.invalidates_object(editor, statement, entry)
+            for statement in statements
+        )
+
+
+def _is_interruption(error: BaseException) -> bool:
+    """Return whether the next run may well succeed, as after a timeout or Ctrl+C."""
+    if isinstance(error, Error):
+        return errors.is_interruption(error)
+    return isinstance(error, (timeouts.LockNotGranted, KeyboardInterrupt))
+
+
+def has_leftovers(database: Database) -> bool:
+    """Return whether ``backfill`` or an interrupted run has left prebuilt objects."""
+    return database.is_in_use and bool(_find_prebuilt(database))
+
+
+def forget_adopted_columns(
+    database: Database, is_adopted: Callable[[TemporaryChange], bool]
+) -> Iterator[Record]:
+    """Delete the entries of the prebuilt columns for which ``is_adopted`` is true.
+
+    A model can get such a column without its migration running, for example by
+    ``--fake``. Releases write to the column, so it must never be dropped as a leftover.
+    """
+    if not database.is_in_use:
+        return
+    for entry in _find_prebuilt(database):
+        if entry.key.kind is Kind.PREBUILT_COLUMN and is_adopted(entry):
+            yield _make_deletion(database, entry)
+
+
+def drop_prebuilt(database: Database, entries: Sequence[TemporaryChange]) -> Steps:
+    """Drop the prebuilt objects of journal entries, and delete the entries.
+
+    ``entries`` has the oldest entry first. The newest object is dropped first.
+    """
+    for entry in reversed(entries):
+        statements = _get_drop_sql(database, entry)
+        if statements:
+            kind, table, name = entry.key
+            yield database.make_sql_step(
+                description=f"Drop the {kind.value} {table}.{name}",
+                statements=statements,
+                owner=entry.owner,
+                table=table,
+            )
+        yield _make_deletion(database, entry)
+
+
+def clean_up(
+    database: Database,
+    models: ProjectState,
+    is_abandoned: Callable[[TemporaryChange], bool],
+) -> Steps:
+    """Drop the objects of abandoned migrations, and report those of interrupted ones.
+
+    ``models`` is the state of the applied migrations. Its columns are never dropped.
+    """
+
+    def is_declared(entry: TemporaryChange) -> bool:
+        return locate(models, entry.key) is not None
+
+    yield from forget_adopted_columns(database, is_declared)
+    abandoned = []
+    interrupted_tables = set()
+    for entry in _find_prebuilt(database):
+        if not _get_drop_sql(database, entry):
+            yield _make_deletion(database, entry)
+        elif is_abandoned(entry):
+            abandoned.append(entry)
+        elif not entry.ahead:
+            interrupted_tables.add(entry.key.table)
+    yield from drop_prebuilt(database, abandoned)
+    if interrupted_tables and not database.is_preview:
+        tables = ", ".join(sorted(interrupted_tables))
+        option = format_database_options(database.connection.alias)
+        say(
+            f"An interrupted migration has left temporary objects on {tables}. "
+            "To finish the migration, run it again. To abandon it, run "
+            f'"migrate APP NAME{option}" with the last migration that you keep.'
+        )
+
+
+def _find_prebuilt(database: Database) -> list[TemporaryChange]:
+    if not database.backend.builds_online:
+        return []
+    entries = database.journal.get_changes()
+    return [entry for entry in entries if entry.key.kind.is_prebuilt]
+
+
+def _make_deletion(database: Database, entry: TemporaryChange) -> Record:
+    return Record(partial(database.journal.delete_change, entry))
+
+
+def _get_drop_sql(database: Database, entry: TemporaryChange) -> list[str]:
+    """Return the statements that drop a prebuilt object, or none if it is missing."""
+    backend = database.backend
+    kind, table, name = entry.key
+    quoted_table = backend.quote(table)
+    if kind is not Kind.PREBUILT_COLUMN:
+        objects = online.find_objects(backend, quoted_table, name)
+        return [prebuilt.drop_sql for prebuilt in objects]
+    # A column of that name with another number isn't the one that Syzygy has added.
+    number = online.find_column_number(backend, table, name)
+    if number != entry.definition["number"]:
+        return []
+    quoted_column = backend.quote(name)
+    return [online.get_drop_column_sql(quoted_table, quoted_column)]

@@ -1,0 +1,445 @@
+"""The step that waits until no client relies on the columns and defaults to drop.
+
+The servers count the queries of all their clients: PostgreSQL in pg_stat_statements,
+MySQL and MariaDB in the Performance Schema. A query is in use if its count grows
+between two readings. Each replica has statistics of its own.
+"""
+
+import re
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from copy import copy
+from dataclasses import dataclass
+from functools import partial
+from hashlib import sha256
+from typing import NamedTuple, TypeAlias
+
+from django.core.management import CommandError
+from django.db import DatabaseError
+from django.db.migrations.state import ProjectState
+from django.db.models import Field
+
+from syzygy.backends import replicas
+from syzygy.backends.base import Backend
+from syzygy.backends.errors import ACCESS_DENIED, get_code, get_reason
+from syzygy.backends.queries import parse_query
+from syzygy.changes.elements import Parts
+from syzygy.changes.schema import TransitionalSchema
+from syzygy.stages.fields import get_join_table, get_table
+from syzygy.steps.step import Database, Step, StepKind, Steps
+from syzygy.utils.output import say
+from syzygy.utils.states import ModelKey, get_models
+
+# Seconds without a query that needs a column, after which the column counts as unused.
+QUIET_SECONDS = 5
+# Seconds between two readings of the statistics.
+POLL_SECONDS = 0.5
+# How many characters of a query a message quotes.
+EXCERPT_LENGTH = 200
+# In seconds. This period covers all queries since the server began to count.
+_TEN_YEARS = 10 * 365 * 86_400
+
+
+class Name(NamedTuple):
+    """A column, or a whole table if ``column`` is ""."""
+
+    table: str
+    column: str = ""
+
+    def describe(self) -> str:
+        """Return "table.column", or the name of the table."""
+        if not self.column:
+            return self.table
+        return f"{self.table}.{self.column}"
+
+
+Names: TypeAlias = set[Name]
+
+
+class Losses(NamedTuple):
+    """What a command takes away from clients.
+
+    ``dropped`` has the tables and columns that the command drops. ``defaults`` has the
+    columns that lose their defaults.
+    """
+
+    dropped: Names
+    defaults: Names
+
+
+def find_losses(
+    schema: TransitionalSchema, parts: Parts, after: ProjectState
+) -> Losses:
+    """Return what clients lose when the models become as in the state ``after``.
+
+    ``parts`` has the columns that become as strict as they are declared. A column that
+    no longer allows NULL also loses its default.
+    """
+    strict_schema = copy(schema)
+    strict_schema.assume(parts)
+    restored = {key.model for key in parts}
+    required_before = _find_required_columns(schema.state, restored)
+    required_after = _find_required_columns(strict_schema.state, restored)
+
+    changed = _find_changed_models(schema.state, after)
+    columns_before = _find_columns(schema.state, changed).keys()
+    # A table may outlast its model, if a model of another app has adopted it.
+    owners = _find_owners(after, {name.table for name in columns_before})
+    columns_after = _find_columns(after, changed | owners).keys()
+    tables_after = {name.table for name in columns_after}
+    dropped = set()
+    for name in columns_before - columns_after:
+        if name.table in tables_after:
+            dropped.add(name)
+        else:
+            dropped.add(Name(name.table))
+    dropped_columns = columns_before - columns_after
+    newly_required = required_after - required_before
+    return Losses(dropped=dropped, defaults=newly_required - dropped_columns)
+
+
+def _find_changed_models(before: ProjectState, after: ProjectState) -> set[ModelKey]:
+    """Return the models that may differ between two states."""
+    changed = set(before.models.keys() ^ after.models.keys())
+    for key in before.models.keys() & after.models.keys():
+        old, new = before.models[key], after.models[key]
+        # States share the objects of the fields that no operation has replaced.
+        has_same_fields = old.fields.keys() == new.fields.keys() and all(
+            field is new.fields[name] for name, field in old.fields.items()
+        )
+        if not has_same_fields or old.options != new.options:
+            changed.add(key)
+    return changed
+
+
+def _find_owners(state: ProjectState, tables: set[str]) -> set[ModelKey]:
+    """Return the models that have one of these tables or join tables."""
+    owners = set()
+    for key, model in state.models.items():
+        own_tables = {get_table(key, state.models)}
+        for name, field in model.fields.items():
+            own_tables.add(get_join_table(name, field, key, state.models))
+        if own_tables & tables:
+            owners.add(key)
+    return owners
+
+
+def _find_columns(state: ProjectState, keys: Iterable[ModelKey]) -> dict[Name, Field]:
+    """Return the field of each column of these models and their join tables."""
+    columns = {}
+    for model in get_models(state, keys):
+        options = model._meta
+        if not options.managed:
+            continue
+        for field in options.local_concrete_fields:
+            name = Name(options.db_table, str(field.column))
+            columns[name] = field
+    return columns
+
+
+def find_names(state: ProjectState) -> Names:
+    """Return the tables and the columns of the models."""
+    columns = set(_find_columns(state, state.models))
+    tables = {Name(column.table) for column in columns}
+    return columns | tables
+
+
+def _find_required_columns(state: ProjectState, keys: Iterable[ModelKey]) -> Names:
+    """Return the columns that an INSERT can't omit."""
+    return {
+        name
+        for name, field in _find_columns(state, keys).items()
+        if not field.null and not field.has_db_default()
+    }
+
+
+def find_used_names(query: str, names: Iterable[Name]) -> Names:
+    """Return the tables and columns in ``names`` that a query reads or writes."""
+    parsed = parse_query(query)
+    return {name for name in names if parsed.uses(name.table, name.column)}
+
+
+def find_used_defaults(query: str, columns: Iterable[Name]) -> Names:
+    """Return the ``columns`` that a query omits, if the query is an INSERT."""
+    parsed = parse_query(query)
+    return {name for name in columns if parsed.omits(name.table, name.column)}
+
+
+class Use(NamedTuple):
+    """A query that uses a column or a table, and how often it has run.
+
+    ``id`` is a digest of the query's text and its database alias.
+    """
+
+    id: str
+    calls: int
+    excerpt: str
+
+
+def read_uses(backend: Backend, name: Name) -> list[Use]:
+    """Return each query that has used a column or a table, on the primary or a replica.
+
+    The list is empty if the servers keep no statistics, or if this user may not read
+    them.
+    """
+    table, column = name
+    read_calls = partial(_read_all_calls, table=table)
+    calls_by_alias = {"": read_calls(backend)}
+    for alias in replicas.find_replicas(backend.connection):
+        with suppress(replicas.Unavailable):  # A warning has been printed.
+            calls_by_alias[alias] = replicas.query(alias, read_calls)
+
+    uses = []
+    for alias, calls_by_query in calls_by_alias.items():
+        for query, calls in calls_by_query.items():
+            parsed = parse_query(query)
+            # A query for all columns comes from "migrate" itself.
+            if not parsed.uses(table, column) or parsed.reads_all_columns:
+                continue
+            use = Use(
+                id=_get_query_id(alias, query),
+                calls=int(calls),
+                excerpt=_get_excerpt(query, column or table),
+            )
+            uses.append(use)
+    return uses
+
+
+def _get_query_id(alias: str, query: str) -> str:
+    identity = f"{alias} {query}".encode()
+    digest = sha256(identity).hexdigest()
+    return digest[:12]
+
+
+def _read_all_calls(backend: Backend, table: str) -> dict[str, int]:
+    """Return how often each query that mentions a table has run on one server."""
+    try:
+        calls = backend.read_query_statistics(re.escape(table), _TEN_YEARS)
+    except DatabaseError as error:
+        if get_code(error) not in ACCESS_DENIED:
+            raise
+        return {}
+    return calls or {}
+
+
+def wait_until_unused(
+    database: Database, dropped: Names, defaults: Names, limit: float
+) -> Steps:
+    """Yield the step that waits until no client relies on these columns and defaults.
+
+    ``dropped`` and ``defaults`` are as in :class:`Losses`. There is no such step if no
+    server keeps statistics. The step raises ``CommandError`` if a client still relies
+    on one of them after ``limit`` seconds.
+    """
+    if not dropped and not defaults:
+        return
+    watcher = _Watcher(database.backend, Losses(dropped, defaults))
+    watcher.discover_statistics()
+    if watcher.has_statistics:
+        names = format_names(dropped | defaults)
+        yield Step(
+            kind=StepKind.CHECK,
+            description=f"Wait until no client relies on {names}",
+            run=partial(watcher.wait, limit),
+        )
+
+
+@dataclass(frozen=True)
+class _Reading:
+    """How often each query has run on a server.
+
+    ``replica`` is the alias of the server, or "" for the primary.
+    """
+
+    replica: str
+    server_id: str
+    calls: dict[str, int]
+
+
+class _Watcher:
+    """Reads the query statistics of a database and of its replicas."""
+
+    def __init__(self, backend: Backend, losses: Losses) -> None:
+        self.backend = backend
+        self.losses = losses
+        tables = {name.table for name in losses.dropped | losses.defaults}
+        escaped_tables = [re.escape(table) for table in sorted(tables)]
+        # Matches the queries that mention one of the tables.
+        self.pattern = "|".join(escaped_tables)
+        self.reads_primary = False
+        self.has_statistics = False
+        self.replicas = replicas.find_replicas(backend.connection)
+        # By server ID, because a load balancer may lead one alias to several servers.
+        self.last_readings: dict[str, _Reading] = {}
+
+    def discover_statistics(self) -> None:
+        """Set ``has_statistics`` if a server has statistics that this user may read."""
+        try:
+            self.reads_primary = self._read(self.backend) is not None
+        except DatabaseError as error:
+            if get_code(error) not in ACCESS_DENIED:
+                raise
+            reason = get_reason(error)
+            say(f"Not waiting for running queries, as they can't be read: {reason}")
+        if self.reads_primary or self._poll_replicas():
+            self.has_statistics = True
+
+    def wait(self, limit: float) -> None:
+        """Return when no query has relied on the losses for ``QUIET_SECONDS``.
+
+        Raises ``CommandError`` if a query still does after ``limit`` seconds.
+        """
+        for reading in self._poll():
+            self.last_readings[reading.server_id] = reading
+        last_used = time.monotonic()
+        deadline = last_used + limit
+        quiet_seconds = min(QUIET_SECONDS, limit)
+        is_announced = False
+        while time.monotonic() < last_used + quiet_seconds:
+            if self._is_known_to_be_quiet():
+                break
+            time.sleep(POLL_SECONDS)
+            uses = []
+            for reading in self._poll():
+                uses += self._describe_new_uses(reading)
+                self.last_readings[reading.server_id] = reading
+            if not uses:
+                continue
+            if time.monotonic() > deadline:
+                raise CommandError(
+                    f"{uses[0]}\n"
+                    "Nothing was applied. Stop the program that runs this query, and "
+                    'run the command again. To apply it anyway, add "--wait 0".'
+                )
+            if not is_announced:
+                say(f"{uses[0]}\nWaiting until no client runs this query any more.")
+                is_announced = True
+            last_used = time.monotonic()
+        self._warn_of_truncated_query()
+
+    def _poll(self) -> list[_Reading]:
+        """Take a reading from each server that keeps statistics."""
+        readings = []
+        if self.reads_primary:
+            reading = self._read(self.backend)
+            if reading:
+                readings.append(reading)
+        return readings + self._poll_replicas()
+
+    def _poll_replicas(self) -> list[_Reading]:
+        """Take a reading from each replica, and stop polling those that have none."""
+        readings = []
+        for alias in list(self.replicas):
+            read = partial(self._read, replica=alias)
+            try:
+                reading = replicas.query(alias, read)
+            except replicas.Unavailable:
+                continue
+            if reading:
+                readings.append(reading)
+            else:
+                self._ignore_replica(alias)
+        return readings
+
+    def _ignore_replica(self, alias: str) -> None:
+        self.replicas.remove(alias)
+        # Don't warn if the primary has no statistics either: the project doesn't use
+        # them.
+        if self.reads_primary:
+            say(
+                f'WARNING: The replica "{alias}" keeps no query statistics, so it is '
+                "ignored."
+            )
+
+    def _read(self, backend: Backend, replica: str = "") -> _Reading | None:
+        calls = backend.read_query_statistics(self.pattern, QUIET_SECONDS)
+        if calls is None:
+            return None
+        server_id = backend.read_server_id()
+        return _Reading(replica, server_id, calls)
+
+    def _describe_new_uses(self, reading: _Reading) -> list[str]:
+        """Describe each use of the losses since the server's previous reading."""
+        previous = self.last_readings.get(reading.server_id)
+        if previous is None:
+            return []
+        uses = []
+        for query, calls in reading.calls.items():
+            if calls == previous.calls.get(query):
+                continue
+            use = self._describe_use(query, reading.replica)
+            if use:
+                uses.append(use)
+        return uses
+
+    def _get_listed_queries(self) -> list[str]:
+        """Return the queries in the last reading of each server."""
+        queries: list[str] = []
+        for reading in self.last_readings.values():
+            queries.extend(reading.calls)
+        return queries
+
+    def _is_known_to_be_quiet(self) -> bool:
+        """Return whether the statistics show that no recent query needs the losses."""
+        if not self.backend.has_recent_query_statistics:
+            return False
+        queries = self._get_listed_queries()
+        return not any(self._describe_use(query) for query in queries)
+
+    def _describe_use(self, query: str, replica: str = "") -> str | None:
+        """Return how a query relies on the losses, or ``None`` if it doesn't."""
+        place = f' on the replica "{replica}"' if replica else ""
+        used_names = find_used_names(query, self.losses.dropped)
+        if used_names:
+            name = min(used_names)
+            excerpt = _get_excerpt(query, name.column or name.table)
+            return f"{name.describe()} is still in use{place}: {excerpt}"
+        used_defaults = find_used_defaults(query, self.losses.defaults)
+        if used_defaults:
+            column = min(used_defaults).describe()
+            excerpt = _get_excerpt(query)
+            return (
+                f"The default of {column} is still in use{place}, because this INSERT "
+                f"omits the column: {excerpt}"
+            )
+        return None
+
+    def _warn_of_truncated_query(self) -> None:
+        """Warn of the first query whose truncated text may hide a dropped column.
+
+        Waiting wouldn't help, because the new release may have sent the query.
+        """
+        if not self.losses.dropped:
+            return
+        for query in self._get_listed_queries():
+            advice = self.backend.advise_on_truncated_query(query)
+            if advice and not self._describe_use(query):
+                excerpt = _get_excerpt(query)
+                say(
+                    "The server truncated this query, so Syzygy can't tell whether it "
+                    f"uses a column or table that is about to be dropped: {excerpt}\n"
+                    f"{advice}"
+                )
+                return
+
+
+def format_names(names: Iterable[Name]) -> str:
+    """Return tables and columns in alphabetical order, separated by commas."""
+    descriptions = sorted(name.describe() for name in names)
+    return ", ".join(descriptions)
+
+
+def _get_excerpt(query: str, word: str = "") -> str:
+    """Return the beginning of a query, and the text before ``word`` if it is later."""
+    text = " ".join(query.split())
+    if len(text) <= EXCERPT_LENGTH:
+        return text
+    whole_word = rf"\b{re.escape(word)}\b"
+    match = re.search(whole_word, text)
+    if not match or match.end() <= EXCERPT_LENGTH:
+        return f"{text[:EXCERPT_LENGTH]} ..."
+    half = EXCERPT_LENGTH // 2
+    end = match.end() + 1  # With the closing quote.
+    around_match = text[end - half : end]
+    return f"{text[:half]} ... {around_match} ..."

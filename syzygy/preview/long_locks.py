@@ -1,0 +1,128 @@
+"""Warns of long locks on large tables, and refuses those above the size limit."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from textwrap import indent
+
+from django.core.management import CommandError
+from django.db.migrations.exceptions import IrreversibleError
+
+from syzygy.planning.planner import Planner
+from syzygy.preview.plan import LongLock, PlannedStep, make_both_plans, make_plan
+from syzygy.stages.ordering import Key
+from syzygy.stages.split import get_key
+from syzygy.steps.step import Database, Step
+from syzygy.utils.output import say
+
+
+class LongLockGuard:
+    """Checks whether the steps of one command take long locks.
+
+    It prints one warning for each migration and table, however often it checks them.
+    """
+
+    def __init__(self, database: Database) -> None:
+        self.database = database
+        self._warned_of: set[tuple[Key | None, str]] = set()
+
+    def check_plan(self, planner: Planner) -> None:
+        """Raise ``CommandError`` if any step of a command takes a refused lock.
+
+        Call this before the first step runs.
+        """
+        try:
+            plan = make_plan(planner)
+        except (CommandError, IrreversibleError):
+            # The command is about to fail with this error, if the preview is right.
+            return
+        self._raise_if_refused(plan, outcome="Nothing was applied.")
+        for planned in plan:
+            self._warn(planned)
+
+    def check_step(self, planned: PlannedStep) -> None:
+        """Raise ``CommandError`` if the next step takes a refused lock.
+
+        That can happen after :meth:`check_plan`, as the result of an earlier step.
+        """
+        self._raise_if_refused([planned], outcome="The steps before this one have run.")
+        self._warn(planned)
+
+    def _raise_if_refused(self, plan: Sequence[PlannedStep], outcome: str) -> None:
+        locks = describe_refused_locks(plan)
+        if locks:
+            raise CommandError(f"{locks}\n{outcome}")
+
+    def _warn(self, planned: PlannedStep) -> None:
+        step = planned.step
+        for lock in planned.long_locks:
+            key = step.owner, lock.table
+            if key not in self._warned_of:
+                self._warned_of.add(key)
+                description = _describe(lock, step)
+                say(f"  WARNING: {description}")
+
+
+def describe_refused_locks(plan: Sequence[PlannedStep]) -> str:
+    """Return the message about the locks above the limit, or "" if there are none."""
+    refusals = []
+    for planned in plan:
+        for lock in planned.long_locks:
+            if lock.is_refused:
+                description = _describe(lock, planned.step)
+                refusals.append(f"  {description}")
+    if not refusals:
+        return ""
+    locks = "\n".join(refusals)
+    return (
+        "A step would block a table that is larger than MIGRATION_LONG_LOCK_LIMIT:\n"
+        f"{locks}\n"
+        'To accept the lock, run the command with "--allow-long-locks" while few '
+        'clients use the table, or add "allow_long_locks = True" to the class of '
+        "the migration."
+    )
+
+
+def describe_postponed_locks(pre_deploy: Planner, *, has_run: bool) -> Iterator[str]:
+    """Yield a warning for each long lock that the post-deploy stage is going to take.
+
+    ``pre_deploy`` is the planner of a ``migrate --pre-deploy`` that ``has_run``, or
+    else has only been previewed.
+    """
+    database = pre_deploy.database
+    postponed = pre_deploy.schedule.postponed
+    if not postponed or not database.has_large_table():
+        return
+    try:
+        if has_run:
+            plan = _plan_post_deploy(pre_deploy)
+        else:
+            _, plan = make_both_plans(pre_deploy)
+    except (CommandError, IrreversibleError) as error:
+        yield f"The steps after the rollout can't be planned yet: {error}"
+        return
+    postponed_keys = {get_key(migration) for migration in postponed}
+    for planned in plan:
+        if planned.step.owner not in postponed_keys:
+            continue
+        for lock in planned.long_locks:
+            description = _describe(lock, planned.step)
+            warning = f"After the rollout, {description}"
+            if lock.is_refused:
+                warning += (
+                    '\n    "migrate" will refuse the lock without --allow-long-locks.'
+                )
+            yield warning
+
+
+def _plan_post_deploy(pre_deploy: Planner) -> list[PlannedStep]:
+    # A held migration also takes its lock, only later.
+    request = replace(pre_deploy.request, ignores_drop_delay=True)
+    post_deploy = Planner(pre_deploy.connection, request)
+    post_deploy.select(pre_deploy.targets)
+    return make_plan(post_deploy, validates=False)
+
+
+def _describe(lock: LongLock, step: Step) -> str:
+    title = step.migration or step.description
+    remedy = indent(lock.remedy, "    ")
+    return f"{title}: {lock.sentence}\n{remedy}"

@@ -1,0 +1,111 @@
+"""Finds the Python code of the project, or of a third-party app, in a migration.
+
+Such code may have effects that no rollback reverts, so it runs at most once for each
+command. It may also take any amount of time between two statements.
+"""
+
+import sys
+from collections.abc import Callable
+from copy import copy
+from functools import partial
+
+from django.db.migrations import Migration, RunPython, SeparateDatabaseAndState
+from django.db.migrations.operations.base import Operation
+
+from syzygy.operations import Backfill
+from syzygy.stages.ordering import flatten
+from syzygy.utils.states import has_own_apply
+
+_KNOWN_PACKAGES = {"django", "syzygy"}
+_METHODS = ("database_forwards", "database_backwards")
+
+
+def has_project_code(operation: Operation) -> bool:
+    """Return whether an operation runs such code in either direction."""
+    if any(_runs_code(operation, method) for method in _METHODS):
+        return True
+    if isinstance(operation, SeparateDatabaseAndState):
+        return any(has_project_code(inner) for inner in operation.database_operations)
+    return False
+
+
+def may_be_slow(migration: Migration) -> bool:
+    """Return whether a migration runs such code, be it only the default of a field."""
+    if has_own_apply(migration):
+        return True
+    if any(has_project_code(operation) for operation in migration.operations):
+        return True
+    return any(_computes_values(part) for part in flatten(migration.operations))
+
+
+def watch(migration: Migration, on_start: Callable[[str], None]) -> Migration:
+    """Return a copy of a migration that calls ``on_start`` before it runs such code.
+
+    ``on_start`` gets a description of the code.
+    """
+    watched = copy(migration)
+    watched.operations = [
+        _watch_operation(operation, on_start) for operation in migration.operations
+    ]
+    if has_own_apply(migration):
+        for name in ("apply", "unapply"):
+            _precede(watched, name, partial(on_start, f"{name}()"))
+    return watched
+
+
+def _watch_operation(
+    operation: Operation, on_start: Callable[[str], None]
+) -> Operation:
+    if not has_project_code(operation):
+        return operation
+    watched = copy(operation)
+    if isinstance(watched, SeparateDatabaseAndState):
+        watched.database_operations = [
+            _watch_operation(inner, on_start) for inner in watched.database_operations
+        ]
+    for name in _METHODS:
+        if _runs_code(operation, name):
+            _precede(watched, name, partial(on_start, operation.describe()))
+    return watched
+
+
+def _precede(target: object, name: str, before: Callable[[], None]) -> None:
+    """Make the method ``name`` of an object call ``before`` first."""
+    method = getattr(target, name)
+
+    def run(*args: object, **options: object) -> object:
+        before()
+        return method(*args, **options)
+
+    setattr(target, name, run)
+
+
+def _runs_code(operation: Operation, method: str) -> bool:
+    """Return whether a method of an operation itself runs such code."""
+    if _get_package(type(operation)) not in _KNOWN_PACKAGES:
+        return True
+    # A Backfill has no code here. Its batches are meant to be retried.
+    if isinstance(operation, RunPython):
+        is_forward = method == "database_forwards"
+        code = operation.code if is_forward else operation.reverse_code
+        return code not in (None, RunPython.noop)
+    return False
+
+
+def _computes_values(operation: Operation) -> bool:
+    """Return whether an operation may call such code for the values of rows."""
+    if isinstance(operation, Backfill):
+        return True
+    field = getattr(operation, "field", None)
+    default = getattr(field, "default", None)
+    if not callable(default):
+        return False
+    package = _get_package(default)
+    return package not in _KNOWN_PACKAGES and package not in sys.stdlib_module_names
+
+
+def _get_package(definition: object) -> str:
+    """Return the top-level package in which a class or a function is defined."""
+    module = str(getattr(definition, "__module__", ""))
+    package, _, _ = module.partition(".")
+    return package

@@ -1,0 +1,5 @@
+"""What the text of SQL tells without a database.
+
+Begin with ``text.py``, which finds the strings, statements and tables in a script.
+``actions.py`` and ``locks.py`` match regular expressions against the result.
+"""

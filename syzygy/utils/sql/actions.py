@@ -1,0 +1,296 @@
+"""Which changes a ``RunSQL`` makes to tables.
+
+A statement that isn't recognized, such as dynamic SQL, is reported as no change.
+"""
+
+import re
+from collections.abc import Iterator
+from enum import StrEnum
+from typing import NamedTuple
+
+from syzygy.utils.sql.locks import locks_table
+from syzygy.utils.sql.text import (
+    NAME,
+    QUALIFIED_NAME,
+    SQL,
+    ParsedStatement,
+    get_scripts,
+    parse,
+    unquote,
+)
+
+
+class ChangeKind(StrEnum):
+    """The changes to a table that affect the clients which use it."""
+
+    DROP_TABLE = "drop_table"
+    RENAME_TABLE = "rename_table"
+    DROP_COLUMN = "drop_column"
+    RENAME_COLUMN = "rename_column"
+    ADD_NOT_NULL_COLUMN = "add_not_null_column"  # Without a DEFAULT.
+    SET_NOT_NULL = "set_not_null"
+    DROP_DEFAULT = "drop_default"
+    ADD_CONSTRAINT = "add_constraint"  # CHECK or FOREIGN KEY.
+    ADD_UNIQUE = "add_unique"  # UNIQUE, PRIMARY KEY, EXCLUDE, or a unique index.
+
+
+class SchemaChange(NamedTuple):
+    """A change that a statement makes to a table."""
+
+    kind: ChangeKind
+    # The name as it is written, without quotes and schema.
+    table: str
+
+
+class UniqueIndex(NamedTuple):
+    """A unique index or constraint that SQL creates. All names are in lower case."""
+
+    table: str
+    # "" if the server chooses the name.
+    name: str
+    # The keys that are plain columns, which make the index accept each row that
+    # differs in one of them or has NULL there. An option such as NULLS NOT DISTINCT
+    # leaves it empty.
+    columns: frozenset[str]
+    # All words in the keys, among them the columns in expressions.
+    words: frozenset[str]
+    # Whether it only turns an existing index into a constraint.
+    adopts_index: bool
+
+
+# The keyword COLUMN is optional, so a column is any name that doesn't introduce
+# something else.
+_COLUMN = (
+    r"(?!(?:CONSTRAINT|INDEX|KEY|PRIMARY|FOREIGN|CHECK|UNIQUE|EXCLUDE|PARTITION"
+    r"|FULLTEXT|SPATIAL)\b ?\S)"
+    rf"(?:COLUMN )?(?:IF (?:NOT )?EXISTS )?{NAME}"
+)
+_ADD_CONSTRAINT = r"^ADD (?:CONSTRAINT (?:\S+ )?)?"
+_HAS_DEFAULT = r".*\b(?:DEFAULT|GENERATED|AS|\w*SERIAL)\b"
+# The first pattern that matches an action of ALTER TABLE decides.
+_ACTIONS = {
+    ChangeKind.RENAME_TABLE: r"^(?:RENAME (?:TO|AS)|SET SCHEMA)\b",
+    ChangeKind.RENAME_COLUMN: rf"^RENAME {_COLUMN} TO\b",
+    ChangeKind.DROP_COLUMN: rf"^DROP {_COLUMN}",
+    ChangeKind.SET_NOT_NULL: r"^ALTER\b.* SET NOT NULL",
+    ChangeKind.DROP_DEFAULT: r"^ALTER\b.* DROP DEFAULT",
+    ChangeKind.ADD_UNIQUE: rf"{_ADD_CONSTRAINT}(?:UNIQUE|PRIMARY|EXCLUDE)\b",
+    ChangeKind.ADD_CONSTRAINT: rf"{_ADD_CONSTRAINT}(?:CHECK|FOREIGN)\b",
+    ChangeKind.ADD_NOT_NULL_COLUMN: rf"^ADD {_COLUMN}(?!{_HAS_DEFAULT}).*NOT NULL",
+}
+# The statements, and the actions of ALTER TABLE, that no new table, column or index can
+# need, except to take over a name.
+_POSTPONABLE_STATEMENT = r"^DROP (?:TABLE|INDEX) (?P<names>.+)"
+_POSTPONABLE_ACTION = r"^DROP (?!PRIMARY KEY|PARTITION)(?P<names>.+)"
+_KEYWORD_OF_DROP = re.compile(
+    r"^(?:(?:COLUMN|CONSTRAINT|FOREIGN KEY|INDEX|KEY|CHECK|CONCURRENTLY|IF EXISTS) )+",
+    re.IGNORECASE,
+)
+_CREATE_UNIQUE_INDEX = (
+    r"^CREATE UNIQUE INDEX (?:CONCURRENTLY )?(?:IF NOT EXISTS )?"
+    rf"(?:(?!ON\b)(?P<name>{QUALIFIED_NAME}) )?(?P<definition>.*)"
+)
+_ADD_UNIQUE = (
+    rf"^ADD (?:CONSTRAINT (?:(?P<name>{NAME}) )?)?UNIQUE\b ?(?P<definition>.*)"
+)
+_DROP_LEFTOVER_INDEX = (
+    rf"^DROP INDEX (?:CONCURRENTLY )?IF EXISTS (?:{NAME}\.)?(?P<name>{NAME})$"
+)
+_HOUSEKEEPING = r"^(?:SET|RESET|BEGIN|COMMIT|LOCK|ANALYZE|COMMENT)\b"
+_QUERY = r"^(?:SELECT|WITH|INSERT|UPDATE|DELETE)\b"
+_PLAIN_KEY = rf"^({NAME})(?: ASC| DESC)?$"
+_STRICTER_OPTION = re.compile(r"\b(?:NOT DISTINCT|DEFERRABLE)\b", re.IGNORECASE)
+_INNERMOST_PARENTHESES = re.compile(r"\([^()]*\)")
+_DESTRUCTIVE_KEYWORD = re.compile(r"\b(?:DROP|RENAME|TRUNCATE)\b", re.IGNORECASE)
+
+
+def schema_changes(sql: SQL) -> list[SchemaChange]:
+    """Return the changes that a ``RunSQL`` makes to tables that it doesn't create."""
+    changes: list[SchemaChange] = []
+    for statement in parse(sql):
+        changes.extend(_find_changes(statement))
+    created_tables = find_created_tables(sql)
+    return [change for change in changes if change.table not in created_tables]
+
+
+def find_created_tables(sql: SQL) -> set[str]:
+    """Return the plain names of the tables that a ``RunSQL`` creates."""
+    return {
+        get_plain_name(statement.table)
+        for statement in parse(sql)
+        if statement.search(r"^CREATE (\w+ )?TABLE\b")
+    }
+
+
+def find_reserved_names(sql: SQL) -> set[str] | None:
+    """Return the names that are taken for as long as a ``RunSQL`` is postponed.
+
+    These are the names of the tables, columns, indexes and constraints that it drops,
+    in lower case. Return ``None`` if the SQL may change the schema in any other way
+    than by these drops and by unique indexes.
+    """
+    names: set[str] = set()
+    for statement in parse(sql):
+        actions = statement.get_actions()
+        pattern = _POSTPONABLE_ACTION if actions else _POSTPONABLE_STATEMENT
+        for part in actions or [statement]:
+            match = part.search(pattern)
+            if match:
+                names |= _read_names(part, _KEYWORD_OF_DROP.sub("", match["names"]))
+            elif _read_unique_index(part, statement.table):
+                continue
+            elif actions or locks_table(statement.sql):
+                return None
+    return names
+
+
+def find_unique_indexes(sql: SQL) -> list[UniqueIndex]:
+    """Return the unique indexes and constraints that a ``RunSQL`` adds to tables."""
+    indexes = []
+    for statement in parse(sql):
+        for part in statement.get_actions() or [statement]:
+            index = _read_unique_index(part, statement.table)
+            if index:
+                indexes.append(index)
+    return indexes
+
+
+def only_adds_unique_indexes(sql: SQL, *, may_change_rows: bool) -> bool:
+    """Return whether a ``RunSQL`` does nothing but add unique indexes.
+
+    It may first drop an index of the same name, which a failed attempt has left.
+    """
+    index_names = {index.name for index in find_unique_indexes(sql)}
+    for statement in parse(sql):
+        drop = statement.search(_DROP_LEFTOVER_INDEX)
+        if drop and _read_names(statement, drop["name"]) <= index_names:
+            continue
+        if statement.search(_HOUSEKEEPING):
+            continue
+        if may_change_rows and statement.search(_QUERY):
+            continue
+        parts = statement.get_actions() or [statement]
+        if not all(_read_unique_index(part, statement.table) for part in parts):
+            return False
+    return True
+
+
+def _read_unique_index(part: ParsedStatement, table: str) -> UniqueIndex | None:
+    """Return the unique index that a statement or an action creates, if any."""
+    match = part.search(_CREATE_UNIQUE_INDEX) or part.search(_ADD_UNIQUE)
+    if match is None:
+        return None
+    definition = match["definition"]
+    keys = _get_first_parentheses(definition)
+    columns = set()
+    is_strict = _STRICTER_OPTION.search(definition) is not None
+    for key in part.split_list(keys):
+        plain_key = key.search(_PLAIN_KEY)
+        if plain_key and not is_strict:
+            columns |= _read_names(part, plain_key[1])
+    return UniqueIndex(
+        table=get_plain_name(table).lower(),
+        name=get_plain_name(part.unmask(match["name"] or "")).lower(),
+        columns=frozenset(columns),
+        words=frozenset(_read_names(part, keys)),
+        adopts_index=definition.upper().startswith("USING INDEX ") and not is_strict,
+    )
+
+
+def _get_first_parentheses(text: str) -> str:
+    """Return the text in the first pair of parentheses, or "" if there is none."""
+    _, _, remainder = text.partition("(")
+    depth = 1
+    for parenthesis in re.finditer(r"[()]", remainder):
+        depth += 1 if parenthesis[0] == "(" else -1
+        if depth == 0:
+            return remainder[: parenthesis.start()]
+    return ""
+
+
+def _read_names(statement: ParsedStatement, text: str) -> set[str]:
+    """Return the words in a part of ``masked``, without quotes and in lower case."""
+    words = re.findall(NAME, text)
+    return {get_plain_name(statement.unmask(word)).lower() for word in words}
+
+
+def find_altered_defaults(sql: SQL) -> Iterator[tuple[str, str]]:
+    """Yield each table and column whose default a ``RunSQL`` sets or drops.
+
+    Statements in strings count as well, because a string may be executed.
+    """
+    for statement in parse(sql):
+        for action in statement.get_actions():
+            match = action.search(rf"^ALTER (?:COLUMN )?({NAME}) (?:SET|DROP) DEFAULT")
+            if match:
+                column = unquote(action.unmask(match[1]))
+                yield get_plain_name(statement.table), column
+        for string in statement.strings:
+            if "DEFAULT" in string.upper():
+                yield from find_altered_defaults(string)
+
+
+def find_dropped_columns(sql: SQL) -> Iterator[tuple[str, str]]:
+    """Yield each table and column that a ``RunSQL`` drops with ALTER TABLE."""
+    for statement in parse(sql):
+        for action in statement.get_actions():
+            match = action.search(rf"^DROP (?:COLUMN )?(?:IF EXISTS )?({NAME})")
+            if match and _recognize(action) is ChangeKind.DROP_COLUMN:
+                yield get_plain_name(statement.table), unquote(action.unmask(match[1]))
+
+
+def find_destructive_keyword(sql: SQL) -> str | None:
+    """Return the first DROP, RENAME or TRUNCATE in a ``RunSQL``, or ``None``.
+
+    Strings and comments count as well: servers disagree on where these end, and a
+    string may be executed.
+    """
+    for script in get_scripts(sql):
+        keyword = _DESTRUCTIVE_KEYWORD.search(script)
+        if keyword:
+            return keyword[0].upper()
+    return None
+
+
+def get_plain_name(table: str) -> str:
+    """Return the name of a table without its quotes and its schema."""
+    _, _, name = table.rpartition(".")
+    return name.strip('"`[]')
+
+
+def _find_changes(statement: ParsedStatement) -> Iterator[SchemaChange]:
+    drop = statement.search(
+        r"^DROP TABLE (?:IF EXISTS )?(?P<tables>.+?)(?: CASCADE| RESTRICT)?$"
+    )
+    if drop:
+        for name in statement.split_list(drop["tables"]):
+            yield SchemaChange(ChangeKind.DROP_TABLE, get_plain_name(name.sql))
+        return
+
+    table = get_plain_name(statement.table)
+    if statement.search(r"^RENAME TABLE\b"):
+        yield SchemaChange(ChangeKind.RENAME_TABLE, table)
+    elif statement.search(r"^CREATE UNIQUE INDEX\b"):
+        yield SchemaChange(ChangeKind.ADD_UNIQUE, table)
+    for action in statement.get_actions():
+        kind = _recognize(action)
+        if kind:
+            yield SchemaChange(kind, table)
+
+
+def _recognize(action: ParsedStatement) -> ChangeKind | None:
+    """Return the kind of change of one action of an ALTER TABLE."""
+    # MySQL's CHANGE only renames a column if the second name differs from the first.
+    change = action.search(rf"^CHANGE (?:COLUMN )?({NAME}) ({NAME})")
+    if change:
+        names = {unquote(action.unmask(name)).lower() for name in change.groups()}
+        return ChangeKind.RENAME_COLUMN if len(names) > 1 else None
+
+    # An expression in parentheses may contain any keyword.
+    text = action.masked
+    while _INNERMOST_PARENTHESES.search(text):
+        text = _INNERMOST_PARENTHESES.sub(" ", text)
+    for kind, pattern in _ACTIONS.items():
+        if re.search(pattern, text, re.IGNORECASE):
+            return kind
+    return None

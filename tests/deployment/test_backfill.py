@@ -1,0 +1,461 @@
+"""``backfill`` does slow work before ``migrate``, as far as live releases allow."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from io import StringIO
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import IntegrityError, connection
+from django.db import migrations as m
+from django.db.models import (
+    CASCADE,
+    BigAutoField,
+    BigIntegerField,
+    CheckConstraint,
+    F,
+    ForeignKey,
+    Index,
+    IntegerField,
+    OneToOneField,
+    Q,
+    SmallIntegerField,
+    UniqueConstraint,
+)
+
+from syzygy.journal.tables import Journal
+from syzygy.operations import Backfill
+from tests.support.books import (
+    Books,
+    applied,
+    column,
+    execute,
+    migrate,
+    only_postgresql,
+    query,
+)
+from tests.support.fields import char
+from tests.support.planned import migrate_as_planned, recording_ddl
+from tests.support.processes import Process, wait_until
+
+INDEX = m.AddIndex("Book", Index(fields=["n"], name="by_n"))
+UNIQUE = m.AddConstraint("Book", UniqueConstraint(fields=["n"], name="one_n"))
+POSITIVE = m.AddConstraint(
+    "Book", CheckConstraint(condition=Q(n__gt=0), name="positive")
+)
+REQUIRED = m.AlterField("Book", "n", IntegerField(default=7))
+WIDER = m.AlterField("Book", "n", BigIntegerField(null=True))
+
+CODE = m.RunSQL("UPDATE shop_book SET n = n", "")
+INSERT = "INSERT INTO shop_book (title, n) VALUES ('new', {})"
+# It waits in the first row until the test removes the file "stop".
+WAITING_BACKFILL = """
+import time
+from pathlib import Path
+from django.db import migrations
+from syzygy.operations import Backfill
+
+def compute(book):
+    Path({folder!r}, "started").touch()
+    while Path({folder!r}, "stop").exists():
+        time.sleep(0.01)
+    return 7
+
+class Migration(migrations.Migration):
+    atomic = False
+    dependencies = [("shop", "0001_step")]
+    operations = [Backfill("Book", "n", from_row=compute)]
+"""
+
+
+def backfill(*arguments: str) -> str:
+    output = StringIO()
+    call_command("backfill", *arguments, stdout=output, no_color=True)
+    return output.getvalue()
+
+
+def prebuilt() -> list[str]:
+    return [
+        row.key.kind.value for row in Journal(connection).get_changes() if row.ahead
+    ]
+
+
+def deploy() -> list[str]:
+    """Run both stages, and return the statements that had to read a table."""
+    with recording_ddl() as sent:
+        migrate_as_planned("--pre-deploy", verbosity=0)
+        migrate_as_planned(verbosity=0)
+    assert not Journal(connection).get_changes()
+    return [
+        sql
+        for sql in sent
+        if " VALIDATE " in sql or ("CREATE" in sql and " INDEX " in sql)
+    ]
+
+
+@contextmanager
+def in_other_release(books: Books, *operations: Any) -> Iterator[None]:
+    """Let the second migration follow one that another release deploys in the block."""
+    project = books.project
+    path = project.path("shop", "0002_step")
+    source = path.read_text()
+    path.unlink()
+    project.add("shop", "0002_hotfix", operations)
+    yield
+    project.write("shop", "0002_step", source.replace("0001_step", "0002_hotfix"))
+    del sys.modules[f"{project.packages['shop']}.0002_step"]
+
+
+def start(books: Books, *arguments: str) -> tuple[Process, Path]:
+    output = books.project.folder / f"{'-'.join(arguments)}.out"
+    environment = books.project.environment(
+        SYZYGY_TEST_APPS="syzygy tests.shop tests.press"
+    )
+    processes = books.project.processes
+    return processes.start(
+        *arguments, environment=environment, outputs=(output, output)
+    ), output
+
+
+@pytest.fixture
+def large(books: Books) -> Books:
+    books.deploy(
+        "'a', 1, 5",
+        "'b', NULL, 6",
+        n=IntegerField(null=True),
+        k=IntegerField(null=True),
+    )
+    books.count_as_large()
+    return books
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "operation",
+    [
+        INDEX,
+        WIDER,
+        m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)),
+        m.AddField("Book", "sequel", OneToOneField("shop.Book", CASCADE, null=True)),
+    ],
+    ids=["index", "wider type", "foreign key", "one-to-one"],
+)
+def test_migrate_adopts_what_was_built_before_the_deployment(
+    large: Books, operation: Any
+) -> None:
+    large.add(operation)
+    assert "... OK" in backfill()
+    assert applied() == ["0001"]
+    large.execute_in_both(INSERT.format(3))
+    assert migrate("--status").endswith("Next: Nothing.\n")
+    assert deploy() == []
+    large.assert_same_as_django()
+    assert backfill() == "No pending migration has slow work that can be done ahead.\n"
+
+
+@only_postgresql
+def test_primary_key_is_widened_ahead_with_the_keys_that_refer_to_it(
+    books: Books,
+) -> None:
+    fields: dict[str, Any] = {
+        "id": IntegerField(primary_key=True),
+        "sequel": ForeignKey("shop.Book", CASCADE, null=True),
+    }
+    books.deploy(**fields)
+    books.execute_in_both("INSERT INTO shop_book VALUES (1, 'a', NULL), (2, 'b', 1)")
+    books.count_as_large()
+    books.add(m.AlterField("Book", "id", BigIntegerField(primary_key=True)))
+    assert "Left for migrate" not in backfill()
+    books.execute_in_both("INSERT INTO shop_book VALUES (3, 'c', 2)")
+    assert deploy() == []
+    books.assert_same_as_django()
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    ("operation", "value"),
+    [
+        (UNIQUE, "1"),
+        (POSITIVE, "-1"),
+        (REQUIRED, "NULL"),
+        (m.AlterField("Book", "n", SmallIntegerField(null=True)), "100000"),
+    ],
+    ids=["unique", "check", "not null", "narrower type"],
+)
+def test_restriction_waits_for_post_deploy(
+    large: Books, operation: Any, value: str
+) -> None:
+    large.add(operation, stage="post_deploy")
+    assert "may reject writes of the old release" in backfill("--post-deploy")
+    migrate("--pre-deploy")
+    assert 'needs "backfill --post-deploy"' in backfill()
+    execute(INSERT.format(value))
+    execute("DELETE FROM shop_book WHERE title = 'new'")
+    assert column("n") == [1, None]
+    assert "... OK" in backfill("--post-deploy")
+    assert deploy() == []
+    large.assert_same_as_django()
+
+
+@only_postgresql
+def test_violated_constraint_is_reported_and_dropped(large: Books) -> None:
+    large.add(UNIQUE)
+    migrate("--pre-deploy")
+    execute(INSERT.format(1))
+    with pytest.raises(CommandError, match="one_n"):
+        backfill("--post-deploy")
+    assert prebuilt() == []
+
+
+@only_postgresql
+@pytest.mark.parametrize("release", ["undo", "target", "old", "next"])
+def test_restriction_is_dropped_for_a_release_that_may_violate_it(
+    large: Books, release: str
+) -> None:
+    large.add(UNIQUE)
+    migrate("--pre-deploy")
+    backfill("--post-deploy")
+    migrate("--pre-deploy")  # A pod of the same release restarts.
+    with pytest.raises(IntegrityError):
+        execute(INSERT.format(1))
+    if release == "old":
+        large.project.path("shop", "0002_step").unlink()
+    elif release == "next":
+        large.add(m.RemoveConstraint("Book", "one_n"))
+    migrate(
+        "--pre-deploy",
+        *{"undo": ["--undo"], "target": ["shop", "0001"]}.get(release, []),
+    )
+    execute(INSERT.format(1))
+
+
+@only_postgresql
+def test_restriction_that_a_later_migration_lifts_is_not_built(large: Books) -> None:
+    large.add(REQUIRED, stage="post_deploy")
+    large.add(m.RemoveField("Book", "n"))
+    migrate("--pre-deploy")
+    assert "a later migration changes" in backfill("--post-deploy")
+    assert prebuilt() == []
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "earlier",
+    [
+        [CODE],
+        [m.RemoveField("Book", "n"), m.AddField("Book", "n", IntegerField(null=True))],
+        [m.RenameField("Book", "n", "old"), m.RenameField("Book", "k", "n")],
+    ],
+    ids=["data migration", "column added again", "column renamed"],
+)
+def test_nothing_is_built_past_a_migration_that_it_depends_on(
+    large: Books, earlier: Any
+) -> None:
+    large.add(*earlier)
+    large.add(INDEX)
+    assert "for migrate" in backfill()
+    assert prebuilt() == []
+
+
+@only_postgresql
+def test_column_with_a_default_is_not_added_ahead(large: Books) -> None:
+    large.add(m.AddField("Book", "code", char(default="x", db_index=True)), INDEX)
+    assert "it needs an earlier statement" in backfill()
+    assert prebuilt() == ["prebuilt index"]
+
+
+@only_postgresql
+def test_prebuilt_objects_survive_an_unrelated_deployment(large: Books) -> None:
+    large.add(WIDER, m.AddIndex("Book", Index(fields=["title"], name="by_title")))
+    backfill()
+    with in_other_release(large, m.AddField("Book", "note", char(default="x"))):
+        assert "nterrupted" not in migrate("--pre-deploy") + migrate()
+        migrate("--undo")
+        migrate()
+    assert prebuilt() == ["shadow column of a type change", "prebuilt index"]
+    assert deploy() == []
+    large.assert_same_as_django()
+
+
+@only_postgresql
+def test_index_is_not_adopted_on_a_renamed_column(large: Books) -> None:
+    large.add(INDEX)
+    backfill()
+    with in_other_release(
+        large, m.RenameField("Book", "n", "j"), m.RenameField("Book", "k", "n")
+    ):
+        migrate()
+    migrate()
+    large.assert_same_as_django()
+
+
+@only_postgresql
+def test_copy_of_a_constraint_is_dropped_with_the_original(books: Books) -> None:
+    options = {"constraints": [UNIQUE.constraint, POSITIVE.constraint]}
+    books.deploy("'a', 1", options=options, n=IntegerField(null=True))
+    books.count_as_large()
+    books.add(WIDER)
+    backfill()
+    removals = [m.RemoveConstraint("Book", name) for name in ("one_n", "positive")]
+    with in_other_release(books, *removals):
+        migrate("--pre-deploy")
+        execute(INSERT.format(1))
+        execute(INSERT.format(-1))
+
+
+@only_postgresql
+def test_shadow_column_is_dropped_before_its_column(large: Books) -> None:
+    large.add(WIDER)
+    backfill()
+    with in_other_release(large, m.RemoveField("Book", "n")):
+        migrate()
+        execute("INSERT INTO shop_book (title) VALUES ('new')")
+
+
+@only_postgresql
+def test_edited_migration_gives_djangos_result(large: Books) -> None:
+    sequel = ForeignKey("shop.Book", CASCADE, null=True)
+    large.add(
+        INDEX,
+        WIDER,
+        m.AddField("Book", "sequel", sequel),
+        m.AddField("Book", "x", sequel),
+    )
+    backfill()
+    large.project.path("shop", "0002_step").unlink()
+    index = m.AddIndex("Book", Index(fields=["k"], name="by_n"))
+    column_of_same_name = m.AddField("Book", "x_id", char(null=True))
+    large.project.add("shop", "0002_edited", [index, column_of_same_name])
+    large.project.path("shop", "0002_edited").rename(
+        large.project.path("shop", "0002_step")
+    )
+    del sys.modules[f"{large.project.packages['shop']}.0002_step"]
+    migrate("--pre-deploy")
+    assert prebuilt() == []
+    migrate()
+    large.assert_same_as_django()
+
+
+@only_postgresql
+def test_naming_the_last_applied_migration_gives_up_what_was_built(
+    large: Books,
+) -> None:
+    large.add(WIDER, INDEX)
+    backfill()
+    large.project.path("shop", "0002_step").unlink()
+    migrate("shop", "0001")
+    large.assert_same_as_django()
+
+
+def test_backfill_operation_runs_only_once_it_is_postponed(large: Books) -> None:
+    large.add(Backfill("Book", "n", F("k")), atomic=False)
+    where = Backfill("Book", "k", 0, where=Q(k=5))
+    large.add(Backfill("Book", "title", "x"), where, atomic=False)
+    large.add(INDEX)
+    assert '"migrate --pre-deploy" has not postponed it' in backfill()
+    assert column("n") == [1, None]
+    migrate("--pre-deploy")
+    assert backfill().splitlines()[:5] == [
+        "shop.0002_step:",
+        "  Backfill field n on Book... OK",
+        "shop.0003_step:",
+        "  Backfill field title on Book... OK",
+        "  Left for migrate: Backfill field k on Book: "
+        'with "where", it may not be safe to repeat.',
+    ]
+    assert (column("n"), column("k")) == ([1, 6], [5, 6])
+
+
+def test_backfill_operation_waits_for_a_migration_that_changes_values(
+    large: Books,
+) -> None:
+    large.add(m.AlterField("Book", "k", IntegerField(default=0)))
+    large.add(Backfill("Book", "n", F("k")), atomic=False)
+    migrate("--pre-deploy")
+    assert "it needs shop.0002_step, which is pending" in backfill()
+    assert column("n") == [1, None]
+
+
+def test_only_the_migrate_of_the_same_migration_waits_for_backfill(
+    books: Books,
+) -> None:
+    books.deploy("'a', NULL", n=IntegerField(null=True))
+    folder = books.project.folder
+    books.project.write(
+        "shop", "0002_fill", WAITING_BACKFILL.format(folder=str(folder))
+    )
+    migrate("--pre-deploy")
+    (folder / "stop").touch()
+    filling, _ = start(books, "backfill")
+    try:
+        wait_until((folder / "started").exists)
+        (folder / "started").unlink()
+        assert "Migration lock: free" in migrate("--status")
+        if connection.vendor != "sqlite":  # There, the batch keeps all writers out.
+            shelf = m.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))])
+            books.project.add("press", "0001_shelf", [shelf])
+            assert "Applying press.0001_shelf... OK" in migrate("--pre-deploy")
+        migrating, output = start(books, "migrate", "shop")
+        wait_until(lambda: "is working on shop.0002_fill" in output.read_text())
+        assert not (folder / "started").exists()
+        filling.signal(9)  # Its lock is released with it.
+    finally:
+        (folder / "stop").unlink()
+    assert migrating.end() == 0, output.read_text()
+    assert query("SELECT n FROM shop_book") == [(7,)]
+
+
+@only_postgresql
+def test_deployment_that_alters_the_table_waits_for_the_build(books: Books) -> None:
+    books.deploy(n=IntegerField(null=True))
+    execute("INSERT INTO shop_book (title) SELECT 'a' FROM generate_series(1, 30000)")
+    books.add(INDEX)
+    writer = connection.copy()
+    try:
+        # The build waits for this transaction.
+        writer.cursor().execute(f"BEGIN; {INSERT.format(1)}")
+        building, built = start(books, "backfill")
+        wait_until(lambda: "Build the index" in built.read_text())
+        migrating, output = start(books, "migrate", "--pre-deploy")
+        wait_until(lambda: "is working on the table shop_book" in output.read_text())
+    finally:
+        writer.close()
+    assert (building.end(), migrating.end()) == (0, 0)
+    assert "Build the index" not in output.read_text()
+
+
+def replace_pending_migration(books: Books, operation: Any) -> None:
+    books.project.path("shop", "0002_step").unlink()
+    books.project.add("shop", "0002_regenerated", [operation])
+
+
+@only_postgresql
+def test_regenerated_migration_gets_none_of_the_earlier_constraints(
+    large: Books,
+) -> None:
+    large.add(
+        m.AddField("Book", "sequel", OneToOneField("shop.Book", CASCADE, null=True))
+    )
+    backfill()
+    addition = m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True))
+    replace_pending_migration(large, addition)
+    migrate("--pre-deploy")
+    migrate()
+    large.assert_same_as_django()
+
+
+def test_backfill_waits_for_an_earlier_one_that_leaves_nulls(books: Books) -> None:
+    books.deploy(
+        "'a', NULL, NULL", n=IntegerField(null=True), k=IntegerField(null=True)
+    )
+    books.add(Backfill("Book", "n", F("k")), atomic=False)
+    books.add(Backfill("Book", "k", 0), atomic=False)
+    migrate("--pre-deploy")
+    assert "NULLs remain" in backfill()
+    migrate()
+    books.assert_same_as_django()

@@ -1,0 +1,273 @@
+"""``migrate`` waits until no client uses the columns and tables that it drops.
+
+SYZYGY_TEST_DB names the database.
+"""
+
+from __future__ import annotations
+
+from io import StringIO
+from typing import Any
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import connection
+from django.db import migrations as m
+from django.db.migrations.state import ProjectState
+from django.db.models import F, Index, IntegerField, ManyToManyField
+from django.db.models.functions import Round
+from django.utils import timezone
+
+from syzygy.operations import ConvertFields
+from syzygy.planning.waiting import Name, find_used_defaults, find_used_names
+from tests.support.changes import develop
+from tests.support.fields import brand, char, money
+from tests.support.processes import wait_until
+from tests.support.project import Project
+from tests.support.query_statistics import is_counted, need_counts
+from tests.support.rollout import Rollout, migrate
+from tests.support.schema import snapshot
+
+
+@pytest.fixture(autouse=True)
+def _few_apps(settings: Any, database: None) -> None:
+    settings.INSTALLED_APPS = ["syzygy", "tests.shop", "tests.press"]
+
+
+@pytest.fixture
+def rollout(project: Project) -> Rollout:
+    """The new release has lost a field, and both serve."""
+    both = Rollout(project, {"note": char()}, [{"note": "a"}])
+    both.develop(m.RemoveField("product", "note"))
+    both.begin()
+    return both
+
+
+def serve(*releases: Any) -> bool:
+    """Let them read and write."""
+    for manager in releases:
+        manager.create()
+        manager.filter(pk=1).update(id=F("id"))
+        manager.first()
+    return bool(releases)
+
+
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite counts no queries.")
+def test_migrate_waits_until_the_old_release_stops_using_a_column(
+    rollout: Rollout,
+) -> None:
+    need_counts()
+    project, log = rollout.project, rollout.project.folder / "log"
+    environment = project.environment()
+    process = project.processes.start(
+        "migrate", environment=environment, outputs=(log, log)
+    )
+    wait_until(
+        lambda: serve(rollout.old, rollout.new) and "Waiting until" in log.read_text()
+    )
+    wait_until(lambda: serve(rollout.new) and process.is_over())
+    assert process.end() == 0, log.read_text()
+    assert "shop_product.note is still in use: " in log.read_text()
+    assert "  Applying shop.0002_by_hand... OK" in log.read_text()
+
+
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite counts no queries.")
+def test_migrate_drops_nothing_if_the_wait_times_out(
+    rollout: Rollout, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("time.sleep", lambda seconds: serve(rollout.old))
+    need_counts()
+    serve(rollout.old)
+    before = snapshot()
+    with pytest.raises(
+        CommandError, match=r"(?s)shop_product.note is still in use.*\n.*--wait 0"
+    ):
+        migrate("--wait", "1")
+    assert snapshot() == before
+    migrate("--wait", "0")
+    assert snapshot() != before
+
+
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite counts no queries.")
+def test_says_that_it_is_the_default_which_is_in_use(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rollout = Rollout(project, {"note": char()}, [{"note": "a"}])
+    rollout.develop(m.AddField("product", "size", IntegerField(default=1)))
+    rollout.begin()
+    monkeypatch.setattr("time.sleep", lambda seconds: serve(rollout.old))
+    need_counts()
+    serve(rollout.old)
+    message = (
+        "The default of shop_product.size is still in use, .* omits the column: INSERT"
+    )
+    with pytest.raises(CommandError, match=message):
+        migrate("--wait", "0.1")
+
+
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite counts no queries.")
+def test_quotes_the_part_of_a_long_query_that_has_the_column(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fields = {f"field_{number}": char(null=True) for number in range(12)}
+    rollout = Rollout(project, {**fields, "note": char()}, [{"note": "a"}])
+    rollout.develop(m.RemoveField("product", "note"))
+    rollout.begin()
+    monkeypatch.setattr("time.sleep", lambda seconds: rollout.old.first())
+    need_counts()
+    rollout.old.first()
+    with pytest.raises(
+        CommandError, match=r"note is still in use: SELECT .* \.\.\. .*note"
+    ):
+        migrate("--wait", "0.1")
+
+
+def test_migrate_does_not_wait_without_query_statistics(
+    rollout: Rollout, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if connection.vendor == "mysql" and is_counted():
+        pytest.skip("This one does.")
+    monkeypatch.setattr("syzygy.planning.waiting.POLL_SECONDS", "Nobody waits.")
+    serve(rollout.old)
+    output = StringIO()
+    call_command("migrate", wait=60, verbosity=0, stdout=output)
+    assert output.getvalue() == ""
+
+
+@pytest.mark.parametrize(
+    ("query", "need"),
+    [
+        # PostgreSQL's.
+        (
+            'SELECT "shop_book"."id", "shop_book"."code" FROM "shop_book" LIMIT $1',
+            "shop_book.code",
+        ),
+        (
+            'SELECT "shop_book"."id" FROM "shop_book" WHERE "shop_book"."code" = $1',
+            "shop_book.code",
+        ),
+        (
+            'SELECT T3."code" FROM "shop_book" JOIN "shop_book" T3 ON (T3."id" = $1)',
+            "shop_book.code",
+        ),
+        ('SELECT "shop_book"."code" AS "code" FROM "shop_book"', "shop_book.code"),
+        ('SELECT "shop_pen"."code" FROM "shop_pen" JOIN "shop_book" ON (1 = 1)', ""),
+        ('SELECT COUNT(*) AS "code" FROM "shop_book" ORDER BY "code" DESC', ""),
+        ('SELECT ("shop_book"."made")::date, COUNT(*) FROM "shop_book"', ""),
+        ('UPDATE "shop_book" SET "code" = $1', "shop_book.code"),
+        ('UPDATE "shop_book" SET "name" = $1', ""),
+        (
+            'UPDATE "shop_pen" SET "code" = $1 '
+            'WHERE "id" IN (SELECT U0."id" FROM "shop_book" U0)',
+            "",
+        ),
+        (
+            'INSERT INTO "shop_book" ("name", "code", "size") VALUES ($1, $2, $3)',
+            "shop_book.code",
+        ),
+        ('INSERT INTO "shop_book" ("name") VALUES ($1)', "shop_book.size"),
+        ('INSERT INTO "shop_book" ("size") VALUES ($1) RETURNING "shop_book"."id"', ""),
+        (
+            'DECLARE "c" CURSOR FOR SELECT "shop_book"."code" FROM "shop_book"',
+            "shop_book.code",
+        ),
+        ("select code\nfrom public.shop_book b", "shop_book.code"),
+        ("/* report */ select b.code from shop_book as b", "shop_book.code"),
+        ('SELECT * FROM "shop_book" LIMIT $1', "shop_book.code"),
+        ("SELECT * FROM shop_book", ""),
+        ("COPY public.shop_book (id, code) TO stdout", ""),
+        ('SELECT COUNT(*) FROM "shop_old"', "shop_old"),
+        ('DELETE FROM "shop_old" WHERE "shop_old"."id" IN ($1)', "shop_old"),
+        ("LOCK TABLE public.shop_old IN ACCESS SHARE MODE", ""),
+        # MySQL's.
+        ("SELECT `shop_book` . `code` FROM `shop_book` LIMIT ?", "shop_book.code"),
+        ("SELECT `b` . `code` FROM `shop` . `shop_book` AS `b`", "shop_book.code"),
+        ("SELECT COUNT ( * ) AS `code` FROM `shop_book`", ""),
+        (
+            "INSERT INTO `shop_book` ( `name` ) VALUES (?) /* , ... */",
+            "shop_book.size",
+        ),
+        ("INSERT INTO `shop_book` ( `name` , `size` ) VALUES (...)", ""),
+        ("SELECT * FROM `shop_book` LIMIT ?", ""),
+        ("SELECT SQL_NO_CACHE * FROM `shop_old`", ""),
+        ("SELECT `shop_old` . `id` , `shop_old` . `name` ,", "shop_old"),
+    ],
+)
+def test_columns_tables_and_defaults_are_recognized_in_a_query(
+    query: str, need: str
+) -> None:
+    gone = {Name("shop_book", "code"), Name("shop_book", "date"), Name("shop_old")}
+    defaults = {Name("shop_book", "size")}
+    needed = find_used_names(query, gone) | find_used_defaults(query, defaults)
+    assert ".".join(min(needed, default=())).strip(".") == need
+
+
+CENTS = [
+    m.AddField("product", "amount", money(8, 2)),
+    ConvertFields("product", {"amount": F("price")}, {"price": Round("amount")}),
+    m.RemoveField("product", "price"),
+]
+# Only on SQLite is the new name relaxed, too.
+
+
+@pytest.mark.parametrize(
+    ("operations", "forward", "back"),
+    [
+        (
+            [m.AddField("product", "size", IntegerField(default=1))],
+            "(product.size)",
+            "product.size",
+        ),
+        ([m.AddField("product", "size", IntegerField(null=True))], "", "product.size"),
+        (
+            [m.AddField("product", "all", ManyToManyField("shop.Brand"))],
+            "",
+            "product_all",
+        ),
+        ([m.RemoveField("product", "note")], "product.note", "(product.note)"),
+        ([m.RemoveField("product", "sku")], "product.sku", "(product.sku)"),
+        ([m.RemoveField("product", "brand")], "product.brand_id", "(product.brand_id)"),
+        ([m.RenameField("product", "note", "text")], "", "product.text"),
+        ([m.DeleteModel("Pen")], "pen", ""),
+        ([m.CreateModel("Cup", [])], "", "cup"),
+        (CENTS, "product.price (product.amount)", "product.amount (product.price)"),
+        ([m.AddIndex("product", Index(fields=["note"], name="by_note"))], "", ""),
+    ],
+)
+@pytest.mark.sampled
+def test_migrate_waits_for_exactly_what_each_operation_drops(
+    project: Project,
+    monkeypatch: pytest.MonkeyPatch,
+    operations: Any,
+    forward: str,
+    back: str,
+) -> None:
+    found: list[str] = []
+
+    def note(connection: object, gone: Any, defaults: Any, limit: float) -> list[Any]:
+        names = [".".join(key).strip(".").removeprefix("shop_") for key in sorted(gone)]
+        names += [
+            f"({table.removeprefix('shop_')}.{column})" for table, column in defaults
+        ]
+        found.append(" ".join(names))
+        return []
+
+    monkeypatch.setattr("syzygy.planning.waiting.wait_until_unused", note)
+    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    fields = {
+        "note": char(),
+        "price": IntegerField(),
+        "sku": char(unique=True),
+        "brand": brand(),
+    }
+    models = {f"Product.{name}": field for name, field in fields.items()}
+    models |= {"Brand.name": char(), "Pen.name": char()}
+    state = develop(project, ProjectState(), models)
+    migrate()
+    start = timezone.now().isoformat()
+    develop(project, state, operations)
+    migrate("--pre-deploy", "--wait", "9")
+    migrate("--wait", "9")
+    migrate("--wait", "9")
+    migrate("--pre-deploy", "--undo", start, "--wait", "9")
+    migrate("--undo", start, "--wait", "9")
+    assert list(filter(None, found)) == list(filter(None, [forward, back]))
