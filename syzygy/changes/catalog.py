@@ -9,9 +9,9 @@ from django.db.backends.base.introspection import FieldInfo
 from django.db.models import Field, Model
 
 from syzygy.backends.base import Backend, Column, Table
-from syzygy.changes.differences import build_type
-from syzygy.changes.elements import PartName, get_model_column
-from syzygy.journal.tables import ChangeKey, Definition, Kind, TemporaryChange
+from syzygy.changes.elements import ElementName, get_model_column
+from syzygy.changes.translation import build_type
+from syzygy.journal.tables import Definition, Entry, EntryKey, Kind
 from syzygy.rows.defaults import (
     NULL,
     Purpose,
@@ -20,12 +20,10 @@ from syzygy.rows.defaults import (
     TemporaryValue,
 )
 from syzygy.rows.fields import get_field
-from syzygy.stages.fields import can_hold, get_kind
+from syzygy.stages.fields import can_store, get_kind
 
 
-def read_default(
-    backend: Backend, temporary: TemporaryChange, field: Field
-) -> TemporaryDefault:
+def read_default(backend: Backend, temporary: Entry, field: Field) -> TemporaryDefault:
     """Read the temporary default of a field from the catalog.
 
     SQLite and MySQL have to repeat the default whenever they alter the column.
@@ -44,7 +42,7 @@ def read_default(
 
 
 def find_discrepancy(
-    backend: Backend, temporary: TemporaryChange, model: type[Model], part: PartName
+    backend: Backend, temporary: Entry, model: type[Model], element: ElementName
 ) -> str | None:
     """Return how the catalog contradicts a temporary change, or ``None`` if it doesn't.
 
@@ -52,12 +50,12 @@ def find_discrepancy(
     entry of ``unique_together``. The result is a clause for an error message.
     """
     key = temporary.key
-    if isinstance(part, tuple):
-        if _has_constraint(backend, key, model, part):
+    if isinstance(element, tuple):
+        if _has_constraint(backend, key, model, element):
             return "the constraint exists"
         return None
 
-    field = get_field(model, part)
+    field = get_field(model, element)
     if field.many_to_many:
         if _count_join_table_keys(backend, field) > 1:
             return "the join table has both foreign keys"
@@ -69,7 +67,7 @@ def find_discrepancy(
 
 
 def _has_constraint(
-    backend: Backend, key: ChangeKey, model: type[Model], names: Iterable[str]
+    backend: Backend, key: EntryKey, model: type[Model], names: Iterable[str]
 ) -> bool:
     """Return whether a dropped constraint, or entry of ``unique_together``, exists."""
     if key.kind is Kind.DROPPED_CONSTRAINT:
@@ -79,7 +77,7 @@ def _has_constraint(
 
 
 def _compare_column(
-    backend: Backend, temporary: TemporaryChange, field: Field, column: Column
+    backend: Backend, temporary: Entry, field: Field, column: Column
 ) -> str | None:
     kind = temporary.key.kind
     definition = temporary.definition
@@ -152,7 +150,7 @@ def _is_narrower(backend: Backend, field: Field, definition: Definition) -> bool
     expected_class = getattr(models, definition["type"])
     expected = build_type(expected_class(), definition)
     is_same_kind = get_kind(actual) == get_kind(expected)
-    return is_same_kind and not can_hold(actual, expected)
+    return is_same_kind and not can_store(actual, expected)
 
 
 def _inspect_column(backend: Backend, table: str, column: FieldInfo) -> Field:

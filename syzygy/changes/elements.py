@@ -6,7 +6,7 @@ from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import BaseConstraint, Field, Model
 
 from syzygy.rows.fields import get_column, get_field
-from syzygy.stages.fields import can_hold, change, has_constraint
+from syzygy.stages.fields import can_store, change, has_constraint
 from syzygy.stages.restrictions import UniqueSets, get_unique_sets
 from syzygy.utils.states import ModelKey
 
@@ -14,18 +14,18 @@ from syzygy.utils.states import ModelKey
 # - the name of a field;
 # - a tuple that only has the name of a constraint;
 # - a tuple of field names, for an entry of unique_together.
-PartName: TypeAlias = str | tuple[str, ...]
+ElementName: TypeAlias = str | tuple[str, ...]
 # A field, a constraint, or the field names in an entry of unique_together.
-Part: TypeAlias = Field | BaseConstraint | tuple[str, ...]
+Element: TypeAlias = Field | BaseConstraint | tuple[str, ...]
 
 
-class PartKey(NamedTuple):
+class ElementKey(NamedTuple):
     """Identifies a field, a constraint or an entry of ``unique_together``."""
 
     app_label: str
     # In lower case.
     model_name: str
-    name: PartName
+    name: ElementName
 
     @property
     def model(self) -> ModelKey:
@@ -46,7 +46,7 @@ class PartKey(NamedTuple):
 
 
 # The value is None for a constraint or an entry of unique_together that is dropped.
-Parts: TypeAlias = dict[PartKey, Part | None]
+Elements: TypeAlias = dict[ElementKey, Element | None]
 
 # The options of a field that affect its column, apart from the column's type.
 _OPTIONS_BESIDE_TYPE = (
@@ -62,22 +62,22 @@ _OPTIONS_BESIDE_TYPE = (
 )
 
 
-def field_key(model: ModelKey, name: str) -> PartKey:
+def field_key(model: ModelKey, name: str) -> ElementKey:
     """Return the key of a model's field."""
     app_label, model_name = model
-    return PartKey(app_label, model_name, name)
+    return ElementKey(app_label, model_name, name)
 
 
-def constraint_key(model: ModelKey, name: str) -> PartKey:
+def constraint_key(model: ModelKey, name: str) -> ElementKey:
     """Return the key of a constraint in a model's ``Meta.constraints``."""
     app_label, model_name = model
-    return PartKey(app_label, model_name, (name,))
+    return ElementKey(app_label, model_name, (name,))
 
 
-def unique_together_key(model: ModelKey, names: tuple[str, ...]) -> PartKey:
+def unique_together_key(model: ModelKey, names: tuple[str, ...]) -> ElementKey:
     """Return the key of an entry in a model's ``Meta.unique_together``."""
     app_label, model_name = model
-    return PartKey(app_label, model_name, names)
+    return ElementKey(app_label, model_name, names)
 
 
 def keep_relaxations(declared: Field, actual: Field, altered: Field) -> Field:
@@ -90,8 +90,8 @@ def keep_relaxations(declared: Field, actual: Field, altered: Field) -> Field:
     """
     field = altered
 
-    is_widened = can_hold(actual, altered) and not can_hold(altered, actual)
-    if is_widened and can_hold(altered, declared):
+    is_widened = can_store(actual, altered) and not can_store(altered, actual)
+    if is_widened and can_store(altered, declared):
         field = with_type(altered, actual)
 
     is_not_null_dropped = actual.null and not declared.null
@@ -114,7 +114,7 @@ def with_type(field: Field, other: Field) -> Field:
     return change(other, **options)
 
 
-def get_part(state: ProjectState, key: PartKey) -> Part | None:
+def get_element(state: ProjectState, key: ElementKey) -> Element | None:
     """Return a field, a constraint or an entry of ``unique_together``.
 
     Return ``None`` if the model has no such part. Raise ``KeyError`` if the state has
@@ -133,15 +133,15 @@ def get_part(state: ProjectState, key: PartKey) -> Part | None:
     return None
 
 
-def get_state_field(state: ProjectState, key: PartKey) -> Field:
+def get_state_field(state: ProjectState, key: ElementKey) -> Field:
     """Return the field with a key. Raise ``KeyError`` if the state has none."""
     model_state: ModelState = state.models[key.model]
     return model_state.fields[key.field_name]
 
 
-def get_relaxed_field(parts: Parts, key: PartKey, declared: Field) -> Field:
+def get_relaxed_field(elements: Elements, key: ElementKey, declared: Field) -> Field:
     """Return a field as ``parts`` has it, or ``declared`` if it isn't among them."""
-    relaxed = parts.get(key)
+    relaxed = elements.get(key)
     if isinstance(relaxed, Field):
         return relaxed
     return declared

@@ -14,25 +14,25 @@ from django.db.migrations import DeleteModel, Migration, SeparateDatabaseAndStat
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
-from syzygy.changes.differences import (
-    Difference,
-    Differences,
+from syzygy.changes.translation import (
+    TemporaryChange,
+    TemporaryChanges,
     find_earlier_place,
     locate,
 )
 from syzygy.journal.tables import (
-    ChangeKey,
-    ChangeStatus,
+    Entry,
+    EntryKey,
+    EntryStatus,
     Journal,
     MigrationKey,
-    TemporaryChange,
 )
 from syzygy.utils.states import ModelKey, advance, get_model
 
 
 def select_local(
-    connection: BaseDatabaseWrapper, differences: Differences, state: ProjectState
-) -> Differences:
+    connection: BaseDatabaseWrapper, differences: TemporaryChanges, state: ProjectState
+) -> TemporaryChanges:
     """Return the differences of those models whose tables are in this database."""
     return {
         key: difference
@@ -51,7 +51,9 @@ def _is_local(
     return Operation().allow_migrate_model(connection.alias, model_class)
 
 
-def select_staying(differences: Differences, migration: Migration) -> Differences:
+def select_staying(
+    differences: TemporaryChanges, migration: Migration
+) -> TemporaryChanges:
     """Return the differences, except for models that a migration moves to another app.
 
     Such a migration deletes the model from the state alone. The table keeps its
@@ -78,13 +80,13 @@ def _find_moved_models(migration: Migration) -> set[ModelKey]:
 
 
 def with_origins(
-    before: Differences,
-    after: Differences,
+    before: TemporaryChanges,
+    after: TemporaryChanges,
     migration: Migration,
     models: ProjectState,
     *,
     is_backward: bool,
-) -> Differences:
+) -> TemporaryChanges:
     """Return the differences ``after`` a step, with an ``origin`` for renamed ones.
 
     When a table or a column is renamed, each of its temporary changes ends under one
@@ -99,10 +101,10 @@ def with_origins(
     later_keys = ending_keys if is_backward else new_keys
     differences = dict(after)
     for later_key in later_keys:
-        part = locate(later_models, later_key)
-        if part is None:
+        element = locate(later_models, later_key)
+        if element is None:
             continue
-        earlier_key = find_earlier_place(later_key, part, migration, before=models)
+        earlier_key = find_earlier_place(later_key, element, migration, before=models)
         if is_backward:
             origin, key = later_key, earlier_key
         else:
@@ -115,10 +117,10 @@ def with_origins(
 @contextmanager
 def recorded(
     journal: Journal,
-    before: Differences,
-    after: Differences,
+    before: TemporaryChanges,
+    after: TemporaryChanges,
     owner: MigrationKey | None,
-    outcome: ChangeStatus = ChangeStatus.DONE,
+    outcome: EntryStatus = EntryStatus.DONE,
 ) -> Iterator[None]:
     """Record a step that turns the differences ``before`` into those ``after``.
 
@@ -130,37 +132,37 @@ def recorded(
         yield
         return
 
-    rows = {row.key: row for row in journal.get_changes()}
+    rows = {row.key: row for row in journal.get_entries()}
     ending_keys = before.keys() - after.keys()
     ending = [rows[key] for key in ending_keys if key in rows]
     updated = _find_updated(rows, after, owner)
     new = []
     for key, difference in after.items():
         if owner and key not in rows and key not in before:
-            row = TemporaryChange(key, owner, difference.definition, outcome)
+            row = Entry(key, owner, difference.definition, outcome)
             new.append(_inherit(row, difference, ending))
 
     connection = journal.connection
     if connection.in_atomic_block and connection.features.can_rollback_ddl:
         # The rows commit with the step, so their status is never in doubt.
         for row in new:
-            journal.add_change(row)
+            journal.add_entry(row)
     else:
         updated += _record_intent(journal, new, ending)
 
     yield
 
     for row in updated:
-        journal.save_change(replace(row, status=outcome))
+        journal.save_entry(replace(row, status=outcome))
     for row in ending:
-        journal.delete_change(row)
+        journal.delete_entry(row)
 
 
 def _find_updated(
-    rows: Mapping[ChangeKey, TemporaryChange],
-    after: Differences,
+    rows: Mapping[EntryKey, Entry],
+    after: TemporaryChanges,
     owner: MigrationKey | None,
-) -> list[TemporaryChange]:
+) -> list[Entry]:
     """Return the existing rows that a step changes, with their new definitions."""
     updated = []
     for key, difference in after.items():
@@ -173,28 +175,26 @@ def _find_updated(
 
 
 def _record_intent(
-    journal: Journal, new: Sequence[TemporaryChange], ending: Sequence[TemporaryChange]
-) -> list[TemporaryChange]:
+    journal: Journal, new: Sequence[Entry], ending: Sequence[Entry]
+) -> list[Entry]:
     """Record what a step is about to do. Return the new rows with their ids."""
     added = []
     for row in new:
-        intended = replace(row, status=ChangeStatus.INTENDED)
-        added.append(journal.add_change(intended))
+        intended = replace(row, status=EntryStatus.INTENDED)
+        added.append(journal.add_entry(intended))
     for row in ending:
-        journal.save_change(replace(row, status=ChangeStatus.ENDING))
+        journal.save_entry(replace(row, status=EntryStatus.ENDING))
     return added
 
 
-def _is_up_to_date(row: TemporaryChange, difference: Difference) -> bool:
+def _is_up_to_date(row: Entry, difference: TemporaryChange) -> bool:
     """Return whether a row of the journal already records a difference as done."""
-    if row.status is not ChangeStatus.DONE:
+    if row.status is not EntryStatus.DONE:
         return False
     return row.definition == difference.definition
 
 
-def _inherit(
-    row: TemporaryChange, difference: Difference, ending: Sequence[TemporaryChange]
-) -> TemporaryChange:
+def _inherit(row: Entry, difference: TemporaryChange, ending: Sequence[Entry]) -> Entry:
     """Return a new row, with the owner and the age of the row that it continues."""
     for earlier in ending:
         if earlier.key == difference.origin and earlier.definition == row.definition:

@@ -12,35 +12,35 @@ from django.db.models import BaseConstraint, Field
 
 from syzygy.backends import get_backend
 from syzygy.changes import catalog
-from syzygy.changes.differences import (
-    Differences,
-    build_parts,
-    find_differences,
-    find_earlier_place,
-    locate,
-)
 from syzygy.changes.elements import (
-    Part,
-    PartKey,
-    Parts,
-    get_part,
+    Element,
+    ElementKey,
+    Elements,
+    get_element,
     get_state_field,
     get_unique_together,
 )
+from syzygy.changes.translation import (
+    TemporaryChanges,
+    build_elements,
+    find_earlier_place,
+    find_temporary_changes,
+    locate,
+)
 from syzygy.journal.tables import (
-    ChangeKey,
-    ChangeStatus,
+    Entry,
+    EntryKey,
+    EntryStatus,
     Journal,
     Kind,
     MigrationKey,
-    TemporaryChange,
 )
 from syzygy.rows.defaults import get_purpose, is_null_default
 from syzygy.stages.fields import change
 from syzygy.utils.states import copy_models, get_model
 
 # With these statuses, the statement of a change may or may not have run.
-_UNCERTAIN = {ChangeStatus.INTENDED, ChangeStatus.ENDING}
+_UNCERTAIN = {EntryStatus.INTENDED, EntryStatus.ENDING}
 # The temporary changes with which a migration can add a column.
 _OF_NEW_COLUMNS = {Kind.TEMPORARY_DEFAULT, Kind.DROPPED_NOT_NULL, Kind.DROPPED_UNIQUE}
 
@@ -76,7 +76,7 @@ class TransitionalSchema:
         self.known_defaults = known_defaults
         self.models = models
         self.state = models
-        self.changes: list[tuple[PartKey, TemporaryChange]] = []
+        self.entries: list[tuple[ElementKey, Entry]] = []
 
     # Building the state from the journal.
 
@@ -95,18 +95,18 @@ class TransitionalSchema:
         """
         schema_class = type(self)
         earlier = schema_class(self.journal, models, self.known_defaults)
-        for key, row in self.changes:
+        for key, row in self.entries:
             place = find_earlier_place(row.key, key, migration, before=models)
             earlier._include(row, place)  # noqa: SLF001
         earlier._build_state()  # noqa: SLF001
         return earlier
 
-    def _read_rows(self) -> list[TemporaryChange]:
+    def _read_rows(self) -> list[Entry]:
         """Return the journal's rows about the schema that both releases share."""
-        rows = self.journal.get_changes()
+        rows = self.journal.get_entries()
         return [row for row in rows if row.key.kind.is_transitional]
 
-    def _include(self, row: TemporaryChange, place: ChangeKey) -> None:
+    def _include(self, row: Entry, place: EntryKey) -> None:
         """Add a row to ``changes``, unless no model has a part for it.
 
         ``place`` is the row's key with the names that ``models`` has for the table and
@@ -116,24 +116,24 @@ class TransitionalSchema:
             return
         key = self._locate(place)
         if key is not None:
-            self.changes.append((key, row))
+            self.entries.append((key, row))
 
     def _build_state(self) -> None:
-        parts = self._build_parts(self.changes)
-        self.assume(parts)
+        elements = self._build_elements(self.entries)
+        self.assume(elements)
 
-    def _locate(self, place: ChangeKey) -> PartKey | None:
+    def _locate(self, place: EntryKey) -> ElementKey | None:
         """Return the part that a change affects, if the models declare that part."""
         return locate(self.models, place)
 
-    def _is_declared(self, row: TemporaryChange) -> bool:
+    def _is_declared(self, row: Entry) -> bool:
         """Return whether the models have the part that a change affects."""
         return self._locate(row.key) is not None
 
-    def _build_parts(self, changes: Iterable[tuple[PartKey, TemporaryChange]]) -> Parts:
-        return build_parts(self.models, changes, self._get_default)
+    def _build_elements(self, changes: Iterable[tuple[ElementKey, Entry]]) -> Elements:
+        return build_elements(self.models, changes, self._get_default)
 
-    def _get_default(self, row: TemporaryChange, field: Field) -> object:
+    def _get_default(self, row: Entry, field: Field) -> object:
         column = (row.key.table, row.key.column)
         known_default = self.known_defaults.get(column)
         if known_default:
@@ -142,7 +142,7 @@ class TransitionalSchema:
 
     # Comparing the journal with the catalog.
 
-    def _is_in_effect(self, row: TemporaryChange) -> bool:
+    def _is_in_effect(self, row: Entry) -> bool:
         """Return whether the database has a change.
 
         After an interruption, only the catalog can tell.
@@ -151,7 +151,7 @@ class TransitionalSchema:
             return self._find_discrepancy(row) is None
         return True
 
-    def _find_discrepancy(self, row: TemporaryChange) -> str | None:
+    def _find_discrepancy(self, row: Entry) -> str | None:
         """Return how the catalog contradicts a row, or ``None`` if it doesn't."""
         if row.key.kind is Kind.SYNC_TRIGGER:
             # If a trigger is missing, the verification finds the rows that it missed.
@@ -162,21 +162,21 @@ class TransitionalSchema:
         model = get_model(self.models, key.model)
         return catalog.find_discrepancy(self.backend, row, model, key.name)
 
-    def _has_column(self, key: ChangeKey) -> bool:
+    def _has_column(self, key: EntryKey) -> bool:
         """Return whether the catalog has the column of a change."""
         column = self.backend.read_column(key.table, key.column)
         return column is not None
 
     def find_discrepancies(
         self, pending: Collection[MigrationKey]
-    ) -> list[tuple[TemporaryChange, str]]:
+    ) -> list[tuple[Entry, str]]:
         """Return the rows that the catalog contradicts, each with a clause on how.
 
         ``pending`` has the migrations that aren't applied.
         """
         discrepancies = []
         for row in self._read_rows():
-            if row.status is not ChangeStatus.DONE:
+            if row.status is not EntryStatus.DONE:
                 continue
             discrepancy = self._find_discrepancy(row)
             # No model has the column yet, if its migration was lost in a restore.
@@ -193,28 +193,28 @@ class TransitionalSchema:
             if row.status not in _UNCERTAIN:
                 continue
             if not self._is_in_effect(row):
-                self.journal.delete_change(row)
+                self.journal.delete_entry(row)
             elif self._is_declared(row):
-                confirmed = replace(row, status=ChangeStatus.DONE)
-                self.journal.save_change(confirmed)
+                confirmed = replace(row, status=EntryStatus.DONE)
+                self.journal.save_entry(confirmed)
 
-    def forget_ended(self, is_own: Callable[[TemporaryChange], bool]) -> None:
+    def forget_ended(self, is_own: Callable[[Entry], bool]) -> None:
         """Delete the journal's rows whose changes have ended without a step for that.
 
         That happens with ``--fake``, and when a table or a sync trigger is dropped.
         ``is_own`` returns whether the running command is responsible for a row. Other
         rows are kept, except for those of sync triggers.
         """
-        differences = self.differences
+        differences = self.changes
         for row in self._read_rows():
             if self._has_ended(row, differences, is_own):
-                self.journal.delete_change(row)
+                self.journal.delete_entry(row)
 
     def _has_ended(
         self,
-        row: TemporaryChange,
-        differences: Differences,
-        is_own: Callable[[TemporaryChange], bool],
+        row: Entry,
+        differences: TemporaryChanges,
+        is_own: Callable[[Entry], bool],
     ) -> bool:
         key = row.key
         if key.kind is Kind.SYNC_TRIGGER:
@@ -230,68 +230,70 @@ class TransitionalSchema:
     # Inspecting and changing the state.
 
     @property
-    def differences(self) -> Differences:
+    def changes(self) -> TemporaryChanges:
         """How ``state`` differs from the models."""
-        return find_differences(self.models, self.state)
+        return find_temporary_changes(self.models, self.state)
 
     @property
-    def changed_keys(self) -> list[PartKey]:
+    def changed_keys(self) -> list[ElementKey]:
         """The fields and constraints that have temporary changes, each listed once."""
-        keys = [key for key, _ in self.changes]
+        keys = [key for key, _ in self.entries]
         return list(dict.fromkeys(keys))
 
-    def get_restored_parts(self, is_ending: Callable[[TemporaryChange], bool]) -> Parts:
+    def get_restored_elements(self, is_ending: Callable[[Entry], bool]) -> Elements:
         """Return the parts that have ending changes, as they are after those end."""
         ending_keys = set()
         staying = []
-        for key, row in self.changes:
+        for key, row in self.entries:
             if is_ending(row):
                 ending_keys.add(key)
             else:
                 staying.append((key, row))
-        still_relaxed = self._build_parts(staying)
-        parts: Parts = {}
+        still_relaxed = self._build_elements(staying)
+        elements: Elements = {}
         # The keys are sorted as text, because a str and a tuple can't be compared.
         for key in sorted(ending_keys, key=str):
-            declared = get_part(self.models, key)
-            parts[key] = still_relaxed.get(key, declared)
-        return parts
+            declared = get_element(self.models, key)
+            elements[key] = still_relaxed.get(key, declared)
+        return elements
 
-    def assume(self, parts: Parts) -> None:
+    def assume(self, elements: Elements) -> None:
         """Update ``state`` as if the database had these parts."""
-        if any(self.compare(parts)):
+        if any(self.compare(elements)):
             self.state = copy_models(self.state)
-        for app_label, operation in self.compare(parts):
+        for app_label, operation in self.compare(elements):
             operation.state_forwards(app_label, self.state)
 
-    def compare(self, parts: Parts) -> Iterator[AppOperation]:
+    def compare(self, elements: Elements) -> Iterator[AppOperation]:
         """Yield the operations that make the database match these parts.
 
         A part is compared with ``state`` only when its turn comes, so the caller may
         apply the operations meanwhile.
         """
-        for key, target in parts.items():
-            for operation in self._compare_part(key, target):
+        for key, target in elements.items():
+            for operation in self._compare_element(key, target):
                 yield AppOperation(key.app_label, operation)
 
-    def _compare_part(self, key: PartKey, target: Part | None) -> Iterator[Operation]:
+    def _compare_element(
+        self, key: ElementKey, target: Element | None
+    ) -> Iterator[Operation]:
         """Yield the operations that turn a part of ``state`` into ``target``."""
         if isinstance(target, Field):
             field = get_state_field(self.state, key)
             yield from _get_alterations(key, field, target)
             return
-        current = get_part(self.state, key)
-        part = current or target
-        if isinstance(part, tuple):
+        current = get_element(self.state, key)
+        element = current or target
+        if isinstance(element, tuple):
             if current != target:
-                yield self._get_unique_together_change(key, part)
+                yield self._get_unique_together_change(key, element)
         elif isinstance(target, BaseConstraint) and current is None:
             yield ops.AddConstraint(key.model_name, target)
         elif isinstance(current, BaseConstraint) and target is None:
             yield ops.RemoveConstraint(key.model_name, current.name)
 
     def _get_unique_together_change(
-        self, key: PartKey, names: tuple[str, ...]
+        self, key: ElementKey, names: tuple[str, ...]
     ) -> Operation:
         """Return the operation that removes an entry if it exists, or adds it."""
         unique_sets = get_unique_together(self.state, key.model)
@@ -303,7 +305,7 @@ class TransitionalSchema:
 
 
 def _get_alterations(
-    key: PartKey, current: Field, target: Field
+    key: ElementKey, current: Field, target: Field
 ) -> Iterator[Operation]:
     """Yield the operations that turn the field ``current`` into ``target``."""
     model_name = key.model_name

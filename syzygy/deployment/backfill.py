@@ -19,7 +19,7 @@ from syzygy.constants import Stage
 from syzygy.deployment import work_locks
 from syzygy.journal.tables import MigrationKey
 from syzygy.online import conflicts
-from syzygy.online.planner import Preparation
+from syzygy.online.planner import OnlinePlanner
 from syzygy.operations import Backfill
 from syzygy.planning.planner import Planner, Request
 from syzygy.preview.plan import PlannedStep, make_plan
@@ -27,7 +27,7 @@ from syzygy.rows.ranges import find_entry
 from syzygy.stages.ordering import Effect, find_blockers, flatten, get_effect
 from syzygy.stages.split import get_key
 from syzygy.steps.collecting import CollectedSQL
-from syzygy.steps.step import Database, Record, Source, Step, StepKind, Steps
+from syzygy.steps.step import Database, JournalUpdate, Source, Step, StepKind, Steps
 from syzygy.utils.output import format_migration
 from syzygy.utils.sql.locks import ROW_LOCKS, Work
 from syzygy.utils.sql.text import unquote
@@ -40,14 +40,14 @@ _HAS_VALUES = r"\b(DEFAULT|NOT NULL|GENERATED|PRIMARY KEY)\b"
 class Job:
     """The work that can be done ahead for one migration.
 
-    The work is either the migration's ``preparation``, or the ``backfills`` with which
+    The work is either that of the ``online_planner``, or the ``backfills`` with which
     the migration begins. ``locks`` names the work locks that it needs. ``remarks`` has
     a sentence for each part that is left for ``migrate``.
     """
 
     migration: Migration
     locks: set[str] = field(default_factory=set)
-    preparation: Callable[[], Steps] | None = None
+    online_planner: Callable[[], Steps] | None = None
     backfills: list[Backfill] = field(default_factory=list)
     remarks: list[str] = field(default_factory=list)
 
@@ -61,7 +61,7 @@ class Job:
         self.remarks.append(f"Left for migrate: {reason}.")
 
 
-class AheadPlanner:
+class BackfillPlanner:
     """Finds the jobs of ``backfill`` for the current database. Changes nothing.
 
     With ``is_post_deploy``, the user has said that only the new release is running.
@@ -86,7 +86,7 @@ class AheadPlanner:
         Stop at the first data migration that can't be done ahead completely.
         """
         schedule = self.planner.schedule
-        if not self.database.is_in_use or not schedule.plan:
+        if not self.database.is_in_use or not schedule.migration_plan:
             return
         # Another deployment may be halfway through its temporary changes.
         plan = make_plan(self.planner, validates=False)
@@ -99,7 +99,7 @@ class AheadPlanner:
             migration = migration_run.migration
             if not _is_data_migration(migration):
                 job = self._plan_preparation(migration, plan, position, backfilled)
-                if job.preparation or job.remarks:
+                if job.online_planner or job.remarks:
                     yield job
                 continue
             job = self._plan_backfills(migration, backfilled)
@@ -148,7 +148,7 @@ class AheadPlanner:
         # that may therefore exist before the rollout.
         stage = Stage.PRE_DEPLOY if selection.obstacle else Stage.POST_DEPLOY
         selected = Source(selection.statements, source.state)
-        job.preparation = partial(self._prepare, job, selected, stage)
+        job.online_planner = partial(self._prepare, job, selected, stage)
         job.locks = self._find_locks(migration, selection.statements)
         return job
 
@@ -175,16 +175,18 @@ class AheadPlanner:
         return ""
 
     def _prepare(self, job: Job, source: Source, stage: Stage) -> Steps:
-        preparation = Preparation(self.database, job.key, ahead=stage)
+        online_planner = OnlinePlanner(self.database, job.key, prebuilt_for=stage)
         collected = CollectedSQL(list(source.statements))
         try:
-            yield from preparation.steps(collected, source.state)
+            yield from online_planner.steps(collected, source.state)
         except (Exception, KeyboardInterrupt) as error:
-            yield from preparation.abort(error)
+            yield from online_planner.abort(error)
             raise
-        if preparation.obstacle and not job.remarks:
+        if online_planner.obstacle and not job.remarks:
             # The plan hasn't foreseen this obstacle.
-            job.remarks.append(f"A part is left for migrate: {preparation.obstacle}.")
+            job.remarks.append(
+                f"A part is left for migrate: {online_planner.obstacle}."
+            )
 
     # Data migrations.
 
@@ -275,8 +277,8 @@ class AheadPlanner:
         journal = self.database.journal
         entry = find_entry(journal, job.key, position)
         if entry:
-            delete_entry = partial(journal.delete_change, entry.row)
-            yield Record(delete_entry)
+            delete_entry = partial(journal.delete_entry, entry.row)
+            yield JournalUpdate(delete_entry)
 
 
 def _is_data_migration(migration: Migration) -> bool:

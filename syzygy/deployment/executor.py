@@ -18,14 +18,14 @@ from django.db.migrations.state import ProjectState
 
 from syzygy import signals
 from syzygy.backends import errors
-from syzygy.changes.differences import locate
+from syzygy.changes.translation import locate
 from syzygy.constants import Stage
 from syzygy.deployment import progress
 from syzygy.deployment.work_locks import excluding_backfill
 from syzygy.exceptions import StageError
 from syzygy.journal.loader import Loader, Recorder
 from syzygy.journal.rollouts import RolloutTracker
-from syzygy.journal.tables import Kind, Status, TemporaryChange
+from syzygy.journal.tables import Entry, Kind, Status
 from syzygy.lint.accepting import describe_acceptance
 from syzygy.lint.problems import describe_errors, find_errors, report_problems
 from syzygy.planning import rewritten_history
@@ -35,10 +35,10 @@ from syzygy.preview.long_locks import LongLockGuard, describe_refused_locks
 from syzygy.preview.plan import PlannedStep, assess, make_plan
 from syzygy.rows.violations import describe_violations
 from syzygy.stages.ordering import Key
-from syzygy.stages.schedule import Plan
+from syzygy.stages.schedule import MigrationPlan
 from syzygy.stages.split import get_key
 from syzygy.steps import resume
-from syzygy.steps.step import Begin, Record, Step, StepKind, Steps
+from syzygy.steps.step import Begin, JournalUpdate, Step, StepKind, Steps
 from syzygy.utils import memo, output
 from syzygy.utils.internals import ExecutorHooks
 from syzygy.utils.sql.locks import ROW_LOCKS
@@ -92,7 +92,7 @@ class Executor(ExecutorHooks):
         self.has_changed_database = False
         self._has_large_table = False
 
-    def migration_plan(self, targets: Any, clean_start: bool = False) -> Plan:
+    def migration_plan(self, targets: Any, clean_start: bool = False) -> MigrationPlan:
         """Return the migrations that run.
 
         Raises ``StageError`` and ``CommandError`` if the command is refused.
@@ -132,7 +132,7 @@ class Executor(ExecutorHooks):
             output.say(f"Interrupted, and only partially applied: {names}")
         return self.planner.state
 
-    def run_ahead(self, steps: Steps) -> None:
+    def run_backfill(self, steps: Steps) -> None:
         """Run steps of ``backfill``, which belong to no rollout."""
         self._has_large_table = self.database.has_large_table()
         self._run_all(steps)
@@ -141,7 +141,7 @@ class Executor(ExecutorHooks):
         """Refuse the command before its first step if it would take a long lock."""
         if not self.database.is_in_use:
             return
-        if self.planner.schedule.planned or self.journal.get_changes():
+        if self.planner.schedule.selected or self.journal.get_entries():
             self._has_large_table = self.database.has_large_table()
         if self._has_large_table:
             self.long_locks.check_plan(self.planner)
@@ -161,10 +161,10 @@ class Executor(ExecutorHooks):
                 else:
                     item = next(steps, None)
 
-    def _run(self, item: Step | Record | Begin) -> None:
+    def _run(self, item: Step | JournalUpdate | Begin) -> None:
         if isinstance(item, Begin):
             self._record_beginning()
-        elif isinstance(item, Record):
+        elif isinstance(item, JournalUpdate):
             item.write()
         else:
             self._run_step(item)
@@ -330,12 +330,12 @@ class Executor(ExecutorHooks):
         """Record each squashed migration whose replaced migrations are all applied."""
         if not self.loader.replacements:
             return
-        if self.planner.schedule.plan or self.database.is_in_use:
+        if self.planner.schedule.migration_plan or self.database.is_in_use:
             self.planner.history.check_replacements()
 
     def _record_end(self) -> None:
         planner = self.planner
-        if planner.schedule.plan:
+        if planner.schedule.migration_plan:
             self.loader.applied_migrations = self.recorder.applied_migrations()
         self.recorder.forget_completed_parts()
         if planner.stage is Stage.PRE_DEPLOY:
@@ -353,9 +353,9 @@ class Executor(ExecutorHooks):
         planner = self.planner
         held = {get_key(migration) for migration in planner.find_held()}
         # Nothing but the hold may be on record for a column whose migration is deleted.
-        for change in rewritten_history.find_stranded(planner.history):
-            if change.key.kind is Kind.HELD_DROP:
-                held.add(change.owner)
+        for entry in rewritten_history.find_stranded(planner.history):
+            if entry.key.kind is Kind.HELD_DROP:
+                held.add(entry.owner)
         if planner.is_last_release and not planner.moves_forward:
             self.rollouts.withdraw(self._find_left_out(held))
         known = self.loader.get_known()
@@ -388,17 +388,17 @@ class Executor(ExecutorHooks):
                     orphans.append(key)
         return orphans
 
-    def find_foreign_changes(self) -> list[TemporaryChange]:
+    def find_foreign_changes(self) -> list[Entry]:
         """Return what a newer release has temporarily changed in these models."""
         known = self.loader.get_known()
         foreign = []
-        for change in self.journal.get_changes():
-            if change.owner in known or change.ahead:
+        for entry in self.journal.get_entries():
+            if entry.owner in known or entry.prebuilt_for:
                 continue
-            if change.key.kind is Kind.HELD_DROP:
+            if entry.key.kind is Kind.HELD_DROP:
                 continue
-            if locate(self.planner.state, change.key):
-                foreign.append(change)
+            if locate(self.planner.state, entry.key):
+                foreign.append(entry)
         return foreign
 
 
@@ -433,7 +433,7 @@ def _get_title(step: Step) -> str:
     return step.description
 
 
-def _throw(steps: Steps, error: BaseException) -> Step | Record | Begin | None:
+def _throw(steps: Steps, error: BaseException) -> Step | JournalUpdate | Begin | None:
     """Raise an error in the planner. Return its next item, if it handles the error."""
     try:
         return steps.throw(error)

@@ -28,7 +28,7 @@ def watching(backend: Backend, table: str) -> Iterator[None]:
 
     A thread polls the server through its own connection.
     """
-    watcher = _Watcher(backend, table)
+    watcher = _ProgressWatcher(backend, table)
     # The thread needs the context variable that says where say() prints.
     context = copy_context()
     thread = Thread(target=context.run, args=[watcher.run], daemon=True)
@@ -41,7 +41,7 @@ def watching(backend: Backend, table: str) -> Iterator[None]:
         thread.join(POLL_SECONDS)
 
 
-class _Watcher:
+class _ProgressWatcher:
     def __init__(self, backend: Backend, table: str) -> None:
         self.backend = backend
         self.table = table

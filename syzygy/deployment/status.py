@@ -18,11 +18,11 @@ from syzygy.backends.replicas import find_replicas
 from syzygy.constants import Stage
 from syzygy.journal.loader import History
 from syzygy.journal.tables import (
+    Entry,
     Kind,
     MigrationKey,
     Rollout,
     Status,
-    TemporaryChange,
     TolerantJournal,
 )
 from syzygy.planning import drop_delay, rewritten_history
@@ -49,19 +49,19 @@ _SECONDS_PER_UNIT = {
 
 
 @dataclass(frozen=True)
-class Report:
+class StatusReport:
     """The state of a database."""
 
     alias: str
     # The open rollouts and the last rollout, the oldest first.
     rollouts: list[Rollout]
     postponed: list[MigrationKey]
-    temporary: list[TemporaryChange]
+    temporary: list[Entry]
     enqueued: list[EnqueuedBackfill]
     # A description of the process that is migrating, if there is one.
     lock_holder: str | None
     # The columns and tables whose drop MIGRATION_DROP_DELAY holds back.
-    held: list[TemporaryChange]
+    held: list[Entry]
     # The queries that have used those columns and tables meanwhile.
     warnings: list[str]
     # The aliases of the read replicas.
@@ -122,8 +122,8 @@ class Report:
             first_due = format_time(min(due_times))
             return f"After {first_due}, to drop what is held: migrate{option}"
         # The changes of a migration that "backfill" has prepared aren't left over.
-        prepared = {change.owner for change in self.temporary if change.ahead}
-        if any(change.owner not in prepared for change in self.temporary):
+        prepared = {entry.owner for entry in self.temporary if entry.prebuilt_for}
+        if any(entry.owner not in prepared for entry in self.temporary):
             return (
                 "Temporary changes are left over. If rows violate the models, correct "
                 "them. Then name the last migration of the app: "
@@ -132,7 +132,7 @@ class Report:
         return "Nothing."
 
 
-def read_status(connection: BaseDatabaseWrapper) -> Report:
+def read_status(connection: BaseDatabaseWrapper) -> StatusReport:
     """Return the state of a database. Changes nothing."""
     journal = TolerantJournal(connection)
     rollouts = journal.get_open()
@@ -142,11 +142,11 @@ def read_status(connection: BaseDatabaseWrapper) -> Report:
         rollouts.append(last_rollout)
     lock_holder = get_backend(connection).describe_migration_lock_holder()
     temporary = [
-        change
-        for change in journal.get_changes()
-        if change.key.kind not in _LISTED_SEPARATELY
+        entry
+        for entry in journal.get_entries()
+        if entry.key.kind not in _LISTED_SEPARATELY
     ]
-    report = Report(
+    report = StatusReport(
         alias=connection.alias,
         rollouts=rollouts,
         postponed=postponed,
@@ -183,7 +183,7 @@ def _find_postponed(
     return postponed
 
 
-def as_text(report: Report) -> str:
+def as_text(report: StatusReport) -> str:
     """Return a report as text for a terminal."""
     lines = [_describe_rollout(rollout) for rollout in report.rollouts]
     if not lines and not report.unreadable:
@@ -194,7 +194,7 @@ def as_text(report: Report) -> str:
     )
     lines += _format_section(
         "Temporary changes:",
-        [_describe_temporary_change(change) for change in report.temporary],
+        [_describe_temporary_change(entry) for entry in report.temporary],
     )
     lines += _format_section(
         "Enqueued backfills:",
@@ -227,10 +227,10 @@ def _describe_rollout(rollout: Rollout) -> str:
     return f"Rollout {rollout.id} began {age} ago: {description}."
 
 
-def _describe_temporary_change(change: TemporaryChange) -> str:
-    migration = ".".join(change.owner)
-    age = _format_age(change.since)
-    return f"{change.describe()}, for {migration}, {age} old"
+def _describe_temporary_change(entry: Entry) -> str:
+    migration = ".".join(entry.owner)
+    age = _format_age(entry.since)
+    return f"{entry.describe()}, for {migration}, {age} old"
 
 
 def _describe_enqueued_backfill(backfill: EnqueuedBackfill) -> str:
@@ -241,7 +241,7 @@ def _describe_enqueued_backfill(backfill: EnqueuedBackfill) -> str:
     return f"{name}, for {migration}: {progress}"
 
 
-def _describe_held_drop(drop: TemporaryChange) -> str:
+def _describe_held_drop(drop: Entry) -> str:
     name = Name(drop.key.table, drop.key.column).describe()
     migration = ".".join(drop.owner)
     due_time = drop_delay.get_due_time(drop.since)
@@ -261,12 +261,12 @@ def _format_age(moment: datetime) -> str:
     return f"{seconds} seconds"
 
 
-def as_json(report: Report) -> dict[str, Any]:
+def as_json(report: StatusReport) -> dict[str, Any]:
     """Return a report as data for ``json.dumps()``. Times are in ISO 8601."""
     return {
         "rollouts": [_serialize_rollout(rollout) for rollout in report.rollouts],
         "postponed": [".".join(key) for key in report.postponed],
-        "temporary": [_serialize_change(change) for change in report.temporary],
+        "temporary": [_serialize_change(entry) for entry in report.temporary],
         "held": [_serialize_held_drop(drop) for drop in report.held],
         "warnings": report.warnings + report.unreadable,
         "enqueued": [_serialize_backfill(backfill) for backfill in report.enqueued],
@@ -289,17 +289,17 @@ def _serialize_rollout(rollout: Rollout) -> dict[str, object]:
     }
 
 
-def _serialize_change(change: TemporaryChange) -> dict[str, object]:
+def _serialize_change(entry: Entry) -> dict[str, object]:
     return {
-        "kind": change.key.kind.value,
-        "table": change.key.table,
-        "column": change.key.column,
-        "migration": ".".join(change.owner),
-        "since": change.since.isoformat(),
+        "kind": entry.key.kind.value,
+        "table": entry.key.table,
+        "column": entry.key.column,
+        "migration": ".".join(entry.owner),
+        "since": entry.since.isoformat(),
     }
 
 
-def _serialize_held_drop(drop: TemporaryChange) -> dict[str, object]:
+def _serialize_held_drop(drop: Entry) -> dict[str, object]:
     return {
         "table": drop.key.table,
         "column": drop.key.column or None,

@@ -104,7 +104,7 @@ def _forget_obsolete_enqueued(planner: Planner) -> None:
     for entry in entries:
         if entry.row.owner not in pending:
             # Without the entry, the tasks that are still in the queue do nothing.
-            journal.delete_change(entry.row)
+            journal.delete_entry(entry.row)
 
 
 @contextmanager
@@ -143,7 +143,7 @@ def _find_range_locks(
 def _find_all_table_locks(planner: Planner, state: ProjectState) -> set[str]:
     database = planner.database
     obsolete = planner.find_obsolete_prebuilt()
-    names = {name_table_lock(change.key.table) for change in obsolete}
+    names = {name_table_lock(entry.key.table) for entry in obsolete}
     affected = list(_find_affected(planner))
     may_build_online = bool(affected) and database.backend.backfills_online
     if may_build_online and database.has_large_table():

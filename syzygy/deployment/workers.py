@@ -85,7 +85,7 @@ def enqueue(
     # If the source has changed, start again: the new version may backfill rows that the
     # earlier version skipped.
     if entry is not None and entry.digest != digest:
-        journal.delete_change(entry.row)
+        journal.delete_entry(entry.row)
         entry = None
     if entry is None:
         rows = operation.find_rows(journal.connection, migration.app_label, state)

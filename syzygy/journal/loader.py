@@ -13,7 +13,7 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
 
-from syzygy.journal.tables import Entry, Journal
+from syzygy.journal.tables import Journal, RolloutMigration
 from syzygy.stages.ordering import Key, may_overtake
 from syzygy.stages.schedule import get_ancestry
 from syzygy.stages.skipping import has_overtaken, restore_skipped
@@ -183,7 +183,7 @@ class Loader(MigrationLoader):
         return False
 
 
-def _make_edited_error(key: Key, entry: Entry) -> CommandError:
+def _make_edited_error(key: Key, entry: RolloutMigration) -> CommandError:
     operations = ", ".join(
         f"{name} (number {position + 1})"
         for position, name in zip(entry.first_part, entry.operations, strict=True)

@@ -6,7 +6,13 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.utils import timezone
 
 from syzygy.constants import Stage
-from syzygy.journal.tables import Entry, Journal, MigrationKey, Rollout, Status
+from syzygy.journal.tables import (
+    Journal,
+    MigrationKey,
+    Rollout,
+    RolloutMigration,
+    Status,
+)
 
 
 class RolloutTracker:
@@ -36,7 +42,7 @@ class RolloutTracker:
         self._forget_deleted(known, has_pending=has_pending)
         last = self.journal.get_last()
         unclaimed = self._find_unclaimed(pending)
-        entries = {key: Entry(stages[key]) for key in unclaimed}
+        entries = {key: RolloutMigration(stages[key]) for key in unclaimed}
         if last and _is_retry(last, known, has_pending=has_pending):
             # No release has gone out since the failure, so this is the same rollout.
             last.migrations.update(entries)
@@ -82,7 +88,7 @@ class RolloutTracker:
         applied = recorder.applied_migrations()
         unknown = [key for key in last.migrations if key not in known]
         deleted = [key for key in unknown if key not in applied]
-        last.migrations = _get_entries_without(last, deleted)
+        last.migrations = _get_migrations_without(last, deleted)
         if not last.migrations and last.status is Status.APPLYING:
             last.status = Status.UNDONE
         self.journal.save(last)
@@ -112,9 +118,9 @@ class RolloutTracker:
         self._forget_deleted(known, has_pending=False)
         entries = {}
         for key in self._find_unclaimed(running):
-            entries[key] = Entry()
+            entries[key] = RolloutMigration()
         for key in self._find_unclaimed(held):
-            entries[key] = Entry(Stage.POST_DEPLOY)
+            entries[key] = RolloutMigration(Stage.POST_DEPLOY)
         if entries:
             self.current = self.journal.add(Status.APPLYING, entries)
         else:
@@ -181,7 +187,7 @@ class RolloutTracker:
         apps = {label for label, _ in rollout.migrations}
         if app_label not in apps:
             return False
-        for change in self.journal.get_changes():
+        for change in self.journal.get_entries():
             owner_app, _ = change.owner
             if owner_app != app_label and change.owner in rollout.migrations:
                 return False
@@ -206,7 +212,7 @@ class RolloutTracker:
             entry = rollout.migrations.get(key)
             if entry:
                 entry.is_faked = True
-                self.journal.save_entries(rollout)
+                self.journal.save_migrations(rollout)
                 return
 
     def withdraw(self, keys: Container[MigrationKey]) -> None:
@@ -215,7 +221,7 @@ class RolloutTracker:
         If the migrations are deployed again, that is a new rollout.
         """
         for rollout in self.journal.get_open():
-            kept = _get_entries_without(rollout, keys)
+            kept = _get_migrations_without(rollout, keys)
             if kept == rollout.migrations:
                 continue
             rollout.migrations = kept
@@ -270,9 +276,9 @@ def _is_from_release(rollout: Rollout, known: Container[MigrationKey]) -> bool:
     return all(key in known for key in rollout.migrations)
 
 
-def _get_entries_without(
+def _get_migrations_without(
     rollout: Rollout, removed: Container[MigrationKey]
-) -> dict[MigrationKey, Entry]:
+) -> dict[MigrationKey, RolloutMigration]:
     """Return the migrations of a rollout that remain when some are ``removed``.
 
     A partially applied migration remains, because nothing else records its first part.

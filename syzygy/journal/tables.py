@@ -26,7 +26,7 @@ from syzygy.backends import get_backend
 from syzygy.constants import Stage
 
 ROLLOUTS_TABLE = "syzygy_rollout"
-CHANGES_TABLE = "syzygy_temporary_change"
+ENTRIES_TABLE = "syzygy_temporary_change"
 # The format of the rows. Increase it if an earlier release of Syzygy would misread a
 # new row, and keep reading the earlier formats. Never drop or rename a column: earlier
 # releases have to be able to read a row in order to refuse it.
@@ -62,7 +62,7 @@ class Status(Enum):
 
 
 @dataclass
-class Entry:
+class RolloutMigration:
     """What a rollout knows about one of its migrations.
 
     ``stage`` is ``None`` if the rollout had only one stage. While a migration is
@@ -88,7 +88,7 @@ class Rollout:
     status: Status
     began: datetime
     ended: datetime | None
-    migrations: dict[MigrationKey, Entry]
+    migrations: dict[MigrationKey, RolloutMigration]
 
 
 class Kind(Enum):
@@ -131,7 +131,7 @@ class Kind(Enum):
         }
 
 
-class ChangeStatus(Enum):
+class EntryStatus(Enum):
     """How far a temporary change has come."""
 
     INTENDED = "intended"  # The statement that makes it may or may not have run.
@@ -141,7 +141,7 @@ class ChangeStatus(Enum):
     ENDING = "ending"  # The statement that ends it may or may not have run.
 
 
-class ChangeKey(NamedTuple):
+class EntryKey(NamedTuple):
     """What identifies a temporary change.
 
     ``column`` is the name of a column, a many-to-many field, a constraint or a trigger.
@@ -154,18 +154,18 @@ class ChangeKey(NamedTuple):
 
 
 @dataclass(frozen=True)
-class TemporaryChange:
+class Entry:
     """A temporary change. ``owner`` is the migration that the change is made for."""
 
-    key: ChangeKey
+    key: EntryKey
     owner: MigrationKey
     definition: Definition
-    status: ChangeStatus
+    status: EntryStatus
     since: datetime = field(default_factory=timezone.now)
     id: int | None = None
 
     @property
-    def ahead(self) -> Stage | None:
+    def prebuilt_for(self) -> Stage | None:
         """The stage for which ``backfill`` has built this object, if it has."""
         if "ahead" not in self.definition:
             return None
@@ -184,7 +184,7 @@ class Journal:
     Reading raises ``CommandError`` for a row from a newer version of Syzygy.
     """
 
-    tables = ROLLOUTS_TABLE, CHANGES_TABLE
+    tables = ROLLOUTS_TABLE, ENTRIES_TABLE
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self.connection = connection
@@ -205,7 +205,7 @@ class Journal:
         self._prefix = found.prefix
         if found.names == [ROLLOUTS_TABLE]:
             raise CommandError(
-                f"The journal's table {CHANGES_TABLE} is missing. Nothing was changed. "
+                f"The journal's table {ENTRIES_TABLE} is missing. Nothing was changed. "
                 "Restore it. If you can't, drop the other table, which discards the "
                 f"record of all rollouts:\n{self.format_sql(self.get_drop_sql()[:1])}"
             )
@@ -223,7 +223,7 @@ class Journal:
     def check_format(self) -> None:
         """Raise ``CommandError`` if a newer version of Syzygy has used the journal."""
         self.get_last()
-        self.get_changes()
+        self.get_entries()
 
     def get_create_sql(self) -> list[str]:
         """Return the statements that create the missing tables.
@@ -237,7 +237,7 @@ class Journal:
         # is created last, so that it proves that both exist.
         existing = self._find_tables()
         models_by_table = {
-            CHANGES_TABLE: _get_change_model(self._prefix),
+            ENTRIES_TABLE: _get_entry_model(self._prefix),
             ROLLOUTS_TABLE: _get_rollout_model(self._prefix),
         }
         for table, model in models_by_table.items():
@@ -264,7 +264,7 @@ class Journal:
         """Drop the tables, unless they hold a record."""
         if not self.exists():
             return
-        if self._rollouts().exists() or self._changes().exists():
+        if self._rollouts().exists() or self._entries().exists():
             return
         backend = get_backend(self.connection)
         backend.execute_all(self.get_drop_sql())
@@ -273,8 +273,8 @@ class Journal:
     def _rollouts(self) -> QuerySet[Model]:
         return self._select(_get_rollout_model)
 
-    def _changes(self) -> QuerySet[Model]:
-        return self._select(_get_change_model)
+    def _entries(self) -> QuerySet[Model]:
+        return self._select(_get_entry_model)
 
     def _select(self, get_model: Callable[[str], type[Model]]) -> QuerySet[Model]:
         """Return all rows of a table. Without the table, the result sends no query."""
@@ -330,12 +330,14 @@ class Journal:
         """Return the migrations of all open rollouts."""
         return _collect_migrations(self.get_open())
 
-    def get_first_parts(self) -> dict[MigrationKey, Entry]:
+    def get_first_parts(self) -> dict[MigrationKey, RolloutMigration]:
         """Return the partially applied migrations."""
-        first_parts: dict[MigrationKey, Entry] = {}
+        first_parts: dict[MigrationKey, RolloutMigration] = {}
         for rollout in self.get_open():
-            entries = rollout.migrations.items()
-            first_parts |= {key: entry for key, entry in entries if entry.first_part}
+            migrations = rollout.migrations.items()
+            first_parts |= {
+                key: recorded for key, recorded in migrations if recorded.first_part
+            }
         return first_parts
 
     def get_postponed(self) -> set[MigrationKey]:
@@ -350,8 +352,8 @@ class Journal:
         ]
         postponed = set()
         for rollout in rollouts:
-            for key, entry in rollout.migrations.items():
-                if entry.stage is Stage.POST_DEPLOY:
+            for key, recorded in rollout.migrations.items():
+                if recorded.stage is Stage.POST_DEPLOY:
                     postponed.add(key)
         return postponed
 
@@ -364,7 +366,9 @@ class Journal:
         ]
         return _collect_migrations(deployed) & self.get_postponed()
 
-    def add(self, status: Status, migrations: Mapping[MigrationKey, Entry]) -> Rollout:
+    def add(
+        self, status: Status, migrations: Mapping[MigrationKey, RolloutMigration]
+    ) -> Rollout:
         """Record a rollout that begins now, and return it."""
         self.ensure_tables()
         began = timezone.now()
@@ -390,7 +394,7 @@ class Journal:
             version=VERSION,
         )
 
-    def save_entries(self, rollout: Rollout) -> None:
+    def save_migrations(self, rollout: Rollout) -> None:
         """Write only the entries of a rollout, so that it keeps its end."""
         rows = self._rollouts().filter(id=rollout.id)
         rows.update(migrations=_to_json(rollout.migrations), version=VERSION)
@@ -410,8 +414,8 @@ class Journal:
             self.save(rollout)
         if positions and not owners:
             # "migrate APP NAME --pre-deploy" has reverted the other part.
-            entry = Entry(first_part=positions, operations=names)
-            self.add(Status.UNDOING, {key: entry})
+            recorded = RolloutMigration(first_part=positions, operations=names)
+            self.add(Status.UNDOING, {key: recorded})
 
     def get_update_sql(self, rollout: Rollout) -> str:
         """Return the statement that writes the migrations of a rollout."""
@@ -434,7 +438,7 @@ class Journal:
         owners = {drop.owner for drop in self.get_held_drops()}
         return pending | owners
 
-    def get_held_drops(self) -> list[TemporaryChange]:
+    def get_held_drops(self) -> list[Entry]:
         """Return an entry for each column and table that a held migration drops."""
         drops = self._get_recorded_drops()
         if not drops:
@@ -455,11 +459,11 @@ class Journal:
         still_held = self.get_held_drops()
         for drop in recorded:
             if drop not in still_held:
-                self.delete_change(drop)
+                self.delete_entry(drop)
 
-    def _get_recorded_drops(self) -> list[TemporaryChange]:
-        changes = self.get_changes()
-        return [change for change in changes if change.key.kind is Kind.HELD_DROP]
+    def _get_recorded_drops(self) -> list[Entry]:
+        entries = self.get_entries()
+        return [entry for entry in entries if entry.key.kind is Kind.HELD_DROP]
 
     def _select_pending(self, rollouts: list[Rollout]) -> set[MigrationKey]:
         if not rollouts:
@@ -469,81 +473,81 @@ class Journal:
 
     # Temporary changes.
 
-    def get_changes(self) -> list[TemporaryChange]:
+    def get_entries(self) -> list[Entry]:
         """Return the temporary changes, the oldest first."""
-        rows = self._read(self._changes())
-        return [_to_change(row) for row in rows]
+        rows = self._read(self._entries())
+        return [_to_entry(row) for row in rows]
 
-    def find_change(self, key: ChangeKey) -> TemporaryChange | None:
+    def find_entry(self, key: EntryKey) -> Entry | None:
         """Return the temporary change with this key, if there is one."""
-        for change in self.get_changes():
-            if change.key == key:
-                return change
+        for entry in self.get_entries():
+            if entry.key == key:
+                return entry
         return None
 
-    def add_change(self, change: TemporaryChange) -> TemporaryChange:
+    def add_entry(self, entry: Entry) -> Entry:
         """Record a temporary change, and return it with its id."""
         self.ensure_tables()
-        row = self._changes().create(
-            kind=change.key.kind.value,
-            table_name=change.key.table,
-            column_name=change.key.column,
-            since=change.since,
-            **self._get_details(change),
+        row = self._entries().create(
+            kind=entry.key.kind.value,
+            table_name=entry.key.table,
+            column_name=entry.key.column,
+            since=entry.since,
+            **self._get_details(entry),
         )
-        return replace(change, id=row.pk)
+        return replace(entry, id=row.pk)
 
-    def save_change(self, change: TemporaryChange) -> None:
+    def save_entry(self, entry: Entry) -> None:
         """Write the owner, the definition and the status of a recorded change."""
-        details = self._get_details(change)
-        self._changes().filter(id=change.id).update(**details)
+        details = self._get_details(entry)
+        self._entries().filter(id=entry.id).update(**details)
 
     def update_definition(
-        self, change: TemporaryChange, update: Callable[[Definition], None]
+        self, entry: Entry, update: Callable[[Definition], None]
     ) -> None:
         """Let ``update`` modify the stored definition of a change, if it still exists.
 
         Several processes may do this at once.
         """
-        rows = self._changes().filter(id=change.id)
+        rows = self._entries().filter(id=entry.id)
         with get_backend(self.connection).read_committed():
             # Unlike select_for_update(), this also takes a lock on SQLite.
-            rows.update(status=change.status.value)
+            rows.update(status=entry.status.value)
             for definition in rows.values_list("definition", flat=True):
                 update(definition)
                 rows.update(definition=definition)
 
-    def put_change(self, change: TemporaryChange) -> None:
+    def put_entry(self, entry: Entry) -> None:
         """Record a temporary change, in place of any change with the same key."""
-        existing = self.find_change(change.key)
+        existing = self.find_entry(entry.key)
         if existing is None:
-            self.add_change(change)
+            self.add_entry(entry)
             return
-        replacement = replace(change, id=existing.id, since=existing.since)
-        self.save_change(replacement)
+        replacement = replace(entry, id=existing.id, since=existing.since)
+        self.save_entry(replacement)
 
-    def delete_change(self, change: TemporaryChange) -> None:
+    def delete_entry(self, entry: Entry) -> None:
         """Forget a temporary change that has ended."""
-        self._changes().filter(id=change.id).delete()
+        self._entries().filter(id=entry.id).delete()
 
-    def get_delete_sql(self, changes: Collection[TemporaryChange]) -> str:
+    def get_delete_sql(self, entries: Collection[Entry]) -> str:
         """Return the statement that forgets temporary changes."""
-        ids = ", ".join(str(change.id) for change in changes)
-        return f"DELETE FROM {self.qualify(CHANGES_TABLE)} WHERE id IN ({ids})"
+        ids = ", ".join(str(entry.id) for entry in entries)
+        return f"DELETE FROM {self.qualify(ENTRIES_TABLE)} WHERE id IN ({ids})"
 
-    def _get_details(self, change: TemporaryChange) -> dict[str, object]:
+    def _get_details(self, entry: Entry) -> dict[str, object]:
         """Return the columns of a change that may be updated."""
         rollout_id = None
         for rollout in self.get_open():
-            if change.owner in rollout.migrations:
+            if entry.owner in rollout.migrations:
                 rollout_id = rollout.id
-        app_label, name = change.owner
+        app_label, name = entry.owner
         return {
             "rollout": rollout_id,
             "app": app_label,
             "migration": name,
-            "definition": change.definition,
-            "status": change.status.value,
+            "definition": entry.definition,
+            "status": entry.status.value,
             "version": VERSION,
         }
 
@@ -556,28 +560,28 @@ class DraftJournal(Journal):
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         super().__init__(connection)
-        changes = super().get_changes()
-        self._drafts = {change.id: change for change in changes}
+        entries = super().get_entries()
+        self._drafts = {entry.id: entry for entry in entries}
 
-    def get_changes(self) -> list[TemporaryChange]:
+    def get_entries(self) -> list[Entry]:
         """Return the temporary changes, the oldest first."""
         return list(self._drafts.values())
 
-    def add_change(self, change: TemporaryChange) -> TemporaryChange:
+    def add_entry(self, entry: Entry) -> Entry:
         """Add a temporary change, and return it with an unused id."""
         used_ids = [draft_id for draft_id in self._drafts if draft_id]
         last_id = max(used_ids, default=0)
-        change = replace(change, id=last_id + 1)
-        self.save_change(change)
-        return change
+        entry = replace(entry, id=last_id + 1)
+        self.save_entry(entry)
+        return entry
 
-    def save_change(self, change: TemporaryChange) -> None:
+    def save_entry(self, entry: Entry) -> None:
         """Replace a temporary change."""
-        self._drafts[change.id] = change
+        self._drafts[entry.id] = entry
 
-    def delete_change(self, change: TemporaryChange) -> None:
+    def delete_entry(self, entry: Entry) -> None:
         """Forget a temporary change."""
-        self._drafts.pop(change.id, None)
+        self._drafts.pop(entry.id, None)
 
 
 class TolerantJournal(Journal):
@@ -628,8 +632,8 @@ def _get_rollout_model(prefix: str) -> type[Model]:
 
 
 @cache
-def _get_change_model(prefix: str) -> type[Model]:
-    class ChangeRow(Model):  # noqa: DJ008 - it is never shown
+def _get_entry_model(prefix: str) -> type[Model]:
+    class EntryRow(Model):  # noqa: DJ008 - it is never shown
         id = models.BigAutoField(primary_key=True)
         # The open rollout of the migration. Only people read this column.
         rollout = models.BigIntegerField(null=True)
@@ -646,10 +650,10 @@ def _get_change_model(prefix: str) -> type[Model]:
         class Meta:
             apps = Apps()
             app_label = "syzygy"
-            db_table = _get_db_table(prefix, CHANGES_TABLE)
+            db_table = _get_db_table(prefix, ENTRIES_TABLE)
             ordering = ["id"]
 
-    return ChangeRow
+    return EntryRow
 
 
 def _get_db_table(prefix: str, table: str) -> str:
@@ -657,7 +661,7 @@ def _get_db_table(prefix: str, table: str) -> str:
     return f'{prefix}"{table}"' if prefix else table
 
 
-class _StoredEntry(TypedDict):
+class _StoredMigration(TypedDict):
     """An item of the column ``migrations`` of a rollout."""
 
     app: str
@@ -675,35 +679,37 @@ def _collect_migrations(rollouts: Collection[Rollout]) -> set[MigrationKey]:
     return keys
 
 
-def _to_change(row: _Row) -> TemporaryChange:
+def _to_entry(row: _Row) -> Entry:
     kind = Kind(row["kind"])
-    return TemporaryChange(
-        key=ChangeKey(kind, row["table_name"], row["column_name"]),
+    return Entry(
+        key=EntryKey(kind, row["table_name"], row["column_name"]),
         owner=(row["app"], row["migration"]),
         definition=row["definition"],
-        status=ChangeStatus(row["status"]),
+        status=EntryStatus(row["status"]),
         since=row["since"],
         id=row["id"],
     )
 
 
-def _to_json(migrations: Mapping[MigrationKey, Entry]) -> list[_StoredEntry]:
+def _to_json(
+    migrations: Mapping[MigrationKey, RolloutMigration],
+) -> list[_StoredMigration]:
     return [
         {
             "app": app_label,
             "name": name,
-            "stage": entry.stage.value if entry.stage else None,
-            "faked": entry.is_faked,
-            "first_part": entry.first_part,
-            "operations": entry.operations,
+            "stage": recorded.stage.value if recorded.stage else None,
+            "faked": recorded.is_faked,
+            "first_part": recorded.first_part,
+            "operations": recorded.operations,
         }
-        for (app_label, name), entry in migrations.items()
+        for (app_label, name), recorded in migrations.items()
     ]
 
 
-def _to_entry(stored: _StoredEntry) -> Entry:
+def _to_migration(stored: _StoredMigration) -> RolloutMigration:
     stage = stored["stage"]
-    return Entry(
+    return RolloutMigration(
         stage=Stage(stage) if stage else None,
         is_faked=stored["faked"],
         first_part=list(stored["first_part"]),
@@ -715,7 +721,7 @@ def _to_rollout(row: _Row) -> Rollout:
     migrations = {}
     for stored in row["migrations"]:
         key = stored["app"], stored["name"]
-        migrations[key] = _to_entry(stored)
+        migrations[key] = _to_migration(stored)
     return Rollout(
         id=row["id"],
         status=Status(row["status"]),

@@ -16,12 +16,12 @@ from django.db.migrations.operations.base import Operation
 from syzygy.constants import Stage
 from syzygy.exceptions import AmbiguousStage
 from syzygy.stages.decision import JudgedMigration, find_first_part, judge_migrations
-from syzygy.stages.schedule import Plan, make_schedule
+from syzygy.stages.schedule import MigrationPlan, make_schedule
 
 STAGE_SPLIT = "__stage__"  # Unused since 2.0.
 
 
-def hash_plan(plan: Plan) -> str:
+def hash_plan(plan: MigrationPlan) -> str:
     """Return the hexadecimal SHA-1 of the names and directions in a plan."""
     entries = [f"{migration}:{backward}" for migration, backward in plan]
     text = ";".join(entries)
@@ -58,7 +58,7 @@ def must_post_deploy_migration(
     return stage is Stage.POST_DEPLOY
 
 
-def get_pre_deploy_plan(plan: Plan) -> Plan:
+def get_pre_deploy_plan(plan: MigrationPlan) -> MigrationPlan:
     """Return the part of a plan that runs before the rollout."""
     is_backward = any(backward for _, backward in plan)
     migrations = [migration for migration, _ in plan]
@@ -78,7 +78,7 @@ def get_pre_deploy_plan(plan: Plan) -> Plan:
     schedule = make_schedule(graph, judged_migrations, is_backward=is_backward)
     if schedule.problems:
         raise schedule.problems[0].error
-    return schedule.plan
+    return schedule.migration_plan
 
 
 def _make_graph(migrations: Iterable[Migration]) -> MigrationGraph:

@@ -73,7 +73,7 @@ ALWAYS_BREAKING_RULES = {
     "remove-default",
     "remove-field",
 }
-# The kinds of SchemaChange that can make the database reject writes of the old release.
+# The kinds of DDLAction that can make the database reject writes of the old release.
 RESTRICTING_SQL = {
     "add_constraint",
     "add_not_null_column",
@@ -172,7 +172,7 @@ def _check_declared_stage(subject: Subject) -> Iterator[Finding]:
 def _check_pre_deploy_sql(subject: Subject) -> Iterator[Finding]:
     if subject.verdict.code == "unique-by-sql":
         return  # The rule knows whether the old release may violate the index.
-    for change in subject.sql_changes:
+    for change in subject.ddl_actions:
         if change.kind not in RESTRICTING_SQL:
             continue
         reason = f"After this SQL, {change.table} may reject writes of the old release."

@@ -47,7 +47,7 @@ class Finding:
 
 
 @dataclass(frozen=True)
-class Summary:
+class MigrationSummary:
     """What a migration does, for a row of the Markdown table."""
 
     migration: str
@@ -61,7 +61,7 @@ class Report:
     """The result of ``check_migrations``, with a summary of each checked migration."""
 
     findings: list[Finding]
-    summaries: list[Summary]
+    summaries: list[MigrationSummary]
     # For each rollout with errors, what has to be written to accept them.
     acceptances: list[str] = field(default_factory=list)
 
@@ -140,7 +140,7 @@ def as_markdown(report: Report) -> str:
     return "\n".join(lines)
 
 
-def _format_table_row(summary: Summary) -> str:
+def _format_table_row(summary: MigrationSummary) -> str:
     cells = [
         summary.migration,
         summary.stage,

@@ -16,7 +16,7 @@ from syzygy.lint.edited import find_edited_migrations
 from syzygy.lint.git import find_new
 from syzygy.lint.linter import lint
 from syzygy.lint.problems import report_problems
-from syzygy.lint.reporters import Finding, Report, Summary, group_by_migration
+from syzygy.lint.reporters import Finding, MigrationSummary, Report, group_by_migration
 from syzygy.preview.plan import PlannedStep
 from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.ordering import Key
@@ -157,7 +157,7 @@ class _Review:
             findings = list(locks.revise_findings(judged, findings, steps))
             lock_lines = locks.describe_planned_locks(steps)
         self.report.findings.extend(findings)
-        summary = Summary(
+        summary = MigrationSummary(
             migration=str(judged.migration),
             stage=_describe_stage(verdict),
             operations=[operation.describe() for operation, _ in judged.operations],

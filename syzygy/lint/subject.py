@@ -13,7 +13,7 @@ from syzygy.stages.drops import Drop
 from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import Effect, Key, get_effect
 from syzygy.stages.rules import NO_EFFECT, Verdict, model_key
-from syzygy.utils.sql.actions import SchemaChange, schema_changes
+from syzygy.utils.sql.actions import DDLAction, find_ddl_actions
 from syzygy.utils.states import ModelKey
 
 
@@ -56,11 +56,11 @@ class Subject:
         return find_table(self.operation, self.judged)
 
     @property
-    def sql_changes(self) -> list[SchemaChange]:
+    def ddl_actions(self) -> list[DDLAction]:
         """The schema changes of a ``RunSQL``, except to this rollout's new tables."""
         if not isinstance(self.operation, RunSQL):
             return []
-        changes = schema_changes(self.operation.sql)
+        changes = find_ddl_actions(self.operation.sql)
         return [change for change in changes if change.table not in self.new_tables]
 
     @property

@@ -60,7 +60,7 @@ class Summary:
         if undo:
             if is_preview:
                 self._print_selected_rollouts(undo)
-            if not self._schedule.planned:
+            if not self._schedule.selected:
                 self._explain_empty_undo(undo)
         # The plan includes the skipped operations and the fallbacks.
         if not is_preview:
@@ -249,14 +249,14 @@ class Summary:
     def _print_changes_of_newer_release(self) -> None:
         """Print the temporary changes for migrations that this release doesn't have."""
         changes_by_app = defaultdict(list)
-        for change in self.executor.find_foreign_changes():
-            app_label, _ = change.owner
-            changes_by_app[app_label].append(change)
+        for entry in self.executor.find_foreign_changes():
+            app_label, _ = entry.owner
+            changes_by_app[app_label].append(entry)
         graph = self.executor.loader.graph
         for app_label, changes in changes_by_app.items():
             self.stdout.write("Still relaxed for a newer release:")
-            for change in changes:
-                self.stdout.write(f"  {change.describe()}")
+            for entry in changes:
+                self.stdout.write(f"  {entry.describe()}")
             for _, last_name in graph.leaf_nodes(app_label):
                 command = self._format_command(f"{app_label} {last_name}")
                 self.stdout.write(

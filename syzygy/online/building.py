@@ -14,7 +14,7 @@ from syzygy.backends.postgresql import online, privileges, shadow_columns
 from syzygy.backends.postgresql.online import Build, CatalogObject
 from syzygy.backends.postgresql.shadow_columns import ShadowColumn
 from syzygy.backends.statements import Statement
-from syzygy.journal.tables import ChangeStatus, Kind, TemporaryChange
+from syzygy.journal.tables import Entry, EntryStatus, Kind
 from syzygy.online.prebuilt import PrebuiltObjects
 from syzygy.steps.step import Step, Steps
 from syzygy.utils.output import format_bytes
@@ -54,7 +54,7 @@ class Builder:
         """
         entry = self._make_build_entry(build)
         self.prebuilt.add(entry.key, can_reject_writes=build.can_reject_writes)
-        yield self.prebuilt.make_record(entry, ChangeStatus.INTENDED)
+        yield self.prebuilt.make_record(entry, EntryStatus.INTENDED)
         existing = self._find_objects(build)
         if not _is_complete(existing):
             # An interrupted run may have added the constraint without validating it.
@@ -66,7 +66,7 @@ class Builder:
                 yield self._make_partition_step(build, partition)
             yield self._make_scan_step(build, existing)
         self._completed_builds.append(build)
-        yield self.prebuilt.make_record(entry, ChangeStatus.DONE)
+        yield self.prebuilt.make_record(entry, EntryStatus.DONE)
 
     def exists(self, build: Build) -> bool:
         """Return whether an index or a constraint exists under its temporary name."""
@@ -90,7 +90,7 @@ class Builder:
     def _find_objects(self, build: Build) -> list[CatalogObject]:
         return online.find_objects(self.backend, build.table, build.temporary_name)
 
-    def _make_build_entry(self, build: Build) -> TemporaryChange:
+    def _make_build_entry(self, build: Build) -> Entry:
         kind = Kind.PREBUILT_INDEX if build.is_index else Kind.PREBUILT_CONSTRAINT
         return self.prebuilt.make_entry(
             kind=kind,
@@ -170,10 +170,10 @@ class Builder:
             definition={"name": unquote(shadow.column)},
         )
         self.prebuilt.add(entry.key, can_reject_writes=shadow.can_reject_writes)
-        yield self.prebuilt.make_record(entry, ChangeStatus.INTENDED)
+        yield self.prebuilt.make_record(entry, EntryStatus.INTENDED)
         if not shadow_columns.is_in_sync(self.backend, shadow):
             yield self._make_shadow_column_step(shadow)
-        yield self.prebuilt.make_record(entry, ChangeStatus.DONE)
+        yield self.prebuilt.make_record(entry, EntryStatus.DONE)
 
     def _make_shadow_column_step(self, shadow: ShadowColumn) -> Step:
         table = unquote(shadow.table)
@@ -200,7 +200,7 @@ class Builder:
 
     # New columns. ``addition`` is Django's statement that adds the column.
 
-    def make_column_entry(self, addition: Statement) -> TemporaryChange:
+    def make_column_entry(self, addition: Statement) -> Entry:
         """Return the journal entry of a new column that is about to be added."""
         # The digest includes the parameters, because the rows get the default.
         digest = online.get_temporary_name(addition.sql)
@@ -211,9 +211,7 @@ class Builder:
             definition={"statement": digest},
         )
 
-    def can_reuse_column(
-        self, earlier: TemporaryChange, entry: TemporaryChange
-    ) -> bool:
+    def can_reuse_column(self, earlier: Entry, entry: Entry) -> bool:
         """Return whether the column of an ``earlier`` entry can serve for a new entry.
 
         The same statement of the same migration must have added the column. The column
@@ -226,7 +224,7 @@ class Builder:
         _, table, column = entry.key
         return bool(self.backend.read_column(table, column))
 
-    def make_column_step(self, addition: Statement, entry: TemporaryChange) -> Step:
+    def make_column_step(self, addition: Statement, entry: Entry) -> Step:
         """Return the step that adds a new column, and writes its journal entry."""
         _, table, column = entry.key
 
@@ -237,8 +235,8 @@ class Builder:
                 self.backend.execute_ddl(addition.sql)
                 number = online.find_column_number(self.backend, table, column)
                 definition = {**entry.definition, "number": number}
-                done = replace(entry, definition=definition, status=ChangeStatus.DONE)
-                self.database.journal.put_change(done)
+                done = replace(entry, definition=definition, status=EntryStatus.DONE)
+                self.database.journal.put_entry(done)
 
         step = self.database.make_sql_step(
             description=f"Add {table}.{column}",

@@ -10,7 +10,7 @@ import re
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 
 from syzygy.backends.statements import Statement
-from syzygy.journal.tables import Kind, TemporaryChange
+from syzygy.journal.tables import Entry, Kind
 from syzygy.utils.sql import text
 from syzygy.utils.sql.text import unquote
 
@@ -90,7 +90,7 @@ def drops_constraint(statement: Statement) -> bool:
 
 
 def invalidates_object(
-    editor: type[BaseDatabaseSchemaEditor], statement: Statement, entry: TemporaryChange
+    editor: type[BaseDatabaseSchemaEditor], statement: Statement, entry: Entry
 ) -> bool:
     """Return whether an entry's prebuilt object must be dropped for a statement."""
     kind, table, _ = entry.key
@@ -108,7 +108,7 @@ def invalidates_object(
 
 
 def _conflicts_with_column(
-    editor: type[BaseDatabaseSchemaEditor], statement: Statement, entry: TemporaryChange
+    editor: type[BaseDatabaseSchemaEditor], statement: Statement, entry: Entry
 ) -> bool:
     """Return whether a statement needs a prebuilt column's name, or renames its table.
 
@@ -126,7 +126,7 @@ def _conflicts_with_column(
     return unquote(new_name) == entry.key.column
 
 
-def _may_drop_original(statement: Statement, entry: TemporaryChange) -> bool:
+def _may_drop_original(statement: Statement, entry: Entry) -> bool:
     """Return whether a statement may drop the original of an index or a constraint.
 
     The copy that was built for a shadow column must not outlive its original.

@@ -25,7 +25,7 @@ from syzygy.backends import errors
 from syzygy.backends.postgresql import online, partitions, shadow_columns, snapshots
 from syzygy.backends.postgresql.online import Build, Recipe
 from syzygy.backends.postgresql.probe import CannotProbe
-from syzygy.backends.postgresql.shadow_columns import ShadowColumn, TypeChange
+from syzygy.backends.postgresql.shadow_columns import ColumnSwap, ShadowColumn
 from syzygy.backends.statements import QuotedColumn, Statement
 from syzygy.constants import Stage
 from syzygy.journal.tables import MigrationKey
@@ -74,7 +74,7 @@ class _Replacement:
         return cls(planned=statements, confirm=statements.copy)
 
 
-class Preparation:
+class OnlinePlanner:
     """Does the slow work of the migration ``owner`` before the migration runs.
 
     ``ahead`` is set by ``backfill``. It is the first stage in which the prebuilt
@@ -86,7 +86,10 @@ class Preparation:
     """
 
     def __init__(
-        self, database: Database, owner: MigrationKey | None, ahead: Stage | None = None
+        self,
+        database: Database,
+        owner: MigrationKey | None,
+        prebuilt_for: Stage | None = None,
     ) -> None:
         self.database = database
         self.connection = database.connection
@@ -97,7 +100,7 @@ class Preparation:
         self.obstacle = ""
         self.remedy = ""
         self.caveats: list[str] = []
-        self.prebuilt = PrebuiltObjects(database, owner, ahead)
+        self.prebuilt = PrebuiltObjects(database, owner, prebuilt_for)
         self.builder = Builder(self.prebuilt, self.caveats)
         # The statements that Django has built from its templates.
         self._statements: list[Statement] = []
@@ -241,7 +244,7 @@ class Preparation:
 
     # New types.
 
-    def _plan_type_changes(self) -> Iterator[TypeChange]:
+    def _plan_type_changes(self) -> Iterator[ColumnSwap]:
         """Yield the type changes that get shadow columns, and note any obstacles."""
         if not self.backend.builds_online:
             return
@@ -255,7 +258,7 @@ class Preparation:
                 self._block(table, "its migration also renames an index")
                 continue
             try:
-                change = shadow_columns.plan_type_change(
+                change = shadow_columns.plan_column_swap(
                     self.backend, self._statements, table, self.forecast
                 )
             except shadow_columns.CannotReplace as error:
@@ -284,7 +287,7 @@ class Preparation:
                 tables.append(table)
         return tables
 
-    def _follows_planned_change(self, change: TypeChange) -> bool:
+    def _follows_planned_change(self, change: ColumnSwap) -> bool:
         """Return whether an earlier step of a preview alters what a change copies."""
         table = unquote(change.table)
         for shadow in change.columns:
@@ -292,13 +295,13 @@ class Preparation:
                 return True
         return self.forecast.changes_constraints(table)
 
-    def _change_types(self, change: TypeChange) -> Steps:
+    def _change_types(self, change: ColumnSwap) -> Steps:
         """Create a table's shadow columns, with their indexes and constraints."""
         for shadow in change.columns:
             yield from self.builder.add_shadow_column(shadow)
         yield self._make_shadow_backfill_step(change)
         # "backfill" swaps no columns, so it leaves the wait to "migrate".
-        if not self.prebuilt.ahead:
+        if not self.prebuilt.prebuilt_for:
             yield self._make_snapshot_step(change)
         yield self._make_analyze_step(change)
         # The SQL that adopts the indexes and constraints of each shadow column. A
@@ -315,7 +318,7 @@ class Preparation:
         self._replace_type_change(change, finish_sql)
 
     def _replace_type_change(
-        self, change: TypeChange, finish_sql: dict[str, list[str]]
+        self, change: ColumnSwap, finish_sql: dict[str, list[str]]
     ) -> None:
         """Let the migration swap in the shadow columns instead of changing types."""
         for shadow in change.columns:
@@ -329,7 +332,7 @@ class Preparation:
             drop_sql = shadow_columns.get_late_drop_sql(statement)
             self._replacements[statement.key] = _Replacement.fixed([drop_sql])
 
-    def _make_shadow_backfill_step(self, change: TypeChange) -> Step:
+    def _make_shadow_backfill_step(self, change: ColumnSwap) -> Step:
         table = unquote(change.table)
         values, where = shadow_columns.get_backfill_sql(change)
         return make_backfill_step(
@@ -340,7 +343,7 @@ class Preparation:
             sql=f"UPDATE {change.table} SET {values} WHERE {where}",
         )
 
-    def _make_snapshot_step(self, change: TypeChange) -> Step:
+    def _make_snapshot_step(self, change: ColumnSwap) -> Step:
         table = unquote(change.table)
         return Step(
             kind=StepKind.CHECK,
@@ -350,7 +353,7 @@ class Preparation:
             table=table,
         )
 
-    def _make_analyze_step(self, change: TypeChange) -> Step:
+    def _make_analyze_step(self, change: ColumnSwap) -> Step:
         table = unquote(change.table)
         columns = [shadow.name for shadow in change.columns]
         sql = online.get_analyze_sql(change.table, columns)
@@ -723,7 +726,7 @@ class Preparation:
         entry = self.builder.make_column_entry(addition)
         self.prebuilt.add(entry.key, can_reject_writes=False)
         self._replacements[addition.key] = _Replacement.fixed([])
-        earlier = self.database.journal.find_change(entry.key)
+        earlier = self.database.journal.find_entry(entry.key)
         if earlier and self.builder.can_reuse_column(earlier, entry):
             return
         try:

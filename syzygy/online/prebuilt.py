@@ -16,17 +16,17 @@ from django.db.migrations.state import ProjectState
 from syzygy.backends import errors, timeouts
 from syzygy.backends.postgresql import online
 from syzygy.backends.statements import Statement
-from syzygy.changes.differences import locate
+from syzygy.changes.translation import locate
 from syzygy.constants import Stage
 from syzygy.journal.tables import (
-    ChangeKey,
-    ChangeStatus,
+    Entry,
+    EntryKey,
+    EntryStatus,
     Kind,
     MigrationKey,
-    TemporaryChange,
 )
 from syzygy.online import conflicts
-from syzygy.steps.step import Database, Record, Steps
+from syzygy.steps.step import Database, JournalUpdate, Steps
 from syzygy.utils.output import format_database_options, say
 
 # For how many seconds the cleanup after a failure retries to get a lock. The failure is
@@ -42,49 +42,49 @@ class PrebuiltObjects:
     """
 
     def __init__(
-        self, database: Database, owner: MigrationKey | None, ahead: Stage | None
+        self, database: Database, owner: MigrationKey | None, prebuilt_for: Stage | None
     ) -> None:
         self.database = database
         self.journal = database.journal
         self.owner = owner
-        self.ahead = ahead
+        self.prebuilt_for = prebuilt_for
         self.partitions: set[str] = set()
-        self._keys: set[ChangeKey] = set()
+        self._keys: set[EntryKey] = set()
         # The objects that can't reject a write.
-        self._harmless_keys: set[ChangeKey] = set()
+        self._harmless_keys: set[EntryKey] = set()
 
     def make_entry(
         self, kind: Kind, table: str, name: str, definition: dict[str, str]
-    ) -> TemporaryChange:
+    ) -> Entry:
         """Return the journal entry of an object that is about to be built."""
-        if self.ahead:
-            definition = {**definition, "ahead": self.ahead.value}
-        return TemporaryChange(
-            key=ChangeKey(kind, table, name),
+        if self.prebuilt_for:
+            definition = {**definition, "ahead": self.prebuilt_for.value}
+        return Entry(
+            key=EntryKey(kind, table, name),
             owner=self.owner or ("", ""),
             definition=definition,
-            status=ChangeStatus.INTENDED,
+            status=EntryStatus.INTENDED,
         )
 
-    def add(self, key: ChangeKey, *, can_reject_writes: bool) -> None:
+    def add(self, key: EntryKey, *, can_reject_writes: bool) -> None:
         """Count an object among those of the migration. This writes no entry."""
         self._keys.add(key)
         if not can_reject_writes:
             self._harmless_keys.add(key)
 
-    def make_record(self, entry: TemporaryChange, status: ChangeStatus) -> Record:
-        """Return the ``Record`` that writes an entry with the given status."""
+    def make_record(self, entry: Entry, status: EntryStatus) -> JournalUpdate:
+        """Return the ``JournalUpdate`` that writes an entry with the given status."""
         updated_entry = replace(entry, status=status)
-        write = partial(self.journal.put_change, updated_entry)
-        return Record(write)
+        write = partial(self.journal.put_entry, updated_entry)
+        return JournalUpdate(write)
 
-    def _read_entries(self) -> list[TemporaryChange]:
+    def _read_entries(self) -> list[Entry]:
         if not self._keys:
             return []
-        entries = self.journal.get_changes()
+        entries = self.journal.get_entries()
         return [entry for entry in entries if entry.key in self._keys]
 
-    def forget_adopted(self) -> None:
+    def forget_taken_over(self) -> None:
         """Delete the entries of the objects that the migration has just adopted."""
         for entry in self._read_entries():
             if entry.key.table in self.partitions:
@@ -94,12 +94,12 @@ class PrebuiltObjects:
             # An adopted column keeps its name. Other objects lose their temporary name.
             is_column = entry.key.kind is Kind.PREBUILT_COLUMN
             if is_column or not _get_drop_sql(self.database, entry):
-                self.journal.delete_change(entry)
+                self.journal.delete_entry(entry)
 
     def forget_all(self) -> None:
         """Delete all entries. A preview expects the migration to adopt every object."""
         for entry in self._read_entries():
-            self.journal.delete_change(entry)
+            self.journal.delete_entry(entry)
 
     def drop_unused(self) -> Steps:
         """Drop the objects that the migration hasn't adopted."""
@@ -132,7 +132,7 @@ class PrebuiltObjects:
                 f"({failure}). They may reject writes until you run the command again."
             )
 
-    def _may_stay(self, entry: TemporaryChange) -> bool:
+    def _may_stay(self, entry: Entry) -> bool:
         """Return whether an object rejects no write, and the next run can reuse it."""
         if entry.key not in self._harmless_keys:
             return False
@@ -147,7 +147,7 @@ class PrebuiltObjects:
     def drop_conflicting_leftovers(
         self,
         statements: Sequence[Statement],
-        is_obsolete: Callable[[TemporaryChange], bool],
+        is_obsolete: Callable[[Entry], bool],
     ) -> Steps:
         """Drop the objects of other runs that are obsolete or about to be invalid.
 
@@ -173,9 +173,7 @@ class PrebuiltObjects:
         oldest_first = [entry for entry in leftovers if entry in invalid]
         yield from drop_prebuilt(self.database, oldest_first)
 
-    def _is_invalidated(
-        self, entry: TemporaryChange, statements: Sequence[Statement]
-    ) -> bool:
+    def _is_invalidated(self, entry: Entry, statements: Sequence[Statement]) -> bool:
         editor = self.database.editor_class
         return any(
             conflicts.invalidates_object(editor, statement, entry)
@@ -195,10 +193,10 @@ def has_leftovers(database: Database) -> bool:
     return database.is_in_use and bool(_find_prebuilt(database))
 
 
-def forget_adopted_columns(
-    database: Database, is_adopted: Callable[[TemporaryChange], bool]
-) -> Iterator[Record]:
-    """Delete the entries of the prebuilt columns for which ``is_adopted`` is true.
+def forget_taken_over_columns(
+    database: Database, is_taken_over: Callable[[Entry], bool]
+) -> Iterator[JournalUpdate]:
+    """Delete the entries of the prebuilt columns for which ``is_taken_over`` is true.
 
     A model can get such a column without its migration running, for example by
     ``--fake``. Releases write to the column, so it must never be dropped as a leftover.
@@ -206,11 +204,11 @@ def forget_adopted_columns(
     if not database.is_in_use:
         return
     for entry in _find_prebuilt(database):
-        if entry.key.kind is Kind.PREBUILT_COLUMN and is_adopted(entry):
+        if entry.key.kind is Kind.PREBUILT_COLUMN and is_taken_over(entry):
             yield _make_deletion(database, entry)
 
 
-def drop_prebuilt(database: Database, entries: Sequence[TemporaryChange]) -> Steps:
+def drop_prebuilt(database: Database, entries: Sequence[Entry]) -> Steps:
     """Drop the prebuilt objects of journal entries, and delete the entries.
 
     ``entries`` has the oldest entry first. The newest object is dropped first.
@@ -231,17 +229,17 @@ def drop_prebuilt(database: Database, entries: Sequence[TemporaryChange]) -> Ste
 def clean_up(
     database: Database,
     models: ProjectState,
-    is_abandoned: Callable[[TemporaryChange], bool],
+    is_abandoned: Callable[[Entry], bool],
 ) -> Steps:
     """Drop the objects of abandoned migrations, and report those of interrupted ones.
 
     ``models`` is the state of the applied migrations. Its columns are never dropped.
     """
 
-    def is_declared(entry: TemporaryChange) -> bool:
+    def is_declared(entry: Entry) -> bool:
         return locate(models, entry.key) is not None
 
-    yield from forget_adopted_columns(database, is_declared)
+    yield from forget_taken_over_columns(database, is_declared)
     abandoned = []
     interrupted_tables = set()
     for entry in _find_prebuilt(database):
@@ -249,7 +247,7 @@ def clean_up(
             yield _make_deletion(database, entry)
         elif is_abandoned(entry):
             abandoned.append(entry)
-        elif not entry.ahead:
+        elif not entry.prebuilt_for:
             interrupted_tables.add(entry.key.table)
     yield from drop_prebuilt(database, abandoned)
     if interrupted_tables and not database.is_preview:
@@ -262,18 +260,18 @@ def clean_up(
         )
 
 
-def _find_prebuilt(database: Database) -> list[TemporaryChange]:
+def _find_prebuilt(database: Database) -> list[Entry]:
     if not database.backend.builds_online:
         return []
-    entries = database.journal.get_changes()
+    entries = database.journal.get_entries()
     return [entry for entry in entries if entry.key.kind.is_prebuilt]
 
 
-def _make_deletion(database: Database, entry: TemporaryChange) -> Record:
-    return Record(partial(database.journal.delete_change, entry))
+def _make_deletion(database: Database, entry: Entry) -> JournalUpdate:
+    return JournalUpdate(partial(database.journal.delete_entry, entry))
 
 
-def _get_drop_sql(database: Database, entry: TemporaryChange) -> list[str]:
+def _get_drop_sql(database: Database, entry: Entry) -> list[str]:
     """Return the statements that drop a prebuilt object, or none if it is missing."""
     backend = database.backend
     kind, table, name = entry.key

@@ -14,19 +14,19 @@ from django.db.models import Expression
 from syzygy.backends import timeouts
 from syzygy.backends.editor import EditorOptions
 from syzygy.backends.statements import Obstacle, Statement
-from syzygy.changes.differences import Differences, locate
 from syzygy.changes.elements import get_state_field
 from syzygy.changes.recording import recorded
+from syzygy.changes.translation import TemporaryChanges, locate
 from syzygy.journal.tables import (
-    ChangeKey,
-    ChangeStatus,
+    Entry,
+    EntryKey,
+    EntryStatus,
     Kind,
     MigrationKey,
-    TemporaryChange,
 )
 from syzygy.online.obstacles import find_obstacle, suggest_separate_files
-from syzygy.online.planner import Preparation
-from syzygy.online.prebuilt import forget_adopted_columns, has_leftovers
+from syzygy.online.planner import OnlinePlanner
+from syzygy.online.prebuilt import forget_taken_over_columns, has_leftovers
 from syzygy.operations import find_conversions
 from syzygy.rows.defaults import get_purpose
 from syzygy.stages.fields import get_table
@@ -52,8 +52,8 @@ class Alteration:
     # ``only_ends_changes`` is set.
     owner: MigrationKey | None
     # The temporary changes that exist before and after the alteration.
-    before: Differences = field(default_factory=dict)
-    after: Differences = field(default_factory=dict)
+    before: TemporaryChanges = field(default_factory=dict)
+    after: TemporaryChanges = field(default_factory=dict)
     only_ends_changes: bool = False
     is_destructive: bool = False
     # Whether the migration overtakes SQL that drops a column.
@@ -83,7 +83,7 @@ class Alteration:
         """Yield the steps that do the slow work, and then the migration's own step."""
         database = self.database
         backend = database.backend
-        yield from forget_adopted_columns(database, self._is_declared)
+        yield from forget_taken_over_columns(database, self._is_declared)
         obstacle = self._find_obstacle()
         has_large_table = database.is_in_use and database.has_large_table()
         can_run_online = backend.backfills_online and obstacle is None
@@ -94,17 +94,17 @@ class Alteration:
             collected = self._collect_sql(options)
         else:
             collected = CollectedSQL()
-        preparation = Preparation(database, self.owner)
-        prebuilt = preparation.prebuilt
+        online_planner = OnlinePlanner(database, self.owner)
+        prebuilt = online_planner.prebuilt
         try:
             if is_online:
-                yield from preparation.steps(collected, self.get_resulting_state())
+                yield from online_planner.steps(collected, self.get_resulting_state())
             yield from prebuilt.drop_conflicting_leftovers(
                 collected.statements, self._is_obsolete
             )
-            yield self._make_step(collected, preparation, options, obstacle)
+            yield self._make_step(collected, online_planner, options, obstacle)
         except (Exception, KeyboardInterrupt) as error:
-            yield from preparation.abort(error)
+            yield from online_planner.abort(error)
             raise
         if database.is_preview:
             self._draft_journal(collected.statements)
@@ -172,14 +172,14 @@ class Alteration:
         return self.owner
 
     @property
-    def _new_changes(self) -> set[ChangeKey]:
+    def _new_changes(self) -> set[EntryKey]:
         return self.after.keys() - self.before.keys()
 
-    def _is_declared(self, entry: TemporaryChange) -> bool:
+    def _is_declared(self, entry: Entry) -> bool:
         """Return whether a model has a prebuilt column even without the migration."""
         return locate(self.state, entry.key) is not None
 
-    def _is_obsolete(self, leftover: TemporaryChange) -> bool:
+    def _is_obsolete(self, leftover: Entry) -> bool:
         """Return whether an unused object was built for an older form of the migration.
 
         If the object belongs to this migration, and the preparation hasn't used it, the
@@ -211,38 +211,42 @@ class Alteration:
         # The remedy has to name the operations as the project has written them.
         return find_obstacle(self._written_migration) or obstacle
 
-    def _explain(self, preparation: Preparation) -> Obstacle | None:
+    def _explain(self, online_planner: OnlinePlanner) -> Obstacle | None:
         """Return the reason why a part of the work wasn't done ahead, or ``None``."""
-        if not preparation.obstacle:
+        if not online_planner.obstacle:
             return None
-        remedy = preparation.remedy or suggest_separate_files(self._written_migration)
-        return Obstacle(preparation.obstacle, remedy)
+        remedy = online_planner.remedy or suggest_separate_files(
+            self._written_migration
+        )
+        return Obstacle(online_planner.obstacle, remedy)
 
     def _make_step(
         self,
         collected: CollectedSQL,
-        preparation: Preparation,
+        online_planner: OnlinePlanner,
         options: EditorOptions,
         obstacle: Obstacle | None,
     ) -> Step:
         backend = self.database.backend
         is_atomic = self.migration.atomic and backend.can_enclose_migrations()
         # The prologue runs first in the migration's transaction.
-        lock_sql = preparation.get_lock_sql(collected.statements)
+        lock_sql = online_planner.get_lock_sql(collected.statements)
         refresh_sql = self._get_refresh_sql()
         prologue = []
         if is_atomic:
             prologue = lock_sql + refresh_sql
         statements = [Statement(sql, is_prepared=True) for sql in prologue]
-        statements += preparation.replace(collected.statements)
-        options = replace(options, replacements=preparation.get_replacements())
+        statements += online_planner.replace(collected.statements)
+        options = replace(options, replacements=online_planner.get_replacements())
         source = None
         if self.database.is_preview:
             source = Source(collected.statements, self.get_resulting_state())
         return Step(
             kind=StepKind.MIGRATION if self.migration_run else StepKind.SCHEMA,
             description=self.description,
-            run=partial(self._run, options, prologue, preparation, is_atomic=is_atomic),
+            run=partial(
+                self._run, options, prologue, online_planner, is_atomic=is_atomic
+            ),
             owner=self.owner,
             table=self._find_table(),
             statements=statements,
@@ -251,8 +255,8 @@ class Alteration:
             is_destructive=self.is_destructive and bool(collected.statements),
             runs_python=collected.runs_python,
             allows_long_locks=self._allows_long_locks,
-            caveats=[*collected.caveats, *preparation.caveats],
-            obstacle=obstacle or self._explain(preparation),
+            caveats=[*collected.caveats, *online_planner.caveats],
+            obstacle=obstacle or self._explain(online_planner),
             migration_run=self.migration_run,
             source=source,
         )
@@ -271,7 +275,7 @@ class Alteration:
         statements = self.database.backend.get_refresh_triggers_sql()
         if not (statements and self.database.is_in_use):
             return []
-        changes = self.database.journal.get_changes()
+        changes = self.database.journal.get_entries()
         if any(change.key.kind is Kind.SYNC_TRIGGER for change in changes):
             return statements
         return []
@@ -291,11 +295,11 @@ class Alteration:
         for key in self._new_changes:
             if self._is_touched(key, statements):
                 continue
-            entry = journal.find_change(key)
+            entry = journal.find_entry(key)
             if entry:
-                journal.save_change(replace(entry, status=ChangeStatus.INTENDED))
+                journal.save_entry(replace(entry, status=EntryStatus.INTENDED))
 
-    def _is_touched(self, key: ChangeKey, statements: list[Statement]) -> bool:
+    def _is_touched(self, key: EntryKey, statements: list[Statement]) -> bool:
         """Return whether a statement names the column or the join table of a change."""
         column = self.database.backend.quote(key.column)
         join_table = f"{key.table}_{key.column}"
@@ -334,7 +338,7 @@ class Alteration:
         self,
         options: EditorOptions,
         prologue: list[str],
-        preparation: Preparation,
+        online_planner: OnlinePlanner,
         *,
         is_atomic: bool,
     ) -> None:
@@ -354,11 +358,11 @@ class Alteration:
                 self.migration, self.state, renders_for_python=self.database.is_in_use
             )
             with internals.closing_abandoned_transaction(connection), transaction():
-                self._check_builds(preparation)
+                self._check_builds(online_planner)
                 for statement in prologue:
                     backend.execute_ddl(statement)
                 returned_state = self._run_operations(prepared, running.note_code)
-                preparation.prebuilt.forget_adopted()
+                online_planner.prebuilt.forget_taken_over()
             self._result = prepared.result or returned_state
 
         if self._new_changes:
@@ -372,13 +376,13 @@ class Alteration:
         converts = bool(find_conversions([self.migration]))
         return self.database.backend.migration_transaction(sees_commits=converts)
 
-    def _check_builds(self, preparation: Preparation) -> None:
+    def _check_builds(self, online_planner: OnlinePlanner) -> None:
         """Raise ``CommandError`` if a prebuilt index or constraint is missing.
 
         Django's statement would build the object again, under a long lock that the
         plan doesn't have.
         """
-        build = preparation.builder.find_lost_build()
+        build = online_planner.builder.find_lost_build()
         if build is None:
             return
         kind = "index" if build.is_index else "constraint"
@@ -397,11 +401,11 @@ class Alteration:
         journal = self.database.journal
         if self.claim:
             self.claim()
-        outcome = ChangeStatus.DONE
+        outcome = EntryStatus.DONE
         if self.is_backward:
             # Reverse SQL and custom operations don't follow the state, so the catalog
             # has to confirm the temporary changes.
-            outcome = ChangeStatus.INTENDED
+            outcome = EntryStatus.INTENDED
         migration = project_code.watch(prepared.migration, on_code)
         originals = migration.operations
         with (

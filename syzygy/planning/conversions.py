@@ -14,24 +14,24 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.backends import timeouts
 from syzygy.changes.strategies.base import PlannedRollout
-from syzygy.changes.strategies.convert_fields import ConvertFieldsChange
+from syzygy.changes.strategies.convert_fields import ConvertFieldsStrategy
 from syzygy.journal.loader import Loader
 from syzygy.journal.tables import (
-    ChangeKey,
-    ChangeStatus,
+    Entry,
+    EntryKey,
+    EntryStatus,
     Journal,
     Kind,
     MigrationKey,
-    TemporaryChange,
 )
 from syzygy.operations import ConvertFields, RevertConversion, find_conversions
 from syzygy.rows.conversions import Conversion, Side
 from syzygy.stages.ordering import flatten
-from syzygy.stages.schedule import Plan, Schedule
+from syzygy.stages.schedule import MigrationPlan, Schedule
 from syzygy.stages.split import get_key
 from syzygy.steps.step import (
     Database,
-    Record,
+    JournalUpdate,
     Step,
     Steps,
     make_backfill_step,
@@ -89,9 +89,9 @@ def synchronize(  # noqa: PLR0913 - the last one is optional
 
     if not has_triggers(database, conversion):
         entry = replace(entry, owner=owner)
-        yield _record_status(journal, entry, ChangeStatus.INTENDED)
+        yield _record_status(journal, entry, EntryStatus.INTENDED)
         yield _make_trigger_step(database, conversion, side, owner)
-    yield _record_status(journal, entry, ChangeStatus.DONE)
+    yield _record_status(journal, entry, EntryStatus.DONE)
 
     if conversion.may_be_unfilled(side, journal):
         yield make_backfill_step(
@@ -104,18 +104,18 @@ def synchronize(  # noqa: PLR0913 - the last one is optional
     yield make_verification(conversion, dropped=source_side, owner=owner)
     if not is_source_unfilled:
         entry = replace(entry, definition={"unfilled": []})
-        yield _record_status(journal, entry, ChangeStatus.BACKFILLED)
+        yield _record_status(journal, entry, EntryStatus.BACKFILLED)
 
 
 def _make_entry(
     conversion: Conversion, side: Side, owner: MigrationKey, *, is_new: bool
-) -> TemporaryChange:
+) -> Entry:
     """Return the journal entry of sync triggers. See ``Conversion.may_be_unfilled``."""
     unfilled = conversion.get_columns(side)
     if not is_new:
         unfilled += conversion.get_columns(conversion.get_other_side(side))
-    key = ChangeKey(Kind.SYNC_TRIGGER, conversion.table, conversion.find_trigger_name())
-    return TemporaryChange(key, owner, {"unfilled": unfilled}, ChangeStatus.INTENDED)
+    key = EntryKey(Kind.SYNC_TRIGGER, conversion.table, conversion.find_trigger_name())
+    return Entry(key, owner, {"unfilled": unfilled}, EntryStatus.INTENDED)
 
 
 def _make_trigger_step(
@@ -132,10 +132,10 @@ def _make_trigger_step(
 
 
 def _record_status(
-    journal: Journal, entry: TemporaryChange, status: ChangeStatus
-) -> Record:
+    journal: Journal, entry: Entry, status: EntryStatus
+) -> JournalUpdate:
     updated_entry = replace(entry, status=status)
-    return Record(partial(journal.put_change, updated_entry))
+    return JournalUpdate(partial(journal.put_entry, updated_entry))
 
 
 def make_verification(
@@ -175,7 +175,7 @@ class Synchronizer:
         database: Database,
         loader: Loader,
         schedule: Schedule,
-        get_state: Callable[[Plan], ProjectState],
+        get_state: Callable[[MigrationPlan], ProjectState],
     ) -> None:
         self.database = database
         self.connection = database.connection
@@ -194,10 +194,10 @@ class Synchronizer:
         new fields, but not both.
         """
         unapplied = self.loader.get_unapplied()
-        migrations = [*unapplied, *self.schedule.planned]
+        migrations = [*unapplied, *self.schedule.selected]
         for app_label, operation in find_conversions(migrations):
-            change = _get_change(app_label, operation)
-            if not change.has_old_release_both_sides(rollout):
+            strategy = _get_strategy(app_label, operation)
+            if not strategy.has_old_release_both_sides(rollout):
                 self._selected.add(operation)
 
     def check_rows(self) -> Steps:
@@ -208,10 +208,10 @@ class Synchronizer:
         """
         if self._runs_data_migration():
             return
-        for migration in self.schedule.planned:
+        for migration in self.schedule.selected:
             owner = get_key(migration)
             for app_label, operation in find_conversions([migration]):
-                state = self.get_state(self.schedule.plan)
+                state = self.get_state(self.schedule.migration_plan)
                 conversion = operation.bind(self.connection, app_label, state)
                 if conversion is not None:
                     yield from self._check_rows(operation, conversion, owner)
@@ -305,7 +305,7 @@ class Synchronizer:
                 required=operation.required,
             )
             journal = self.database.journal
-            yield Record(partial(conversion.record_dropping, dropped, journal))
+            yield JournalUpdate(partial(conversion.record_dropping, dropped, journal))
             operation.is_verified = True
             operation.is_schema_only = True
 
@@ -319,8 +319,8 @@ class Synchronizer:
         """Return whether this command adds the new fields of a conversion."""
         if self.schedule.is_backward:
             return False
-        change = _get_change(app_label, operation)
-        return change.are_new_fields_added_by(self.schedule.running)
+        strategy = _get_strategy(app_label, operation)
+        return strategy.are_new_fields_added_by(self.schedule.running)
 
     def _follows_running(self, migration: Migration) -> bool:
         """Return whether a migration follows one that this command has yet to apply."""
@@ -333,6 +333,6 @@ class Synchronizer:
         return any(ancestor in pending for ancestor in ancestors)
 
 
-def _get_change(app_label: str, operation: ConvertFields) -> ConvertFieldsChange:
+def _get_strategy(app_label: str, operation: ConvertFields) -> ConvertFieldsStrategy:
     model = app_label, operation.model_name_lower
-    return ConvertFieldsChange(operation, model)
+    return ConvertFieldsStrategy(operation, model)

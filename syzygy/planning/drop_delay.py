@@ -33,11 +33,11 @@ from syzygy import conf
 from syzygy.constants import Stage
 from syzygy.journal.loader import Loader
 from syzygy.journal.tables import (
-    ChangeKey,
-    ChangeStatus,
+    Entry,
+    EntryKey,
+    EntryStatus,
     Journal,
     Kind,
-    TemporaryChange,
 )
 from syzygy.operations import find_conversions
 from syzygy.planning import waiting
@@ -372,20 +372,20 @@ def _record_hold(database: Database, hold: Hold) -> None:
     """Add the held drops to the journal, with the call counts of their queries."""
     journal = database.journal
     for name in sorted(hold.names):
-        key = ChangeKey(Kind.HELD_DROP, name.table, name.column)
+        key = EntryKey(Kind.HELD_DROP, name.table, name.column)
         # A hold that was interrupted or undone may have left its entry.
-        stale_entry = journal.find_change(key)
+        stale_entry = journal.find_entry(key)
         if stale_entry:
-            journal.delete_change(stale_entry)
+            journal.delete_entry(stale_entry)
         uses = waiting.read_uses(database.backend, name)
         calls = {use.id: use.calls for use in uses}
-        entry = TemporaryChange(
+        entry = Entry(
             key=key,
             owner=get_key(hold.migration),
             definition={"calls": calls},
-            status=ChangeStatus.DONE,
+            status=EntryStatus.DONE,
         )
-        journal.add_change(entry)
+        journal.add_entry(entry)
 
 
 def find_recent_uses(journal: Journal) -> Iterator[str]:
@@ -405,7 +405,7 @@ def find_recent_uses(journal: Journal) -> Iterator[str]:
             yield f"{subject} was used {times} since its rollout ended: {use.excerpt}"
 
 
-def _count_calls_since(held_drop: TemporaryChange, use: waiting.Use) -> int:
+def _count_calls_since(held_drop: Entry, use: waiting.Use) -> int:
     """Return how often a query has run since a drop was held."""
     calls_by_query: dict[str, int] = held_drop.definition["calls"]
     earlier_calls = calls_by_query.get(use.id, 0)

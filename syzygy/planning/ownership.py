@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 from syzygy.journal.loader import Loader
-from syzygy.journal.tables import Journal, TemporaryChange
+from syzygy.journal.tables import Entry, Journal
 from syzygy.planning.undo import Undo
 from syzygy.stages.ordering import Key
 from syzygy.stages.schedule import Schedule
@@ -30,9 +30,9 @@ class Ownership:
     abandoned_apps: Collection[str] = field(default_factory=set)
     kept: Collection[Key] = field(default_factory=set)
 
-    def owns(self, change: TemporaryChange) -> bool:
+    def owns(self, entry: Entry) -> bool:
         """Return whether the command ends a temporary change."""
-        return self.owns_migration(change.owner)
+        return self.owns_migration(entry.owner)
 
     def owns_migration(self, key: Key) -> bool:
         """Return whether the command ends the temporary changes of a migration."""
@@ -57,7 +57,7 @@ def for_undo(undo: Undo, journal: Journal) -> Ownership:
     for rollout in journal.get_open():
         if rollout.id not in undone_ids:
             kept.update(rollout.migrations)
-    migrations = {change.owner for change in journal.get_changes()}
+    migrations = {entry.owner for entry in journal.get_entries()}
     migrations.update(undo.entries)
     return Ownership(migrations=migrations, kept=kept)
 
@@ -72,7 +72,7 @@ def for_app(loader: Loader, schedule: Schedule, targets: Iterable[Key]) -> Owner
             ancestors.add(key)
             ancestors.update(loader.get_node(key).replaces)
     pending = {get_key(migration) for migration in loader.get_unapplied()}
-    running = {get_key(migration) for migration, _ in schedule.plan}
+    running = {get_key(migration) for migration, _ in schedule.migration_plan}
     # The release of the targets still needs what a postponed ancestor has relaxed.
     postponed = pending - running
     return Ownership(migrations=ancestors, kept=ancestors & postponed)
@@ -91,7 +91,7 @@ def for_target(
     abandoned_apps = {app_label for app_label, _ in targets}
     kept = set(app_ownership.kept)
     if schedule.is_backward:
-        for migration, _ in schedule.plan:
+        for migration, _ in schedule.migration_plan:
             abandoned_apps.add(migration.app_label)
     elif moves_forward:
         # The user applies the migrations step by step, so the later ones may follow.

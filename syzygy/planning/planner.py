@@ -17,32 +17,32 @@ from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Statement
 from syzygy.changes import strategies
 from syzygy.changes.defaults import has_own_values
-from syzygy.changes.differences import find_differences
-from syzygy.changes.elements import PartKey, Parts, field_key
+from syzygy.changes.elements import ElementKey, Elements, field_key
 from syzygy.changes.recording import select_local, select_staying, with_origins
 from syzygy.changes.schema import AppOperation, TransitionalSchema
 from syzygy.changes.strategies.adapter import Adapter
-from syzygy.changes.strategies.base import Context
+from syzygy.changes.strategies.base import StrategyContext
 from syzygy.changes.strategies.data import with_historical_models
+from syzygy.changes.translation import find_temporary_changes
 from syzygy.constants import Stage
 from syzygy.journal.loader import History, Loader
 from syzygy.journal.lock import claim
 from syzygy.journal.tables import (
     ROLLOUTS_TABLE,
     DraftJournal,
+    Entry,
     Journal,
     Kind,
-    TemporaryChange,
 )
 from syzygy.online import prebuilt
 from syzygy.operations import find_conversions
 from syzygy.planning import (
-    adopted_tables,
     drop_delay,
     ownership,
     relaxing,
     restores,
     rewritten_history,
+    taken_over_tables,
     temporary,
     waiting,
 )
@@ -55,14 +55,14 @@ from syzygy.stages.decision import JudgedMigration, judge_migrations
 from syzygy.stages.fields import find_field
 from syzygy.stages.ordering import Key, flatten, overtakes_dropped_column
 from syzygy.stages.rules import Verdict
-from syzygy.stages.schedule import Plan, Schedule, make_schedule
+from syzygy.stages.schedule import MigrationPlan, Schedule, make_schedule
 from syzygy.stages.split import get_first_part_key, get_key
 from syzygy.steps import resume
 from syzygy.steps.step import (
     Begin,
     Database,
+    JournalUpdate,
     MigrationRun,
-    Record,
     Step,
     StepKind,
     Steps,
@@ -71,7 +71,7 @@ from syzygy.utils import memo
 from syzygy.utils.states import advance, copy_models
 
 # Steps, and the state that the database has after them.
-StepsToState = Generator[Step | Record | Begin, None, ProjectState]
+StepsToState = Generator[Step | JournalUpdate | Begin, None, ProjectState]
 
 
 @dataclass(frozen=True)
@@ -129,13 +129,15 @@ class Planner:
         # With --undo or a named migration, no newer release is coming.
         self.is_last_release = bool(self.undo or request.migration_name)
         # The losses for which --wait has waited already, for all tenants together.
-        self.awaited = waiting.Losses(dropped=set(), defaults=set())
+        self.waited_for = waiting.Removals(dropped=set(), defaults=set())
 
         # select() sets these.
         self.targets: list[Any] = []
         # The planned migrations, in the order of applying them.
         self.order: list[Migration] = []
-        self.schedule = Schedule(plan=[], postponed=[], verdicts={}, is_backward=False)
+        self.schedule = Schedule(
+            migration_plan=[], postponed=[], verdicts={}, is_backward=False
+        )
         # The migrations that MIGRATION_DROP_DELAY leaves pending.
         self.holds: list[drop_delay.Hold] = []
 
@@ -172,7 +174,7 @@ class Planner:
 
     # Which migrations run.
 
-    def select(self, targets: Iterable[Any]) -> Plan:
+    def select(self, targets: Iterable[Any]) -> MigrationPlan:
         """Make the schedule for Django's targets, and return the migrations that run.
 
         Unlike Django's plan, the result has the pending migrations that applied targets
@@ -196,7 +198,7 @@ class Planner:
             (migration, is_backward) for migration, _ in plan if migration not in held
         ]
         self.schedule = Schedule(
-            plan=plan, postponed=held, verdicts={}, is_backward=is_backward
+            migration_plan=plan, postponed=held, verdicts={}, is_backward=is_backward
         )
         return plan
 
@@ -205,11 +207,11 @@ class Planner:
         """Whether the command applies a migration, or begins to hold one."""
         if self.schedule.is_backward:
             return False
-        if self.schedule.plan:
+        if self.schedule.migration_plan:
             return True
         return any(hold.is_new for hold in self.holds)
 
-    def _make_plan(self) -> Plan:
+    def _make_plan(self) -> MigrationPlan:
         if self.undo:
             full_plan = self.history.get_full_plan()
             return plan_undo(self.undo, self.loader, full_plan)
@@ -218,7 +220,7 @@ class Planner:
         targets = self._find_overtaken() + self.targets
         return self.history.migration_plan(targets)
 
-    def _plan_drop(self, key: Key) -> Plan:
+    def _plan_drop(self, key: Key) -> MigrationPlan:
         """Return the plan of ``--drop-now``. It is empty if that has run already."""
         if key not in self.loader.graph.nodes:
             name = ".".join(key)
@@ -364,9 +366,9 @@ class Planner:
             self.validate(schema)
         yield from self._check(schema)
         yield from self._begin()
-        yield Record(schema.settle_journal)
+        yield JournalUpdate(schema.settle_journal)
         yield from self._prepare(schema)
-        if self.schedule.plan:
+        if self.schedule.migration_plan:
             yield from self._run_migrations(declared=state, actual=schema.state)
             state = self.get_state()
         schema = self.database.read_schema(state)
@@ -387,7 +389,7 @@ class Planner:
         if self.undo:
             rewritten_history.check_undo(self.loader, self.undo)
         self._refuse_irreversible()
-        adopted_tables.refuse_lost_changes(schema, self.schedule, self.get_state)
+        taken_over_tables.refuse_lost_changes(schema, self.schedule, self.get_state)
 
     def _fakes_as_initial(self, migration: Migration) -> bool:
         """Return whether ``--fake-initial`` finds the tables of a migration."""
@@ -450,11 +452,11 @@ class Planner:
 
     def _refuse_irreversible(self) -> None:
         schedule = self.schedule
-        is_reverting = schedule.is_backward and schedule.plan
+        is_reverting = schedule.is_backward and schedule.migration_plan
         if self.request.is_fake or not is_reverting:
             return
         lines = []
-        for migration in schedule.planned:
+        for migration in schedule.selected:
             for operation in migration.operations:
                 if operation.reversible or self._was_faked(migration):
                     continue
@@ -473,9 +475,9 @@ class Planner:
         yield from self.synchronizer.check_rows()
         if not self.request.wait:
             return
-        losses = self.find_losses(schema)
-        dropped = losses.dropped - self.awaited.dropped
-        defaults = losses.defaults - self.awaited.defaults
+        removals = self.find_removals(schema)
+        dropped = removals.dropped - self.waited_for.dropped
+        defaults = removals.defaults - self.waited_for.defaults
         yield from waiting.wait_until_unused(
             self.database, dropped, defaults, self.request.wait
         )
@@ -494,24 +496,24 @@ class Planner:
     def _describe_orphaned_rows(self) -> Iterator[str]:
         """Yield a warning for each dropped foreign key that fails the old release."""
         schema = self.database.read_schema(self.get_state())
-        for key, change in schema.changes:
-            is_foreign_key = change.key.kind is Kind.DROPPED_FOREIGN_KEY
-            if not is_foreign_key or not self.withdraws(change.owner):
+        for key, entry in schema.entries:
+            is_foreign_key = entry.key.kind is Kind.DROPPED_FOREIGN_KEY
+            if not is_foreign_key or not self.withdraws(entry.owner):
                 continue
             model = schema.models.apps.get_model(*key.model)
             for line in describe_orphans(model, key.field_name, self.connection):
                 yield f"The old release may fail to read these rows. {line}"
 
-    def find_losses(self, schema: TransitionalSchema) -> waiting.Losses:
+    def find_removals(self, schema: TransitionalSchema) -> waiting.Removals:
         """Return the columns that the command drops, and those that lose a default."""
-        parts = self._find_strict_parts(schema)
-        plan = self.schedule.plan
-        restorations = schema.compare(parts)
+        elements = self._find_strict_elements(schema)
+        plan = self.schedule.migration_plan
+        restorations = schema.compare(elements)
         changes_schema = plan or any(restorations)
         if not changes_schema:
-            return waiting.Losses(dropped=set(), defaults=set())
+            return waiting.Removals(dropped=set(), defaults=set())
         final_state = self.get_state(plan)
-        return waiting.find_losses(schema, parts, final_state)
+        return waiting.find_removals(schema, elements, final_state)
 
     # The tables of the records.
 
@@ -519,7 +521,7 @@ class Planner:
         """Create the tables in which the command records what it does."""
         recorder = self.history.recorder
         journal = self.journal
-        if self.schedule.plan and not recorder.has_table():
+        if self.schedule.migration_plan and not recorder.has_table():
             sql = self.database.backend.get_create_table_sql(recorder.Migration)
             yield _make_journal_step(
                 "Create django_migrations", recorder.ensure_schema, sql
@@ -538,7 +540,7 @@ class Planner:
     def _may_create_journal(self) -> bool:
         if self.connection.in_atomic_block:
             return False
-        return bool(self.schedule.planned)
+        return bool(self.schedule.selected)
 
     def _drop_unused_journal(self) -> Steps:
         """Drop a journal that only this command has needed, as in a new database."""
@@ -552,7 +554,7 @@ class Planner:
         has_journal = journal.exists() or forecast.creates(ROLLOUTS_TABLE)
         if not has_journal:
             return
-        if journal.get_changes() or journal.get_last():
+        if journal.get_entries() or journal.get_last():
             return
         yield _make_journal_step(
             description="Drop the journal, which is empty",
@@ -564,7 +566,7 @@ class Planner:
 
     def _prepare(self, schema: TransitionalSchema) -> Steps:
         """Yield the steps that come before the migrations."""
-        if self.schedule.is_backward or not self.schedule.plan:
+        if self.schedule.is_backward or not self.schedule.migration_plan:
             return
         # No release inserts rows without the new fields any more.
         yield from temporary.fill_unique_fields(
@@ -584,13 +586,13 @@ class Planner:
         owned = self._get_ownership()
         yield from self._relax_for_held(schema)
         yield from self._drop_withdrawn_triggers(owned)
-        parts = self._find_strict_parts(schema)
+        elements = self._find_strict_elements(schema)
         yield from temporary.fill_unique_fields(
-            database, schema, parts, is_optional=False
+            database, schema, elements, is_optional=False
         )
-        self.violated = yield from temporary.restore(database, schema, parts)
+        self.violated = yield from temporary.restore(database, schema, elements)
         forget_ended = partial(schema.forget_ended, is_own=owned.owns)
-        yield Record(forget_ended)
+        yield JournalUpdate(forget_ended)
         yield from self._drop_abandoned_prebuilt(schema, owned)
         yield from drop_delay.begin(database, self.holds)
 
@@ -600,13 +602,13 @@ class Planner:
         """Yield the steps that drop the prebuilt objects that no migration will use."""
         obsolete = self.find_obsolete_prebuilt()
 
-        def is_abandoned(change: TemporaryChange) -> bool:
-            if change.ahead:
-                return change in obsolete
+        def is_abandoned(entry: Entry) -> bool:
+            if entry.prebuilt_for:
+                return entry in obsolete
             if not self.is_last_release:
                 return False
-            has_owner = all(change.owner)  # Without an owner, the key has empty names.
-            return owned.owns(change) or not has_owner
+            has_owner = all(entry.owner)  # Without an owner, the key has empty names.
+            return owned.owns(entry) or not has_owner
 
         yield from prebuilt.clean_up(self.database, schema.models, is_abandoned)
 
@@ -616,7 +618,7 @@ class Planner:
             return key in self.undo.entries
         if not self.is_last_release:
             return False
-        planned = self.schedule.planned
+        planned = self.schedule.selected
         if planned and not self.schedule.is_backward:
             return False
         app_label, _ = key
@@ -624,18 +626,18 @@ class Planner:
             return True
         return any(migration.app_label == app_label for migration in planned)
 
-    def find_obsolete_prebuilt(self) -> list[TemporaryChange]:
+    def find_obsolete_prebuilt(self) -> list[Entry]:
         """Return the objects that ``backfill`` has built, and this command drops."""
         known = self.loader.get_known()
         applied = known.intersection(self.loader.applied_migrations)
         obsolete = []
-        for change in self.journal.get_changes():
-            if not change.ahead:
+        for entry in self.journal.get_entries():
+            if not entry.prebuilt_for:
                 continue
             # If the owner had really run, it would have adopted the object.
-            is_owner_faked = change.owner in applied
-            if is_owner_faked or self.withdraws(change.owner):
-                obsolete.append(change)
+            is_owner_faked = entry.owner in applied
+            if is_owner_faked or self.withdraws(entry.owner):
+                obsolete.append(entry)
         return obsolete
 
     def _drop_withdrawn_triggers(self, owned: Ownership) -> Steps:
@@ -645,9 +647,9 @@ class Planner:
         """
         database = self.database
         backend = database.backend
-        for change in self.journal.get_changes():
-            kind, table, trigger_name = change.key
-            if kind is not Kind.SYNC_TRIGGER or not owned.owns(change):
+        for entry in self.journal.get_entries():
+            kind, table, trigger_name = entry.key
+            if kind is not Kind.SYNC_TRIGGER or not owned.owns(entry):
                 continue
             # In a preview, an earlier step may have dropped the triggers.
             may_exist = database.forecast.triggers.get(trigger_name, True)
@@ -655,7 +657,7 @@ class Planner:
                 yield database.make_sql_step(
                     description=f"Drop the sync triggers of {table}",
                     statements=backend.get_drop_triggers_sql(trigger_name),
-                    owner=change.owner,
+                    owner=entry.owner,
                     table=table,
                 )
 
@@ -685,17 +687,21 @@ class Planner:
             return ownership.for_app(self.loader, self.schedule, self.targets)
         return ownership.for_all_apps(self.loader)
 
-    def _find_strict_parts(self, schema: TransitionalSchema) -> Parts:
+    def _find_strict_elements(self, schema: TransitionalSchema) -> Elements:
         """Return the columns and constraints to restore, as they should be."""
-        if not schema.changes:
+        if not schema.entries:
             return {}
         owned = self._get_ownership()
-        parts = schema.get_restored_parts(owned.owns)
+        elements = schema.get_restored_elements(owned.owns)
         # The release relies on the parts that held migrations relax. They stay as they
         # are, whichever migration owns their temporary changes.
         held = self.find_held()
-        held_parts = strategies.relax(held, schema.models, self.connection)
-        return {key: part for key, part in parts.items() if key not in held_parts}
+        held_elements = strategies.relax(held, schema.models, self.connection)
+        return {
+            key: element
+            for key, element in elements.items()
+            if key not in held_elements
+        }
 
     def find_held(self) -> list[Migration]:
         """Return the migrations that stay held, even if the targets leave them out."""
@@ -805,10 +811,10 @@ class Planner:
         """Record a migration as applied. Its prebuilt columns are then in use."""
         key = get_key(migration)
 
-        def is_adopted(change: TemporaryChange) -> bool:
-            return change.owner == key
+        def is_taken_over(entry: Entry) -> bool:
+            return entry.owner == key
 
-        yield from prebuilt.forget_adopted_columns(self.database, is_adopted)
+        yield from prebuilt.forget_taken_over_columns(self.database, is_taken_over)
         yield self._make_fake_step(migration, is_backward=False)
 
     def _make_fake_step(self, migration: Migration, *, is_backward: bool) -> Step:
@@ -838,7 +844,7 @@ class Planner:
         original = alteration.migration
         historical = self._give_historical_models(original, alteration.state)
         pending = self.loader.get_unapplied()
-        context = Context(
+        context = StrategyContext(
             connection=self.connection,
             stage=self.stage,
             declared=self._declared,
@@ -853,10 +859,10 @@ class Planner:
         state = yield from self._precede_migration(adapted, alteration.state)
         alteration.state = state
 
-        differences = find_differences(self._declared, state)
+        differences = find_temporary_changes(self._declared, state)
         before = select_staying(differences, original)
         after = with_origins(
-            before, adapter.differences, original, self._declared, is_backward=False
+            before, adapter.changes, original, self._declared, is_backward=False
         )
         alteration.before = before
         alteration.after = after
@@ -945,7 +951,7 @@ class Planner:
             if first_part in applied and not self.database.is_preview:
                 # The first part stays applied.
                 record_first_part = partial(recorder.record_applied, *first_part)
-                yield Record(record_first_part)
+                yield JournalUpdate(record_first_part)
             if self._fakes_reverting(migration):
                 yield self._make_fake_step(migration, is_backward=True)
             else:
@@ -956,7 +962,7 @@ class Planner:
         self, in_order: list[Migration]
     ) -> dict[Migration, ProjectState]:
         """Return the state before each of the migrations that are reverted."""
-        state = self.get_state(self.schedule.plan)
+        state = self.get_state(self.schedule.migration_plan)
         states = {}
         for migration in in_order:
             states[migration] = state
@@ -989,8 +995,8 @@ class Planner:
         earlier = current.carry_back(migration, state)
 
         # Reverting the migration leaves the same schema as postponing it.
-        relaxed_parts = strategies.relax([migration], earlier.state, self.connection)
-        earlier.assume(relaxed_parts)
+        relaxed_elements = strategies.relax([migration], earlier.state, self.connection)
+        earlier.assume(relaxed_elements)
         returning_fields = self._relax_returning_fields(migration, state)
         earlier.assume(returning_fields)
 
@@ -999,9 +1005,9 @@ class Planner:
         if find_conversions([adapted]):
             later_state = advance(earlier.state, adapted)
             yield from self.synchronizer.verify(adapted, later_state)
-        before = current.differences
+        before = current.changes
         after = with_origins(
-            before, earlier.differences, migration, state, is_backward=True
+            before, earlier.changes, migration, state, is_backward=True
         )
         alteration = replace(
             self._make_alteration(migration, earlier.state, is_backward=True),
@@ -1012,7 +1018,7 @@ class Planner:
         )
         yield from alteration.steps()
         reverted = database.read_schema(state)
-        yield Record(reverted.settle_journal)
+        yield JournalUpdate(reverted.settle_journal)
 
     def _make_reverting_adapter(
         self,
@@ -1022,7 +1028,7 @@ class Planner:
     ) -> Adapter:
         migrations = self.loader.get_unapplied() + self.order
         dropped_constraints = [key for key in current.changed_keys if not key.is_field]
-        context = Context(
+        context = StrategyContext(
             connection=self.connection,
             stage=self.stage,
             declared=declared,
@@ -1034,7 +1040,7 @@ class Planner:
 
     def _relax_returning_fields(
         self, migration: Migration, state: ProjectState
-    ) -> Parts:
+    ) -> Elements:
         """Return the converted fields that reverting a migration restores, relaxed.
 
         The migration has removed these fields, and an earlier migration converts them.
@@ -1047,7 +1053,7 @@ class Planner:
         return {key: field for key, field in relaxed.items() if key in removed}
 
 
-def _is_backward(plan: Plan) -> bool:
+def _is_backward(plan: MigrationPlan) -> bool:
     """Return whether a plan reverts. Raise ``InvalidMigrationPlan`` if it is mixed."""
     directions = {is_reverted for _, is_reverted in plan}
     if len(directions) > 1:
@@ -1057,11 +1063,11 @@ def _is_backward(plan: Plan) -> bool:
     return any(directions)
 
 
-def _plan_applying(migrations: Iterable[Migration]) -> Plan:
+def _plan_applying(migrations: Iterable[Migration]) -> MigrationPlan:
     return [(migration, False) for migration in migrations]
 
 
-def _plan_reverting(migrations: Iterable[Migration]) -> Plan:
+def _plan_reverting(migrations: Iterable[Migration]) -> MigrationPlan:
     return [(migration, True) for migration in migrations]
 
 
@@ -1073,7 +1079,7 @@ def _get_graph_key(migration: Migration) -> Key:
     return migration.app_label, migration.name
 
 
-def _find_removed_fields(migration: Migration) -> set[PartKey]:
+def _find_removed_fields(migration: Migration) -> set[ElementKey]:
     removed = set()
     for operation in migration.operations:
         if isinstance(operation, RemoveField):

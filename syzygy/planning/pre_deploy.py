@@ -14,7 +14,7 @@ from syzygy.changes.schema import TransitionalSchema
 from syzygy.changes.strategies.alter_field import find_early_defaults
 from syzygy.changes.strategies.base import PlannedRollout
 from syzygy.constants import Stage
-from syzygy.journal.tables import Kind, Status, TemporaryChange
+from syzygy.journal.tables import Entry, Kind, Status
 from syzygy.online import prebuilt
 from syzygy.planning import drop_delay, relaxing, temporary
 from syzygy.planning.planner import Planner, StepsToState
@@ -22,7 +22,7 @@ from syzygy.planning.undo import check_columns
 from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import ADDITIONS, Key, find_blockers, flatten
 from syzygy.stages.rules import model_key
-from syzygy.stages.schedule import Plan, find_destructive_sql
+from syzygy.stages.schedule import MigrationPlan, find_destructive_sql
 from syzygy.stages.split import get_key, is_applied
 from syzygy.steps.step import Step, StepKind, Steps
 from syzygy.utils.output import format_database_options
@@ -35,7 +35,7 @@ class PreDeployPlanner(Planner):
 
     # Which migrations run.
 
-    def select(self, targets: Iterable[Any]) -> Plan:
+    def select(self, targets: Iterable[Any]) -> MigrationPlan:
         """Make the schedule, and return the migrations that run before the rollout.
 
         Raises ``AmbiguousStage``, ``AmbiguousPlan`` and ``CommandError``.
@@ -61,7 +61,7 @@ class PreDeployPlanner(Planner):
             raise refusal
         self._refuse_early_drops(held)
         self._note_applied_parts()
-        return self.schedule.plan
+        return self.schedule.migration_plan
 
     def _applies_migrations(self) -> bool:
         """Return whether the command neither reverts nor fakes its migrations."""
@@ -155,7 +155,7 @@ class PreDeployPlanner(Planner):
 
     def _has_rollout(self) -> bool:
         """Return whether any migration is planned or pending."""
-        return bool(self.schedule.planned or self.loader.get_unapplied())
+        return bool(self.schedule.selected or self.loader.get_unapplied())
 
     def validate(self, schema: TransitionalSchema) -> None:
         """Also raise ``CommandError`` if a release couldn't use the tables."""
@@ -163,7 +163,7 @@ class PreDeployPlanner(Planner):
         if not self.schedule.is_backward:
             # Pods of an older release may also run "migrate".
             check_columns(self.loader, schema.models)
-        if not self.schedule.planned:
+        if not self.schedule.selected:
             return
         try:
             rollout = self._get_rollout(schema)
@@ -176,8 +176,8 @@ class PreDeployPlanner(Planner):
         schedule = self.schedule
         return PlannedRollout(
             schema=schema,
-            migrations=schedule.planned,
-            state=self.get_state(schedule.plan),
+            migrations=schedule.selected,
+            state=self.get_state(schedule.migration_plan),
             is_backward=schedule.is_backward,
         )
 
@@ -187,28 +187,28 @@ class PreDeployPlanner(Planner):
             self.synchronizer.select(rollout)
         yield from self.synchronizer.check_rows()
 
-    def find_obsolete_prebuilt(self) -> list[TemporaryChange]:
+    def find_obsolete_prebuilt(self) -> list[Entry]:
         """Return the prebuilt objects that the next release may violate.
 
         ``backfill --post-deploy`` has built these. The objects of one migration are
         obsolete together.
         """
         built = [
-            change
-            for change in self.database.journal.get_changes()
-            if change.ahead is Stage.POST_DEPLOY
-            and change.key.kind is not Kind.PREBUILT_COLUMN
+            entry
+            for entry in self.database.journal.get_entries()
+            if entry.prebuilt_for is Stage.POST_DEPLOY
+            and entry.key.kind is not Kind.PREBUILT_COLUMN
         ]
         if not built:
             return []
         known = self.loader.get_known()
         altered_tables = self._find_altered_tables()
         owners = set()
-        for change in built:
-            is_abandoned = change.owner not in known or self.withdraws(change.owner)
-            if is_abandoned or change.key.table in altered_tables:
-                owners.add(change.owner)
-        return [change for change in built if change.owner in owners]
+        for entry in built:
+            is_abandoned = entry.owner not in known or self.withdraws(entry.owner)
+            if is_abandoned or entry.key.table in altered_tables:
+                owners.add(entry.owner)
+        return [entry for entry in built if entry.owner in owners]
 
     def _find_altered_tables(self) -> set[str]:
         """Return the tables in which the next release does more than add something."""
@@ -230,7 +230,7 @@ class PreDeployPlanner(Planner):
         schedule = self.schedule
         obsolete = self.find_obsolete_prebuilt()
         yield from prebuilt.drop_prebuilt(self.database, obsolete)
-        if schedule.plan and not schedule.is_backward:
+        if schedule.migration_plan and not schedule.is_backward:
             # The data migrations that run now may omit the columns that are about to be
             # dropped.
             yield from self._relax(schema)
@@ -265,13 +265,13 @@ class PreDeployPlanner(Planner):
         database = self.database
         if not database.backend.builds_online:
             return state
-        parts = find_early_defaults(migration, state)
-        if not parts or not database.has_large_table():
+        elements = find_early_defaults(migration, state)
+        if not elements or not database.has_large_table():
             return state
         schema = TransitionalSchema(database.journal, self._declared, known_defaults={})
         schema.state = state
         owner = get_key(migration)
-        alterations = list(schema.compare(parts))
+        alterations = list(schema.compare(elements))
         for alteration in alterations:
             yield from temporary.alter(database, schema, alteration, owner)
         return schema.state

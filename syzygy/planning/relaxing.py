@@ -8,9 +8,9 @@ from django.db.models import Field
 
 from syzygy.changes import strategies
 from syzygy.changes.elements import (
-    Part,
-    PartKey,
-    Parts,
+    Element,
+    ElementKey,
+    Elements,
     get_state_field,
     keep_relaxations,
 )
@@ -31,12 +31,12 @@ def relax(
     Existing temporary changes stay. ``schema`` is updated after each change.
     """
     models = schema.models
-    needed_parts = strategies.relax(postponed, models, database.connection)
-    target_parts = _with_current_relaxations(schema, needed_parts)
-    for key, part in target_parts.items():
-        for alteration in schema.compare({key: part}):
+    needed_elements = strategies.relax(postponed, models, database.connection)
+    target_elements = _with_current_relaxations(schema, needed_elements)
+    for key, element in target_elements.items():
+        for alteration in schema.compare({key: element}):
             owner = _find_owner(
-                database, postponed, models, key=key, needed=needed_parts[key]
+                database, postponed, models, key=key, needed=needed_elements[key]
             )
             yield from temporary.alter(database, schema, alteration, owner)
 
@@ -45,8 +45,8 @@ def _find_owner(
     database: Database,
     postponed: Sequence[Migration],
     models: ProjectState,
-    key: PartKey,
-    needed: Part | None,
+    key: ElementKey,
+    needed: Element | None,
 ) -> Key:
     """Return the first postponed migration that needs a part to be fully relaxed.
 
@@ -59,27 +59,29 @@ def _find_owner(
     final_schema.assume({key: needed})
     for count, migration in enumerate(app_migrations, start=1):
         migrations_so_far = app_migrations[:count]
-        parts = strategies.relax(migrations_so_far, models, database.connection)
-        if key not in parts:
+        elements = strategies.relax(migrations_so_far, models, database.connection)
+        if key not in elements:
             continue
-        part_so_far = parts[key]
-        differences = final_schema.compare({key: part_so_far})
+        element_so_far = elements[key]
+        differences = final_schema.compare({key: element_so_far})
         if not any(differences):
             return get_key(migration)
     return get_key(app_migrations[-1])
 
 
-def _with_current_relaxations(schema: TransitionalSchema, needed_parts: Parts) -> Parts:
+def _with_current_relaxations(
+    schema: TransitionalSchema, needed_elements: Elements
+) -> Elements:
     """Return the needed parts, with the temporary changes that they have already."""
-    parts: Parts = {}
-    for key, needed in needed_parts.items():
+    elements: Elements = {}
+    for key, needed in needed_elements.items():
         if isinstance(needed, Field):
             declared = get_state_field(schema.models, key)
             actual = get_state_field(schema.state, key)
-            parts[key] = _combine_relaxations(declared, actual, needed)
+            elements[key] = _combine_relaxations(declared, actual, needed)
         elif needed is None:  # The part is a constraint that has to be dropped.
-            parts[key] = None
-    return parts
+            elements[key] = None
+    return elements
 
 
 def _combine_relaxations(declared: Field, actual: Field, needed: Field) -> Field:

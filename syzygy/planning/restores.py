@@ -18,11 +18,11 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 from syzygy.backends import get_backend
-from syzygy.changes.differences import get_table_name
 from syzygy.changes.schema import TransitionalSchema
+from syzygy.changes.translation import get_table_name
 from syzygy.constants import Stage
 from syzygy.journal.loader import Loader
-from syzygy.journal.tables import ROLLOUTS_TABLE, Kind, Rollout, Status, TemporaryChange
+from syzygy.journal.tables import ROLLOUTS_TABLE, Entry, Kind, Rollout, Status
 from syzygy.planning.waiting import Name, Names, format_names
 from syzygy.stages.fields import find_field, get_column, get_join_table
 from syzygy.stages.ordering import Key
@@ -193,7 +193,7 @@ class _Comparison:
     def _interrupted(self) -> set[Key]:
         """The migrations that may have some of their columns, and not the others."""
         kinds = {Kind.PREBUILT_COLUMN, Kind.UNFINISHED_STATEMENT}
-        changes = self.journal.get_changes()
+        changes = self.journal.get_entries()
         return {change.owner for change in changes if change.key.kind in kinds}
 
     def find_wrong(self) -> list[_Observation]:
@@ -202,7 +202,7 @@ class _Comparison:
         A backup has everything that is older than itself. So the search goes back only
         to the first completed rollout that the catalog confirms.
         """
-        if self.schedule.plan:
+        if self.schedule.migration_plan:
             rollouts = self.journal.get_since(0)
         else:
             rollouts = self.journal.get_open()
@@ -210,7 +210,7 @@ class _Comparison:
         is_confirmed = False
         for rollout in reversed(rollouts):
             has_ended = rollout.status.is_closed or rollout.status is Status.HOLDING
-            if has_ended and (is_confirmed or not self.schedule.plan):
+            if has_ended and (is_confirmed or not self.schedule.migration_plan):
                 continue
             keys = [key for key in rollout.migrations if key not in self.rollouts]
             self.rollouts.update(dict.fromkeys(keys, rollout))
@@ -240,7 +240,7 @@ class _Comparison:
         if self._is_applied(key):
             return True
         # Its record is missing, which matters if the command would apply it again.
-        is_planned = key in map(get_key, self.schedule.planned)
+        is_planned = key in map(get_key, self.schedule.selected)
         if not is_planned or self.fakes(self.loader.disk_migrations[key]):
             return False
         if rollout.status in {Status.EXPANDED, Status.HOLDING}:
@@ -400,7 +400,7 @@ def check_interrupted(loader: Loader) -> None:
             raise _make_error([problem], _advise(loader, [], [sql]))
 
 
-def _describe_entry(entry: TemporaryChange, reason: str) -> str:
+def _describe_entry(entry: Entry, reason: str) -> str:
     return f"{entry.describe()}, for {format_migration(entry.owner)}, but {reason}"
 
 

@@ -10,9 +10,9 @@ from django.core.management import CommandError
 from django.db.migrations import AddField
 
 from syzygy.backends import get_backend
-from syzygy.changes.differences import locate
+from syzygy.changes.translation import locate
 from syzygy.journal.loader import History, Loader
-from syzygy.journal.tables import ROLLOUTS_TABLE, Kind, Rollout, Status, TemporaryChange
+from syzygy.journal.tables import ROLLOUTS_TABLE, Entry, Kind, Rollout, Status
 from syzygy.planning.restores import find_declared, get_name, name_shell
 from syzygy.planning.undo import LAST, Undo
 from syzygy.planning.waiting import Name, Names, format_names
@@ -23,55 +23,55 @@ from syzygy.utils.output import format_database_options, format_migration
 # Entries that no migration will end.
 
 
-def find_stranded(history: History) -> list[TemporaryChange]:
+def find_stranded(history: History) -> list[Entry]:
     """Return the entries about columns and tables that no migration is going to drop.
 
     No model of this release has them, and the migration that was to drop them is faked
     or deleted.
     """
     loader = history.loader
-    changes = loader.journal.get_changes()
-    candidates = [change for change in changes if _may_be_stranded(loader, change)]
+    changes = loader.journal.get_entries()
+    candidates = [entry for entry in changes if _may_be_stranded(loader, entry)]
     if not candidates:
         return []
     models = loader.project_state()
     declared = find_declared(models)
     tables = {Name(name.table) for name in declared}
     stranded = []
-    for change in candidates:
-        if change.key.kind is Kind.HELD_DROP:
-            is_declared = _get_subject(change) in declared | tables
+    for entry in candidates:
+        if entry.key.kind is Kind.HELD_DROP:
+            is_declared = _get_subject(entry) in declared | tables
         else:
-            is_declared = locate(models, change.key) is not None
-        if not is_declared and not _will_end(history, change):
-            stranded.append(change)
+            is_declared = locate(models, entry.key) is not None
+        if not is_declared and not _will_end(history, entry):
+            stranded.append(entry)
     return stranded
 
 
-def _may_be_stranded(loader: Loader, change: TemporaryChange) -> bool:
-    kind = change.key.kind
+def _may_be_stranded(loader: Loader, entry: Entry) -> bool:
+    kind = entry.key.kind
     is_relaxation = kind.is_transitional and kind is not Kind.SYNC_TRIGGER
     if not is_relaxation and kind is not Kind.HELD_DROP:
         return False
-    return _has_lost_owner(loader, change)
+    return _has_lost_owner(loader, entry)
 
 
-def _has_lost_owner(loader: Loader, change: TemporaryChange) -> bool:
+def _has_lost_owner(loader: Loader, entry: Entry) -> bool:
     """Return whether the migration of an entry isn't going to run."""
-    is_applied = change.owner in loader.applied_migrations
-    if change.owner in loader.get_known():
+    is_applied = entry.owner in loader.applied_migrations
+    if entry.owner in loader.get_known():
         return is_applied
     # A migration that has run, and is unknown here, belongs to a newer release.
     if is_applied:
         return False
-    if change.owner not in loader.journal.get_first_parts():
+    if entry.owner not in loader.journal.get_first_parts():
         return True
     # A first part also belongs to a newer release, unless the app's whole history was
     # recorded after that part.
-    app_label, _ = change.owner
+    app_label, _ = entry.owner
     times = _get_record_times(loader)
     app_times = [time for (label, _), time in times.items() if label == app_label]
-    return all(time > change.since for time in app_times)
+    return all(time > entry.since for time in app_times)
 
 
 def _get_record_times(loader: Loader) -> dict[Key, datetime]:
@@ -84,19 +84,19 @@ def _get_record_times(loader: Loader) -> dict[Key, datetime]:
     }
 
 
-def _will_end(history: History, change: TemporaryChange) -> bool:
+def _will_end(history: History, entry: Entry) -> bool:
     """Return whether ``migrate`` deletes an entry, although no model has its column."""
     loader = history.loader
     pending = set(loader.get_unapplied())
     applied = [each for each in history.get_all_in_order() if each not in pending]
-    if locate(loader.replay(applied), change.key):
+    if locate(loader.replay(applied), entry.key):
         return True  # A pending migration removes or renames the field.
-    is_own = change.owner in loader.get_known()
-    return is_own and not _exists(loader, _get_subject(change))
+    is_own = entry.owner in loader.get_known()
+    return is_own and not _exists(loader, _get_subject(entry))
 
 
-def _get_subject(change: TemporaryChange) -> Name:
-    return Name(change.key.table, change.key.column)
+def _get_subject(entry: Entry) -> Name:
+    return Name(entry.key.table, entry.key.column)
 
 
 def _exists(loader: Loader, name: Name) -> bool:
@@ -106,7 +106,7 @@ def _exists(loader: Loader, name: Name) -> bool:
     return backend.has_table(name.table)
 
 
-def advise_on_stranded(loader: Loader, stranded: Collection[TemporaryChange]) -> str:
+def advise_on_stranded(loader: Loader, stranded: Collection[Entry]) -> str:
     """Return a warning about the result of :func:`find_stranded`, with the fix."""
     journal = loader.journal
     backend = get_backend(journal.connection)
@@ -124,17 +124,17 @@ def advise_on_stranded(loader: Loader, stranded: Collection[TemporaryChange]) ->
         else:
             statements.append(f"DROP TABLE {quote(table)}")
     statements.append(journal.get_delete_sql([*stranded, *triggers]))
-    owners = {change.owner for change in stranded}
+    owners = {entry.owner for entry in stranded}
     statements += _get_closing_sql(loader, owners)
 
-    names = format_names(unused or {_get_subject(change) for change in stranded})
+    names = format_names(unused or {_get_subject(entry) for entry in stranded})
     migrations = ", ".join(format_migration(owner) for owner in sorted(owners))
     fix = "run this"
     if unused:
         fix = f"and you no longer need the data, drop {names}"
     caution = ""
     # Only the columns of a conversion have NULL as their temporary default.
-    if unused and any(change.definition.get("is_null") for change in stranded):
+    if unused and any(entry.definition.get("is_null") for entry in stranded):
         caution = "Its conversion hasn't ended, so the other fields may lack its data. "
     return (
         f"{names} stays as it is: no migration of this release changes it, although "
@@ -144,26 +144,24 @@ def advise_on_stranded(loader: Loader, stranded: Collection[TemporaryChange]) ->
     )
 
 
-def _find_triggers(
-    loader: Loader, stranded: Collection[TemporaryChange]
-) -> list[TemporaryChange]:
-    tables = {change.key.table for change in stranded}
+def _find_triggers(loader: Loader, stranded: Collection[Entry]) -> list[Entry]:
+    tables = {entry.key.table for entry in stranded}
     return [
-        change
-        for change in loader.journal.get_changes()
-        if change.key.kind is Kind.SYNC_TRIGGER
-        and change.key.table in tables
-        and _has_lost_owner(loader, change)
+        entry
+        for entry in loader.journal.get_entries()
+        if entry.key.kind is Kind.SYNC_TRIGGER
+        and entry.key.table in tables
+        and _has_lost_owner(loader, entry)
     ]
 
 
-def _find_unused(loader: Loader, stranded: Collection[TemporaryChange]) -> Names:
+def _find_unused(loader: Loader, stranded: Collection[Entry]) -> Names:
     """Return the existing columns and tables of these entries that no model has."""
     declared = find_declared(loader.project_state())
     tables = {name.table for name in declared}
     unused = set()
-    for change in stranded:
-        name = _get_subject(change)
+    for entry in stranded:
+        name = _get_subject(entry)
         if name.table not in tables:
             name = Name(name.table)
         if name not in declared and _exists(loader, name):
@@ -261,7 +259,7 @@ def _describe_relaxed_column(
     if field is None or name is None or field.many_to_many or field.generated:
         return
     column = get_backend(loader.journal.connection).read_column(*name)
-    subjects = {_get_subject(change) for change in loader.journal.get_changes()}
+    subjects = {_get_subject(entry) for entry in loader.journal.get_entries()}
     if column is None or name in subjects:
         return
     if column.default is not None and not field.has_db_default():

@@ -13,9 +13,9 @@ from django.utils.text import capfirst
 
 from syzygy.backends.errors import is_caused_by_rows
 from syzygy.changes.defaults import has_own_values
-from syzygy.changes.differences import Differences, find_differences
-from syzygy.changes.elements import Part, PartKey, Parts, get_state_field
+from syzygy.changes.elements import Element, ElementKey, Elements, get_state_field
 from syzygy.changes.schema import AppOperation, TransitionalSchema
+from syzygy.changes.translation import TemporaryChanges, find_temporary_changes
 from syzygy.journal.tables import Kind, MigrationKey
 from syzygy.planning.alteration import Alteration
 from syzygy.rows import batches
@@ -25,7 +25,7 @@ from syzygy.stages.fields import change, find_field
 from syzygy.steps.step import (
     Begin,
     Database,
-    Record,
+    JournalUpdate,
     Step,
     Steps,
     make_backfill_step,
@@ -36,7 +36,9 @@ from syzygy.utils.states import advance
 
 # Yields steps, and returns the operations that have failed because existing rows
 # violate them.
-_StepsToRejected: TypeAlias = Generator[Step | Record | Begin, None, list[AppOperation]]
+_StepsToRejected: TypeAlias = Generator[
+    Step | JournalUpdate | Begin, None, list[AppOperation]
+]
 
 
 class _Wording(NamedTuple):
@@ -102,9 +104,9 @@ def alter(
     """
     operation = alteration.operation
     migration = _TemporaryMigration(alteration, owner)
-    before = schema.differences
+    before = schema.changes
     new_state = advance(schema.state, migration)
-    after = find_differences(schema.models, new_state)
+    after = find_temporary_changes(schema.models, new_state)
     description = _describe(before, after) or operation.describe()
     yield from Alteration(
         database=database,
@@ -119,7 +121,7 @@ def alter(
     schema.state = new_state
 
 
-def _describe(before: Differences, after: Differences) -> str:
+def _describe(before: TemporaryChanges, after: TemporaryChanges) -> str:
     """Describe the temporary changes that a step creates and removes, if any."""
     clauses = []
     for key in {**before, **after}:
@@ -133,7 +135,7 @@ def _describe(before: Differences, after: Differences) -> str:
 
 
 def restore(
-    database: Database, schema: TransitionalSchema, parts: Parts
+    database: Database, schema: TransitionalSchema, elements: Elements
 ) -> _StepsToRejected:
     """Yield the steps that make these parts strict again, and update ``schema``.
 
@@ -141,18 +143,18 @@ def restore(
     """
     owners = _get_owners(schema)
     all_rejected = []
-    for key, part in parts.items():
+    for key, element in elements.items():
         restorer = _Restorer(database, schema, key, owner=owners.get(key))
-        rejected = yield from restorer.try_to_restore(part)
+        rejected = yield from restorer.try_to_restore(element)
         all_rejected += rejected
-        if rejected and isinstance(part, Field) and not part.many_to_many:
-            yield from restorer.restore_partially(part)
+        if rejected and isinstance(element, Field) and not element.many_to_many:
+            yield from restorer.restore_partially(element)
     return all_rejected
 
 
-def _get_owners(schema: TransitionalSchema) -> dict[PartKey, MigrationKey]:
+def _get_owners(schema: TransitionalSchema) -> dict[ElementKey, MigrationKey]:
     """Return the migration that owns the last temporary change of each part."""
-    return {key: entry.owner for key, entry in schema.changes}
+    return {key: entry.owner for key, entry in schema.entries}
 
 
 @dataclass(frozen=True)
@@ -165,15 +167,15 @@ class _Restorer:
 
     database: Database
     schema: TransitionalSchema
-    key: PartKey
+    key: ElementKey
     owner: MigrationKey | None
 
-    def try_to_restore(self, part: Part | None) -> _StepsToRejected:
+    def try_to_restore(self, element: Element | None) -> _StepsToRejected:
         """Make the database match ``part``. Return the operations that rows violate."""
         database = self.database
         features = database.connection.features
         rejected = []
-        for alteration in self.schema.compare({self.key: part}):
+        for alteration in self.schema.compare({self.key: element}):
             if not self._has_only_temporary_default():
                 database.forecast.add_caveat(
                     "constraints that existing rows violate are not restored"
@@ -211,8 +213,8 @@ class _Restorer:
 
     def _has_only_temporary_default(self) -> bool:
         kinds = set()
-        for part_key, entry in self.schema.changes:
-            if part_key == self.key:
+        for element_key, entry in self.schema.entries:
+            if element_key == self.key:
                 kinds.add(entry.key.kind)
         return kinds == {Kind.TEMPORARY_DEFAULT}
 
@@ -220,7 +222,7 @@ class _Restorer:
         """Update the journal and ``schema`` from the catalog, after a failed step."""
         self.database.forecast.defaults.clear()
         current = self.database.read_schema(self.schema.models)
-        yield Record(current.settle_journal)
+        yield JournalUpdate(current.settle_journal)
         self.schema.state = current.state
 
     def _check_rounding(self, alteration: AppOperation) -> Iterator[Step]:
@@ -251,7 +253,7 @@ class _Restorer:
 def fill_unique_fields(
     database: Database,
     schema: TransitionalSchema,
-    keys: Iterable[PartKey],
+    keys: Iterable[ElementKey],
     *,
     is_optional: bool,
 ) -> Steps:

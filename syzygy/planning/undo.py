@@ -20,9 +20,9 @@ from django.utils import timezone
 
 from syzygy.backends import get_backend
 from syzygy.journal.loader import Loader
-from syzygy.journal.tables import Entry, Journal, Rollout, Status
+from syzygy.journal.tables import Journal, Rollout, RolloutMigration, Status
 from syzygy.stages.ordering import Key, may_overtake
-from syzygy.stages.schedule import Plan
+from syzygy.stages.schedule import MigrationPlan
 from syzygy.stages.split import get_key, get_whole_key
 from syzygy.utils.output import format_database_options, format_migration, format_time
 
@@ -41,7 +41,7 @@ class Undo:
     rollouts: list[Rollout]
 
     @property
-    def entries(self) -> dict[Key, Entry]:
+    def entries(self) -> dict[Key, RolloutMigration]:
         """The migrations of those rollouts that aren't undone yet.
 
         The migrations of an undone rollout may have been deployed again.
@@ -129,7 +129,7 @@ def _parse_time(text: str) -> datetime:
     return time
 
 
-def plan_undo(undo: Undo, loader: Loader, full_plan: Plan) -> Plan:
+def plan_undo(undo: Undo, loader: Loader, full_plan: MigrationPlan) -> MigrationPlan:
     """Return the plan that reverts these rollouts. ``full_plan`` lists all migrations.
 
     Raises ``CommandError`` if the plan would also revert a migration of an earlier
@@ -170,7 +170,7 @@ def _find_replacements(undo: Undo, loader: Loader) -> list[Key]:
 
 
 def _find_replacement(
-    key: Key, entries: Mapping[Key, Entry], loader: Loader
+    key: Key, entries: Mapping[Key, RolloutMigration], loader: Loader
 ) -> Key | None:
     """Return the squashed migration that has replaced a migration since its rollout."""
     for squashed_key, squashed in loader.replacements.items():

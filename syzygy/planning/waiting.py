@@ -24,7 +24,7 @@ from syzygy.backends import replicas
 from syzygy.backends.base import Backend
 from syzygy.backends.errors import ACCESS_DENIED, get_code, get_reason
 from syzygy.backends.queries import parse_query
-from syzygy.changes.elements import Parts
+from syzygy.changes.elements import Elements
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.stages.fields import get_join_table, get_table
 from syzygy.steps.step import Database, Step, StepKind, Steps
@@ -57,7 +57,7 @@ class Name(NamedTuple):
 Names: TypeAlias = set[Name]
 
 
-class Losses(NamedTuple):
+class Removals(NamedTuple):
     """What a command takes away from clients.
 
     ``dropped`` has the tables and columns that the command drops. ``defaults`` has the
@@ -68,17 +68,17 @@ class Losses(NamedTuple):
     defaults: Names
 
 
-def find_losses(
-    schema: TransitionalSchema, parts: Parts, after: ProjectState
-) -> Losses:
+def find_removals(
+    schema: TransitionalSchema, elements: Elements, after: ProjectState
+) -> Removals:
     """Return what clients lose when the models become as in the state ``after``.
 
     ``parts`` has the columns that become as strict as they are declared. A column that
     no longer allows NULL also loses its default.
     """
     strict_schema = copy(schema)
-    strict_schema.assume(parts)
-    restored = {key.model for key in parts}
+    strict_schema.assume(elements)
+    restored = {key.model for key in elements}
     required_before = _find_required_columns(schema.state, restored)
     required_after = _find_required_columns(strict_schema.state, restored)
 
@@ -96,7 +96,7 @@ def find_losses(
             dropped.add(Name(name.table))
     dropped_columns = columns_before - columns_after
     newly_required = required_after - required_before
-    return Losses(dropped=dropped, defaults=newly_required - dropped_columns)
+    return Removals(dropped=dropped, defaults=newly_required - dropped_columns)
 
 
 def _find_changed_models(before: ProjectState, after: ProjectState) -> set[ModelKey]:
@@ -228,20 +228,20 @@ def wait_until_unused(
 ) -> Steps:
     """Yield the step that waits until no client relies on these columns and defaults.
 
-    ``dropped`` and ``defaults`` are as in :class:`Losses`. There is no such step if no
-    server keeps statistics. The step raises ``CommandError`` if a client still relies
+    ``dropped`` and ``defaults`` are as in :class:`Removals`. There is no such step if
+    no server keeps statistics. The step raises ``CommandError`` if a client still relies
     on one of them after ``limit`` seconds.
     """
     if not dropped and not defaults:
         return
-    watcher = _Watcher(database.backend, Losses(dropped, defaults))
-    watcher.discover_statistics()
-    if watcher.has_statistics:
+    reader = _StatisticsReader(database.backend, Removals(dropped, defaults))
+    reader.discover_statistics()
+    if reader.has_statistics:
         names = format_names(dropped | defaults)
         yield Step(
             kind=StepKind.CHECK,
             description=f"Wait until no client relies on {names}",
-            run=partial(watcher.wait, limit),
+            run=partial(reader.wait, limit),
         )
 
 
@@ -257,13 +257,13 @@ class _Reading:
     calls: dict[str, int]
 
 
-class _Watcher:
+class _StatisticsReader:
     """Reads the query statistics of a database and of its replicas."""
 
-    def __init__(self, backend: Backend, losses: Losses) -> None:
+    def __init__(self, backend: Backend, removals: Removals) -> None:
         self.backend = backend
-        self.losses = losses
-        tables = {name.table for name in losses.dropped | losses.defaults}
+        self.removals = removals
+        tables = {name.table for name in removals.dropped | removals.defaults}
         escaped_tables = [re.escape(table) for table in sorted(tables)]
         # Matches the queries that mention one of the tables.
         self.pattern = "|".join(escaped_tables)
@@ -390,12 +390,12 @@ class _Watcher:
     def _describe_use(self, query: str, replica: str = "") -> str | None:
         """Return how a query relies on the losses, or ``None`` if it doesn't."""
         place = f' on the replica "{replica}"' if replica else ""
-        used_names = find_used_names(query, self.losses.dropped)
+        used_names = find_used_names(query, self.removals.dropped)
         if used_names:
             name = min(used_names)
             excerpt = _get_excerpt(query, name.column or name.table)
             return f"{name.describe()} is still in use{place}: {excerpt}"
-        used_defaults = find_used_defaults(query, self.losses.defaults)
+        used_defaults = find_used_defaults(query, self.removals.defaults)
         if used_defaults:
             column = min(used_defaults).describe()
             excerpt = _get_excerpt(query)
@@ -410,7 +410,7 @@ class _Watcher:
 
         Waiting wouldn't help, because the new release may have sent the query.
         """
-        if not self.losses.dropped:
+        if not self.removals.dropped:
             return
         for query in self._get_listed_queries():
             advice = self.backend.advise_on_truncated_query(query)

@@ -16,16 +16,16 @@ from syzygy.backends.base import PROBE_TABLE, UNKNOWN_WORK, Backend
 from syzygy.backends.errors import get_reason
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
-from syzygy.changes.strategies import get_change
-from syzygy.changes.strategies.base import Context
+from syzygy.changes.strategies import get_strategy
+from syzygy.changes.strategies.base import StrategyContext
 from syzygy.online.obstacles import ACCEPT_LOCK
 from syzygy.planning.planner import Planner
 from syzygy.stages.ordering import flatten
 from syzygy.stages.split import get_key
 from syzygy.steps.step import (
     Database,
+    JournalUpdate,
     MigrationRun,
-    Record,
     Step,
     StepKind,
     is_above_lock_limit,
@@ -150,7 +150,7 @@ def _assess_preview(preview: Planner, *, validates: bool) -> list[PlannedStep]:
 
 def has_pending_changes(planner: Planner) -> bool:
     """Return whether a command would apply a migration, or change a table or a row."""
-    if planner.schedule.plan:
+    if planner.schedule.migration_plan:
         return True
     preview = planner.for_preview()
     with closing(_preview(preview, validates=False)) as steps:
@@ -165,7 +165,7 @@ def _preview(planner: Planner, *, validates: bool) -> Generator[Step, None, None
         try:
             state = planner.get_state()
             for item in planner.steps(state, validates=validates):
-                if isinstance(item, Record):
+                if isinstance(item, JournalUpdate):
                     item.write()
                 elif isinstance(item, Step):
                     yield item
@@ -215,14 +215,14 @@ def _list_remaining_migrations(planner: Planner, reason: str) -> Iterator[Step]:
     """Yield a step without SQL for each migration that the preview hasn't reached."""
     caveats = [f"it can't be planned before the earlier steps have run: {reason}"]
     state = planner.get_state()
-    context = Context(
+    context = StrategyContext(
         connection=planner.connection,
         stage=planner.stage,
         declared=state,
         actual=state,
         conversions=(),
     )
-    for migration, is_backward in planner.schedule.plan:
+    for migration, is_backward in planner.schedule.migration_plan:
         key = migration.app_label, migration.name
         is_applied = key in planner.loader.applied_migrations
         if is_applied != is_backward:
@@ -247,11 +247,11 @@ def _list_remaining_migrations(planner: Planner, reason: str) -> Iterator[Step]:
 
 
 def _destroys_data(
-    migration: Migration, context: Context, *, is_backward: bool
+    migration: Migration, context: StrategyContext, *, is_backward: bool
 ) -> bool:
     for operation in flatten(migration.operations):
-        change = get_change(operation, migration.app_label)
-        if change.destroys_data(context, is_backward=is_backward):
+        strategy = get_strategy(operation, migration.app_label)
+        if strategy.destroys_data(context, is_backward=is_backward):
             return True
     return False
 

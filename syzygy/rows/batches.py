@@ -100,7 +100,7 @@ class _BatchSize:
 
 
 @dataclass
-class _Progress:
+class _RowCount:
     """How many rows of a table are done. ``started`` is from ``time.monotonic()``."""
 
     table: str
@@ -168,7 +168,7 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
     stretch_end = None  # The search for the next batch stops at this key.
     minimum = minimum_size or SMALLEST_BATCH
     size = _BatchSize(rows=minimum, minimum=minimum)
-    progress = _Progress(table, total, started=time.monotonic())
+    progress = _RowCount(table, total, started=time.monotonic())
 
     while position != last_key:
         pause = poll_pause(connection)

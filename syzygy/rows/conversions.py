@@ -20,7 +20,7 @@ from django.db.models.sql.where import WhereNode
 
 from syzygy.backends import get_backend
 from syzygy.backends.base import Backend, SyncedSide
-from syzygy.journal.tables import ChangeStatus, Journal, Kind, TemporaryChange
+from syzygy.journal.tables import Entry, EntryStatus, Journal, Kind
 from syzygy.rows import batches
 from syzygy.rows.fields import (
     Rows,
@@ -97,13 +97,13 @@ class Conversion:
         digest = names_digest(*columns, length=_DIGEST_LENGTH)
         return f"syzygy_convert_{digest}_"
 
-    def find_record(self, journal: Journal) -> TemporaryChange | None:
+    def find_record(self, journal: Journal) -> Entry | None:
         """Return the journal's entry for the sync triggers, or ``None``."""
         name = self.find_trigger_name()
-        for change in journal.get_changes():
-            key = change.key
+        for entry in journal.get_entries():
+            key = entry.key
             if key.kind is Kind.SYNC_TRIGGER and key.column == name:
-                return change
+                return entry
         return None
 
     def is_backfilled(self, journal: Journal) -> bool:
@@ -111,7 +111,7 @@ class Conversion:
         record = self.find_record(journal)
         if record is None:
             return False
-        return record.status is ChangeStatus.BACKFILLED
+        return record.status is EntryStatus.BACKFILLED
 
     def may_be_unfilled(self, side: Side, journal: Journal) -> bool:
         """Return whether NULL in a side may mean that a row was never converted.
@@ -131,7 +131,7 @@ class Conversion:
         record = self.find_record(journal)
         if record is not None:
             definition = {"unfilled": self.get_columns(side)}
-            journal.put_change(replace(record, definition=definition))
+            journal.put_entry(replace(record, definition=definition))
 
     def has_triggers(self) -> bool:
         """Return whether all of the sync triggers exist."""

@@ -11,12 +11,12 @@ from django.core.management import CommandError
 from django.core.serializers.json import DjangoJSONEncoder
 
 from syzygy.journal.tables import (
-    ChangeKey,
-    ChangeStatus,
+    Entry,
+    EntryKey,
+    EntryStatus,
     Journal,
     Kind,
     MigrationKey,
-    TemporaryChange,
 )
 from syzygy.rows import batches
 from syzygy.rows.batches import KeyRange
@@ -40,7 +40,7 @@ class RangeStatus(Enum):
 class EnqueuedBackfill:
     """A snapshot of the journal's entry for an enqueued ``Backfill``."""
 
-    row: TemporaryChange
+    row: Entry
 
     @classmethod
     def create(  # noqa: PLR0913
@@ -66,13 +66,13 @@ class EnqueuedBackfill:
             "ranges": [RangeStatus.QUEUED.value] * range_count,
         }
         field = get_field(rows.model, field_name)
-        key = ChangeKey(
+        key = EntryKey(
             kind=Kind.ENQUEUED_BACKFILL,
             table=rows.model._meta.db_table,
             column=get_column(field),
         )
-        change = TemporaryChange(key, owner, definition, status=ChangeStatus.DONE)
-        return cls(journal.add_change(change))
+        entry = Entry(key, owner, definition, status=EntryStatus.DONE)
+        return cls(journal.add_entry(entry))
 
     @property
     def position(self) -> int:
@@ -132,18 +132,18 @@ class EnqueuedBackfill:
         Other workers may record the status of their ranges at the same time.
         """
 
-        def change(definition: dict[str, Any]) -> None:
+        def entry(definition: dict[str, Any]) -> None:
             definition["ranges"][index] = status.value
 
-        journal.update_definition(self.row, change)
+        journal.update_definition(self.row, entry)
 
 
 def find_enqueued(journal: Journal) -> list[EnqueuedBackfill]:
     """Return the entries of all enqueued backfills."""
     return [
-        EnqueuedBackfill(change)
-        for change in journal.get_changes()
-        if change.key.kind is Kind.ENQUEUED_BACKFILL
+        EnqueuedBackfill(entry)
+        for entry in journal.get_entries()
+        if entry.key.kind is Kind.ENQUEUED_BACKFILL
     ]
 
 

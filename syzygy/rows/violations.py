@@ -28,7 +28,7 @@ from django.db.models.functions import Length, Round
 from syzygy.backends import get_backend
 from syzygy.backends.errors import STATEMENT_TIMEOUT, get_code, get_reason
 from syzygy.rows.fields import Rows, exclude_nulls, filter_nulls, get_field
-from syzygy.stages.fields import can_hold, get_kind
+from syzygy.stages.fields import can_store, get_kind
 from syzygy.stages.ordering import flatten
 from syzygy.stages.rules import model_key
 
@@ -195,7 +195,7 @@ def _get_field_violations(
         yield Violation(description, rounded_keys)
 
     is_text = get_kind(new_field) == "text"
-    if is_text and not can_hold(new_field, old_field):
+    if is_text and not can_store(new_field, old_field):
         measured_rows = rows.alias(syzygy_length=Length(name))
         long_rows = measured_rows.filter(syzygy_length__gt=new_field.max_length)
         long_keys = long_rows.values("pk")

@@ -15,7 +15,7 @@ from syzygy.stages.fields import (
     has_through_model,
 )
 from syzygy.stages.rules import NO_EFFECT, ReleaseChanges, judge
-from syzygy.utils.sql.actions import ChangeKind, find_dropped_columns, schema_changes
+from syzygy.utils.sql.actions import DDLKind, find_ddl_actions, find_dropped_columns
 from syzygy.utils.states import ModelKey
 
 
@@ -87,8 +87,8 @@ def _find_in_state(
 def _find_in_sql(operation: ops.RunSQL, state: ProjectState) -> Iterator[Drop]:
     tables = {
         change.table.lower()
-        for change in schema_changes(operation.sql)
-        if change.kind is ChangeKind.DROP_TABLE
+        for change in find_ddl_actions(operation.sql)
+        if change.kind is DDLKind.DROP_TABLE
     }
     columns = {
         (table.lower(), column.lower())

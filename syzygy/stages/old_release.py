@@ -25,7 +25,7 @@ from django.db.models import (
 )
 
 from syzygy.stages.fields import (
-    can_hold,
+    can_store,
     find_custom_classes,
     find_field,
     find_model,
@@ -209,7 +209,7 @@ def _compares_equally(name: str, old: Field, current: Field | None) -> bool:
         return False
     old_collation = getattr(old, "db_collation", None)
     collation = getattr(current, "db_collation", None)
-    return old_collation == collation and can_hold(current, old)
+    return old_collation == collation and can_store(current, old)
 
 
 def _is_null_if_omitted(field: Field) -> bool:

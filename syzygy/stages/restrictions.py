@@ -17,7 +17,7 @@ from django.db.migrations.state import ProjectState
 from django.db.models import Field
 from django.db.models.options import normalize_together
 
-from syzygy.stages.fields import can_hold, find_field, get_options, has_constraint
+from syzygy.stages.fields import can_store, find_field, get_options, has_constraint
 from syzygy.utils.states import ModelKey
 
 # The entries of unique_together, each a tuple of field names.
@@ -45,7 +45,7 @@ def find_restrictions(old: Field, new: Field) -> set[Restriction]:
         restrictions.add(Restriction.FOREIGN_KEY)
     if old.has_db_default() and not new.has_db_default():
         restrictions.add(Restriction.NO_DEFAULT)
-    if not new.is_relation and not can_hold(new, old):
+    if not new.is_relation and not can_store(new, old):
         restrictions.add(Restriction.SMALLER_TYPE)
     return restrictions
 

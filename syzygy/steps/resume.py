@@ -36,22 +36,29 @@ from syzygy.backends.statements import Statement
 from syzygy.backends.timeouts import LockNotGranted
 from syzygy.journal.loader import Loader
 from syzygy.journal.tables import (
-    CHANGES_TABLE,
-    ChangeKey,
-    ChangeStatus,
+    ENTRIES_TABLE,
+    Entry,
+    EntryKey,
+    EntryStatus,
     Journal,
     Kind,
     MigrationKey,
-    TemporaryChange,
 )
 from syzygy.operations import ConvertFields
 from syzygy.stages.ordering import flatten
 from syzygy.stages.schedule import Schedule
 from syzygy.steps.project_code import has_project_code
-from syzygy.steps.step import Database, MigrationRun, Record, Step, StepKind, Steps
+from syzygy.steps.step import (
+    Database,
+    JournalUpdate,
+    MigrationRun,
+    Step,
+    StepKind,
+    Steps,
+)
 from syzygy.utils import internals
 from syzygy.utils.output import format_migration, say
-from syzygy.utils.sql.actions import ChangeKind, schema_changes
+from syzygy.utils.sql.actions import DDLKind, find_ddl_actions
 from syzygy.utils.sql.locks import locks_table
 
 # The first word in the name of a migration's entry.
@@ -70,14 +77,12 @@ _DatabaseMethod: TypeAlias = Callable[
 ]
 
 
-def get_entry_name(entry: TemporaryChange) -> str:
+def get_entry_name(entry: Entry) -> str:
     """Return the name of an entry from :func:`find_unfinished`."""
     return entry.key.column
 
 
-def select_finished(
-    entry: TemporaryChange, operations: Sequence[Operation]
-) -> list[Operation]:
+def select_finished(entry: Entry, operations: Sequence[Operation]) -> list[Operation]:
     """Return the operations that an entry from :func:`find_unfinished` has applied."""
     if not get_entry_name(entry).startswith(_APPLY):
         return []
@@ -126,14 +131,14 @@ class _Progress:
         self.connection = journal.connection
         self.backend = get_backend(self.connection)
         self.name = name
-        key = ChangeKey(Kind.UNFINISHED_STATEMENT, table="", column=name)
-        entry = journal.find_change(key)
+        key = EntryKey(Kind.UNFINISHED_STATEMENT, table="", column=name)
+        entry = journal.find_entry(key)
         if entry is None:
-            entry = TemporaryChange(
+            entry = Entry(
                 key=key,
                 owner=owner or ("", ""),
                 definition={},
-                status=ChangeStatus.DONE,
+                status=EntryStatus.DONE,
             )
         self.entry = entry
         definition = entry.definition
@@ -169,13 +174,13 @@ class _Progress:
         }
         self.entry = replace(self.entry, definition=definition)
         if self.entry.id is None:
-            self.entry = self.journal.add_change(self.entry)
+            self.entry = self.journal.add_entry(self.entry)
         else:
-            self.journal.save_change(self.entry)
+            self.journal.save_entry(self.entry)
 
     def forget(self) -> None:
         if self.entry.id is not None:
-            self.journal.delete_change(self.entry)
+            self.journal.delete_entry(self.entry)
             self.entry = replace(self.entry, id=None)
 
     def track(self, operation: Operation, position: int) -> Operation:
@@ -303,8 +308,8 @@ def _is_expected(error: DatabaseError) -> bool:
 
 
 def _drops_data(statements: Sequence[str]) -> bool:
-    kinds = {change.kind for change in schema_changes(statements)}
-    return ChangeKind.DROP_COLUMN in kinds or ChangeKind.DROP_TABLE in kinds
+    kinds = {change.kind for change in find_ddl_actions(statements)}
+    return DDLKind.DROP_COLUMN in kinds or DDLKind.DROP_TABLE in kinds
 
 
 def _ends_conversion(operation: Operation, statements: Sequence[str]) -> bool:
@@ -389,11 +394,11 @@ def _accepts_queries(connection: BaseDatabaseWrapper) -> bool:
     return connection.is_usable() and not connection.needs_rollback
 
 
-def find_unfinished(journal: Journal) -> list[TemporaryChange]:
+def find_unfinished(journal: Journal) -> list[Entry]:
     """Return the entries of the migrations that were interrupted."""
     if not get_backend(journal.connection).resumes_operations:
         return []
-    entries = journal.get_changes()
+    entries = journal.get_entries()
     return [entry for entry in entries if entry.key.kind is Kind.UNFINISHED_STATEMENT]
 
 
@@ -452,7 +457,7 @@ def _describe_abandoned_drop(progress: _Progress) -> str:
 
 
 def _get_delete_sql(progress: _Progress) -> str:
-    return f"DELETE FROM {CHANGES_TABLE} WHERE id = {progress.entry.id};"
+    return f"DELETE FROM {ENTRIES_TABLE} WHERE id = {progress.entry.id};"
 
 
 def complete_interrupted(database: Database, applied: Container[MigrationKey]) -> Steps:
@@ -467,17 +472,17 @@ def complete_interrupted(database: Database, applied: Container[MigrationKey]) -
         name = get_entry_name(entry)
         progress = _Progress(database.journal, name, entry.owner)
         if _is_recorded(name, applied):
-            yield Record(progress.forget)
+            yield JournalUpdate(progress.forget)
             continue
         database.forecast.is_resumed = True
         yield from _complete(database, progress)
         if name == _TEMPORARY:
-            yield Record(progress.forget)
+            yield JournalUpdate(progress.forget)
 
 
 def _complete(database: Database, progress: _Progress) -> Steps:
     if not progress.remaining:
-        yield Record(progress.save)
+        yield JournalUpdate(progress.save)
         return
     statements = [Statement(sql) for sql in progress.remaining]
     allows_long_locks = progress.allows_long_locks

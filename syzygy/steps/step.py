@@ -99,7 +99,7 @@ class Step:
 
 
 @dataclass(frozen=True)
-class Record:
+class JournalUpdate:
     """An update of the journal between steps. A preview updates a ``DraftJournal``."""
 
     write: Callable[[], object]
@@ -111,7 +111,7 @@ class Begin:
 
 # If a step fails, the executor raises its error at the yield, where the planner can
 # handle it.
-Steps: TypeAlias = Generator[Step | Record | Begin, None, None]
+Steps: TypeAlias = Generator[Step | JournalUpdate | Begin, None, None]
 
 
 @dataclass

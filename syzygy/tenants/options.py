@@ -55,9 +55,9 @@ def as_arguments(options: Mapping[str, Any]) -> list[str]:
     arguments = [target for target in targets if target]
     for option in find_own_options(is_command_line=True):
         arguments += _format_option(option, options[option.dest])
-    if options["awaited"]:
-        awaited = json.dumps(options["awaited"])
-        arguments.append(f"--awaited={awaited}")
+    if options["waited_for"]:
+        waited_for = json.dumps(options["waited_for"])
+        arguments.append(f"--awaited={waited_for}")
     if options["progress_file"]:
         arguments.append(f"--progress-file={options['progress_file']}")
     return arguments

@@ -15,7 +15,7 @@ from syzygy.backends.errors import get_reason
 from syzygy.journal.tables import Status
 from syzygy.management.commands import migrate
 from syzygy.planning.planner import Planner
-from syzygy.planning.waiting import Losses, Name, Names
+from syzygy.planning.waiting import Name, Names, Removals
 from syzygy.utils.diagnosis import explained
 
 if TYPE_CHECKING:
@@ -66,10 +66,10 @@ class Command(migrate.Command):
         self, connection: BaseDatabaseWrapper, options: migrate.Options
     ) -> Planner:
         planner = super()._make_planner(connection, options)
-        awaited = options.get("awaited")
-        if awaited:
-            dropped, defaults = awaited
-            planner.awaited = Losses(_to_columns(dropped), _to_columns(defaults))
+        waited_for = options.get("waited_for")
+        if waited_for:
+            dropped, defaults = waited_for
+            planner.waited_for = Removals(_to_columns(dropped), _to_columns(defaults))
         return planner
 
     def _migrate(self, options: migrate.Options) -> None:
@@ -104,14 +104,14 @@ class Command(migrate.Command):
             tracker.set_status([tracker.current], Status.APPLYING)
 
     @explained()
-    def find_losses(self, options: migrate.Options) -> Losses:
+    def find_removals(self, options: migrate.Options) -> Removals:
         """Return the columns that the command drops, and those that lose a default."""
         self._select_silently(options)
         planner = self._planner
         if not planner.database.is_in_use:
-            return Losses(set(), set())
+            return Removals(set(), set())
         schema = planner.database.read_schema(planner.get_state())
-        return planner.find_losses(schema)
+        return planner.find_removals(schema)
 
 
 class _NoChanges(MigrationAutodetector):

@@ -2,20 +2,20 @@
 
 from collections.abc import Sequence
 
-from syzygy.tenants.survey import Schema, State, Survey
+from syzygy.tenants.survey import Schema, SchemaState, Survey
 
 _DESCRIPTIONS = {
-    State.CURRENT: "up to date",
-    State.AHEAD: "migrated by a newer release",
-    State.PENDING: "with pending migrations, and no rollout yet",
-    State.EXPANDING: (
+    SchemaState.CURRENT: "up to date",
+    SchemaState.AHEAD: "migrated by a newer release",
+    SchemaState.PENDING: "with pending migrations, and no rollout yet",
+    SchemaState.EXPANDING: (
         'where "migrate --pre-deploy" has begun, and has not succeeded yet'
     ),
-    State.EXPANDED: 'pre-deployed, waiting for "migrate"',
-    State.APPLYING: 'where "migrate" has begun, and has not succeeded yet',
-    State.HOLDING: "with drops that MIGRATION_DROP_DELAY holds back",
-    State.UNDOING: "being undone",
-    State.RELAXED: "with temporary changes left over",
+    SchemaState.EXPANDED: 'pre-deployed, waiting for "migrate"',
+    SchemaState.APPLYING: 'where "migrate" has begun, and has not succeeded yet',
+    SchemaState.HOLDING: "with drops that MIGRATION_DROP_DELAY holds back",
+    SchemaState.UNDOING: "being undone",
+    SchemaState.RELAXED: "with temporary changes left over",
 }
 _NAMES_SHOWN = 5
 
@@ -63,8 +63,8 @@ def abbreviate(members: Sequence[Schema]) -> str:
     return names
 
 
-def _group_by_state(survey: Survey) -> dict[State, list[Schema]]:
-    groups: dict[State, list[Schema]] = {state: [] for state in State}
+def _group_by_state(survey: Survey) -> dict[SchemaState, list[Schema]]:
+    groups: dict[SchemaState, list[Schema]] = {state: [] for state in SchemaState}
     for schema, record in survey.records.items():
         groups[record.state].append(schema)
     return {state: members for state, members in groups.items() if members}

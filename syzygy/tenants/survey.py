@@ -24,7 +24,7 @@ class Schema:
     tenant_type: str = ""
 
 
-class State(Enum):
+class SchemaState(Enum):
     """How far a schema has come. The values are those of ``--status --format json``."""
 
     CURRENT = "current"  # A command without a target has nothing to do.
@@ -49,14 +49,14 @@ class RolloutSummary:
 
 
 @dataclass(frozen=True)
-class Record:
+class SchemaRecord:
     """What a schema has on record. ``rollouts`` has the open ones and the last one.
 
     Schemas with an equal ``fingerprint`` have the same migrations, rollouts and
     temporary changes. It is valid only in this process.
     """
 
-    state: State
+    state: SchemaState
     rollouts: list[RolloutSummary]
     fingerprint: int
 
@@ -73,7 +73,7 @@ class Record:
 class Survey:
     """The records of the schemas, and why any of them are unreadable."""
 
-    records: dict[Schema, Record]
+    records: dict[Schema, SchemaRecord]
     unreadable: dict[Schema, str]
 
     def get_unfinished(self) -> list[Schema]:
@@ -81,7 +81,7 @@ class Survey:
         return [
             schema
             for schema, record in self.records.items()
-            if record.state is not State.CURRENT
+            if record.state is not SchemaState.CURRENT
         ]
 
 
@@ -136,16 +136,16 @@ def make_survey(connection: BaseDatabaseWrapper, selected: Iterable[Schema]) -> 
 
 def _make_record(
     rows: schemas.Rows, known: set[MigrationKey], app_labels: set[str]
-) -> Record:
+) -> SchemaRecord:
     applied = [(app_label, name) for app_label, name in rows.migrations]
     rollouts = [_summarize(row) for row in rows.rollouts]
     changes = frozenset(tuple(change) for change in rows.changes)
     state = _get_state_of_work(rollouts, known.difference(applied), bool(changes))
-    if state is State.CURRENT and _is_ahead(applied, known, app_labels):
-        state = State.AHEAD
+    if state is SchemaState.CURRENT and _is_ahead(applied, known, app_labels):
+        state = SchemaState.AHEAD
     progress = tuple((rollout.status, rollout.migrations) for rollout in rollouts)
     fingerprint = hash((frozenset(applied), progress, changes))
-    return Record(state, rollouts, fingerprint)
+    return SchemaRecord(state, rollouts, fingerprint)
 
 
 def _summarize(row: schemas.RolloutRow) -> RolloutSummary:
@@ -159,7 +159,7 @@ def _summarize(row: schemas.RolloutRow) -> RolloutSummary:
 
 def _get_state_of_work(
     rollouts: list[RolloutSummary], pending: set[MigrationKey], has_changes: bool
-) -> State:
+) -> SchemaState:
     """Return the state that the rollouts and the pending migrations amount to."""
     held: set[MigrationKey] = set()
     is_holding = False
@@ -168,14 +168,14 @@ def _get_state_of_work(
             is_holding = True
             held.update(rollout.migrations)
         elif not rollout.status.is_closed:
-            return State(rollout.status.value)
+            return SchemaState(rollout.status.value)
     if pending - held:
-        return State.PENDING
+        return SchemaState.PENDING
     if is_holding:
-        return State.HOLDING
+        return SchemaState.HOLDING
     if has_changes:
-        return State.RELAXED
-    return State.CURRENT
+        return SchemaState.RELAXED
+    return SchemaState.CURRENT
 
 
 def _is_ahead(

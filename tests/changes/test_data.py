@@ -8,18 +8,18 @@ from django.db.migrations import RunSQL
 from django.db.migrations.state import ProjectState
 
 from syzygy import Stage
-from syzygy.changes.strategies import get_change
-from syzygy.changes.strategies.base import Context
+from syzygy.changes.strategies import get_strategy
+from syzygy.changes.strategies.base import StrategyContext
 
 
 def test_sql_may_be_an_object_that_django_converts_to_a_string() -> None:
     statement: Any = Statement("DELETE FROM %(table)s", table="shop_book")
     operation = RunSQL([statement])
-    context = Context(
+    context = StrategyContext(
         connection=connection,
         stage=Stage.POST_DEPLOY,
         declared=ProjectState(),
         actual=ProjectState(),
         conversions=[],
     )
-    assert get_change(operation, "shop").contract(context) == [operation]
+    assert get_strategy(operation, "shop").contract(context) == [operation]

@@ -48,7 +48,7 @@ def read_columns() -> set[str]:
 
 
 def assert_no_temporary_changes() -> None:
-    assert not Journal(connection).get_changes()
+    assert not Journal(connection).get_entries()
 
 
 def test_pre_deploy_rename_runs_before_the_rollout_and_is_reverted_last(
@@ -170,7 +170,7 @@ def test_temporary_default_follows_a_rename(
     books.add(rename)
     migrate(PRE)
     execute(f"INSERT INTO {table} (title) VALUES ('b')")
-    [change] = Journal(connection).get_changes()
+    [change] = Journal(connection).get_entries()
     assert change.describe() == f"{table}.{name}: temporary default"
 
     # The first rollout is still open, and needs its default.
@@ -206,7 +206,7 @@ def test_undo_ends_the_temporary_changes_of_a_renamed_column(
     books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
     books.add(later)
     migrate(PRE)
-    assert Journal(connection).get_changes()
+    assert Journal(connection).get_entries()
     migrate("--undo")
     assert_no_temporary_changes()
     for name in ("0002_step", "0003_step"):

@@ -81,7 +81,9 @@ def backfill(*arguments: str) -> str:
 
 def prebuilt() -> list[str]:
     return [
-        row.key.kind.value for row in Journal(connection).get_changes() if row.ahead
+        row.key.kind.value
+        for row in Journal(connection).get_entries()
+        if row.prebuilt_for
     ]
 
 
@@ -90,7 +92,7 @@ def deploy() -> list[str]:
     with recording_ddl() as sent:
         migrate_as_planned("--pre-deploy", verbosity=0)
         migrate_as_planned(verbosity=0)
-    assert not Journal(connection).get_changes()
+    assert not Journal(connection).get_entries()
     return [
         sql
         for sql in sent

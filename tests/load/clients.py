@@ -103,7 +103,7 @@ class Client(threading.Thread):
         self.has_repeatable_read = number % 3 == 1
         self.rng = random.Random(f"{scenario.seed} {self.name}")
         defaults: Values = {}
-        for change in scenario.get_changes():
+        for change in scenario.get_entries():
             defaults |= change.defaults
         self.ledger = Ledger(defaults)
         self.statistics = Statistics()

@@ -71,7 +71,7 @@ class Deployment:
 
         with self.site.paused():
             for ledger in self.get_ledgers():
-                for change in self.scenario.get_changes():
+                for change in self.scenario.get_entries():
                     ledger.backfills |= change.backfills
         self.run_backfill("backfill --post-deploy")
         # The old release has stopped, so there is no need to watch for its queries.

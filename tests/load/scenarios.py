@@ -162,14 +162,14 @@ class Scenario:
     clients: int = 3
     rows: int = SMALLEST_ROW_COUNT
 
-    def get_changes(self) -> list[Change]:
+    def get_entries(self) -> list[Change]:
         return [change for name, change in CHANGES.items() if name in self.changes]
 
     def get_migrations(self) -> list[list[Operation]]:
         """Return the operations of each migration that the new release adds."""
         return [
             operations
-            for change in self.get_changes()
+            for change in self.get_entries()
             for operations in change.migrations
         ]
 

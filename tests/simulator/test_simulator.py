@@ -42,7 +42,7 @@ def simulate(*arguments: str) -> None:
     assert process.stdout.count(Outcome.IMPOSSIBLE.name) <= 2, process.stdout
 
 
-def get_changes(history: History) -> list[Change]:
+def get_entries(history: History) -> list[Change]:
     """Return the changes of all rollouts."""
     return [
         change
@@ -85,7 +85,7 @@ def test_fixed_seeds_have_every_type_of_change() -> None:
         generate_history(seed, list(Pipeline)) for seed in parse_seeds(",".join(SEEDS))
     ]
     generated = {
-        type(change) for history in histories for change in get_changes(history)
+        type(change) for history in histories for change in get_entries(history)
     }
     assert generated == set(CHANGE_CLASSES)
 
@@ -131,7 +131,7 @@ def test_shrinking_leaves_only_what_the_fault_needs() -> None:
     shrinker = Shrinker(history, play(history), play)
     shrinker.shrink()
     assert [type(change) for change in shrinker.history.first_release] == [CreateModel]
-    assert [type(change) for change in get_changes(shrinker.history)] == [RenameColumn]
+    assert [type(change) for change in get_entries(shrinker.history)] == [RenameColumn]
     assert [rollout.pipeline for rollout in shrinker.history.rollouts] == [
         Pipeline.NORMAL
     ]

@@ -9,9 +9,9 @@ from typing import Any
 from django.db import connection, connections
 from django.db.migrations.recorder import MigrationRecorder
 
-from syzygy.journal.tables import CHANGES_TABLE, ROLLOUTS_TABLE
+from syzygy.journal.tables import ENTRIES_TABLE, ROLLOUTS_TABLE
 
-JOURNAL = CHANGES_TABLE, ROLLOUTS_TABLE
+JOURNAL = ENTRIES_TABLE, ROLLOUTS_TABLE
 
 # The tables, and the definitions of their columns, constraints and indexes.
 SCHEMA = {

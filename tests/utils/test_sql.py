@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from syzygy.utils.sql.actions import find_altered_defaults, schema_changes
+from syzygy.utils.sql.actions import find_altered_defaults, find_ddl_actions
 from syzygy.utils.sql.locks import locks_table
 from syzygy.utils.sql.text import SQL, find_table, parse
 
@@ -55,7 +55,7 @@ CASES = {
 
 
 def _describe(sql: SQL) -> list[str]:
-    return [f"{kind} {table}" for kind, table in schema_changes(sql)]
+    return [f"{kind} {table}" for kind, table in find_ddl_actions(sql)]
 
 
 @pytest.mark.parametrize("sql", CASES)

@@ -169,7 +169,7 @@ class ShadowColumn:
 
 
 @dataclass
-class TypeChange:
+class ColumnSwap:
     """The shadow columns of one table.
 
     ``indexes_and_checks`` are those of the table after the migration, with the shadow
@@ -205,9 +205,9 @@ def is_lossless(backend: Backend, statement: Statement) -> bool:
     return (old.type, new_type) in _LOSSLESS
 
 
-def plan_type_change(
+def plan_column_swap(
     backend: Backend, statements: Sequence[Statement], table: str, forecast: Forecast
-) -> TypeChange:
+) -> ColumnSwap:
     """Return the shadow columns with which a migration doesn't rewrite a table.
 
     ``statements`` are those of the migration, and ``forecast`` has the statements that
@@ -225,7 +225,7 @@ class _Trial:
 
     def __init__(self, backend: Backend, table: str, forecast: Forecast) -> None:
         self.backend = backend
-        self.change = TypeChange(table)
+        self.change = ColumnSwap(table)
         # The table as the catalog still calls it.
         current_name = forecast.get_current_name(unquote(table))
         self.current_table = backend.quote(current_name)
@@ -377,7 +377,7 @@ def is_in_sync(backend: Backend, shadow: ShadowColumn) -> bool:
     return all(part.is_valid for part in trigger_and_column)
 
 
-def get_backfill_sql(change: TypeChange) -> tuple[str, str]:
+def get_backfill_sql(change: ColumnSwap) -> tuple[str, str]:
     """Return the SET and WHERE clauses that backfill the shadow columns."""
     assignments = [shadow.assignment_sql for shadow in change.columns]
     conditions = [shadow.needs_backfill_sql for shadow in change.columns]
@@ -387,7 +387,7 @@ def get_backfill_sql(change: TypeChange) -> tuple[str, str]:
 def get_recipes(
     backend: Backend,
     editor: type[BaseDatabaseSchemaEditor],
-    change: TypeChange,
+    change: ColumnSwap,
     shadow_columns: online.ShadowColumns,
 ) -> Iterator[tuple[ShadowColumn, Recipe]]:
     """Yield a recipe for each NOT NULL, index and check that a shadow column needs.

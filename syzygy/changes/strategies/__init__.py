@@ -1,7 +1,7 @@
 """What each kind of operation needs while two releases use the database.
 
-There is one module for each kind, with a subclass of ``Change``. Begin with that class,
-in ``base.py``. These classes return operations, and never run them.
+There is one module for each kind, with a subclass of ``Strategy``. Begin with that
+class, in ``base.py``. These classes return operations, and never run them.
 
 ================  ========================  =======================  =================
 Operation         ``migrate --pre-deploy``  While both releases run  ``migrate``
@@ -30,48 +30,48 @@ from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
-from syzygy.changes.elements import Parts
-from syzygy.changes.strategies.add_field import AddFieldChange
-from syzygy.changes.strategies.alter_field import AlterFieldChange
+from syzygy.changes.elements import Elements
+from syzygy.changes.strategies.add_field import AddFieldStrategy
+from syzygy.changes.strategies.alter_field import AlterFieldStrategy
 from syzygy.changes.strategies.base import (
-    Change,
     LocatedOperation,
     PlannedRollout,
     Relaxation,
+    Strategy,
     follow_renamed_fields,
     follow_renamed_models,
 )
 from syzygy.changes.strategies.constraints import (
-    AddConstraintChange,
-    AlterUniqueTogetherChange,
-    RemoveConstraintChange,
+    AddConstraintStrategy,
+    AlterUniqueTogetherStrategy,
+    RemoveConstraintStrategy,
 )
-from syzygy.changes.strategies.convert_fields import ConvertFieldsChange
-from syzygy.changes.strategies.data import RunSQLChange
-from syzygy.changes.strategies.models import CreateModelChange, DeleteModelChange
-from syzygy.changes.strategies.remove_field import RemoveFieldChange
+from syzygy.changes.strategies.convert_fields import ConvertFieldsStrategy
+from syzygy.changes.strategies.data import RunSQLStrategy
+from syzygy.changes.strategies.models import CreateModelStrategy, DeleteModelStrategy
+from syzygy.changes.strategies.remove_field import RemoveFieldStrategy
 from syzygy.operations import ConvertFields
 from syzygy.stages.ordering import flatten
 from syzygy.stages.rules import model_key
 from syzygy.utils.states import ModelKey, get_model
 
-_CHANGES: dict[type[Operation], type[Change]] = {
-    ops.AddField: AddFieldChange,
-    ops.RemoveField: RemoveFieldChange,
-    ops.AlterField: AlterFieldChange,
-    ConvertFields: ConvertFieldsChange,
-    ops.AddConstraint: AddConstraintChange,
-    ops.RemoveConstraint: RemoveConstraintChange,
-    ops.AlterUniqueTogether: AlterUniqueTogetherChange,
-    ops.CreateModel: CreateModelChange,
-    ops.DeleteModel: DeleteModelChange,
-    ops.RunSQL: RunSQLChange,
+_STRATEGIES: dict[type[Operation], type[Strategy]] = {
+    ops.AddField: AddFieldStrategy,
+    ops.RemoveField: RemoveFieldStrategy,
+    ops.AlterField: AlterFieldStrategy,
+    ConvertFields: ConvertFieldsStrategy,
+    ops.AddConstraint: AddConstraintStrategy,
+    ops.RemoveConstraint: RemoveConstraintStrategy,
+    ops.AlterUniqueTogether: AlterUniqueTogetherStrategy,
+    ops.CreateModel: CreateModelStrategy,
+    ops.DeleteModel: DeleteModelStrategy,
+    ops.RunSQL: RunSQLStrategy,
 }
 
 
-def get_change(
+def get_strategy(
     operation: Operation, app_label: str, model: ModelKey | None = None
-) -> Change:
+) -> Strategy:
     """Return the change for an operation.
 
     ``model`` defaults to the model that the operation names. An operation without a
@@ -82,10 +82,10 @@ def get_change(
         model = model_key(operation, app_label)
     if model is None:  # The operation names no existing model.
         model = (app_label, "")
-    for operation_class, change_class in _CHANGES.items():
+    for operation_class, strategy_class in _STRATEGIES.items():
         if isinstance(operation, operation_class):
-            return change_class(operation, model)
-    return Change(operation, model)
+            return strategy_class(operation, model)
+    return Strategy(operation, model)
 
 
 def validate(rollout: PlannedRollout) -> None:
@@ -93,9 +93,9 @@ def validate(rollout: PlannedRollout) -> None:
     refusals = []
     for migration in rollout.migrations:
         for operation in flatten(migration.operations):
-            change = get_change(operation, migration.app_label)
+            strategy = get_strategy(operation, migration.app_label)
             try:
-                change.validate(rollout)
+                strategy.validate(rollout)
             except CommandError as error:
                 refusals.append(f"{migration}: {error}")
     if refusals:
@@ -106,7 +106,7 @@ def relax(
     migrations: Iterable[Migration],
     models: ProjectState,
     connection: BaseDatabaseWrapper,
-) -> Parts:
+) -> Elements:
     """Return the fields and constraints that migrations change, for both releases.
 
     Each part is relaxed so that it accepts the writes of both releases while the
@@ -131,10 +131,10 @@ def relax(
         app_label, _ = located.model
         model = model_classes[located.model]
         if operation.allow_migrate_model(connection.alias, model):
-            change = get_change(operation, app_label, located.model)
-            relaxed_parts = change.relax(relaxation)
-            relaxation.parts.update(relaxed_parts)
-    return relaxation.parts
+            strategy = get_strategy(operation, app_label, located.model)
+            relaxed_elements = strategy.relax(relaxation)
+            relaxation.elements.update(relaxed_elements)
+    return relaxation.elements
 
 
 def _is_conversion(located: LocatedOperation) -> bool:

@@ -7,9 +7,9 @@ from dataclasses import replace
 from django.db.migrations import Migration, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation
 
-from syzygy.changes.differences import Differences, find_differences
-from syzygy.changes.strategies import get_change
-from syzygy.changes.strategies.base import Change, Context
+from syzygy.changes.strategies import get_strategy
+from syzygy.changes.strategies.base import Strategy, StrategyContext
+from syzygy.changes.translation import TemporaryChanges, find_temporary_changes
 from syzygy.constants import Stage
 from syzygy.stages.rules import model_key
 from syzygy.utils.states import copy_models
@@ -22,7 +22,7 @@ class Adapter:
     of them. After :meth:`adapt`, ``destroys_data`` is whether the migration loses data.
     """
 
-    def __init__(self, context: Context, *, is_backward: bool) -> None:
+    def __init__(self, context: StrategyContext, *, is_backward: bool) -> None:
         self.context = replace(
             context,
             declared=copy_models(context.declared),
@@ -32,13 +32,13 @@ class Adapter:
         self.destroys_data = False
         # The temporary changes from the database operations of a
         # SeparateDatabaseAndState. The states don't show them.
-        self._database_only: Differences = {}
+        self._database_only: TemporaryChanges = {}
 
     @property
-    def differences(self) -> Differences:
+    def changes(self) -> TemporaryChanges:
         """How the database differs from the models after the adapted operations."""
         context = self.context
-        in_state = find_differences(context.declared, context.actual)
+        in_state = find_temporary_changes(context.declared, context.actual)
         return self._database_only | in_state
 
     def adapt(self, migration: Migration) -> Migration:
@@ -59,10 +59,10 @@ class Adapter:
             if isinstance(operation, SeparateDatabaseAndState):
                 replacements = [self._adapt_separate(operation, app_label)]
             else:
-                change = get_change(operation, app_label)
-                if change.destroys_data(context, is_backward=self.is_backward):
+                strategy = get_strategy(operation, app_label)
+                if strategy.destroys_data(context, is_backward=self.is_backward):
                     self.destroys_data = True
-                replacements = self._get_replacements(change, context)
+                replacements = self._get_replacements(strategy, context)
 
             operation.state_forwards(app_label, context.declared)
             for replacement in replacements:
@@ -70,16 +70,18 @@ class Adapter:
             adapted += replacements
         return adapted
 
-    def _get_replacements(self, change: Change, context: Context) -> list[Operation]:
+    def _get_replacements(
+        self, strategy: Strategy, context: StrategyContext
+    ) -> list[Operation]:
         """Return the operations that run in place of the operation of a change."""
-        model = model_key(change.operation, change.app_label)
+        model = model_key(strategy.operation, strategy.app_label)
         if model is not None and model not in context.actual.models:
-            return [change.operation]
+            return [strategy.operation]
         if self.is_backward:
-            return change.abort(context)
+            return strategy.abort(context)
         if context.stage is Stage.PRE_DEPLOY:
-            return change.expand(context)
-        return change.contract(context)
+            return strategy.expand(context)
+        return strategy.contract(context)
 
     def _adapt_separate(
         self, operation: SeparateDatabaseAndState, app_label: str
@@ -89,12 +91,12 @@ class Adapter:
             return operation
         # As in Django, the database operations have a state of their own.
         inner = Adapter(self.context, is_backward=self.is_backward)
-        differences_before = inner.differences
+        differences_before = inner.changes
         adapted = copy(operation)
         adapted.database_operations = inner.adapt_operations(
             operation.database_operations, app_label
         )
-        for key, difference in inner.differences.items():
+        for key, difference in inner.changes.items():
             if key not in differences_before:
                 self._database_only[key] = difference
         if inner.destroys_data:

@@ -8,12 +8,12 @@ from django.db.migrations.state import StateApps
 from django.db.models import NOT_PROVIDED
 
 from syzygy.changes.defaults import has_own_values, needs_distinct_values, with_default
-from syzygy.changes.elements import Parts, field_key
+from syzygy.changes.elements import Elements, field_key
 from syzygy.changes.strategies.base import (
-    Change,
-    Context,
     PlannedRollout,
     Relaxation,
+    Strategy,
+    StrategyContext,
     with_field,
 )
 from syzygy.operations import ConvertFields, RevertConversion
@@ -23,7 +23,7 @@ from syzygy.stages.fields import change, get_column
 from syzygy.stages.ordering import Effect, flatten, get_effect
 
 
-class AddFieldChange(Change):
+class AddFieldStrategy(Strategy):
     """Adds a column with a temporary default, which is dropped after the rollout."""
 
     operation: AddField
@@ -58,7 +58,7 @@ class AddFieldChange(Change):
                     "rollout."
                 )
 
-    def relax(self, relaxation: Relaxation) -> Parts:
+    def relax(self, relaxation: Relaxation) -> Elements:
         """Let an INSERT omit the column if it already exists, as during a rollback."""
         name = self.operation.name
         added = self.operation.field
@@ -75,7 +75,7 @@ class AddFieldChange(Change):
         relaxed = change(field, null=is_nullable, db_default=optional.db_default)
         return {field_key(self.model, name): relaxed}
 
-    def expand(self, context: Context) -> list[Operation]:
+    def expand(self, context: StrategyContext) -> list[Operation]:
         """Add the column with a temporary default."""
         field = self.operation.field
         is_converted = self._find_conversion(context) is not None
@@ -85,7 +85,7 @@ class AddFieldChange(Change):
         optional = with_default(field, context.connection)
         return [with_field(self.operation, optional)]
 
-    def contract(self, context: Context) -> list[Operation]:
+    def contract(self, context: StrategyContext) -> list[Operation]:
         """Add the column as Django does, unless each row needs a value of its own."""
         conversion = self._find_conversion(context)
         if conversion is not None:
@@ -94,18 +94,18 @@ class AddFieldChange(Change):
             return self._add_unique_field(context)
         return [self.operation]
 
-    def abort(self, context: Context) -> list[Operation]:
+    def abort(self, context: StrategyContext) -> list[Operation]:
         """Drop the column. If it is converted, the old fields get its data first."""
         conversion = self._find_conversion(context)
         if conversion is not None:
             return self._add_converted_field(context, conversion)
         return [self.operation]
 
-    def destroys_data(self, context: Context, *, is_backward: bool) -> bool:
+    def destroys_data(self, context: StrategyContext, *, is_backward: bool) -> bool:
         """Return whether the column is dropped."""
         return is_backward
 
-    def _is_added_as_null(self, context: Context) -> bool:
+    def _is_added_as_null(self, context: StrategyContext) -> bool:
         """Return whether Django ignores the field's default for the existing rows.
 
         On MySQL it does so for nullable text and JSON fields, unless the default is
@@ -120,7 +120,7 @@ class AddFieldChange(Change):
             return False
         return not editor.skip_default(field)
 
-    def _find_conversion(self, context: Context) -> ConvertFields | None:
+    def _find_conversion(self, context: StrategyContext) -> ConvertFields | None:
         """Return the conversion that computes the new field, if there is one."""
         name = self.operation.name
         for located in context.conversions:
@@ -130,7 +130,7 @@ class AddFieldChange(Change):
         return None
 
     def _add_converted_field(
-        self, context: Context, conversion: ConvertFields
+        self, context: StrategyContext, conversion: ConvertFields
     ) -> list[Operation]:
         # NULL tells the sync triggers that a release hasn't written the column.
         field = change(self.operation.field, db_default=NOT_PROVIDED)
@@ -143,7 +143,7 @@ class AddFieldChange(Change):
         )
         return [addition, reversal]
 
-    def _add_unique_field(self, context: Context) -> list[Operation]:
+    def _add_unique_field(self, context: StrategyContext) -> list[Operation]:
         """Add the column empty, because Django would give all rows the same value."""
         operation = self.operation
         field = operation.field
@@ -163,7 +163,7 @@ class AddFieldChange(Change):
             operations.append(RunPython(self._fill, atomic=False))
         return operations
 
-    def _precedes_custom_code(self, context: Context) -> bool:
+    def _precedes_custom_code(self, context: StrategyContext) -> bool:
         """Return whether a later operation of the migration may read the rows."""
         for operation in flatten(context.following):
             effect = get_effect(operation, self.app_label)

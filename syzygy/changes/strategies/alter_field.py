@@ -8,13 +8,18 @@ from django.db.migrations.state import ProjectState
 from django.db.models import DecimalField, Field
 
 from syzygy.changes.defaults import with_default
-from syzygy.changes.elements import Parts, field_key, keep_relaxations
-from syzygy.changes.strategies.base import Change, Context, Relaxation, with_field
+from syzygy.changes.elements import Elements, field_key, keep_relaxations
+from syzygy.changes.strategies.base import (
+    Relaxation,
+    Strategy,
+    StrategyContext,
+    with_field,
+)
 from syzygy.rows.defaults import Purpose, get_purpose, is_null_default
 from syzygy.stages.fields import change, find_common, find_field, get_kind, widen
 
 
-class AlterFieldChange(Change):
+class AlterFieldStrategy(Strategy):
     """Alters a column, and keeps its temporary changes.
 
     In a rollback, Django's operation is reverted unchanged. That restores the result of
@@ -23,7 +28,7 @@ class AlterFieldChange(Change):
 
     operation: AlterField
 
-    def relax(self, relaxation: Relaxation) -> Parts:
+    def relax(self, relaxation: Relaxation) -> Elements:
         """Accept the values of the altered column now, and forbid nothing yet."""
         name = self.operation.name
         field = relaxation.get_field(self.model, name)
@@ -32,15 +37,15 @@ class AlterFieldChange(Change):
         widened = widen(field, self.operation.field)
         return {field_key(self.model, name): widened}
 
-    def expand(self, context: Context) -> list[Operation]:
+    def expand(self, context: StrategyContext) -> list[Operation]:
         """Alter the column such that the old release can still omit it."""
         return self._alter(context, may_be_omitted=True)
 
-    def contract(self, context: Context) -> list[Operation]:
+    def contract(self, context: StrategyContext) -> list[Operation]:
         """Alter the column."""
         return self._alter(context, may_be_omitted=False)
 
-    def destroys_data(self, context: Context, *, is_backward: bool) -> bool:
+    def destroys_data(self, context: StrategyContext, *, is_backward: bool) -> bool:
         """Return whether the server rounds or casts values.
 
         A shorter column loses no data: the server rejects values that are too long.
@@ -55,7 +60,9 @@ class AlterFieldChange(Change):
             return _loses_values(new, old)
         return _loses_values(old, new)
 
-    def _alter(self, context: Context, *, may_be_omitted: bool) -> list[Operation]:
+    def _alter(
+        self, context: StrategyContext, *, may_be_omitted: bool
+    ) -> list[Operation]:
         """Return the operations that alter the column.
 
         With ``may_be_omitted``, an INSERT without the column has to keep working.
@@ -109,14 +116,14 @@ def _can_keep_temporary_default(declared: Field, actual: Field, altered: Field) 
     return altered.null or not is_null_default(actual)
 
 
-def find_early_defaults(migration: Migration, actual: ProjectState) -> Parts:
+def find_early_defaults(migration: Migration, actual: ProjectState) -> Elements:
     """Return the nullable fields that a migration makes required, with their defaults.
 
     ``migration`` is already adapted, and ``actual`` is the state of the database before
     it. A large table gets the NOT NULL check before the migration's transaction. From
     then on, an INSERT that omits the column needs the default.
     """
-    parts: Parts = {}
+    elements: Elements = {}
     for operation in migration.operations:
         if not isinstance(operation, AlterField):
             continue
@@ -129,5 +136,5 @@ def find_early_defaults(migration: Migration, actual: ProjectState) -> Parts:
         gets_default = new.has_db_default() and not old.has_db_default()
         if becomes_required and gets_default:
             key = field_key(model, operation.name)
-            parts[key] = change(old, db_default=new.db_default)
-    return parts
+            elements[key] = change(old, db_default=new.db_default)
+    return elements

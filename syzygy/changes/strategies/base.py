@@ -18,7 +18,7 @@ from django.db.migrations.operations.fields import FieldOperation
 from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import Field
 
-from syzygy.changes.elements import PartKey, Parts, field_key, get_relaxed_field
+from syzygy.changes.elements import ElementKey, Elements, field_key, get_relaxed_field
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.constants import Stage
 from syzygy.operations import LocatedConversion
@@ -49,7 +49,7 @@ class Relaxation:
     # The models as the applied migrations declare them.
     models: ProjectState
     # The fields and constraints that earlier postponed operations have relaxed.
-    parts: Parts = field(default_factory=dict)
+    elements: Elements = field(default_factory=dict)
 
     def get_declared_fields(self, model: ModelKey) -> dict[str, Field]:
         """Return the fields of a model by name, without any relaxation."""
@@ -62,11 +62,11 @@ class Relaxation:
         if declared is None:
             return None
         key = field_key(model, name)
-        return get_relaxed_field(self.parts, key, declared)
+        return get_relaxed_field(self.elements, key, declared)
 
 
 @dataclass(frozen=True)
-class Context:
+class StrategyContext:
     """The situation just before an operation.
 
     "Before" refers to the order in which migrations are applied, even if the operation
@@ -84,10 +84,10 @@ class Context:
     # The later operations of the same migration.
     following: Sequence[Operation] = ()
     # The constraints that the transitional schema omits when the migration is reverted.
-    dropped: Collection[PartKey] = ()
+    dropped: Collection[ElementKey] = ()
 
 
-class Change:
+class Strategy:
     """An operation on a model. This base class lets the operation run unchanged.
 
     Django computes the SQL of an operation from the difference between two states.
@@ -110,23 +110,23 @@ class Change:
     def validate(self, rollout: PlannedRollout) -> None:
         """Raise ``CommandError`` if the operation can't run during the rollout."""
 
-    def relax(self, relaxation: Relaxation) -> Parts:
+    def relax(self, relaxation: Relaxation) -> Elements:
         """Return the parts that both releases need while the operation is postponed."""
         return {}
 
-    def expand(self, context: Context) -> list[Operation]:
+    def expand(self, context: StrategyContext) -> list[Operation]:
         """Return the operations to apply before the rollout."""
         return self.contract(context)
 
-    def contract(self, context: Context) -> list[Operation]:
+    def contract(self, context: StrategyContext) -> list[Operation]:
         """Return the operations to apply after the rollout."""
         return [self.operation]
 
-    def abort(self, context: Context) -> list[Operation]:
+    def abort(self, context: StrategyContext) -> list[Operation]:
         """Return the operations to revert if the release is rolled back."""
         return [self.operation]
 
-    def destroys_data(self, context: Context, *, is_backward: bool) -> bool:
+    def destroys_data(self, context: StrategyContext, *, is_backward: bool) -> bool:
         """Return whether applying or reverting the operation loses stored values."""
         return False
 

@@ -7,22 +7,22 @@ from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 
 from syzygy.changes.elements import (
-    Parts,
+    Elements,
     constraint_key,
-    get_part,
+    get_element,
     get_unique_together,
     unique_together_key,
 )
-from syzygy.changes.strategies.base import Change, Context, Relaxation
+from syzygy.changes.strategies.base import Relaxation, Strategy, StrategyContext
 from syzygy.stages.restrictions import UniqueSets, get_unique_sets
 
 
-class AddConstraintChange(Change):
+class AddConstraintStrategy(Strategy):
     """Adds a constraint after the rollout, as Django does."""
 
     operation: ops.AddConstraint
 
-    def abort(self, context: Context) -> list[Operation]:
+    def abort(self, context: StrategyContext) -> list[Operation]:
         """Drop the constraint, unless a temporary change has already dropped it."""
         constraint = self.operation.constraint
         key = constraint_key(self.model, constraint.name)
@@ -31,27 +31,27 @@ class AddConstraintChange(Change):
         return [self.operation]
 
 
-class RemoveConstraintChange(Change):
+class RemoveConstraintStrategy(Strategy):
     """Drops a constraint before the rollout, even if its migration is postponed."""
 
     operation: ops.RemoveConstraint
 
-    def relax(self, relaxation: Relaxation) -> Parts:
+    def relax(self, relaxation: Relaxation) -> Elements:
         """Drop the constraint."""
         key = constraint_key(self.model, self.operation.name)
         return {key: None}
 
-    def contract(self, context: Context) -> list[Operation]:
+    def contract(self, context: StrategyContext) -> list[Operation]:
         """Drop the constraint, unless a temporary change has already dropped it."""
         key = constraint_key(self.model, self.operation.name)
-        if get_part(context.declared, key) is None:
+        if get_element(context.declared, key) is None:
             return [self.operation]
-        is_already_dropped = get_part(context.actual, key) is None
+        is_already_dropped = get_element(context.actual, key) is None
         if is_already_dropped:
             return [_in_state_only(self.operation)]
         return [self.operation]
 
-    def abort(self, context: Context) -> list[Operation]:
+    def abort(self, context: StrategyContext) -> list[Operation]:
         """Don't restore a dropped constraint yet.
 
         It is restored last, if no row violates it.
@@ -59,35 +59,35 @@ class RemoveConstraintChange(Change):
         return self.contract(context)
 
 
-class AlterUniqueTogetherChange(Change):
+class AlterUniqueTogetherStrategy(Strategy):
     """Drops removed sets of fields before the rollout, and adds new sets after it."""
 
     operation: ops.AlterUniqueTogether
 
-    def relax(self, relaxation: Relaxation) -> Parts:
+    def relax(self, relaxation: Relaxation) -> Elements:
         """Drop the sets of fields that the operation removes.
 
         A declared set that the operation lists is kept, even if an earlier operation
         removed it.
         """
         kept = self.operation.option_value or ()
-        parts: Parts = {}
+        elements: Elements = {}
         for names in get_unique_together(relaxation.models, self.model):
             key = unique_together_key(self.model, names)
             if names in kept:
-                parts[key] = names
+                elements[key] = names
             else:
-                parts[key] = None
-        return parts
+                elements[key] = None
+        return elements
 
-    def contract(self, context: Context) -> list[Operation]:
+    def contract(self, context: StrategyContext) -> list[Operation]:
         """Alter the sets, except for those that a temporary change has dropped."""
         declared = get_unique_together(context.declared, self.model)
         actual = get_unique_together(context.actual, self.model)
         dropped = declared - actual
         return [self._without(dropped)]
 
-    def abort(self, context: Context) -> list[Operation]:
+    def abort(self, context: StrategyContext) -> list[Operation]:
         """Revert the sets, except for those that a temporary change has dropped."""
         dropped = set()
         for key in context.dropped:

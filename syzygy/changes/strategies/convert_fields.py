@@ -16,15 +16,20 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 from syzygy.changes.defaults import with_default
-from syzygy.changes.elements import Parts, field_key, get_model_column
+from syzygy.changes.elements import Elements, field_key, get_model_column
 from syzygy.changes.schema import TransitionalSchema
-from syzygy.changes.strategies.base import Change, Context, PlannedRollout, Relaxation
+from syzygy.changes.strategies.base import (
+    PlannedRollout,
+    Relaxation,
+    Strategy,
+    StrategyContext,
+)
 from syzygy.constants import Stage
 from syzygy.operations import ConvertFields
 from syzygy.rows.defaults import NULL, Purpose
 
 
-class ConvertFieldsChange(Change):
+class ConvertFieldsStrategy(Strategy):
     """Replaces fields with others that are computed from them."""
 
     operation: ConvertFields
@@ -42,18 +47,18 @@ class ConvertFieldsChange(Change):
             'and run "migrate" without --pre-deploy.'
         )
 
-    def relax(self, relaxation: Relaxation) -> Parts:
+    def relax(self, relaxation: Relaxation) -> Elements:
         """Default both sides to NULL, which tells a trigger the side to compute."""
         fields = relaxation.get_declared_fields(self.model)
         purposes = self._get_purposes(fields)
         connection = relaxation.connection
-        parts: Parts = {}
+        elements: Elements = {}
         for name, purpose in purposes.items():
             field = fields.get(name)
             if field is not None:
                 key = field_key(self.model, name)
-                parts[key] = with_default(field, connection, purpose, empty=NULL)
-        return parts
+                elements[key] = with_default(field, connection, purpose, empty=NULL)
+        return elements
 
     def _get_purposes(self, existing_names: Container[str]) -> dict[str, Purpose]:
         """Return why each converted field gets a temporary default, by its name."""
@@ -69,7 +74,7 @@ class ConvertFieldsChange(Change):
                 purposes[name] = Purpose.LEAVING
         return purposes
 
-    def contract(self, context: Context) -> list[Operation]:
+    def contract(self, context: StrategyContext) -> list[Operation]:
         """End the conversion, once the new fields hold the data."""
         conversion = copy(self.operation)
         # Until a step has verified the conversion, the operation may backfill rows that
@@ -87,7 +92,7 @@ class ConvertFieldsChange(Change):
                 required.append(name)
         return required
 
-    def abort(self, context: Context) -> list[Operation]:
+    def abort(self, context: StrategyContext) -> list[Operation]:
         """Backfill the old fields. Before a rollback, a later step does so instead."""
         is_pre_deploy = context.stage is Stage.PRE_DEPLOY
         conversion = copy(self.operation)
@@ -130,7 +135,7 @@ class ConvertFieldsChange(Change):
 def _read_older_columns(schema: TransitionalSchema, table: str) -> set[str]:
     """Return the columns of a table, except for those added for a conversion."""
     added_for_conversion = set()
-    for row in schema.journal.get_changes():
+    for row in schema.journal.get_entries():
         if row.key.table != table:
             continue
         if row.definition.get("is_null"):  # The temporary default is NULL.

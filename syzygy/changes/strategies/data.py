@@ -9,21 +9,21 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 from django.db.models import NOT_PROVIDED
 
-from syzygy.changes.differences import find_differences
-from syzygy.changes.strategies.base import Change, Context
+from syzygy.changes.strategies.base import Strategy, StrategyContext
+from syzygy.changes.translation import find_temporary_changes
 from syzygy.journal.tables import Kind
 from syzygy.stages.fields import change, get_column
-from syzygy.utils.sql.actions import ChangeKind, find_altered_defaults, schema_changes
+from syzygy.utils.sql.actions import DDLKind, find_altered_defaults, find_ddl_actions
 from syzygy.utils.sql.text import parse
 from syzygy.utils.states import copy_models, with_own_state
 
 
-class RunSQLChange(Change):
+class RunSQLStrategy(Strategy):
     """Runs SQL, which may replace a temporary default."""
 
     operation: ops.RunSQL
 
-    def contract(self, context: Context) -> list[Operation]:
+    def contract(self, context: StrategyContext) -> list[Operation]:
         """Run the SQL, and forget the temporary defaults that it replaces.
 
         Otherwise the defaults that the SQL sets would be dropped after the rollout. The
@@ -38,22 +38,22 @@ class RunSQLChange(Change):
             self.operation,
         ]
 
-    def destroys_data(self, context: Context, *, is_backward: bool) -> bool:
+    def destroys_data(self, context: StrategyContext, *, is_backward: bool) -> bool:
         """Return whether the SQL drops a table or a column, or deletes rows."""
         operation = self.operation
         sql = operation.reverse_sql if is_backward else operation.sql
         if not sql:
             return False
-        for schema_change in schema_changes(sql):
-            if schema_change.kind in {ChangeKind.DROP_TABLE, ChangeKind.DROP_COLUMN}:
+        for schema_change in find_ddl_actions(sql):
+            if schema_change.kind in {DDLKind.DROP_TABLE, DDLKind.DROP_COLUMN}:
                 return True
         return any(statement.search("^(DELETE|TRUNCATE)") for statement in parse(sql))
 
-    def _get_default_removals(self, context: Context) -> list[Operation]:
+    def _get_default_removals(self, context: StrategyContext) -> list[Operation]:
         """Return an ``AlterField`` for each temporary default that the SQL replaces."""
         altered = find_altered_defaults(self.operation.sql)
         columns = {_to_lower_case(table, column) for table, column in altered}
-        differences = find_differences(context.declared, context.actual)
+        differences = find_temporary_changes(context.declared, context.actual)
         removals: list[Operation] = []
         for key, difference in differences.items():
             if key.kind is not Kind.TEMPORARY_DEFAULT:

@@ -1,34 +1,34 @@
 """``CreateModel`` and ``DeleteModel``. Only one of the two releases uses the table."""
 
-from syzygy.changes.elements import Parts, field_key
-from syzygy.changes.strategies.base import Change, Context, Relaxation
+from syzygy.changes.elements import Elements, field_key
+from syzygy.changes.strategies.base import Relaxation, Strategy, StrategyContext
 from syzygy.changes.strategies.remove_field import make_optional
 
 
-class CreateModelChange(Change):
+class CreateModelStrategy(Strategy):
     """Creates a table before the rollout, as Django does."""
 
-    def destroys_data(self, context: Context, *, is_backward: bool) -> bool:
+    def destroys_data(self, context: StrategyContext, *, is_backward: bool) -> bool:
         """Return whether the table is dropped."""
         return is_backward
 
 
-class DeleteModelChange(Change):
+class DeleteModelStrategy(Strategy):
     """Drops a table after the rollout, as Django does."""
 
-    def relax(self, relaxation: Relaxation) -> Parts:
+    def relax(self, relaxation: Relaxation) -> Elements:
         """Drop the model's foreign key constraints.
 
         The new release deletes the referenced rows without querying this table.
         """
         fields = relaxation.get_declared_fields(self.model)
-        parts: Parts = {}
+        elements: Elements = {}
         for name, field in fields.items():
             if field.remote_field:
                 key = field_key(self.model, name)
-                parts[key] = make_optional(field, relaxation.connection)
-        return parts
+                elements[key] = make_optional(field, relaxation.connection)
+        return elements
 
-    def destroys_data(self, context: Context, *, is_backward: bool) -> bool:
+    def destroys_data(self, context: StrategyContext, *, is_backward: bool) -> bool:
         """Return whether the table is dropped."""
         return not is_backward

@@ -5,8 +5,8 @@ from django.db.migrations import RemoveField
 from django.db.models import NOT_PROVIDED, Field
 
 from syzygy.changes.defaults import get_empty_value, with_default
-from syzygy.changes.elements import Parts, field_key
-from syzygy.changes.strategies.base import Change, Context, Relaxation
+from syzygy.changes.elements import Elements, field_key
+from syzygy.changes.strategies.base import Relaxation, Strategy, StrategyContext
 from syzygy.rows.defaults import Purpose
 from syzygy.stages.fields import (
     change,
@@ -15,7 +15,7 @@ from syzygy.stages.fields import (
 )
 
 
-class RemoveFieldChange(Change):
+class RemoveFieldStrategy(Strategy):
     """Drops a column after the rollout.
 
     Django's operation runs unchanged in both directions. If it is reverted before a
@@ -24,7 +24,7 @@ class RemoveFieldChange(Change):
 
     operation: RemoveField
 
-    def relax(self, relaxation: Relaxation) -> Parts:
+    def relax(self, relaxation: Relaxation) -> Elements:
         """Let the new release omit the column, and delete the rows it references."""
         name = self.operation.name
         field = relaxation.get_field(self.model, name)
@@ -33,7 +33,7 @@ class RemoveFieldChange(Change):
         optional = make_optional(field, relaxation.connection)
         return {field_key(self.model, name): optional}
 
-    def destroys_data(self, context: Context, *, is_backward: bool) -> bool:
+    def destroys_data(self, context: StrategyContext, *, is_backward: bool) -> bool:
         """Return whether the column is dropped."""
         return not is_backward
 

@@ -12,7 +12,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from syzygy.backends import get_backend
 from syzygy.backends.timeouts import lock_timeouts
 from syzygy.deployment import work_locks
-from syzygy.deployment.backfill import AheadPlanner, Job
+from syzygy.deployment.backfill import BackfillPlanner, Job
 from syzygy.deployment.executor import Executor
 from syzygy.journal.tables import Journal
 from syzygy.lint.reporters import pluralize
@@ -89,16 +89,16 @@ class Command(Interruptible):
                 )
             for job in jobs:
                 self.stdout.write(f"{job.migration}:", self.style.MIGRATE_LABEL)
-                if not job.preparation and not job.backfills:
+                if not job.online_planner and not job.backfills:
                     self._print_remarks(job)
                     continue
                 next_action = self._run_with_locks(job)
                 if next_action is _Next.STOP:
                     break
 
-    def _make_planner(self) -> AheadPlanner:
+    def _make_planner(self) -> BackfillPlanner:
         """Return a planner for the current state of the database."""
-        return AheadPlanner(self.connection, is_post_deploy=self.is_post_deploy)
+        return BackfillPlanner(self.connection, is_post_deploy=self.is_post_deploy)
 
     def _run_with_locks(self, planned: Job) -> _Next:
         """Take the work locks of a job, plan the job again, and run it."""
@@ -118,11 +118,11 @@ class Command(Interruptible):
                 return _Next.CONTINUE
             return self._run(planner, jobs, job)
 
-    def _run(self, planner: AheadPlanner, jobs: list[Job], job: Job) -> _Next:
+    def _run(self, planner: BackfillPlanner, jobs: list[Job], job: Job) -> _Next:
         """Run ``job``, which is one of the planner's ``jobs``."""
         executor = Executor(planner.planner, stdout=self.stdout)
-        if job.preparation:
-            executor.run_ahead(job.preparation())
+        if job.online_planner:
+            executor.run_backfill(job.online_planner())
         for position, operation in enumerate(job.backfills):
             unfinished = planner.find_unfinished_backfill(jobs, job, position)
             if unfinished:
@@ -137,11 +137,11 @@ class Command(Interruptible):
                 if task_count:
                     return _Next.STOP
             else:
-                executor.run_ahead(planner.fill(job, position))
+                executor.run_backfill(planner.fill(job, position))
         self._print_remarks(job)
         return _Next.CONTINUE
 
-    def _enqueue(self, planner: AheadPlanner, job: Job, position: int) -> int:
+    def _enqueue(self, planner: BackfillPlanner, job: Job, position: int) -> int:
         """Enqueue the tasks of a ``Backfill``, and return their number."""
         from syzygy.deployment import workers
 

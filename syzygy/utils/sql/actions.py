@@ -20,7 +20,7 @@ from syzygy.utils.sql.text import (
 )
 
 
-class ChangeKind(StrEnum):
+class DDLKind(StrEnum):
     """The changes to a table that affect the clients which use it."""
 
     DROP_TABLE = "drop_table"
@@ -34,10 +34,10 @@ class ChangeKind(StrEnum):
     ADD_UNIQUE = "add_unique"  # UNIQUE, PRIMARY KEY, EXCLUDE, or a unique index.
 
 
-class SchemaChange(NamedTuple):
+class DDLAction(NamedTuple):
     """A change that a statement makes to a table."""
 
-    kind: ChangeKind
+    kind: DDLKind
     # The name as it is written, without quotes and schema.
     table: str
 
@@ -55,7 +55,7 @@ class UniqueIndex(NamedTuple):
     # All words in the keys, among them the columns in expressions.
     words: frozenset[str]
     # Whether it only turns an existing index into a constraint.
-    adopts_index: bool
+    takes_over_index: bool
 
 
 # The keyword COLUMN is optional, so a column is any name that doesn't introduce
@@ -69,14 +69,14 @@ _ADD_CONSTRAINT = r"^ADD (?:CONSTRAINT (?:\S+ )?)?"
 _HAS_DEFAULT = r".*\b(?:DEFAULT|GENERATED|AS|\w*SERIAL)\b"
 # The first pattern that matches an action of ALTER TABLE decides.
 _ACTIONS = {
-    ChangeKind.RENAME_TABLE: r"^(?:RENAME (?:TO|AS)|SET SCHEMA)\b",
-    ChangeKind.RENAME_COLUMN: rf"^RENAME {_COLUMN} TO\b",
-    ChangeKind.DROP_COLUMN: rf"^DROP {_COLUMN}",
-    ChangeKind.SET_NOT_NULL: r"^ALTER\b.* SET NOT NULL",
-    ChangeKind.DROP_DEFAULT: r"^ALTER\b.* DROP DEFAULT",
-    ChangeKind.ADD_UNIQUE: rf"{_ADD_CONSTRAINT}(?:UNIQUE|PRIMARY|EXCLUDE)\b",
-    ChangeKind.ADD_CONSTRAINT: rf"{_ADD_CONSTRAINT}(?:CHECK|FOREIGN)\b",
-    ChangeKind.ADD_NOT_NULL_COLUMN: rf"^ADD {_COLUMN}(?!{_HAS_DEFAULT}).*NOT NULL",
+    DDLKind.RENAME_TABLE: r"^(?:RENAME (?:TO|AS)|SET SCHEMA)\b",
+    DDLKind.RENAME_COLUMN: rf"^RENAME {_COLUMN} TO\b",
+    DDLKind.DROP_COLUMN: rf"^DROP {_COLUMN}",
+    DDLKind.SET_NOT_NULL: r"^ALTER\b.* SET NOT NULL",
+    DDLKind.DROP_DEFAULT: r"^ALTER\b.* DROP DEFAULT",
+    DDLKind.ADD_UNIQUE: rf"{_ADD_CONSTRAINT}(?:UNIQUE|PRIMARY|EXCLUDE)\b",
+    DDLKind.ADD_CONSTRAINT: rf"{_ADD_CONSTRAINT}(?:CHECK|FOREIGN)\b",
+    DDLKind.ADD_NOT_NULL_COLUMN: rf"^ADD {_COLUMN}(?!{_HAS_DEFAULT}).*NOT NULL",
 }
 # The statements, and the actions of ALTER TABLE, that no new table, column or index can
 # need, except to take over a name.
@@ -104,9 +104,9 @@ _INNERMOST_PARENTHESES = re.compile(r"\([^()]*\)")
 _DESTRUCTIVE_KEYWORD = re.compile(r"\b(?:DROP|RENAME|TRUNCATE)\b", re.IGNORECASE)
 
 
-def schema_changes(sql: SQL) -> list[SchemaChange]:
+def find_ddl_actions(sql: SQL) -> list[DDLAction]:
     """Return the changes that a ``RunSQL`` makes to tables that it doesn't create."""
-    changes: list[SchemaChange] = []
+    changes: list[DDLAction] = []
     for statement in parse(sql):
         changes.extend(_find_changes(statement))
     created_tables = find_created_tables(sql)
@@ -193,7 +193,8 @@ def _read_unique_index(part: ParsedStatement, table: str) -> UniqueIndex | None:
         name=get_plain_name(part.unmask(match["name"] or "")).lower(),
         columns=frozenset(columns),
         words=frozenset(_read_names(part, keys)),
-        adopts_index=definition.upper().startswith("USING INDEX ") and not is_strict,
+        takes_over_index=definition.upper().startswith("USING INDEX ")
+        and not is_strict,
     )
 
 
@@ -235,7 +236,7 @@ def find_dropped_columns(sql: SQL) -> Iterator[tuple[str, str]]:
     for statement in parse(sql):
         for action in statement.get_actions():
             match = action.search(rf"^DROP (?:COLUMN )?(?:IF EXISTS )?({NAME})")
-            if match and _recognize(action) is ChangeKind.DROP_COLUMN:
+            if match and _recognize(action) is DDLKind.DROP_COLUMN:
                 yield get_plain_name(statement.table), unquote(action.unmask(match[1]))
 
 
@@ -258,33 +259,33 @@ def get_plain_name(table: str) -> str:
     return name.strip('"`[]')
 
 
-def _find_changes(statement: ParsedStatement) -> Iterator[SchemaChange]:
+def _find_changes(statement: ParsedStatement) -> Iterator[DDLAction]:
     drop = statement.search(
         r"^DROP TABLE (?:IF EXISTS )?(?P<tables>.+?)(?: CASCADE| RESTRICT)?$"
     )
     if drop:
         for name in statement.split_list(drop["tables"]):
-            yield SchemaChange(ChangeKind.DROP_TABLE, get_plain_name(name.sql))
+            yield DDLAction(DDLKind.DROP_TABLE, get_plain_name(name.sql))
         return
 
     table = get_plain_name(statement.table)
     if statement.search(r"^RENAME TABLE\b"):
-        yield SchemaChange(ChangeKind.RENAME_TABLE, table)
+        yield DDLAction(DDLKind.RENAME_TABLE, table)
     elif statement.search(r"^CREATE UNIQUE INDEX\b"):
-        yield SchemaChange(ChangeKind.ADD_UNIQUE, table)
+        yield DDLAction(DDLKind.ADD_UNIQUE, table)
     for action in statement.get_actions():
         kind = _recognize(action)
         if kind:
-            yield SchemaChange(kind, table)
+            yield DDLAction(kind, table)
 
 
-def _recognize(action: ParsedStatement) -> ChangeKind | None:
+def _recognize(action: ParsedStatement) -> DDLKind | None:
     """Return the kind of change of one action of an ALTER TABLE."""
     # MySQL's CHANGE only renames a column if the second name differs from the first.
     change = action.search(rf"^CHANGE (?:COLUMN )?({NAME}) ({NAME})")
     if change:
         names = {unquote(action.unmask(name)).lower() for name in change.groups()}
-        return ChangeKind.RENAME_COLUMN if len(names) > 1 else None
+        return DDLKind.RENAME_COLUMN if len(names) > 1 else None
 
     # An expression in parentheses may contain any keyword.
     text = action.masked

@@ -312,7 +312,7 @@ class Command(Interruptible, DropIn, migrate_schemas.Command):  # type: ignore[m
         if is_faked or options["prune"] or not options["wait"]:
             return
         database = Database(Journal(self.connection))
-        dropped, defaults = self._find_losses()
+        dropped, defaults = self._find_removals()
         steps = waiting.wait_until_unused(database, dropped, defaults, options["wait"])
         with printing_to(self.stdout):
             for step in steps:
@@ -321,7 +321,7 @@ class Command(Interruptible, DropIn, migrate_schemas.Command):  # type: ignore[m
                     step.run()
         # A schema still waits for anything else, such as a held drop that becomes due
         # meanwhile.
-        options["awaited"] = [sorted(dropped), sorted(defaults)]
+        options["waited_for"] = [sorted(dropped), sorted(defaults)]
 
     @contextmanager
     def _waiting_for_replicas(self) -> Iterator[None]:
@@ -343,11 +343,11 @@ class Command(Interruptible, DropIn, migrate_schemas.Command):  # type: ignore[m
                 # Lag alone mustn't hold up a deployment without migrations.
                 replicas.wait_until_migrated(self.connection, seconds)
 
-    def _find_losses(self) -> waiting.Losses:
+    def _find_removals(self) -> waiting.Removals:
         """Return the columns that are dropped, or lose a default, in any schema."""
         survey = self._survey()
         command_class = get_schema_command_class()
-        total = waiting.Losses(set(), set())
+        total = waiting.Removals(set(), set())
         planned: set[int] = set()
         for schema in self._select(survey):
             fingerprint = survey.records[schema].fingerprint
@@ -355,14 +355,14 @@ class Command(Interruptible, DropIn, migrate_schemas.Command):  # type: ignore[m
                 continue
             try:
                 with self._using(schema):
-                    losses = command_class().find_losses(self.options)
+                    removals = command_class().find_removals(self.options)
             except CommandError:
                 # The schema fails in the same way when it is its turn, and mustn't stop
                 # the others.
                 continue
             planned.add(fingerprint)
-            total.dropped.update(losses.dropped)
-            total.defaults.update(losses.defaults)
+            total.dropped.update(removals.dropped)
+            total.defaults.update(removals.defaults)
         return total
 
     # The options that change nothing.

@@ -14,12 +14,12 @@ from django.db.migrations.state import ProjectState
 from django.db.migrations.utils import resolve_relation
 
 from syzygy.changes import strategies
-from syzygy.changes.differences import locate
-from syzygy.changes.elements import PartKey
+from syzygy.changes.elements import ElementKey
 from syzygy.changes.schema import TransitionalSchema
+from syzygy.changes.translation import locate
 from syzygy.planning.waiting import Name, find_names
 from syzygy.stages.fields import find_field, get_table
-from syzygy.stages.schedule import Plan, Schedule
+from syzygy.stages.schedule import MigrationPlan, Schedule
 from syzygy.stages.split import FirstPart
 from syzygy.utils.output import format_database_options
 from syzygy.utils.states import ModelKey
@@ -28,7 +28,7 @@ from syzygy.utils.states import ModelKey
 def refuse_lost_changes(
     schema: TransitionalSchema,
     schedule: Schedule,
-    get_state: Callable[[Plan], ProjectState],
+    get_state: Callable[[MigrationPlan], ProjectState],
 ) -> None:
     """Raise ``CommandError`` if a schedule reverts the adoption of a relaxed table.
 
@@ -36,7 +36,7 @@ def refuse_lost_changes(
     """
     if not schedule.is_backward:
         return
-    plan = schedule.plan
+    plan = schedule.migration_plan
     running = schedule.running
     for position, migration in enumerate(running):
         if isinstance(migration, FirstPart):
@@ -92,7 +92,7 @@ def _is_table_kept(
     return field is not None
 
 
-def _find_relation_through(model: ModelKey, state: ProjectState) -> PartKey | None:
+def _find_relation_through(model: ModelKey, state: ProjectState) -> ElementKey | None:
     """Return the many-to-many field that has ``model`` as its ``through`` model."""
     for (app_label, model_name), model_state in state.models.items():
         for name, field in model_state.fields.items():
@@ -100,7 +100,7 @@ def _find_relation_through(model: ModelKey, state: ProjectState) -> PartKey | No
             if not through:
                 continue
             if resolve_relation(through, app_label, model_name) == model:
-                return PartKey(app_label, model_name, name)
+                return ElementKey(app_label, model_name, name)
     return None
 
 
@@ -114,16 +114,18 @@ def _is_relaxed(
 
     ``state`` is the state without the migrations, and ``schema`` is the current one.
     """
-    for _, entry in schema.changes:
+    for _, entry in schema.entries:
         key = locate(state, entry.key)
         if key is not None and key.model == model:
             return True
     # A reverted migration leaves the same temporary changes as a postponed one needs.
     in_applying_order = reverted[::-1]
-    parts = strategies.relax(in_applying_order, state, schema.connection)
-    model_parts = {key: part for key, part in parts.items() if key.model == model}
+    elements = strategies.relax(in_applying_order, state, schema.connection)
+    model_elements = {
+        key: element for key, element in elements.items() if key.model == model
+    }
     strict_schema = TransitionalSchema(schema.journal, state, known_defaults={})
-    return any(strict_schema.compare(model_parts))
+    return any(strict_schema.compare(model_elements))
 
 
 def _make_refusal(migration: Migration, table: str, alias: str) -> CommandError:

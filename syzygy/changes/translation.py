@@ -1,9 +1,9 @@
 """Translates between the transitional ``ProjectState`` and the rows of the journal.
 
-:func:`find_differences` returns how the state of the database differs from the declared
-models. :func:`build_parts` does the reverse, from the rows of the journal. Neither
-reads a database. Differences are identified by table and column, so they outlast the
-renaming of a field that keeps its column.
+:func:`find_temporary_changes` returns how the state of the database differs from
+the declared models. :func:`build_elements` does the reverse, from the journal's
+entries. Neither reads a database. Temporary changes are identified by table and column,
+so they outlast the renaming of a field that keeps its column.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -17,14 +17,14 @@ from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import Field
 
 from syzygy.changes.elements import (
-    PartKey,
-    PartName,
-    Parts,
+    ElementKey,
+    ElementName,
+    Elements,
     get_relaxed_field,
     get_state_field,
     with_type,
 )
-from syzygy.journal.tables import ChangeKey, Definition, Kind, TemporaryChange
+from syzygy.journal.tables import Definition, Entry, EntryKey, Kind
 from syzygy.rows.defaults import Purpose, get_purpose, is_null_default
 from syzygy.stages.fields import change, get_column
 from syzygy.stages.ordering import flatten
@@ -44,7 +44,7 @@ _SIZES = ("max_length", "max_digits", "decimal_places")
 
 
 @dataclass(frozen=True)
-class Difference:
+class TemporaryChange:
     """One way in which the table of a model differs from the declared model.
 
     ``definition`` has the parameters that the journal stores as JSON. Only these kinds
@@ -59,14 +59,14 @@ class Difference:
 
     model: ModelKey
     definition: Definition
-    origin: ChangeKey | None = None
+    origin: EntryKey | None = None
 
 
-Differences = dict[ChangeKey, Difference]
+TemporaryChanges = dict[EntryKey, TemporaryChange]
 
 
-class _TableDifference(NamedTuple):
-    """A difference within one table. ``column`` is as in ``ChangeKey``."""
+class _TableChange(NamedTuple):
+    """A difference within one table. ``column`` is as in ``EntryKey``."""
 
     kind: Kind
     column: str
@@ -85,7 +85,9 @@ def get_table_name(model: ModelState) -> str:
 # From states to the journal.
 
 
-def find_differences(declared: ProjectState, actual: ProjectState) -> Differences:
+def find_temporary_changes(
+    declared: ProjectState, actual: ProjectState
+) -> TemporaryChanges:
     """Return the temporary changes that turn the state ``declared`` into ``actual``."""
     differences = {}
     for model, declared_model in declared.models.items():
@@ -94,14 +96,12 @@ def find_differences(declared: ProjectState, actual: ProjectState) -> Difference
             continue
         for kind, column, definition in _compare_models(declared_model, actual_model):
             table = get_table_name(declared_model)
-            key = ChangeKey(kind, table, column)
-            differences[key] = Difference(model, definition)
+            key = EntryKey(kind, table, column)
+            differences[key] = TemporaryChange(model, definition)
     return differences
 
 
-def _compare_models(
-    declared: ModelState, actual: ModelState
-) -> Iterator[_TableDifference]:
+def _compare_models(declared: ModelState, actual: ModelState) -> Iterator[_TableChange]:
     for name, field in actual.fields.items():
         declared_field = declared.fields.get(name)
         if declared_field is not None and field is not declared_field:
@@ -110,32 +110,32 @@ def _compare_models(
     enforced = {constraint.name for constraint in actual.options["constraints"]}
     for constraint in declared.options["constraints"]:
         if constraint.name not in enforced:
-            yield _TableDifference(Kind.DROPPED_CONSTRAINT, constraint.name, {})
+            yield _TableChange(Kind.DROPPED_CONSTRAINT, constraint.name, {})
 
     dropped_sets = _get_unique_sets(declared) - _get_unique_sets(actual)
     for names in dropped_sets:
         columns = _join_columns(declared, names)
-        yield _TableDifference(Kind.DROPPED_UNIQUE_TOGETHER, columns, {})
+        yield _TableChange(Kind.DROPPED_UNIQUE_TOGETHER, columns, {})
 
 
 def _compare_fields(
     name: str, declared: Field, actual: Field
-) -> Iterator[_TableDifference]:
+) -> Iterator[_TableChange]:
     """Yield a difference for each declared restriction that a column doesn't have."""
     column = get_column(name, actual)
     lifted = find_restrictions(old=actual, new=declared)
     if Restriction.NO_DEFAULT in lifted:
         definition = _describe_default(actual)
-        yield _TableDifference(Kind.TEMPORARY_DEFAULT, column, definition)
+        yield _TableChange(Kind.TEMPORARY_DEFAULT, column, definition)
     if Restriction.NOT_NULL in lifted:
-        yield _TableDifference(Kind.DROPPED_NOT_NULL, column, {})
+        yield _TableChange(Kind.DROPPED_NOT_NULL, column, {})
     if Restriction.UNIQUE in lifted:
-        yield _TableDifference(Kind.DROPPED_UNIQUE, column, {})
+        yield _TableChange(Kind.DROPPED_UNIQUE, column, {})
     if Restriction.FOREIGN_KEY in lifted:
-        yield _TableDifference(Kind.DROPPED_FOREIGN_KEY, column, {})
+        yield _TableChange(Kind.DROPPED_FOREIGN_KEY, column, {})
     if Restriction.SMALLER_TYPE in lifted:
         definition = _describe_type(actual)
-        yield _TableDifference(Kind.WIDENED_COLUMN, column, definition)
+        yield _TableChange(Kind.WIDENED_COLUMN, column, definition)
 
 
 def _describe_default(field: Field) -> Definition:
@@ -176,7 +176,7 @@ def _join_columns(model: ModelState, names: Iterable[str]) -> str:
 # From the journal to states.
 
 
-def locate(declared: ProjectState, key: ChangeKey) -> PartKey | None:
+def locate(declared: ProjectState, key: EntryKey) -> ElementKey | None:
     """Return the part that a change affects, or ``None`` if no model declares it."""
     for model, model_state in declared.models.items():
         if not _manages_table(model_state, key.table):
@@ -184,7 +184,7 @@ def locate(declared: ProjectState, key: ChangeKey) -> PartKey | None:
         name = _locate_in_model(model_state, key)
         if name is not None:
             app_label, model_name = model
-            return PartKey(app_label, model_name, name)
+            return ElementKey(app_label, model_name, name)
     return None
 
 
@@ -197,9 +197,9 @@ def _manages_table(model: ModelState, table: str) -> bool:
     return get_table_name(model) == table
 
 
-def _locate_in_model(model: ModelState, key: ChangeKey) -> PartName | None:
+def _locate_in_model(model: ModelState, key: EntryKey) -> ElementName | None:
     # What the journal stores as the "column" depends on the kind of change.
-    names_by_column: dict[str, PartName] = {}
+    names_by_column: dict[str, ElementName] = {}
     if key.kind is Kind.DROPPED_CONSTRAINT:
         for constraint in model.options["constraints"]:
             names_by_column[constraint.name] = (constraint.name,)
@@ -215,35 +215,37 @@ def _locate_in_model(model: ModelState, key: ChangeKey) -> PartName | None:
 
 
 def find_earlier_place(
-    key: ChangeKey, part: PartKey, migration: Migration, before: ProjectState
-) -> ChangeKey:
+    key: EntryKey, element: ElementKey, migration: Migration, before: ProjectState
+) -> EntryKey:
     """Return the key of a change with its table and column from before a migration.
 
     ``key`` and its ``part`` have the names after the migration, and ``before`` is the
     state before it. The key is returned unchanged if the model or the field is new.
     """
-    if part.app_label != migration.app_label:
+    if element.app_label != migration.app_label:
         return key
-    earlier_part = _get_earlier_key(part, key.kind, migration)
-    if earlier_part is None or earlier_part.model not in before.models:
+    earlier_element = _get_earlier_key(element, key.kind, migration)
+    if earlier_element is None or earlier_element.model not in before.models:
         return key
-    model_state = before.models[earlier_part.model]
-    name = earlier_part.name
+    model_state = before.models[earlier_element.model]
+    name = earlier_element.name
     column = key.column
     if key.kind is Kind.DROPPED_UNIQUE_TOGETHER:
         column = _join_columns(model_state, name)
     elif name in model_state.fields:
-        field = get_state_field(before, earlier_part)
-        column = get_column(earlier_part.field_name, field)
-    return ChangeKey(key.kind, get_table_name(model_state), column)
+        field = get_state_field(before, earlier_element)
+        column = get_column(earlier_element.field_name, field)
+    return EntryKey(key.kind, get_table_name(model_state), column)
 
 
-def _get_earlier_key(part: PartKey, kind: Kind, migration: Migration) -> PartKey | None:
+def _get_earlier_key(
+    element: ElementKey, kind: Kind, migration: Migration
+) -> ElementKey | None:
     """Return the key that a part has before a migration renames its model or fields.
 
     Return ``None`` if the part is a field that the migration adds.
     """
-    app_label, model_name, name = part
+    app_label, model_name, name = element
     operations = list(flatten(migration.operations))
     for operation in reversed(operations):
         if isinstance(operation, RenameModel):
@@ -256,10 +258,10 @@ def _get_earlier_key(part: PartKey, kind: Kind, migration: Migration) -> PartKey
             is_same_model = operation.model_name_lower == model_name
             if is_same_model and kind is not Kind.DROPPED_CONSTRAINT:
                 name = _revert_rename(name, operation)
-    return PartKey(app_label, model_name, name)
+    return ElementKey(app_label, model_name, name)
 
 
-def _revert_rename(name: PartName, rename: RenameField) -> PartName:
+def _revert_rename(name: ElementName, rename: RenameField) -> ElementName:
     """Return the name of a field, or an entry of ``unique_together``, as it was."""
     old_names = {rename.new_name: rename.old_name}
     if isinstance(name, str):
@@ -267,32 +269,32 @@ def _revert_rename(name: PartName, rename: RenameField) -> PartName:
     return tuple(old_names.get(field_name, field_name) for field_name in name)
 
 
-def build_parts(
+def build_elements(
     declared: ProjectState,
-    changes: Iterable[tuple[PartKey, TemporaryChange]],
-    get_default: Callable[[TemporaryChange, Field], object],
-) -> Parts:
+    changes: Iterable[tuple[ElementKey, Entry]],
+    get_default: Callable[[Entry, Field], object],
+) -> Elements:
     """Return the declared fields and constraints with temporary changes applied.
 
     ``changes`` has each change with the key of its part. ``get_default`` returns the
     expression of a temporary default, which the journal doesn't store.
     """
-    parts: Parts = {}
+    elements: Elements = {}
     for key, row in changes:
         if not key.is_field:
             # The only temporary change of a constraint is that it is dropped.
-            parts[key] = None
+            elements[key] = None
             continue
         declared_field = get_state_field(declared, key)
-        field = get_relaxed_field(parts, key, declared_field)
-        parts[key] = _apply_change(field, row, get_default)
-    return parts
+        field = get_relaxed_field(elements, key, declared_field)
+        elements[key] = _apply_change(field, row, get_default)
+    return elements
 
 
 def _apply_change(
     field: Field,
-    row: TemporaryChange,
-    get_default: Callable[[TemporaryChange, Field], object],
+    row: Entry,
+    get_default: Callable[[Entry, Field], object],
 ) -> Field:
     """Return a field with one temporary change applied."""
     kind = row.key.kind
