@@ -1,7 +1,9 @@
 """Runs the steps that ``planning`` yields, and tells how far a deployment has come.
 
-Begin with ``executor.py``, which runs and reports each step of ``migrate``, with the
-help of ``progress.py``. ``status.py`` is ``migrate --status``. ``backfill.py`` selects
-the work of the ``backfill`` command, ``workers.py`` hands that work to a task queue,
-and ``work_locks.py`` keeps ``migrate`` from doing the same work at the same time.
+Begin with ``executor.py``, which runs each step of ``migrate``. ``problems.py`` may
+refuse the command first, ``reporting.py`` and ``progress.py`` show the steps, and
+``recording.py`` keeps the record of the rollout. ``status.py`` is ``migrate --status``.
+
+``backfill.py`` selects the work of the ``backfill`` command, ``workers.py`` hands that
+work to a task queue, and ``work_locks.py`` keeps ``migrate`` from doing the same work.
 """

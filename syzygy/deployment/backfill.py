@@ -21,13 +21,15 @@ from syzygy.journal.tables import MigrationKey
 from syzygy.online import conflicts
 from syzygy.online.planner import OnlinePlanner
 from syzygy.operations import Backfill
-from syzygy.planning.planner import Planner, Request
+from syzygy.planning.post_deploy import PostDeployPlanner
+from syzygy.planning.request import Request
 from syzygy.preview.plan import PlannedStep, make_plan
 from syzygy.rows.ranges import find_entry
 from syzygy.stages.ordering import Effect, find_blockers, flatten, get_effect
 from syzygy.stages.split import get_key
 from syzygy.steps.collecting import CollectedSQL
-from syzygy.steps.step import Database, JournalUpdate, Source, Step, StepKind, Steps
+from syzygy.steps.database import Database
+from syzygy.steps.step import JournalUpdate, Source, Step, StepKind, Steps
 from syzygy.utils.output import format_migration
 from syzygy.utils.sql.locks import ROW_LOCKS, Work
 from syzygy.utils.sql.text import unquote
@@ -71,7 +73,7 @@ class BackfillPlanner:
         self, connection: BaseDatabaseWrapper, *, is_post_deploy: bool
     ) -> None:
         self.connection = connection
-        self.planner = Planner(connection, Request())
+        self.planner = PostDeployPlanner(connection, Request())
         self.loader = self.planner.loader
         self.loader.check_consistent_history(connection)
         targets = self.loader.graph.leaf_nodes()
@@ -155,7 +157,7 @@ class BackfillPlanner:
     def _find_locks(
         self, migration: Migration, statements: list[Statement]
     ) -> set[str]:
-        state = self.planner.get_state()
+        state = self.planner.history.get_state()
         locks = work_locks.find_table_locks(migration, state)
         tables = {statement.table for statement in statements if statement.template}
         for table in tables:
@@ -217,7 +219,7 @@ class BackfillPlanner:
             return '"migrate --pre-deploy" has not postponed it'
         pending = {
             (other.app_label, other.name)
-            for other in self.planner.order
+            for other in self.planner.selection.migrations
             if other not in backfilled
         }
         key = migration.app_label, migration.name

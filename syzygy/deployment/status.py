@@ -26,7 +26,7 @@ from syzygy.journal.tables import (
     TolerantJournal,
 )
 from syzygy.planning import drop_delay, rewritten_history
-from syzygy.planning.waiting import Name
+from syzygy.planning.columns import Name
 from syzygy.rows.ranges import EnqueuedBackfill, find_enqueued
 from syzygy.utils.output import format_database_options, format_time
 

@@ -23,6 +23,7 @@ from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import flatten
 from syzygy.stages.rules import model_key
 from syzygy.stages.split import get_key
+from syzygy.steps.database import DatabaseUse
 from syzygy.utils.output import format_migration
 
 
@@ -63,20 +64,20 @@ def _adds_plain_column(operation: Operation) -> bool:
 
 @contextmanager
 def excluding_backfill(planner: Planner, state: ProjectState) -> Iterator[None]:
-    """Hold the work locks of the tables and migrations that ``migrate`` works on.
+    """Take the work locks of the tables and migrations that ``migrate`` works on.
 
     ``state`` is the project state of the applied migrations. If the block succeeds,
     also delete the journal entries of enqueued backfills whose migrations are no longer
     postponed.
     """
     database = planner.database
-    if not database.is_in_use or database.is_test:
+    if database.use is not DatabaseUse.LIVE:
         yield
         return
     backfilling = _find_backfilling(planner)
     names = {name_migration_lock(key) for key in backfilling}
     names.update(_find_all_table_locks(planner, state))
-    with holding(database.journal, names, backfilling):
+    with taking(database.journal, names, backfilling):
         if names:
             # Tables may have grown while this process was waiting.
             database.forget_sizes()
@@ -108,10 +109,10 @@ def _forget_obsolete_enqueued(planner: Planner) -> None:
 
 
 @contextmanager
-def holding(
+def taking(
     journal: Journal, names: Collection[str], backfilling: Collection[MigrationKey]
 ) -> Iterator[None]:
-    """Hold the work locks in ``names``.
+    """Take the work locks in ``names``.
 
     Also lock the unfinished ranges that were enqueued for the migrations in
     ``backfilling``, so that no worker backfills those ranges during the block.
@@ -170,5 +171,5 @@ def _find_affected(planner: Planner) -> Iterator[Migration]:
             if get_key(migration) not in already_postponed:
                 yield migration
     for migration in planner.loader.get_unapplied():
-        if planner.withdraws(get_key(migration)):
+        if planner.selection.withdraws(get_key(migration)):
             yield migration

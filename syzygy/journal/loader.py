@@ -1,8 +1,9 @@
 """Django's loader, which allows for migrations that ran early, or in part."""
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterable, Sequence
+from copy import copy
 from functools import cached_property, partial
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, Self, cast
 
 from django.core.management import CommandError
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -278,3 +279,38 @@ class History(MigrationExecutor):
     def get_all_in_order(self) -> list[Migration]:
         """Return all migrations, in the order of :meth:`get_full_plan`."""
         return [migration for migration, _ in self.get_full_plan()]
+
+    def get_state(
+        self, migration_plan: Iterable[tuple[Migration, bool]] = ()
+    ) -> ProjectState:
+        """Return the state after the applied migrations, and after a migration plan.
+
+        As in Django, the migration plan has each migration with whether it is reverted.
+        """
+        pending = self.loader.get_unapplied()
+        is_omitted = dict.fromkeys(pending, True)
+        for migration, is_reverted in migration_plan:
+            is_omitted[migration] = is_reverted
+        if self.loader.graph.nodes and not is_omitted:
+            return self.loader.project_state()
+        migrations = [
+            migration
+            for migration in self.get_all_in_order()
+            if not is_omitted.get(migration)
+        ]
+        return self.loader.replay(migrations)
+
+    def sort(self, migrations: Sequence[Migration]) -> list[Migration]:
+        """Return migrations in the order in which Django applies them."""
+        if not migrations:
+            return []
+        selected = set(migrations)
+        in_order = self.get_all_in_order()
+        return [migration for migration in in_order if migration in selected]
+
+    def for_preview(self) -> Self:
+        """Return a copy in which a preview may mark migrations as applied."""
+        preview = copy(self)
+        preview.loader = copy(self.loader)
+        preview.loader.applied_migrations = dict(self.loader.applied_migrations)
+        return preview

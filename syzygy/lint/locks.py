@@ -12,8 +12,8 @@ from syzygy.lint.reporters import Finding
 from syzygy.lint.source import locate
 from syzygy.lint.subject import find_table, is_python_or_sql
 from syzygy.operations import ConvertFields
-from syzygy.planning.planner import Request
 from syzygy.planning.pre_deploy import PreDeployPlanner
+from syzygy.planning.request import Request
 from syzygy.preview.plan import LongLock, PlannedStep, make_both_plans
 from syzygy.preview.reports import describe_effect
 from syzygy.stages.decision import JudgedMigration

@@ -10,9 +10,10 @@ from django.core.management.color import Style
 from django.db.migrations import Migration
 from django.db.migrations.operations.base import Operation
 
+from syzygy.changes.translation import locate
 from syzygy.constants import Stage
 from syzygy.deployment.executor import Executor
-from syzygy.journal.tables import Journal
+from syzygy.journal.tables import Entry, Journal, Kind
 from syzygy.lint.linter import find_warnings
 from syzygy.planning.planner import Planner
 from syzygy.planning.undo import LAST, Undo
@@ -56,7 +57,7 @@ class Summary:
     def print_outcome(self) -> None:
         """Print the work that remains, and the command that undoes this run."""
         is_preview = self.options["plan"]
-        undo = self.planner.undo
+        undo = self.planner.selection.undo
         if undo:
             if is_preview:
                 self._print_selected_rollouts(undo)
@@ -135,7 +136,7 @@ class Summary:
         first_id = undo.rollouts[0].id
         rollouts = undo.describe()
         self.stdout.write(f"No migration of {rollouts} is applied.")
-        if self._is_pre_deploy and undo.entries:
+        if self._is_pre_deploy and undo.migrations:
             command = self._format_command(f"--undo {first_id}")
             self.stdout.write(
                 f"When only the old release is running, finish the undo: {command}"
@@ -225,7 +226,7 @@ class Summary:
 
     def _get_final_undo_command(self) -> str:
         """Return the command that reverts the postponed migrations."""
-        undo = self.planner.undo
+        undo = self.planner.selection.undo
         if undo:
             first_id = undo.rollouts[0].id
             arguments = f"--undo {first_id}"
@@ -248,14 +249,14 @@ class Summary:
 
     def _print_changes_of_newer_release(self) -> None:
         """Print the temporary changes for migrations that this release doesn't have."""
-        changes_by_app = defaultdict(list)
-        for entry in self.executor.find_foreign_changes():
+        entries_by_app = defaultdict(list)
+        for entry in self._find_changes_of_newer_release():
             app_label, _ = entry.owner
-            changes_by_app[app_label].append(entry)
+            entries_by_app[app_label].append(entry)
         graph = self.executor.loader.graph
-        for app_label, changes in changes_by_app.items():
+        for app_label, entries in entries_by_app.items():
             self.stdout.write("Still relaxed for a newer release:")
-            for entry in changes:
+            for entry in entries:
                 self.stdout.write(f"  {entry.describe()}")
             for _, last_name in graph.leaf_nodes(app_label):
                 command = self._format_command(f"{app_label} {last_name}")
@@ -263,10 +264,23 @@ class Summary:
                     f'If you have abandoned that release, run "{command}".'
                 )
 
+    def _find_changes_of_newer_release(self) -> list[Entry]:
+        """Return what a newer release has temporarily changed in these models."""
+        known = self.planner.loader.get_known()
+        foreign = []
+        for entry in self._journal.get_entries():
+            if entry.owner in known or entry.prebuilt_for:
+                continue
+            if entry.key.kind is Kind.HELD_DROP:
+                continue
+            if locate(self.planner.state, entry.key):
+                foreign.append(entry)
+        return foreign
+
     def _print_orphaned_migrations(self) -> None:
-        if not self.planner.is_last_release:
+        if not self.planner.request.is_last_release:
             return
-        orphans = self.executor.find_orphans()
+        orphans = self.executor.rollout_recorder.find_orphans()
         if not orphans:
             return
         self.stdout.write(
@@ -277,7 +291,7 @@ class Summary:
             self.stdout.write(f"  {app_label}.{name}")
 
     def _print_holds(self) -> None:
-        holds = self.planner.holds
+        holds = self.planner.selection.holds
         if not holds:
             return
         self._print_heading("Held back by MIGRATION_DROP_DELAY:")
@@ -290,7 +304,7 @@ class Summary:
             command = self._format_command("--pre-deploy")
             self.stdout.write(f"To go forward again: {command}")
             return
-        rollout = self.executor.rollouts.current
+        rollout = self.executor.rollout_recorder.rollouts.current
         if rollout is None or not self.executor.has_changed_database:
             return
         # "--undo ID" also undoes the rollouts after that one.

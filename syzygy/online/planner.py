@@ -37,14 +37,8 @@ from syzygy.rows.batches import fill_table
 from syzygy.rows.verification import find_unverified_row
 from syzygy.rows.violations import CannotCheck
 from syzygy.steps.collecting import CollectedSQL
-from syzygy.steps.step import (
-    Database,
-    Step,
-    StepKind,
-    Steps,
-    make_backfill_step,
-    make_check_step,
-)
+from syzygy.steps.database import Database
+from syzygy.steps.step import Step, StepKind, Steps, make_backfill_step, make_check_step
 from syzygy.utils.sql.text import unquote
 
 _REMOVE_OR_CONVERT = (

@@ -26,7 +26,8 @@ from syzygy.journal.tables import (
     MigrationKey,
 )
 from syzygy.online import conflicts
-from syzygy.steps.step import Database, JournalUpdate, Steps
+from syzygy.steps.database import Database
+from syzygy.steps.step import JournalUpdate, Steps
 from syzygy.utils.output import format_database_options, say
 
 # For how many seconds the cleanup after a failure retries to get a lock. The failure is

@@ -1,7 +1,17 @@
-"""Turns a ``migrate`` command into steps.
+"""Turns a ``migrate`` command into steps, and changes nothing itself.
 
-:meth:`Planner.steps <syzygy.planning.planner.Planner.steps>` is a generator, and
-changes nothing itself. ``migrate`` runs each step before it asks for the next one.
-``migrate --plan`` and the other readers of the plan take the same steps from
-:func:`~syzygy.preview.plan.make_plan`, and run none.
+Begin with ``Planner.steps()`` in ``planner.py``. It is a generator: ``migrate`` runs
+each step before it asks for the next one, and ``preview/`` takes the same steps, and
+runs none. ``pre_deploy.py`` and ``post_deploy.py`` have what the stages do differently.
+
+Which migrations run
+    ``request.py``, ``selection.py``, ``undo.py`` and ``drop_delay.py``.
+What is refused
+    ``refusals.py``. It asks ``restores.py``, ``rewritten_history.py``,
+    ``newer_release.py`` and ``taken_over_tables.py``.
+The steps of the migrations
+    ``applying.py`` and ``rollback.py``. Both end in ``alteration.py``.
+The steps around the migrations
+    ``waiting.py``, ``journal_steps.py``, ``conversions.py`` and ``temporary.py``.
+    ``ownership.py`` decides which temporary changes end.
 """

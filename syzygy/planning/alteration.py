@@ -34,8 +34,9 @@ from syzygy.stages.ordering import flatten
 from syzygy.stages.rules import model_key
 from syzygy.steps import project_code
 from syzygy.steps.collecting import CollectedSQL, Collector
+from syzygy.steps.database import Database
 from syzygy.steps.resume import resumed, skip_done
-from syzygy.steps.step import Database, MigrationRun, Source, Step, StepKind, Steps
+from syzygy.steps.step import MigrationRun, Source, Step, StepKind, Steps
 from syzygy.utils import internals, states
 
 

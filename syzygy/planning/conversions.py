@@ -5,7 +5,7 @@ triggers, and backfill. Before the conversion ends, a step verifies the rows. Th
 is separate so that it doesn't hold the locks of the migration.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import replace
 from functools import partial
 
@@ -15,7 +15,7 @@ from django.db.migrations.state import ProjectState
 from syzygy.backends import timeouts
 from syzygy.changes.strategies.base import PlannedRollout
 from syzygy.changes.strategies.convert_fields import ConvertFieldsStrategy
-from syzygy.journal.loader import Loader
+from syzygy.journal.loader import History
 from syzygy.journal.tables import (
     Entry,
     EntryKey,
@@ -27,10 +27,10 @@ from syzygy.journal.tables import (
 from syzygy.operations import ConvertFields, RevertConversion, find_conversions
 from syzygy.rows.conversions import Conversion, Side
 from syzygy.stages.ordering import flatten
-from syzygy.stages.schedule import MigrationPlan, Schedule
+from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_key
+from syzygy.steps.database import Database
 from syzygy.steps.step import (
-    Database,
     JournalUpdate,
     Step,
     Steps,
@@ -165,23 +165,16 @@ def _format_columns(conversion: Conversion, side: Side) -> str:
 
 
 class Synchronizer:
-    """Plans the conversions of one ``migrate`` command.
-
-    ``get_state`` returns the state after the applied migrations and a plan.
-    """
+    """Plans the conversions of one ``migrate`` command."""
 
     def __init__(
-        self,
-        database: Database,
-        loader: Loader,
-        schedule: Schedule,
-        get_state: Callable[[MigrationPlan], ProjectState],
+        self, database: Database, history: History, schedule: Schedule
     ) -> None:
         self.database = database
         self.connection = database.connection
-        self.loader = loader
+        self.history = history
+        self.loader = history.loader
         self.schedule = schedule
-        self.get_state = get_state
         # The conversions that get sync triggers.
         self._selected: set[ConvertFields] = set()
         # The conversions whose rows this command has checked.
@@ -211,7 +204,7 @@ class Synchronizer:
         for migration in self.schedule.selected:
             owner = get_key(migration)
             for app_label, operation in find_conversions([migration]):
-                state = self.get_state(self.schedule.migration_plan)
+                state = self.history.get_state(self.schedule.migration_plan)
                 conversion = operation.bind(self.connection, app_label, state)
                 if conversion is not None:
                     yield from self._check_rows(operation, conversion, owner)
@@ -262,7 +255,7 @@ class Synchronizer:
     def _synchronize(
         self, app_label: str, operation: ConvertFields, owner: MigrationKey
     ) -> Steps:
-        applied_state = self.get_state([])
+        applied_state = self.history.get_state()
         conversion = operation.bind(self.connection, app_label, applied_state)
         if conversion is None:
             return

@@ -7,20 +7,18 @@ entry is the time since the rollout ended.
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
-from django.core.management import CommandError
 from django.db.migrations import (
     AddField,
     CreateModel,
     DeleteModel,
     Migration,
     RemoveField,
-    RenameField,
     RenameModel,
     SeparateDatabaseAndState,
 )
@@ -30,8 +28,8 @@ from django.db.models import Field, Model
 from django.utils import timezone
 
 from syzygy import conf
-from syzygy.constants import Stage
-from syzygy.journal.loader import Loader
+from syzygy.backends import get_backend
+from syzygy.journal.loader import History, Loader
 from syzygy.journal.tables import (
     Entry,
     EntryKey,
@@ -41,11 +39,11 @@ from syzygy.journal.tables import (
 )
 from syzygy.operations import find_conversions
 from syzygy.planning import waiting
-from syzygy.planning.waiting import Name, Names, format_names
-from syzygy.stages.decision import judge_migrations
+from syzygy.planning.columns import Name, Names, format_names
 from syzygy.stages.ordering import Key, find_blockers, flatten
 from syzygy.stages.split import get_key
-from syzygy.steps.step import Database, Step, StepKind, Steps
+from syzygy.steps.database import Database, DatabaseUse
+from syzygy.steps.step import Step, StepKind, Steps
 from syzygy.utils.output import format_database_options, format_migration, format_time
 from syzygy.utils.states import ModelKey, copy_models, get_model
 
@@ -90,140 +88,71 @@ def get_due_time(since: datetime) -> datetime:
     return since + delay
 
 
-class HoldPolicy:
-    """Decides which pending migrations are held.
+def select_holds(
+    database: Database, history: History, migrations: Sequence[Migration]
+) -> list[Hold]:
+    """Return the holds for pending migrations, given in the order of applying them."""
+    if database.use is not DatabaseUse.LIVE or not conf.get("MIGRATION_DROP_DELAY"):
+        return []
+    if not _may_drop(migrations):
+        return []
+    drops = find_drops(database, history, migrations)
+    held_drops = database.journal.get_held_drops()
+    held_since = {entry.owner: entry.since for entry in held_drops}
+    holds: dict[Key, Hold] = {}
+    for migration in migrations:
+        key = get_key(migration)
+        current_time = timezone.now()
+        since = held_since.get(key, current_time)
+        due_time = get_due_time(since)
+        if drops[key] and due_time > current_time:
+            holds[key] = Hold(
+                migration,
+                names=drops[key],
+                until=due_time,
+                is_new=key not in held_since,
+            )
+            continue
+        blockers = find_blockers(history.loader.graph, key, holds)
+        if blockers:
+            last_blocker = holds[blockers[-1]]
+            holds[key] = Hold(migration, follows=last_blocker.cause)
+    return list(holds.values())
 
-    ``state`` has the models of the applied migrations.
+
+def find_drops(
+    database: Database, history: History, migrations: Sequence[Migration]
+) -> dict[Key, Names]:
+    """Return the columns and tables with data that each pending migration drops."""
+    collector = _DropCollector(database, migrations)
+    state = history.get_state()
+    for migration in migrations:
+        collector.visit(migration, migration.operations, state)
+    return collector.drops
+
+
+def find_staying(
+    journal: Journal,
+    history: History,
+    holds: Iterable[Hold],
+    ends: Callable[[Key], bool],
+) -> list[Migration]:
+    """Return the migrations that stay held, even if a command's targets leave them out.
+
+    ``holds`` are those of the command. ``ends`` returns whether the command ends the
+    temporary changes of a migration.
     """
-
-    def __init__(self, database: Database, loader: Loader, state: ProjectState) -> None:
-        self.database = database
-        self.journal = database.journal
-        self.loader = loader
-        self.state = state
-
-    def select(self, migrations: Sequence[Migration]) -> list[Hold]:
-        """Return the holds for the migrations of a plan, given in the order they apply.
-
-        Raises ``CommandError`` if the release needs a migration that would have to be
-        held.
-        """
-        holds = self._find_holds(migrations)
-        held_names = {key: hold.names for key, hold in holds.items()}
-        self._refuse_reused_names(migrations, held_names)
-        self._refuse_held_renames(holds.values())
-        self._refuse_needed_migrations(migrations, holds)
-        return list(holds.values())
-
-    def check_pre_deploy(
-        self, migrations: Sequence[Migration], held: Collection[Key]
-    ) -> None:
-        """Raise ``CommandError`` if the migrations reuse the name of a held drop.
-
-        ``held`` has the keys of the migrations that are held already.
-        """
-        drops = self._find_drops(migrations)
-        held_names = {key: drops[key] for key in held}
-        self._refuse_reused_names(migrations, held_names)
-
-    def _find_holds(self, migrations: Sequence[Migration]) -> dict[Key, Hold]:
-        drops = self._find_drops(migrations)
-        held_drops = self.journal.get_held_drops()
-        held_since = {entry.owner: entry.since for entry in held_drops}
-        holds: dict[Key, Hold] = {}
-        for migration in migrations:
-            key = get_key(migration)
-            current_time = timezone.now()
-            since = held_since.get(key, current_time)
-            due_time = get_due_time(since)
-            if drops[key] and due_time > current_time:
-                holds[key] = Hold(
-                    migration,
-                    names=drops[key],
-                    until=due_time,
-                    is_new=key not in held_since,
-                )
-                continue
-            blockers = find_blockers(self.loader.graph, key, holds)
-            if blockers:
-                last_blocker = holds[blockers[-1]]
-                holds[key] = Hold(migration, follows=last_blocker.cause)
-        return holds
-
-    def _find_drops(self, migrations: Sequence[Migration]) -> dict[Key, Names]:
-        """Return the columns and tables with data that each migration drops."""
-        collector = _DropCollector(self.database, migrations)
-        state = copy_models(self.state)
-        for migration in migrations:
-            collector.visit(migration, migration.operations, state)
-        return collector.drops
-
-    def _refuse_reused_names(
-        self,
-        migrations: Sequence[Migration],
-        held_names: Mapping[Key, Collection[Name]],
-    ) -> None:
-        """Refuse to keep a column or a table whose name the release uses again."""
-        keys = {get_key(migration) for migration in migrations}
-        are_all_held = keys.issubset(held_names)
-        keeps_names = any(held_names.values())
-        if are_all_held or not keeps_names:
-            return
-        state = copy_models(self.state)
-        for migration in migrations:
-            migration.mutate_state(state, preserve=False)
-        needed_names = waiting.find_names(state)
-        for key, names in held_names.items():
-            reused_names = needed_names.intersection(names)
-            if reused_names:
-                name = min(reused_names).describe()
-                reason = f"This release needs the name {name}."
-                raise make_refusal(self.loader, key, reason)
-
-    def _refuse_held_renames(self, holds: Iterable[Hold]) -> None:
-        """Refuse to hold a rename, because the release needs the new name."""
-        for hold in holds:
-            # The transitional schema doesn't have the new name.
-            if _has_rename(hold.migration):
-                reason = f"This release needs the rename in {hold.migration} now."
-                raise make_refusal(self.loader, hold.cause, reason)
-
-    def _refuse_needed_migrations(
-        self, migrations: Sequence[Migration], holds: Mapping[Key, Hold]
-    ) -> None:
-        """Refuse to hold a migration without which the release can't work."""
-        # If "migrate --pre-deploy" has postponed a migration, the release works without
-        # that migration.
-        never_postponed = holds.keys() - self.journal.get_postponed()
-        if not never_postponed:
-            return
-        state = copy_models(self.state)
-        for judged in judge_migrations(migrations, state):
-            if judged.key not in never_postponed:
-                continue
-            verdict = judged.verdict
-            is_needed_early = judged.first_part or verdict.needs is Stage.PRE_DEPLOY
-            if verdict.safe and not is_needed_early:
-                continue
-            reason = f"This release needs {judged.migration} now."
-            if judged.first_part:
-                reason += (
-                    ' "migrate --pre-deploy" would apply only the part that it needs.'
-                )
-            hold = holds[judged.key]
-            raise make_refusal(self.loader, hold.cause, reason)
-
-
-def make_refusal(loader: Loader, held: Key, reason: str) -> CommandError:
-    """Return the error for a command that can't run while a migration is held."""
-    advice = advise_drop_now(loader, held)
-    return CommandError(f"{reason} Nothing was applied.\n{advice}")
+    held = journal.get_held_migrations()
+    held.update(get_key(hold.migration) for hold in holds)
+    staying = {key for key in held if not ends(key)}
+    pending = history.loader.get_unapplied()
+    return history.sort([each for each in pending if get_key(each) in staying])
 
 
 def advise_drop_now(loader: Loader, held: Key) -> str:
     """Return the instructions for applying a held migration before it is due."""
     name = format_migration(held)
-    # The last migration of the plan is the held one.
+    # The last migration of this list is the held one.
     ancestors = loader.graph.forwards_plan(held)[:-1]
     pending = [key for key in ancestors if key not in loader.applied_migrations]
     goal = "drop its data for good"
@@ -237,25 +166,18 @@ def advise_drop_now(loader: Loader, held: Key) -> str:
     return f"{advice}\n{command}"
 
 
-def _has_rename(migration: Migration) -> bool:
-    return any(
-        isinstance(operation, RenameField | RenameModel)
-        for operation in flatten(migration.operations)
-    )
-
-
 class _DropCollector:
-    """Collects the columns and tables that the migrations of a plan drop.
+    """Collects the columns and tables that pending migrations drop.
 
-    It ignores those that the same plan creates, because they have no data to keep.
+    It ignores those that the same migrations create, because they have no data to keep.
     """
 
     def __init__(self, database: Database, migrations: Sequence[Migration]) -> None:
         self.alias = database.connection.alias
         self.drops: dict[Key, Names] = defaultdict(set)
-        # The models that the plan creates.
+        # The models that the migrations create.
         self.new_models: set[ModelKey] = set()
-        # The fields that the plan adds, and the old fields of conversions.
+        # The fields that the migrations add, and the old fields of conversions.
         self.exempt_fields: set[tuple[ModelKey, str]] = set()
         # Reverting a conversion restores the data of its old fields.
         for app_label, conversion in find_conversions(migrations):
@@ -328,7 +250,7 @@ class _DropCollector:
     def _find_existing_model(
         self, operation: Operation, model_key: ModelKey, state: ProjectState
     ) -> type[Model] | None:
-        """Return a model, unless this plan creates it, or its table isn't migrated."""
+        """Return a model, unless it is new, or its table isn't migrated."""
         if model_key in self.new_models:
             return None
         model = get_model(state, model_key)
@@ -344,7 +266,7 @@ def _find_join_table(field: Any) -> Iterator[Name]:
         yield Name(field.m2m_db_table())
 
 
-def may_drop(migrations: Iterable[Migration]) -> bool:
+def _may_drop(migrations: Iterable[Migration]) -> bool:
     """Return whether any operation removes a field or a model. This needs no state."""
     for migration in migrations:
         for operation in flatten(migration.operations):
@@ -393,7 +315,7 @@ def find_recent_uses(journal: Journal) -> Iterator[str]:
 
     Only the calls since the end of the rollout count.
     """
-    backend = Database(journal).backend
+    backend = get_backend(journal.connection)
     for entry in journal.get_held_drops():
         name = Name(entry.key.table, entry.key.column)
         subject = name.describe()

@@ -6,14 +6,15 @@ alone, because they belong to another app, to an earlier rollout, or to a newer 
 Only ``--undo`` and a named target also end the changes of later migrations.
 """
 
-from collections.abc import Collection, Iterable
-from dataclasses import dataclass, field
+from collections.abc import Collection
+from dataclasses import dataclass, field, replace
 
 from syzygy.journal.loader import Loader
 from syzygy.journal.tables import Entry, Journal
+from syzygy.planning.request import Goal
+from syzygy.planning.selection import Selection
 from syzygy.planning.undo import Undo
 from syzygy.stages.ordering import Key
-from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_key
 
 
@@ -42,7 +43,22 @@ class Ownership:
         return key in self.migrations or app_label in self.abandoned_apps
 
 
-def for_all_apps(loader: Loader) -> Ownership:
+def find_ownership(journal: Journal, loader: Loader, selection: Selection) -> Ownership:
+    """Return which temporary changes a command ends. Those of a held migration stay."""
+    goal = selection.request.goal
+    if selection.undo:
+        owned = _for_undo(selection.undo, journal)
+    elif goal is Goal.MIGRATION:
+        owned = _for_target(loader, selection)
+    elif goal in {Goal.APP, Goal.DROP_NOW}:
+        owned = _for_app(loader, selection)
+    else:
+        owned = _for_all_apps(loader)
+    held = {get_key(hold.migration) for hold in selection.holds}
+    return replace(owned, kept=held.union(owned.kept))
+
+
+def _for_all_apps(loader: Loader) -> Ownership:
     """Return what a plain ``migrate`` owns: the migrations of this release.
 
     So an older release doesn't end the changes of a newer one.
@@ -50,7 +66,7 @@ def for_all_apps(loader: Loader) -> Ownership:
     return Ownership(migrations=loader.get_known())
 
 
-def for_undo(undo: Undo, journal: Journal) -> Ownership:
+def _for_undo(undo: Undo, journal: Journal) -> Ownership:
     """Return what ``migrate --undo`` owns: all except earlier, unfinished rollouts."""
     undone_ids = {rollout.id for rollout in undo.rollouts}
     kept: set[Key] = set()
@@ -58,42 +74,40 @@ def for_undo(undo: Undo, journal: Journal) -> Ownership:
         if rollout.id not in undone_ids:
             kept.update(rollout.migrations)
     migrations = {entry.owner for entry in journal.get_entries()}
-    migrations.update(undo.entries)
+    migrations.update(undo.migrations)
     return Ownership(migrations=migrations, kept=kept)
 
 
-def for_app(loader: Loader, schedule: Schedule, targets: Iterable[Key]) -> Ownership:
+def _for_app(loader: Loader, selection: Selection) -> Ownership:
     """Return what ``migrate APP`` owns: its targets and their ancestors."""
     ancestors: set[Key] = set()
-    for target in targets:
+    for target in selection.targets:
         if target not in loader.graph.nodes:  # The target is "zero".
             continue
         for key in loader.graph.forwards_plan(target):
             ancestors.add(key)
             ancestors.update(loader.get_node(key).replaces)
     pending = {get_key(migration) for migration in loader.get_unapplied()}
-    running = {get_key(migration) for migration, _ in schedule.migration_plan}
+    running = {get_key(migration) for migration in selection.schedule.running}
     # The release of the targets still needs what a postponed ancestor has relaxed.
     postponed = pending - running
     return Ownership(migrations=ancestors, kept=ancestors & postponed)
 
 
-def for_target(
-    loader: Loader, schedule: Schedule, targets: Collection[Key], *, moves_forward: bool
-) -> Ownership:
+def _for_target(loader: Loader, selection: Selection) -> Ownership:
     """Return what ``migrate APP NAME`` owns.
 
-    Unlike ``migrate APP``, it abandons the later migrations of the app. With
-    ``moves_forward``, it abandons only those that this release has no files for.
+    Unlike ``migrate APP``, it abandons the later migrations of the app. If it moves
+    forward, it abandons only those that this release has no files for.
     """
-    app_ownership = for_app(loader, schedule, targets)
+    app_ownership = _for_app(loader, selection)
     ancestors = app_ownership.migrations
-    abandoned_apps = {app_label for app_label, _ in targets}
+    abandoned_apps = {app_label for app_label, _ in selection.targets}
     kept = set(app_ownership.kept)
-    if schedule.is_backward:
-        for migration, _ in schedule.migration_plan:
+    if selection.schedule.is_backward:
+        for migration in selection.schedule.running:
             abandoned_apps.add(migration.app_label)
-    elif moves_forward:
+    elif selection.moves_forward:
         # The user applies the migrations step by step, so the later ones may follow.
         other_migrations = loader.get_known().difference(ancestors)
         kept.update(other_migrations)

@@ -1,31 +1,26 @@
 """The steps of ``migrate --pre-deploy``, which make the transitional schema."""
 
-from collections.abc import Iterable
+from dataclasses import replace
 from functools import partial
-from typing import Any
 
-from django.core.management import CommandError
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
 from syzygy.backends import replicas
-from syzygy.changes import strategies
 from syzygy.changes.schema import TransitionalSchema
-from syzygy.changes.strategies.alter_field import find_early_defaults
 from syzygy.changes.strategies.base import PlannedRollout
 from syzygy.constants import Stage
-from syzygy.journal.tables import Entry, Kind, Status
+from syzygy.journal.tables import Entry, Kind
 from syzygy.online import prebuilt
-from syzygy.planning import drop_delay, relaxing, temporary
-from syzygy.planning.planner import Planner, StepsToState
-from syzygy.planning.undo import check_columns
+from syzygy.planning import refusals, temporary
+from syzygy.planning.planner import Planner
+from syzygy.planning.selection import divide_by_stage
 from syzygy.stages.fields import get_table
-from syzygy.stages.ordering import ADDITIONS, Key, find_blockers, flatten
+from syzygy.stages.ordering import ADDITIONS, flatten
 from syzygy.stages.rules import model_key
-from syzygy.stages.schedule import MigrationPlan, find_destructive_sql
+from syzygy.stages.schedule import find_destructive_sql
 from syzygy.stages.split import get_key, is_applied
 from syzygy.steps.step import Step, StepKind, Steps
-from syzygy.utils.output import format_database_options
 
 
 class PreDeployPlanner(Planner):
@@ -33,59 +28,19 @@ class PreDeployPlanner(Planner):
 
     stage = Stage.PRE_DEPLOY
 
-    # Which migrations run.
-
-    def select(self, targets: Iterable[Any]) -> MigrationPlan:
-        """Make the schedule, and return the migrations that run before the rollout.
-
-        Raises ``AmbiguousStage``, ``AmbiguousPlan`` and ``CommandError``.
-        """
-        plan = super().select(targets)
-        if not plan or not self.database.is_in_use:
-            return plan
-        held = self._find_held_drops()
-        if held:
-            state = self.get_state()
-            policy = drop_delay.HoldPolicy(self.database, self.loader, state)
-            policy.check_pre_deploy(self.order, held)
-        self.schedule = self.make_schedule()
-        problems = list(self.schedule.problems)
-        if self._applies_migrations():
-            problems += find_destructive_sql(self.schedule)
-        if problems:
-            self.schedule = self.schedule._replace(problems=problems)
-            refusal, *others = (problem.error for problem in problems)
-            for other in others:
-                refusal.add_note(str(other))
-            self.note_causes(refusal)
-            raise refusal
-        self._refuse_early_drops(held)
+    def _make_schedule(self) -> None:
+        """Postpone the migrations that aren't compatible with the old release."""
+        database = self.database
+        if not self.selection.migrations or not database.is_in_use:
+            return
+        refusals.refuse_reuse_of_held_names(database, self.history, self.selection)
+        schedule = divide_by_stage(self.history, self.selection)
+        if self.selection.runs_forward:
+            problems = [*schedule.problems, *find_destructive_sql(schedule)]
+            schedule = schedule._replace(problems=problems)
+        self.selection = replace(self.selection, schedule=schedule)
+        refusals.check_stages(database, self.loader, self.selection)
         self._note_applied_parts()
-        return self.schedule.migration_plan
-
-    def _applies_migrations(self) -> bool:
-        """Return whether the command neither reverts nor fakes its migrations."""
-        return not (self.schedule.is_backward or self.request.is_fake)
-
-    def _select_holds(self) -> list[drop_delay.Hold]:
-        # This stage postpones such migrations anyway.
-        return []
-
-    def _find_held_drops(self) -> set[Key]:
-        """Return the planned migrations whose drops are held."""
-        if not self._applies_migrations():
-            return set()
-        drops = self.database.journal.get_held_drops()
-        owners = {drop.owner for drop in drops}
-        return owners & self._get_planned_keys()
-
-    def _refuse_early_drops(self, held: set[Key]) -> None:
-        """Refuse a held migration that a fallback in the settings would run now."""
-        for migration in self.schedule.running:
-            key = get_key(migration)
-            if key in held:
-                reason = f"This release needs {migration} before the rollout."
-                raise drop_delay.make_refusal(self.loader, key, reason)
 
     def _note_applied_parts(self) -> None:
         """Mark both parts of a split migration as applied, if the migration is."""
@@ -94,40 +49,6 @@ class PreDeployPlanner(Planner):
         for key in self.schedule.verdicts:
             if is_applied(key, applied):
                 applied[key] = graph.nodes[key]
-
-    def note_causes(self, refusal: Exception) -> None:
-        """Add to a refusal what earlier rollouts have to do with it."""
-        self.note_forgotten_migrate(refusal)
-        if self.schedule.problems:
-            self._note_held_blockers(refusal, self._find_held_drops())
-
-    def _note_held_blockers(self, refusal: Exception, held: set[Key]) -> None:
-        """Add to a refusal the held migrations that this release can't overtake."""
-        already_held = self.database.journal.get_held_migrations()
-        graph = self.loader.graph
-        blockers = set()
-        for key in self._get_planned_keys() - already_held:
-            blockers.update(find_blockers(graph, key, held))
-        for blocker in sorted(blockers):
-            advice = drop_delay.advise_drop_now(self.loader, blocker)
-            refusal.add_note(advice)
-
-    def note_forgotten_migrate(self, refusal: Exception) -> None:
-        """Add to a refusal each earlier rollout that waits for its ``migrate``."""
-        if self.schedule.is_backward:
-            return
-        planned = self._get_planned_keys()
-        option = format_database_options(self.connection.alias)
-        for rollout in self.database.journal.get_open():
-            is_this_release = planned.issubset(rollout.migrations)
-            if rollout.status is Status.EXPANDED and not is_this_release:
-                refusal.add_note(
-                    f"Rollout {rollout.id} isn't complete, which may be the cause. If "
-                    f'its release is live, run "migrate{option}" with the code of that '
-                    "release, and then this command again."
-                )
-
-    # The steps.
 
     def steps(self, state: ProjectState, *, validates: bool = True) -> Steps:
         """Yield the steps of the command. The last one waits for the replicas."""
@@ -154,30 +75,22 @@ class PreDeployPlanner(Planner):
         )
 
     def _has_rollout(self) -> bool:
-        """Return whether any migration is planned or pending."""
+        """Return whether any migration is selected or pending."""
         return bool(self.schedule.selected or self.loader.get_unapplied())
 
-    def validate(self, schema: TransitionalSchema) -> None:
-        """Also raise ``CommandError`` if a release couldn't use the tables."""
-        super().validate(schema)
-        if not self.schedule.is_backward:
-            # Pods of an older release may also run "migrate".
-            check_columns(self.loader, schema.models)
-        if not self.schedule.selected:
-            return
-        try:
+    def _validate(self, schema: TransitionalSchema) -> None:
+        super()._validate(schema)
+        refusals.refuse_unusable_table(self.loader, self.schedule, schema)
+        if self.schedule.selected:
             rollout = self._get_rollout(schema)
-            strategies.validate(rollout)
-        except CommandError as refusal:
-            self.note_forgotten_migrate(refusal)
-            raise
+            refusals.refuse_incompatible_operations(rollout, self.selection)
 
     def _get_rollout(self, schema: TransitionalSchema) -> PlannedRollout:
         schedule = self.schedule
         return PlannedRollout(
             schema=schema,
             migrations=schedule.selected,
-            state=self.get_state(schedule.migration_plan),
+            state=self.history.get_state(schedule.migration_plan),
             is_backward=schedule.is_backward,
         )
 
@@ -205,7 +118,9 @@ class PreDeployPlanner(Planner):
         altered_tables = self._find_altered_tables()
         owners = set()
         for entry in built:
-            is_abandoned = entry.owner not in known or self.withdraws(entry.owner)
+            is_abandoned = entry.owner not in known or self.selection.withdraws(
+                entry.owner
+            )
             if is_abandoned or entry.key.table in altered_tables:
                 owners.add(entry.owner)
         return [entry for entry in built if entry.owner in owners]
@@ -213,9 +128,9 @@ class PreDeployPlanner(Planner):
     def _find_altered_tables(self) -> set[str]:
         """Return the tables in which the next release does more than add something."""
         postponed = self.database.journal.get_postponed_by_deployed()
-        models = self.get_state().models
+        models = self.history.get_state().models
         tables = set()
-        for migration in self.order:
+        for migration in self.selection.migrations:
             if get_key(migration) in postponed:
                 continue
             for operation in flatten(migration.operations):
@@ -226,7 +141,7 @@ class PreDeployPlanner(Planner):
                     tables.add(get_table(model, models))
         return tables
 
-    def _prepare(self, schema: TransitionalSchema) -> Steps:
+    def _precede_migrations(self, schema: TransitionalSchema) -> Steps:
         schedule = self.schedule
         obsolete = self.find_obsolete_prebuilt()
         yield from prebuilt.drop_prebuilt(self.database, obsolete)
@@ -235,16 +150,16 @@ class PreDeployPlanner(Planner):
             # dropped.
             yield from self._relax(schema)
 
-    def _finish(self, schema: TransitionalSchema) -> Steps:
+    def _follow_migrations(self, schema: TransitionalSchema) -> Steps:
         yield from self._relax(schema)
 
     def _relax(self, schema: TransitionalSchema) -> Steps:
         """Yield the steps after which both releases can write to all columns."""
         postponed = self._get_postponed()
-        yield from relaxing.relax(self.database, schema, postponed)
+        yield from temporary.relax(self.database, schema, postponed)
         # The old release keeps inserting rows without these fields, so "--check" can't
         # wait for the last such row.
-        yield from temporary.fill_unique_fields(
+        yield from temporary.backfill_unique_fields(
             self.database, schema, schema.changed_keys, is_optional=True
         )
         yield from self.synchronizer.begin()
@@ -257,25 +172,3 @@ class PreDeployPlanner(Planner):
         # A backward schedule has the latest migration first.
         unapplied = self.loader.get_unapplied()
         return [*reversed(postponed), *unapplied]
-
-    def _precede_migration(
-        self, migration: Migration, state: ProjectState
-    ) -> StepsToState:
-        """In large tables, give a default to each column that becomes required."""
-        database = self.database
-        if not database.backend.builds_online:
-            return state
-        elements = find_early_defaults(migration, state)
-        if not elements or not database.has_large_table():
-            return state
-        schema = TransitionalSchema(database.journal, self._declared, known_defaults={})
-        schema.state = state
-        owner = get_key(migration)
-        alterations = list(schema.compare(elements))
-        for alteration in alterations:
-            yield from temporary.alter(database, schema, alteration, owner)
-        return schema.state
-
-    def _follow_migration(self, migration: Migration, state: ProjectState) -> Steps:
-        yield from super()._follow_migration(migration, state)
-        yield from self.synchronizer.begin()

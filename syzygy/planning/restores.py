@@ -12,19 +12,16 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from django.core.management import CommandError
 from django.db.migrations import AddField, CreateModel, Migration
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 from syzygy.backends import get_backend
 from syzygy.changes.schema import TransitionalSchema
-from syzygy.changes.translation import get_table_name
 from syzygy.constants import Stage
 from syzygy.journal.loader import Loader
 from syzygy.journal.tables import ROLLOUTS_TABLE, Entry, Kind, Rollout, Status
-from syzygy.planning.waiting import Name, Names, format_names
-from syzygy.stages.fields import find_field, get_column, get_join_table
+from syzygy.planning.columns import Name, Names, find_declared, format_names, get_name
 from syzygy.stages.ordering import Key
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_key, get_whole_key
@@ -32,36 +29,13 @@ from syzygy.steps import resume
 from syzygy.steps.project_code import has_project_code
 from syzygy.utils.output import format_database_options, format_migration
 from syzygy.utils.sql.text import unquote
-from syzygy.utils.states import ModelKey, has_own_apply
+from syzygy.utils.states import has_own_apply
 
 _SAFEST_FIX = (
     "Nothing was changed. If you have restored a backup, restore the apps' tables, "
     "django_migrations and the journal from the same one. If you have changed a table "
     "by hand, revert that change."
 )
-
-
-def get_name(state: ProjectState, model: ModelKey, field_name: str) -> Name | None:
-    """Return the column of a field, or a column of its join table. Renders no model."""
-    field = find_field(state, *model, field_name)
-    if field is None:
-        return None
-    if field.many_to_many:
-        join_table = get_join_table(field_name, field, model, state.models)
-        return Name(join_table, "id") if join_table else None
-    table = get_table_name(state.models[model])
-    return Name(table, get_column(field_name, field))
-
-
-def find_declared(state: ProjectState) -> Names:
-    """Return the columns of all models, also of unmanaged ones. Renders no model."""
-    names = set()
-    for model, model_state in state.models.items():
-        for field_name in model_state.fields:
-            name = get_name(state, model, field_name)
-            if name:
-                names.add(name)
-    return names
 
 
 def _find_added(
@@ -129,7 +103,7 @@ class _Catalog:
     def has(self, name: Name, *, is_expected: bool = True) -> bool:
         backend = get_backend(self.connection)
         # db_table and db_column may be in quotes.
-        table, column = (unquote(backend.quote(part)) for part in name)
+        table, column = (unquote(backend.quote(each)) for each in name)
         if backend.read_column(table, column) is None:
             return False
         # A tenant's search path also leads to the tables of the public schema. The
@@ -161,7 +135,8 @@ class _Catalog:
 class _Comparison:
     """Compares the migrations of rollouts with the catalog.
 
-    ``models`` is the state of the applied migrations. See :func:`check` for ``fakes``.
+    ``models`` is the state of the applied migrations. For ``fakes``, see
+    :func:`describe_mismatch`.
     """
 
     def __init__(
@@ -186,15 +161,15 @@ class _Comparison:
 
     @cached_property
     def _first_parts(self) -> dict[Key, list[int]]:
-        entries = self.journal.get_first_parts()
-        return {key: entry.first_part for key, entry in entries.items()}
+        migrations = self.journal.get_first_parts()
+        return {key: migration.first_part for key, migration in migrations.items()}
 
     @cached_property
     def _interrupted(self) -> set[Key]:
         """The migrations that may have some of their columns, and not the others."""
         kinds = {Kind.PREBUILT_COLUMN, Kind.UNFINISHED_STATEMENT}
-        changes = self.journal.get_entries()
-        return {change.owner for change in changes if change.key.kind in kinds}
+        entries = self.journal.get_entries()
+        return {entry.owner for entry in entries if entry.key.kind in kinds}
 
     def find_wrong(self) -> list[_Observation]:
         """Return the migrations whose records the catalog contradicts.
@@ -232,19 +207,19 @@ class _Comparison:
     def _has_run(self, key: Key) -> bool:
         """Return whether a rollout has run a migration that matters to the command."""
         rollout = self.rollouts[key]
-        entry = rollout.migrations[key]
-        if entry.is_faked or key not in self.loader.graph.nodes:
+        recorded = rollout.migrations[key]
+        if recorded.is_faked or key not in self.loader.graph.nodes:
             return False
         if key in self._interrupted or has_own_apply(self.loader.disk_migrations[key]):
             return False
         if self._is_applied(key):
             return True
         # Its record is missing, which matters if the command would apply it again.
-        is_planned = key in map(get_key, self.schedule.selected)
-        if not is_planned or self.fakes(self.loader.disk_migrations[key]):
+        is_selected = key in map(get_key, self.schedule.selected)
+        if not is_selected or self.fakes(self.loader.disk_migrations[key]):
             return False
         if rollout.status in {Status.EXPANDED, Status.HOLDING}:
-            return entry.stage is not Stage.POST_DEPLOY
+            return recorded.stage is not Stage.POST_DEPLOY
         return rollout.status is Status.COMPLETE
 
     def _look_up(self, key: Key, *, only_this_database: bool = False) -> _Observation:
@@ -340,47 +315,47 @@ class _Comparison:
 
 def _without_first_parts(rollout: Rollout, keys: Container[Key]) -> Rollout:
     corrected = deepcopy(rollout)
-    for key, entry in corrected.migrations.items():
+    for key, migration in corrected.migrations.items():
         if key in keys:
-            entry.first_part = []
-            entry.operations = []
+            migration.first_part = []
+            migration.operations = []
     return corrected
 
 
-def check(
+def describe_mismatch(
     loader: Loader,
     schedule: Schedule,
     schema: TransitionalSchema,
     fakes: Callable[[Migration], bool],
-) -> None:
-    """Raise ``CommandError`` if the catalog contradicts the journal.
+) -> str | None:
+    """Return a message with the fix if the catalog contradicts the journal.
 
     ``fakes`` returns whether the command is only going to record a pending migration.
     """
     journal = loader.journal
     if not journal.exists():
-        return
+        return None
     pending = {get_key(migration) for migration in loader.get_unapplied()}
     stale = schema.find_discrepancies(pending)
     comparison = _Comparison(loader, schedule, schema.models, fakes)
     wrong = comparison.find_wrong()
     if not stale and not wrong:
-        return
+        return None
     problems = [observation.describe() for observation in wrong]
     problems += [_describe_entry(entry, reason) for entry, reason in stale]
     affected = comparison.find_affected(wrong)
     if any(observation.agreeing for observation in affected):
-        raise _make_error(problems, _advise_on_partial(affected))
+        return _format_message(problems, _advise_on_partial(affected))
     statements = list(comparison.get_sql(affected))
     if stale:
         statements.append(journal.get_delete_sql([entry for entry, _ in stale]))
-    raise _make_error(problems, _advise(loader, affected, statements))
+    return _format_message(problems, _advise(loader, affected, statements))
 
 
-def check_interrupted(loader: Loader) -> None:
-    """Raise ``CommandError`` if an interrupted migration has lost a column on MySQL.
+def describe_lost_column(loader: Loader) -> str | None:
+    """Return a message with the fix if an interrupted migration has lost a column.
 
-    The next run would skip the operation that has added the column.
+    On MySQL, the next run would skip the operation that has added the column.
     """
     catalog = _Catalog(loader)
     for entry in resume.find_unfinished(loader.journal):
@@ -397,18 +372,19 @@ def check_interrupted(loader: Loader) -> None:
                 f"{format_names(missing)}, which is missing"
             )
             sql = loader.journal.get_delete_sql([entry])
-            raise _make_error([problem], _advise(loader, [], [sql]))
+            return _format_message([problem], _advise(loader, [], [sql]))
+    return None
 
 
 def _describe_entry(entry: Entry, reason: str) -> str:
     return f"{entry.describe()}, for {format_migration(entry.owner)}, but {reason}"
 
 
-def _make_error(problems: Iterable[str], advice: str) -> CommandError:
+def _format_message(problems: Iterable[str], advice: str) -> str:
     lines = ["The database differs from the journal:"]
     lines += [f"  {problem}" for problem in problems]
     lines += [_SAFEST_FIX, advice]
-    return CommandError("\n".join(lines))
+    return "\n".join(lines)
 
 
 def _advise(
@@ -442,9 +418,9 @@ def _advise_on_partial(affected: Iterable[_Observation]) -> str:
             observation.disagreeing if observation.is_applied else observation.agreeing
         )
     return (
-        "Otherwise, the database has only a part of these migrations. Either create "
-        f"{_format(missing, tables)} by hand, or drop {_format(existing, tables)} "
-        "with the data. Then run the command again."
+        "Otherwise, the database has only some columns of these migrations. Either "
+        f"create {_format(missing, tables)} by hand, or drop "
+        f"{_format(existing, tables)} with the data. Then run the command again."
     )
 
 

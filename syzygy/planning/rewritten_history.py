@@ -6,19 +6,17 @@ That happens if migrations are rewritten, faked, or recorded without the journal
 from collections.abc import Collection, Iterator
 from datetime import datetime
 
-from django.core.management import CommandError
 from django.db.migrations import AddField
 
 from syzygy.backends import get_backend
 from syzygy.changes.translation import locate
 from syzygy.journal.loader import History, Loader
 from syzygy.journal.tables import ROLLOUTS_TABLE, Entry, Kind, Rollout, Status
-from syzygy.planning.restores import find_declared, get_name, name_shell
-from syzygy.planning.undo import LAST, Undo
-from syzygy.planning.waiting import Name, Names, format_names
+from syzygy.planning.columns import Name, Names, find_declared, format_names, get_name
+from syzygy.planning.restores import name_shell
 from syzygy.stages.fields import find_field
 from syzygy.stages.ordering import Key
-from syzygy.utils.output import format_database_options, format_migration
+from syzygy.utils.output import format_migration
 
 # Entries that no migration will end.
 
@@ -30,8 +28,8 @@ def find_stranded(history: History) -> list[Entry]:
     or deleted.
     """
     loader = history.loader
-    changes = loader.journal.get_entries()
-    candidates = [entry for entry in changes if _may_be_stranded(loader, entry)]
+    entries = loader.journal.get_entries()
+    candidates = [entry for entry in entries if _may_be_stranded(loader, entry)]
     if not candidates:
         return []
     models = loader.project_state()
@@ -50,8 +48,8 @@ def find_stranded(history: History) -> list[Entry]:
 
 def _may_be_stranded(loader: Loader, entry: Entry) -> bool:
     kind = entry.key.kind
-    is_relaxation = kind.is_transitional and kind is not Kind.SYNC_TRIGGER
-    if not is_relaxation and kind is not Kind.HELD_DROP:
+    is_relaxed = kind.is_transitional and kind is not Kind.SYNC_TRIGGER
+    if not is_relaxed and kind is not Kind.HELD_DROP:
         return False
     return _has_lost_owner(loader, entry)
 
@@ -135,7 +133,9 @@ def advise_on_stranded(loader: Loader, stranded: Collection[Entry]) -> str:
     caution = ""
     # Only the columns of a conversion have NULL as their temporary default.
     if unused and any(entry.definition.get("is_null") for entry in stranded):
-        caution = "Its conversion hasn't ended, so the other fields may lack its data. "
+        caution = (
+            "Its conversion hasn't ended, so the other fields may miss some data. "
+        )
     return (
         f"{names} stays as it is: no migration of this release changes it, although "
         f"the journal has it on record for {migrations}. {caution}If this is an old "
@@ -183,7 +183,7 @@ def _get_closing_sql(loader: Loader, owners: Collection[Key]) -> Iterator[str]:
 # Records in django_migrations that no rollout has written.
 
 
-def _find_foreign_records(loader: Loader, since: Rollout) -> list[Key]:
+def find_foreign_records(loader: Loader, since: Rollout) -> list[Key]:
     """Return the migrations that were recorded after a rollout began, but by none."""
     times = {
         key: time
@@ -211,27 +211,6 @@ def _has_recorded(loader: Loader, rollout: Rollout, key: Key, time: datetime) ->
     )
 
 
-def check_undo(loader: Loader, undo: Undo) -> None:
-    """Raise ``CommandError`` if ``--undo`` may revert something else than is meant."""
-    if not undo.entries:
-        return
-    foreign = _find_foreign_records(loader, since=undo.rollouts[0])
-    options = format_database_options(loader.journal.connection.alias)
-    advice = f'Nothing was undone. Revert each app with "migrate APP NAME{options}".'
-    recorded_again = [key for key in foreign if key in undo.entries]
-    if recorded_again:
-        raise CommandError(
-            f"{format_migration(recorded_again[0])} was recorded again after "
-            f"{undo.describe()}, so its file may have other operations now. {advice}"
-        )
-    if foreign and undo.argument == LAST:
-        raise CommandError(
-            f"{format_migration(foreign[0])} was applied after {undo.describe()} "
-            "began, and the journal doesn't have it. The journal may be from an older "
-            f"backup. {advice}"
-        )
-
-
 def describe_unrecorded_changes(loader: Loader) -> Iterator[str]:
     """Yield a warning for each new column whose temporary change the journal has lost.
 
@@ -240,7 +219,7 @@ def describe_unrecorded_changes(loader: Loader) -> Iterator[str]:
     last = loader.journal.get_last()
     if last is None:
         return
-    for key in _find_foreign_records(loader, since=last):
+    for key in find_foreign_records(loader, since=last):
         if key not in loader.graph.nodes:
             continue
         for operation in loader.get_node(key).operations:
@@ -263,13 +242,13 @@ def _describe_relaxed_column(
     if column is None or name in subjects:
         return
     if column.default is not None and not field.has_db_default():
-        difference, fix = "has a default", "drop the default"
+        symptom, fix = "has a default", "drop the default"
     elif column.is_nullable and not field.null:
-        difference, fix = "allows NULL", "replace the NULLs and set NOT NULL"
+        symptom, fix = "allows NULL", "replace the NULLs and set NOT NULL"
     else:
         return
     yield (
-        f"{name.describe()} {difference}, unlike its field. The journal doesn't have "
+        f"{name.describe()} {symptom}, unlike its field. The journal doesn't have "
         f"{format_migration(key)}, and may be from an older backup. Restore the "
         f"current journal, or {fix} by hand when only the new release is running."
     )

@@ -1,14 +1,13 @@
-"""Refuses to revert a migration if the temporary changes of a table would be lost.
+"""Finds the rollbacks in which the temporary changes of a table would be lost.
 
-A migration *adopts* a table if it creates a model for the table in the state only. That
-is how a join table gets a ``through`` model, and how a model moves to another app.
+A migration *takes over* a table if it creates a model for the table in the state only.
+That is how a join table gets a ``through`` model, and how a model moves to another app.
 Reverting the migration removes the model, and leaves the table. But a command ends its
 temporary changes only after its last migration, and it needs the model to do so.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
-from django.core.management import CommandError
 from django.db.migrations import CreateModel, Migration, SeparateDatabaseAndState
 from django.db.migrations.state import ProjectState
 from django.db.migrations.utils import resolve_relation
@@ -17,45 +16,40 @@ from syzygy.changes import strategies
 from syzygy.changes.elements import ElementKey
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.changes.translation import locate
-from syzygy.planning.waiting import Name, find_names
+from syzygy.journal.loader import History
+from syzygy.planning.columns import Name, find_names
 from syzygy.stages.fields import find_field, get_table
-from syzygy.stages.schedule import MigrationPlan, Schedule
+from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import FirstPart
-from syzygy.utils.output import format_database_options
 from syzygy.utils.states import ModelKey
 
 
-def refuse_lost_changes(
-    schema: TransitionalSchema,
-    schedule: Schedule,
-    get_state: Callable[[MigrationPlan], ProjectState],
-) -> None:
-    """Raise ``CommandError`` if a schedule reverts the adoption of a relaxed table.
-
-    ``get_state`` returns the state after the applied migrations and a plan.
-    """
+def find_relaxed(
+    schema: TransitionalSchema, schedule: Schedule, history: History
+) -> Iterator[tuple[Migration, str]]:
+    """Yield the reverted migrations that have taken over relaxed tables, with these."""
     if not schedule.is_backward:
         return
-    plan = schedule.migration_plan
+    migration_plan = schedule.migration_plan
     running = schedule.running
     for position, migration in enumerate(running):
         if isinstance(migration, FirstPart):
             # As a target, the migration would apply its other part.
             continue
         for model in _find_state_only_models(migration):
-            state = get_state(plan[:position])
+            state = history.get_state(migration_plan[:position])
             if model not in state.models:
                 continue
             table = get_table(model, state.models)
-            reverted_state = get_state(plan[: position + 1])
+            reverted_state = history.get_state(migration_plan[: position + 1])
             if _has_model_for(table, reverted_state):
                 continue
-            final_state = get_state(plan)
+            final_state = history.get_state(migration_plan)
             if not _is_table_kept(model, state, final_state):
                 continue
             reverted_first = running[:position]
             if _is_relaxed(model, state, schema, reverted_first):
-                raise _make_refusal(migration, table, schema.connection.alias)
+                yield migration, table
 
 
 def _find_state_only_models(migration: Migration) -> Iterator[ModelKey]:
@@ -126,13 +120,3 @@ def _is_relaxed(
     }
     strict_schema = TransitionalSchema(schema.journal, state, known_defaults={})
     return any(strict_schema.compare(model_elements))
-
-
-def _make_refusal(migration: Migration, table: str, alias: str) -> CommandError:
-    options = format_database_options(alias)
-    command = f"migrate {migration.app_label} {migration.name}{options}"
-    return CommandError(
-        f"Reverting {migration} removes the model of {table} before the constraints "
-        "and defaults of that table are restored. Nothing was undone. Run "
-        f'"{command}" first, and then this command again.'
-    )

@@ -1,6 +1,6 @@
 """The steps that create and remove temporary changes of columns and constraints."""
 
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple, TypeAlias
@@ -8,23 +8,34 @@ from typing import NamedTuple, TypeAlias
 from django.db import DatabaseError, DataError
 from django.db.migrations import AlterField, Migration
 from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
 from django.db.models import Field, Model
 from django.utils.text import capfirst
 
 from syzygy.backends.errors import is_caused_by_rows
+from syzygy.changes import strategies
 from syzygy.changes.defaults import has_own_values
-from syzygy.changes.elements import Element, ElementKey, Elements, get_state_field
+from syzygy.changes.elements import (
+    Element,
+    ElementKey,
+    Elements,
+    get_state_field,
+    keep_relaxations,
+)
 from syzygy.changes.schema import AppOperation, TransitionalSchema
 from syzygy.changes.translation import TemporaryChanges, find_temporary_changes
 from syzygy.journal.tables import Kind, MigrationKey
 from syzygy.planning.alteration import Alteration
 from syzygy.rows import batches
+from syzygy.rows.defaults import get_purpose
 from syzygy.rows.fields import get_field
 from syzygy.rows.violations import find_rounded, loses_decimal_places
 from syzygy.stages.fields import change, find_field
+from syzygy.stages.ordering import Key
+from syzygy.stages.split import get_key
+from syzygy.steps.database import Database
 from syzygy.steps.step import (
     Begin,
-    Database,
     JournalUpdate,
     Step,
     Steps,
@@ -134,10 +145,81 @@ def _describe(before: TemporaryChanges, after: TemporaryChanges) -> str:
     return capfirst("; ".join(clauses))
 
 
+def relax(
+    database: Database, schema: TransitionalSchema, postponed: Sequence[Migration]
+) -> Steps:
+    """Yield the steps that make the temporary changes for postponed migrations.
+
+    Existing temporary changes stay. ``schema`` is updated after each change.
+    """
+    models = schema.models
+    needed_elements = strategies.relax(postponed, models, database.connection)
+    target_elements = _with_existing_changes(schema, needed_elements)
+    for key, element in target_elements.items():
+        for alteration in schema.compare({key: element}):
+            owner = _find_owner(
+                database, postponed, models, key=key, needed=needed_elements[key]
+            )
+            yield from alter(database, schema, alteration, owner)
+
+
+def _find_owner(
+    database: Database,
+    postponed: Sequence[Migration],
+    models: ProjectState,
+    key: ElementKey,
+    needed: Element | None,
+) -> Key:
+    """Return the first postponed migration that needs an element fully relaxed.
+
+    ``needed`` is the element ``key`` as all postponed migrations together need it.
+    """
+    app_migrations = [
+        migration for migration in postponed if migration.app_label == key.app_label
+    ]
+    final_schema = TransitionalSchema(database.journal, models, known_defaults={})
+    final_schema.assume({key: needed})
+    for count, migration in enumerate(app_migrations, start=1):
+        migrations_so_far = app_migrations[:count]
+        elements = strategies.relax(migrations_so_far, models, database.connection)
+        if key not in elements:
+            continue
+        element_so_far = elements[key]
+        alterations = final_schema.compare({key: element_so_far})
+        if not any(alterations):
+            return get_key(migration)
+    return get_key(app_migrations[-1])
+
+
+def _with_existing_changes(
+    schema: TransitionalSchema, needed_elements: Elements
+) -> Elements:
+    """Return the needed elements, with the temporary changes that they have."""
+    elements: Elements = {}
+    for key, needed in needed_elements.items():
+        if isinstance(needed, Field):
+            declared = get_state_field(schema.models, key)
+            actual = get_state_field(schema.state, key)
+            elements[key] = _combine_changes(declared, actual, needed)
+        elif needed is None:  # The element is a constraint that has to be dropped.
+            elements[key] = None
+    return elements
+
+
+def _combine_changes(declared: Field, actual: Field, needed: Field) -> Field:
+    """Return the ``needed`` field with the temporary changes of the ``actual`` one."""
+    field = keep_relaxations(declared, actual, needed)
+    has_temporary_default = actual.has_db_default() and not declared.has_db_default()
+    needs_own_default = field.has_db_default() and get_purpose(field)
+    if has_temporary_default and not needs_own_default:
+        return change(field, db_default=actual.db_default)
+    return field
+
+
 def restore(
     database: Database, schema: TransitionalSchema, elements: Elements
 ) -> _StepsToRejected:
-    """Yield the steps that make these parts strict again, and update ``schema``.
+    """Yield the steps that make these elements strict again, and update ``schema``.
 
     Return the operations that have failed because existing rows violate them.
     """
@@ -153,7 +235,7 @@ def restore(
 
 
 def _get_owners(schema: TransitionalSchema) -> dict[ElementKey, MigrationKey]:
-    """Return the migration that owns the last temporary change of each part."""
+    """Return the migration that owns the last temporary change of each element."""
     return {key: entry.owner for key, entry in schema.entries}
 
 
@@ -171,7 +253,7 @@ class _Restorer:
     owner: MigrationKey | None
 
     def try_to_restore(self, element: Element | None) -> _StepsToRejected:
-        """Make the database match ``part``. Return the operations that rows violate."""
+        """Make the database match an element. Return the rejected operations."""
         database = self.database
         features = database.connection.features
         rejected = []
@@ -250,7 +332,7 @@ class _Restorer:
         yield make_check_step(description, run, self.owner, table)
 
 
-def fill_unique_fields(
+def backfill_unique_fields(
     database: Database,
     schema: TransitionalSchema,
     keys: Iterable[ElementKey],
@@ -270,12 +352,14 @@ def fill_unique_fields(
         if not field or not has_own_values(field):
             continue
         model = schema.state.apps.get_model(*key.model)
-        steps = fill_unique_field(database, model, name, field, owner=owners.get(key))
+        steps = backfill_unique_field(
+            database, model, name, field, owner=owners.get(key)
+        )
         for step in steps:
             yield replace(step, is_optional=is_optional)
 
 
-def fill_unique_field(
+def backfill_unique_field(
     database: Database,
     model: type[Model],
     name: str,

@@ -13,12 +13,11 @@ from copy import copy
 from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from django.core.management import CommandError
 from django.db import DatabaseError
 from django.db.migrations.state import ProjectState
-from django.db.models import Field
 
 from syzygy.backends import replicas
 from syzygy.backends.base import Backend
@@ -26,10 +25,12 @@ from syzygy.backends.errors import ACCESS_DENIED, get_code, get_reason
 from syzygy.backends.queries import parse_query
 from syzygy.changes.elements import Elements
 from syzygy.changes.schema import TransitionalSchema
+from syzygy.planning.columns import Name, Names, find_columns, format_names
 from syzygy.stages.fields import get_join_table, get_table
-from syzygy.steps.step import Database, Step, StepKind, Steps
+from syzygy.steps.database import Database
+from syzygy.steps.step import Step, StepKind, Steps
 from syzygy.utils.output import say
-from syzygy.utils.states import ModelKey, get_models
+from syzygy.utils.states import ModelKey
 
 # Seconds without a query that needs a column, after which the column counts as unused.
 QUIET_SECONDS = 5
@@ -41,24 +42,8 @@ EXCERPT_LENGTH = 200
 _TEN_YEARS = 10 * 365 * 86_400
 
 
-class Name(NamedTuple):
-    """A column, or a whole table if ``column`` is ""."""
-
-    table: str
-    column: str = ""
-
-    def describe(self) -> str:
-        """Return "table.column", or the name of the table."""
-        if not self.column:
-            return self.table
-        return f"{self.table}.{self.column}"
-
-
-Names: TypeAlias = set[Name]
-
-
 class Removals(NamedTuple):
-    """What a command takes away from clients.
+    """What a command removes from the schema, and clients may still rely on.
 
     ``dropped`` has the tables and columns that the command drops. ``defaults`` has the
     columns that lose their defaults.
@@ -67,14 +52,18 @@ class Removals(NamedTuple):
     dropped: Names
     defaults: Names
 
+    def without(self, other: "Removals") -> "Removals":
+        """Return the removals that ``other`` doesn't have."""
+        return Removals(self.dropped - other.dropped, self.defaults - other.defaults)
+
 
 def find_removals(
     schema: TransitionalSchema, elements: Elements, after: ProjectState
 ) -> Removals:
-    """Return what clients lose when the models become as in the state ``after``.
+    """Return what is removed when the models become as in the state ``after``.
 
-    ``parts`` has the columns that become as strict as they are declared. A column that
-    no longer allows NULL also loses its default.
+    ``elements`` has the columns that become as strict as they are declared. A column
+    that no longer allows NULL also loses its default.
     """
     strict_schema = copy(schema)
     strict_schema.assume(elements)
@@ -83,10 +72,10 @@ def find_removals(
     required_after = _find_required_columns(strict_schema.state, restored)
 
     changed = _find_changed_models(schema.state, after)
-    columns_before = _find_columns(schema.state, changed).keys()
-    # A table may outlast its model, if a model of another app has adopted it.
+    columns_before = find_columns(schema.state, changed).keys()
+    # A table may outlast its model, if a model of another app has taken it over.
     owners = _find_owners(after, {name.table for name in columns_before})
-    columns_after = _find_columns(after, changed | owners).keys()
+    columns_after = find_columns(after, changed | owners).keys()
     tables_after = {name.table for name in columns_after}
     dropped = set()
     for name in columns_before - columns_after:
@@ -125,31 +114,11 @@ def _find_owners(state: ProjectState, tables: set[str]) -> set[ModelKey]:
     return owners
 
 
-def _find_columns(state: ProjectState, keys: Iterable[ModelKey]) -> dict[Name, Field]:
-    """Return the field of each column of these models and their join tables."""
-    columns = {}
-    for model in get_models(state, keys):
-        options = model._meta
-        if not options.managed:
-            continue
-        for field in options.local_concrete_fields:
-            name = Name(options.db_table, str(field.column))
-            columns[name] = field
-    return columns
-
-
-def find_names(state: ProjectState) -> Names:
-    """Return the tables and the columns of the models."""
-    columns = set(_find_columns(state, state.models))
-    tables = {Name(column.table) for column in columns}
-    return columns | tables
-
-
 def _find_required_columns(state: ProjectState, keys: Iterable[ModelKey]) -> Names:
     """Return the columns that an INSERT can't omit."""
     return {
         name
-        for name, field in _find_columns(state, keys).items()
+        for name, field in find_columns(state, keys).items()
         if not field.null and not field.has_db_default()
     }
 
@@ -223,18 +192,16 @@ def _read_all_calls(backend: Backend, table: str) -> dict[str, int]:
     return calls or {}
 
 
-def wait_until_unused(
-    database: Database, dropped: Names, defaults: Names, limit: float
-) -> Steps:
+def wait_until_unused(database: Database, removals: Removals, limit: float) -> Steps:
     """Yield the step that waits until no client relies on these columns and defaults.
 
-    ``dropped`` and ``defaults`` are as in :class:`Removals`. There is no such step if
-    no server keeps statistics. The step raises ``CommandError`` if a client still relies
-    on one of them after ``limit`` seconds.
+    There is no such step if no server keeps statistics. The step raises
+    ``CommandError`` if a client still relies on one of them after ``limit`` seconds.
     """
+    dropped, defaults = removals
     if not dropped and not defaults:
         return
-    reader = _StatisticsReader(database.backend, Removals(dropped, defaults))
+    reader = _StatisticsReader(database.backend, removals)
     reader.discover_statistics()
     if reader.has_statistics:
         names = format_names(dropped | defaults)
@@ -422,12 +389,6 @@ class _StatisticsReader:
                     f"{advice}"
                 )
                 return
-
-
-def format_names(names: Iterable[Name]) -> str:
-    """Return tables and columns in alphabetical order, separated by commas."""
-    descriptions = sorted(name.describe() for name in names)
-    return ", ".join(descriptions)
 
 
 def _get_excerpt(query: str, word: str = "") -> str:

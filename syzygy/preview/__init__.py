@@ -1,5 +1,6 @@
 """Lists the steps of a command with their SQL and their locks, and runs none.
 
-Begin with ``plan.py``. ``reports.py`` formats its result for ``migrate --plan``, and
-``long_locks.py`` uses it to refuse a long lock before the first step of ``migrate``.
+Begin with ``plan.py``. ``reports.py`` and ``verdicts.py`` make the output of
+``migrate --plan``. ``long_locks.py`` uses the plan to refuse a long lock before the
+first step of ``migrate``.
 """

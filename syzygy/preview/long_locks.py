@@ -8,10 +8,12 @@ from django.core.management import CommandError
 from django.db.migrations.exceptions import IrreversibleError
 
 from syzygy.planning.planner import Planner
+from syzygy.planning.post_deploy import PostDeployPlanner
 from syzygy.preview.plan import LongLock, PlannedStep, make_both_plans, make_plan
 from syzygy.stages.ordering import Key
 from syzygy.stages.split import get_key
-from syzygy.steps.step import Database, Step
+from syzygy.steps.database import Database
+from syzygy.steps.step import Step
 from syzygy.utils.output import say
 
 
@@ -117,8 +119,8 @@ def describe_postponed_locks(pre_deploy: Planner, *, has_run: bool) -> Iterator[
 def _plan_post_deploy(pre_deploy: Planner) -> list[PlannedStep]:
     # A held migration also takes its lock, only later.
     request = replace(pre_deploy.request, ignores_drop_delay=True)
-    post_deploy = Planner(pre_deploy.connection, request)
-    post_deploy.select(pre_deploy.targets)
+    post_deploy = PostDeployPlanner(pre_deploy.connection, request)
+    post_deploy.select(pre_deploy.selection.targets)
     return make_plan(post_deploy, validates=False)
 
 

@@ -20,16 +20,11 @@ from syzygy.changes.strategies import get_strategy
 from syzygy.changes.strategies.base import StrategyContext
 from syzygy.online.obstacles import ACCEPT_LOCK
 from syzygy.planning.planner import Planner
+from syzygy.planning.post_deploy import PostDeployPlanner
 from syzygy.stages.ordering import flatten
 from syzygy.stages.split import get_key
-from syzygy.steps.step import (
-    Database,
-    JournalUpdate,
-    MigrationRun,
-    Step,
-    StepKind,
-    is_above_lock_limit,
-)
+from syzygy.steps.database import Database, is_above_lock_limit
+from syzygy.steps.step import JournalUpdate, MigrationRun, Step, StepKind
 from syzygy.utils.output import erasing_progress, show_progress
 from syzygy.utils.sql.locks import NO_LOCK, Blocks, Lock, Work
 from syzygy.utils.sql.text import parse
@@ -133,9 +128,9 @@ def make_both_plans(pre_deploy: Planner) -> tuple[list[PlannedStep], list[Planne
     preview = pre_deploy.for_preview()
     first_plan = _assess_preview(preview, validates=False)
     request = replace(pre_deploy.request, ignores_drop_delay=True)
-    post_deploy = Planner(pre_deploy.connection, request)
+    post_deploy = PostDeployPlanner(pre_deploy.connection, request)
     post_deploy.continue_preview(preview)
-    post_deploy.select(pre_deploy.targets)
+    post_deploy.select(pre_deploy.selection.targets)
     return first_plan, _assess_preview(post_deploy, validates=False)
 
 
@@ -163,7 +158,7 @@ def _preview(planner: Planner, *, validates: bool) -> Generator[Step, None, None
     has_skipped_changes = False
     with _refusing_writes():
         try:
-            state = planner.get_state()
+            state = planner.history.get_state()
             for item in planner.steps(state, validates=validates):
                 if isinstance(item, JournalUpdate):
                     item.write()
@@ -214,7 +209,7 @@ def _execute_unless_write(
 def _list_remaining_migrations(planner: Planner, reason: str) -> Iterator[Step]:
     """Yield a step without SQL for each migration that the preview hasn't reached."""
     caveats = [f"it can't be planned before the earlier steps have run: {reason}"]
-    state = planner.get_state()
+    state = planner.history.get_state()
     context = StrategyContext(
         connection=planner.connection,
         stage=planner.stage,

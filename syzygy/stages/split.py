@@ -89,3 +89,11 @@ def is_applied(key: Key, applied: Container[Key]) -> bool:
     A first part also counts as applied if the whole migration is.
     """
     return key in applied or get_whole_key(key) in applied
+
+
+def get_graph_key(migration: Migration) -> Key:
+    """Return a migration's key in the graph, where a first part has its own key.
+
+    In the journal, both parts of a split migration have the key of ``get_key()``.
+    """
+    return migration.app_label, migration.name

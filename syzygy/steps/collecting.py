@@ -20,7 +20,7 @@ from syzygy.backends.statements import Access, Statement
 from syzygy.operations import Backfill, ConvertFields
 from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import Effect, get_effect
-from syzygy.steps.step import Database
+from syzygy.steps.database import Database
 from syzygy.utils import internals, states
 from syzygy.utils.internals import Constraints
 from syzygy.utils.sql.locks import ROW_LOCKS, Work

@@ -47,15 +47,9 @@ from syzygy.journal.tables import (
 from syzygy.operations import ConvertFields
 from syzygy.stages.ordering import flatten
 from syzygy.stages.schedule import Schedule
+from syzygy.steps.database import Database
 from syzygy.steps.project_code import has_project_code
-from syzygy.steps.step import (
-    Database,
-    JournalUpdate,
-    MigrationRun,
-    Step,
-    StepKind,
-    Steps,
-)
+from syzygy.steps.step import JournalUpdate, MigrationRun, Step, StepKind, Steps
 from syzygy.utils import internals
 from syzygy.utils.output import format_migration, say
 from syzygy.utils.sql.actions import DDLKind, find_ddl_actions

@@ -1,12 +1,10 @@
 """The ``migrate`` of one schema, which ``TENANT_BASE_MIGRATE_COMMAND`` names."""
 
 import traceback
-from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from django.core.management import CommandError
 from django.db import Error, connections
-from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
 from django.db.migrations.autodetector import MigrationAutodetector
 from django_tenants.utils import get_public_schema_name
@@ -14,8 +12,8 @@ from django_tenants.utils import get_public_schema_name
 from syzygy.backends.errors import get_reason
 from syzygy.journal.tables import Status
 from syzygy.management.commands import migrate
-from syzygy.planning.planner import Planner
-from syzygy.planning.waiting import Name, Names, Removals
+from syzygy.planning.post_deploy import PostDeployPlanner
+from syzygy.planning.waiting import Removals
 from syzygy.utils.diagnosis import explained
 
 if TYPE_CHECKING:
@@ -62,16 +60,6 @@ class Command(migrate.Command):
             reason = "".join(traceback.format_exception(error))
         self.stderr.write(f'Error in the schema "{schema_name}": {reason}')
 
-    def _make_planner(
-        self, connection: BaseDatabaseWrapper, options: migrate.Options
-    ) -> Planner:
-        planner = super()._make_planner(connection, options)
-        waited_for = options.get("waited_for")
-        if waited_for:
-            dropped, defaults = waited_for
-            planner.waited_for = Removals(_to_columns(dropped), _to_columns(defaults))
-        return planner
-
     def _migrate(self, options: migrate.Options) -> None:
         try:
             super()._migrate(options)
@@ -95,7 +83,7 @@ class Command(migrate.Command):
         if self._executor.connection.in_atomic_block:
             # The owner of the transaction rolls it back.
             return
-        tracker = self._executor.rollouts
+        tracker = self._executor.rollout_recorder.rollouts
         if tracker.current is None:
             return
         # The tracker's copy of the rollout may be out of date.
@@ -108,9 +96,9 @@ class Command(migrate.Command):
         """Return the columns that the command drops, and those that lose a default."""
         self._select_silently(options)
         planner = self._planner
-        if not planner.database.is_in_use:
+        if not isinstance(planner, PostDeployPlanner) or not planner.database.is_in_use:
             return Removals(set(), set())
-        schema = planner.database.read_schema(planner.get_state())
+        schema = planner.database.read_schema(planner.history.get_state())
         return planner.find_removals(schema)
 
 
@@ -119,8 +107,3 @@ class _NoChanges(MigrationAutodetector):
 
     def changes(self, *args: Any, **options: Any) -> dict[str, list[Migration]]:
         return {}
-
-
-def _to_columns(pairs: Iterable[Sequence[str]]) -> Names:
-    """Return tables and columns as tuples. JSON has turned them into lists."""
-    return {Name(table, column) for table, column in pairs}

@@ -18,7 +18,8 @@ from django.db.models.functions import Round
 from django.utils import timezone
 
 from syzygy.operations import ConvertFields
-from syzygy.planning.waiting import Name, find_used_defaults, find_used_names
+from syzygy.planning.columns import Name
+from syzygy.planning.waiting import Removals, find_used_defaults, find_used_names
 from tests.support.changes import develop
 from tests.support.fields import brand, char, money
 from tests.support.processes import wait_until
@@ -243,7 +244,8 @@ def test_migrate_waits_for_exactly_what_each_operation_drops(
 ) -> None:
     found: list[str] = []
 
-    def note(connection: object, gone: Any, defaults: Any, limit: float) -> list[Any]:
+    def note(database: object, removals: Removals, limit: float) -> list[Any]:
+        gone, defaults = removals
         names = [".".join(key).strip(".").removeprefix("shop_") for key in sorted(gone)]
         names += [
             f"({table.removeprefix('shop_')}.{column})" for table, column in defaults

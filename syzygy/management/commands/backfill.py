@@ -106,7 +106,7 @@ class Command(Interruptible):
         if planned.backfills and not self.queue:
             backfilling.append(planned.key)
         journal = Journal(self.connection)
-        with work_locks.holding(journal, planned.locks, backfilling):
+        with work_locks.taking(journal, planned.locks, backfilling):
             # Hours may have passed, and other releases may have been deployed.
             planner = self._make_planner()
             jobs = list(planner.find_jobs())

@@ -31,7 +31,8 @@ from syzygy.management.commands import migrate
 from syzygy.planning import waiting
 from syzygy.planning.undo import LAST
 from syzygy.quorum import Quorum, waiting_for_turn
-from syzygy.steps.step import Database, Step
+from syzygy.steps.database import Database
+from syzygy.steps.step import Step
 from syzygy.tenants import running, status
 from syzygy.tenants.options import (
     add_own_options,
@@ -312,8 +313,8 @@ class Command(Interruptible, DropIn, migrate_schemas.Command):  # type: ignore[m
         if is_faked or options["prune"] or not options["wait"]:
             return
         database = Database(Journal(self.connection))
-        dropped, defaults = self._find_removals()
-        steps = waiting.wait_until_unused(database, dropped, defaults, options["wait"])
+        removals = self._find_removals()
+        steps = waiting.wait_until_unused(database, removals, options["wait"])
         with printing_to(self.stdout):
             for step in steps:
                 if isinstance(step, Step):
@@ -321,7 +322,7 @@ class Command(Interruptible, DropIn, migrate_schemas.Command):  # type: ignore[m
                     step.run()
         # A schema still waits for anything else, such as a held drop that becomes due
         # meanwhile.
-        options["waited_for"] = [sorted(dropped), sorted(defaults)]
+        options["waited_for"] = [sorted(removals.dropped), sorted(removals.defaults)]
 
     @contextmanager
     def _waiting_for_replicas(self) -> Iterator[None]:

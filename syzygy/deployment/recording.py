@@ -1,0 +1,117 @@
+"""Records in the journal how far a command has brought its rollout."""
+
+from syzygy.constants import Stage
+from syzygy.journal.rollouts import RolloutTracker
+from syzygy.journal.tables import Kind, Status
+from syzygy.planning import rewritten_history
+from syzygy.planning.planner import Planner
+from syzygy.planning.post_deploy import PostDeployPlanner
+from syzygy.planning.request import Goal
+from syzygy.stages.ordering import Key
+from syzygy.stages.split import get_key
+from syzygy.steps.step import Step
+
+
+class RolloutRecorder:
+    """Tells a ``RolloutTracker`` what the command of a planner does."""
+
+    def __init__(self, planner: Planner) -> None:
+        self.planner = planner
+        self.database = planner.database
+        self.loader = planner.loader
+        self.journal = planner.journal
+        self.rollouts = RolloutTracker(self.journal)
+
+    def begin(self) -> None:
+        """Record that the command has passed its checks."""
+        planner = self.planner
+        schedule = planner.schedule
+        undo = planner.selection.undo
+        if undo:
+            self.rollouts.set_status(undo.rollouts, Status.UNDOING)
+            self.journal.forget_ended_holds()
+            return
+        if schedule.is_backward or not self.database.is_in_use:
+            return
+        running = [get_key(migration) for migration in schedule.running]
+        postponed = [get_key(migration) for migration in schedule.postponed]
+        known = self.loader.get_known()
+        if planner.stage is Stage.PRE_DEPLOY:
+            stages = dict.fromkeys(running, Stage.PRE_DEPLOY)
+            stages |= dict.fromkeys(postponed, Stage.POST_DEPLOY)
+            self.rollouts.begin_pre_deploy(stages, known)
+        elif self.database.is_rollout:
+            self.rollouts.begin_post_deploy(running, postponed, known)
+
+    def begin_step(self, step: Step) -> None:
+        """Record whether a migration that is about to be applied is faked."""
+        run = step.migration_run
+        if run is None or run.is_backward:
+            return
+        if self.rollouts.current:
+            key = get_key(run.migration)
+            self.rollouts.set_faked(key, is_faked=run.is_fake)
+
+    def end_step(self, step: Step) -> None:
+        """Record that a migration was reverted with ``--fake``, if it was."""
+        run = step.migration_run
+        if run and run.is_backward and run.is_fake:
+            self.rollouts.record_faked_revert(get_key(run.migration))
+
+    def end(self) -> None:
+        """Record that all steps have run."""
+        planner = self.planner
+        recorder = planner.history.recorder
+        undo = planner.selection.undo
+        if planner.schedule.migration_plan:
+            self.loader.applied_migrations = recorder.applied_migrations()
+        recorder.forget_completed_parts()
+        if not isinstance(planner, PostDeployPlanner):
+            self.rollouts.end_pre_deploy()
+        elif undo:
+            # While orphans remain, the newer release can still finish the undo.
+            if not self.find_orphans():
+                self.rollouts.set_status(undo.rollouts, Status.UNDONE)
+        elif planner.request.goal is Goal.DROP_NOW:
+            self.rollouts.end_drop(self.loader.applied_migrations)
+        else:
+            self._end_post_deploy(planner)
+        self.journal.forget_ended_holds()
+
+    def _end_post_deploy(self, planner: PostDeployPlanner) -> None:
+        held = {get_key(migration) for migration in planner.find_held()}
+        # Nothing but the hold may be on record for a column whose migration is deleted.
+        for entry in rewritten_history.find_stranded(planner.history):
+            if entry.key.kind is Kind.HELD_DROP:
+                held.add(entry.owner)
+        if planner.request.is_last_release and not planner.selection.moves_forward:
+            self.rollouts.withdraw(self._find_left_out(held))
+        known = self.loader.get_known()
+        applied = known.intersection(self.loader.applied_migrations)
+        self.rollouts.end_post_deploy(applied, held, planner.request.app_label)
+
+    def _find_left_out(self, held: set[Key]) -> set[Key]:
+        """Return the pending migrations of open rollouts that come after the target.
+
+        This release may not have their files.
+        """
+        running = self.planner.schedule.running
+        app_labels: set[str | None] = {migration.app_label for migration in running}
+        app_labels.add(self.planner.request.app_label)
+        unfinished = self.journal.get_open_migrations()
+        pending = unfinished.difference(self.loader.applied_migrations, held)
+        return {
+            (app_label, name) for app_label, name in pending if app_label in app_labels
+        }
+
+    def find_orphans(self) -> list[Key]:
+        """Return the applied migrations of open rollouts that have no file here."""
+        known = self.loader.get_known()
+        applied = self.loader.applied_migrations
+        orphans = []
+        for rollout in self.journal.get_open():
+            for key, migration in rollout.migrations.items():
+                has_run = key in applied or migration.first_part
+                if has_run and key not in known:
+                    orphans.append(key)
+        return orphans

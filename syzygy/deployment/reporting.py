@@ -1,0 +1,213 @@
+"""Reports each step: in the output, in the log, by signals, and in its errors."""
+
+import logging
+import re
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import TypeVar
+
+from django.core.management.base import OutputWrapper
+from django.db import DatabaseError, IntegrityError
+from django.db.migrations import Migration
+
+from syzygy import signals
+from syzygy.backends import errors
+from syzygy.deployment import progress
+from syzygy.planning.planner import Planner
+from syzygy.preview.plan import PlannedStep
+from syzygy.rows.violations import describe_violations
+from syzygy.steps.step import Step, StepKind
+from syzygy.utils import output
+from syzygy.utils.sql.locks import ROW_LOCKS
+
+T = TypeVar("T")
+
+
+logger = logging.getLogger("syzygy")
+
+
+# The statements that aren't logged: queries, control of transactions and sessions, and
+# the records of migrations and rollouts.
+_READS_OR_CONTROLS = re.compile(
+    r"\s*\(*(SELECT|SHOW|PRAGMA|SET (LOCAL|SESSION|STATEMENT)"
+    r"|BEGIN|SAVEPOINT|RELEASE|ROLLBACK)\b",
+    re.IGNORECASE,
+)
+_RECORDS = re.compile(
+    r"(INSERT INTO|UPDATE|DELETE FROM|LOCK TABLE) (\S+\.)?.(django_migrations|syzygy_)"
+)
+# A batch of a backfill has at most this many statements.
+_STATEMENTS_PER_BATCH = 3
+
+
+class Reporter:
+    """Reports the steps of one planner.
+
+    ``progress_callback`` is Django's, and reports the migrations. The other steps are
+    reported to ``stdout``, if there is one. ``sender`` is that of the signals.
+    """
+
+    def __init__(
+        self,
+        planner: Planner,
+        progress_callback: Callable[..., None] | None,
+        stdout: OutputWrapper | None,
+        sender: type,
+    ) -> None:
+        self.planner = planner
+        self.database = planner.database
+        self.connection = planner.connection
+        self.loader = planner.loader
+        self.progress_callback = progress_callback
+        self.stdout = stdout
+        self.sender = sender
+
+    @contextmanager
+    def reporting(self, step: Step, planned: PlannedStep | None) -> Iterator[None]:
+        """Report the step that the block runs.
+
+        ``planned`` has the effects of the step, if the database has a large table.
+        """
+        with (
+            self._printing(step),
+            self._logging(step),
+            self._explaining(step),
+            self._watching(planned),
+        ):
+            yield
+
+    def _watching(self, planned: PlannedStep | None) -> AbstractContextManager[None]:
+        """Show the progress of a statement that scans or rewrites a table."""
+        if planned is None or planned.step.runs_python:
+            return nullcontext()
+        effect = planned.slowest_effect
+        # A backfill shows its own progress, between its batches.
+        if effect is None or effect.assumption or effect.lock == ROW_LOCKS:
+            return nullcontext()
+        return progress.watching(self.database.backend, effect.table)
+
+    @contextmanager
+    def _printing(self, step: Step) -> Iterator[None]:
+        """Print a line for a step. For a migration, print Django's own line."""
+        run = step.migration_run
+        report = self.progress_callback
+        # In a new database, the output stays as it is in Django.
+        is_silent = step.kind is StepKind.JOURNAL and not self.database.is_in_use
+        if run and report:
+            verb = "unapply" if run.is_backward else "apply"
+            report(f"{verb}_start", run.migration, run.is_fake)
+            with output.below_open_line():
+                yield
+            report(f"{verb}_success", run.migration, run.is_fake)
+        elif self.stdout and not is_silent:
+            self.stdout.write(f"  {step.description}...", ending="")
+            self.stdout.flush()
+            with output.below_open_line():
+                yield
+            self.stdout.write(" OK")
+        else:
+            yield
+
+    @contextmanager
+    def _logging(self, step: Step) -> Iterator[None]:
+        """Send the signals around a step, and log the statements that it has run."""
+        arguments = {
+            "using": self.connection.alias,
+            "migration": step.migration,
+            "description": step.description,
+            "table": step.table or None,
+        }
+        log = _StatementLog()
+        signals.pre_step.send_robust(self.sender, **arguments)
+        start = time.monotonic()
+        failure = None
+        try:
+            with self.connection.execute_wrapper(log):
+                yield
+        except BaseException as error:
+            failure = error
+            raise
+        finally:
+            duration = time.monotonic() - start
+            result = {
+                "statements": log.statements,
+                "duration": duration,
+                "error": failure,
+            }
+            logger.info(
+                "%s %s %.3f s%s",
+                _get_title(step),
+                "failed after" if failure else "took",
+                duration,
+                log.as_text(),
+                extra=arguments | result,
+            )
+            signals.post_step.send_robust(self.sender, **arguments, **result)
+
+    @contextmanager
+    def _explaining(self, step: Step) -> Iterator[None]:
+        """Add to an error of the database what to do about it."""
+        try:
+            yield
+        except DatabaseError as error:
+            if step.owner and step.owner in self.loader.graph.nodes:
+                migration = self.loader.get_node(step.owner)
+                for advice in self._advise(step, migration, error):
+                    error.add_note(advice)
+            raise
+
+    def _advise(
+        self, step: Step, migration: Migration, error: DatabaseError
+    ) -> Iterator[str]:
+        code = errors.get_code(error)
+        if step.migration_run and code in errors.ALREADY_DONE:
+            option = output.format_database_options(self.connection.alias)
+            command = f"migrate {migration.app_label} {migration.name} --fake{option}"
+            yield (
+                "If an interrupted run has done this already, do the rest of the "
+                f'migration by hand, and run "{command}".'
+            )
+        is_running = migration in self.planner.schedule.running
+        if is_running and isinstance(error, IntegrityError):
+            yield from self._name_violating_rows(migration)
+
+    def _name_violating_rows(self, migration: Migration) -> Iterator[str]:
+        try:
+            state = self.planner.history.get_state()
+            yield from describe_violations(
+                migration.app_label, migration.operations, state, self.connection
+            )
+        except Exception as error:  # noqa: BLE001 - the step's error matters more
+            yield f"Syzygy can't name the rows: {type(error).__name__}: {error}"
+
+
+class _StatementLog:
+    """An execute wrapper that collects the statements that the server has accepted.
+
+    The parameters may be rows, so they stay out of the log.
+    """
+
+    def __init__(self) -> None:
+        self.statements: list[str] = []
+
+    def __call__(self, execute: Callable[..., T], sql: str, *args: object) -> T:
+        result = execute(sql, *args)
+        if self._is_worth_logging(sql):
+            self.statements.append(sql)
+        return result
+
+    def _is_worth_logging(self, sql: str) -> bool:
+        # A backfill repeats its statements for each batch.
+        if sql in self.statements[-_STATEMENTS_PER_BATCH:]:
+            return False
+        return not (_READS_OR_CONTROLS.match(sql) or _RECORDS.match(sql))
+
+    def as_text(self) -> str:
+        return "".join(f"\n{statement};" for statement in self.statements)
+
+
+def _get_title(step: Step) -> str:
+    if step.migration:
+        return f"{step.migration}: {step.description}"
+    return step.description

@@ -1,0 +1,219 @@
+"""The steps that apply migrations, each fitted to the transitional schema."""
+
+from django.db.migrations import AddField, Migration, RunPython
+from django.db.migrations.state import ProjectState
+
+from syzygy.changes.defaults import has_own_values
+from syzygy.changes.recording import select_local, select_staying, with_origins
+from syzygy.changes.schema import TransitionalSchema
+from syzygy.changes.strategies.adapter import Adapter
+from syzygy.changes.strategies.alter_field import find_early_defaults
+from syzygy.changes.strategies.base import StrategyContext
+from syzygy.changes.strategies.data import with_historical_models
+from syzygy.changes.translation import find_temporary_changes
+from syzygy.constants import Stage
+from syzygy.journal.loader import History
+from syzygy.journal.tables import Entry
+from syzygy.online import prebuilt
+from syzygy.operations import find_conversions
+from syzygy.planning import temporary
+from syzygy.planning.alteration import Alteration
+from syzygy.planning.conversions import Synchronizer
+from syzygy.planning.request import Faking
+from syzygy.planning.running import make_alteration, make_fake_step
+from syzygy.planning.selection import Selection
+from syzygy.stages.fields import find_field
+from syzygy.stages.ordering import flatten
+from syzygy.stages.split import get_graph_key, get_key
+from syzygy.steps.database import Database
+from syzygy.steps.step import Steps, StepsToState
+from syzygy.utils.states import copy_models
+
+
+class Applier:
+    """Plans the migrations of a forward schedule. Call :meth:`steps` once."""
+
+    def __init__(
+        self,
+        database: Database,
+        history: History,
+        selection: Selection,
+        synchronizer: Synchronizer,
+        stage: Stage,
+    ) -> None:
+        self.database = database
+        self.connection = database.connection
+        self.history = history
+        self.loader = history.loader
+        self.selection = selection
+        self.synchronizer = synchronizer
+        self.stage = stage
+        # The models as the applied migrations declare them. It follows each migration
+        # that is applied to a database in use.
+        self._declared = ProjectState()
+
+    def steps(self, declared: ProjectState, actual: ProjectState) -> StepsToState:
+        """Yield the steps of the running migrations, and return the final state.
+
+        ``declared`` is the state before the migrations as the files have it, and
+        ``actual`` is that state as the database has it.
+        """
+        in_order = self.history.sort(self.selection.schedule.running)
+        if self.selection.request.is_fake:
+            for migration in in_order:
+                yield from self._fake(migration)
+                self._note_applied(migration)
+            return self.history.get_state()
+        self._declared = copy_models(declared)
+        for migration in in_order:
+            actual = yield from self._apply(migration, actual)
+        return actual
+
+    def _apply(self, migration: Migration, state: ProjectState) -> StepsToState:
+        """Yield the steps that apply a migration, or the rest of it."""
+        is_soft_applied = False
+        if self.selection.request.faking is Faking.INITIAL:
+            is_soft_applied, _ = self.history.detect_soft_applied(state, migration)
+        alteration = make_alteration(
+            self.database, self.history, migration, state, is_backward=False
+        )
+        if self.database.is_in_use:
+            yield from self._adapt(alteration)
+        if is_soft_applied:
+            yield from self._fake(migration)
+        else:
+            yield from alteration.steps()
+        state = alteration.get_resulting_state()
+        self._note_applied(migration)
+        if self.database.is_in_use:
+            migration.mutate_state(self._declared, preserve=False)
+            yield from self._backfill_unique_fields(migration, state)
+            yield from self.synchronizer.begin()
+        return state
+
+    def _note_applied(self, migration: Migration) -> None:
+        key = get_graph_key(migration)
+        self.loader.applied_migrations[key] = migration
+
+    def _fake(self, migration: Migration) -> Steps:
+        """Record a migration as applied. Its prebuilt columns are then in use."""
+        key = get_key(migration)
+
+        def is_taken_over(entry: Entry) -> bool:
+            return entry.owner == key
+
+        yield from prebuilt.forget_taken_over_columns(self.database, is_taken_over)
+        yield make_fake_step(self.history, migration, is_backward=False)
+
+    def _adapt(self, alteration: Alteration) -> Steps:
+        """Fit the migration of an alteration to the database, before it is applied.
+
+        This modifies the alteration, and yields the steps that have to precede it.
+        """
+        original = alteration.migration
+        historical = self._give_historical_models(original, alteration.state)
+        pending = self.loader.get_unapplied()
+        context = StrategyContext(
+            connection=self.connection,
+            stage=self.stage,
+            declared=self._declared,
+            actual=alteration.state,
+            conversions=find_conversions(pending),
+        )
+        adapter = Adapter(context, is_backward=False)
+        adapted = adapter.adapt(historical)
+        alteration.migration = adapted
+        alteration.is_destructive = adapter.destroys_data
+
+        if self.stage is Stage.PRE_DEPLOY:
+            alteration.state = yield from self._set_early_defaults(
+                adapted, alteration.state
+            )
+        state = alteration.state
+
+        changes = find_temporary_changes(self._declared, state)
+        before = select_staying(changes, original)
+        after = with_origins(
+            before, adapter.changes, original, self._declared, is_backward=False
+        )
+        alteration.before = before
+        alteration.after = after
+        new_keys = after.keys() - before.keys()
+        if new_keys:
+            # A router may exclude the models of the new changes from this database.
+            resulting_state = alteration.get_resulting_state()
+            alteration.after = select_local(self.connection, after, resulting_state)
+        yield from self.synchronizer.verify(adapted, state)
+
+    def _give_historical_models(
+        self, migration: Migration, state: ProjectState
+    ) -> Migration:
+        """Return a migration whose functions get the models that Django would pass."""
+        operations = flatten(migration.operations)
+        runs_python = any(isinstance(operation, RunPython) for operation in operations)
+        if not runs_python:
+            return migration
+        historical = self._get_historical_state(migration)
+        if self.stage is Stage.PRE_DEPLOY or historical != state:
+            return with_historical_models(migration, historical)
+        return migration
+
+    def _get_historical_state(self, migration: Migration) -> ProjectState:
+        """Return the state before a migration, as if none had overtaken another."""
+        graph = self.loader.graph
+        key = get_graph_key(migration)
+        # Both lists include the migration itself, so it ends up reverted.
+        ancestors = map(self.loader.get_node, graph.forwards_plan(key))
+        descendants = map(self.loader.get_node, graph.backwards_plan(key))
+        applying = [(ancestor, False) for ancestor in ancestors]
+        reverting = [(descendant, True) for descendant in descendants]
+        return self.history.get_state(applying + reverting)
+
+    def _set_early_defaults(
+        self, migration: Migration, state: ProjectState
+    ) -> StepsToState:
+        """In large tables, give a default to each column that becomes required."""
+        database = self.database
+        if not database.backend.builds_online:
+            return state
+        elements = find_early_defaults(migration, state)
+        if not elements or not database.has_large_table():
+            return state
+        schema = TransitionalSchema(database.journal, self._declared, known_defaults={})
+        schema.state = state
+        owner = get_key(migration)
+        alterations = list(schema.compare(elements))
+        for alteration in alterations:
+            yield from temporary.alter(database, schema, alteration, owner)
+        return schema.state
+
+    def _backfill_unique_fields(
+        self, migration: Migration, state: ProjectState
+    ) -> Steps:
+        """Backfill the unique fields that a migration has added.
+
+        Later data migrations expect every row to have a value.
+        """
+        for operation in migration.operations:
+            if not isinstance(operation, AddField):
+                continue
+            field = operation.field
+            if not has_own_values(field) or self._is_converted(operation):
+                continue
+            model = (migration.app_label, operation.model_name_lower)
+            # A later operation may have removed the field.
+            if find_field(state, *model, operation.name):
+                yield from temporary.backfill_unique_field(
+                    self.database,
+                    model=state.apps.get_model(*model),
+                    name=operation.name,
+                    field=field,
+                    owner=get_key(migration),
+                )
+
+    def _is_converted(self, addition: AddField) -> bool:
+        """Return whether a selected conversion gives a new field its values."""
+        for conversion in find_conversions(self.selection.migrations):
+            if addition.name in conversion.operation.forwards:
+                return True
+        return False

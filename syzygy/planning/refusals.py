@@ -1,0 +1,484 @@
+"""The reasons for which ``migrate`` refuses to begin.
+
+Each ``refuse_`` function raises ``CommandError``, unless it names another error. The
+``check_`` functions call them in groups, in the order of this module. Two kinds of
+refusals need more than a planner, and are made further up:
+``deployment/problems.py`` refuses the errors of ``check_migrations``, and
+``preview/long_locks.py`` refuses long locks.
+"""
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+from django.core.management import CommandError
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import Migration, RenameField, RenameModel
+from django.db.migrations.exceptions import InvalidMigrationPlan, IrreversibleError
+
+from syzygy.changes import strategies
+from syzygy.changes.schema import TransitionalSchema
+from syzygy.changes.strategies.base import PlannedRollout
+from syzygy.constants import Stage
+from syzygy.journal.loader import History, Loader
+from syzygy.journal.tables import Journal, Status
+from syzygy.planning import restores, taken_over_tables
+from syzygy.planning.columns import Name, find_names
+from syzygy.planning.drop_delay import Hold, advise_drop_now, find_drops
+from syzygy.planning.newer_release import describe_unusable_table
+from syzygy.planning.request import Faking, Goal
+from syzygy.planning.rewritten_history import find_foreign_records
+from syzygy.planning.rollback import is_only_recorded
+from syzygy.planning.selection import Selection
+from syzygy.planning.undo import LAST, Undo, find_missing, find_squashes
+from syzygy.stages.decision import judge_migrations
+from syzygy.stages.ordering import Key, find_blockers, flatten, may_overtake
+from syzygy.stages.schedule import Schedule
+from syzygy.stages.split import get_graph_key, get_key
+from syzygy.steps import resume
+from syzygy.steps.database import Database
+from syzygy.utils.output import format_database_options, format_migration
+
+# The selected migrations, in either stage.
+
+
+def check_selection(loader: Loader, selection: Selection) -> None:
+    """Refuse a command whose targets or rollouts this release can't reach."""
+    refuse_unknown_drop(loader, selection)
+    refuse_both_directions(selection.schedule)
+    if selection.undo:
+        refuse_undo_without_files(loader, selection.undo)
+        refuse_undo_of_dependency(loader, selection.undo, selection.migrations)
+
+
+def refuse_unknown_drop(loader: Loader, selection: Selection) -> None:
+    """Refuse ``--drop-now`` for a migration that this release doesn't have."""
+    if selection.request.goal is not Goal.DROP_NOW:
+        return
+    for key in selection.targets:
+        if key not in loader.graph.nodes:
+            name = format_migration(key)
+            raise CommandError(f"This release has no migration {name}.", returncode=2)
+
+
+def refuse_both_directions(schedule: Schedule) -> None:
+    """Raise ``InvalidMigrationPlan`` for a command that both applies and reverts."""
+    directions = {is_reverted for _, is_reverted in schedule.migration_plan}
+    if len(directions) > 1:
+        raise InvalidMigrationPlan(
+            "One command can't both apply and revert migrations."
+        )
+
+
+def refuse_undo_without_files(loader: Loader, undo: Undo) -> None:
+    """Refuse to undo a migration that this release can't revert by itself.
+
+    A missing file is accepted if the rollout is only pre-deployed, or if its undo has
+    begun.
+    """
+    for key in find_missing(undo, loader):
+        for squashed_key in find_squashes(loader, key):
+            _refuse_squash_of_earlier(loader, undo, loader.replacements[squashed_key])
+            if squashed_key in loader.graph.nodes:
+                break
+        else:
+            if not undo.is_withdrawn(key):
+                name = format_migration(key)
+                raise CommandError(
+                    f"This release doesn't have the migration {name}. Nothing was "
+                    "undone. Run the command with the release that applied the "
+                    "migration."
+                )
+
+
+def _refuse_squash_of_earlier(loader: Loader, undo: Undo, squashed: Migration) -> None:
+    if undo.migrations.keys() >= set(squashed.replaces):
+        return
+    options = format_database_options(loader.journal.connection.alias)
+    raise CommandError(
+        f"{squashed} is a squashed migration. Reverting it would also revert "
+        "migrations of earlier rollouts. Nothing was undone. Revert each app "
+        f'separately: "migrate APP NAME{options}".'
+    )
+
+
+def refuse_undo_of_dependency(
+    loader: Loader, undo: Undo, reverted: Sequence[Migration]
+) -> None:
+    """Refuse to revert a migration that another one needs, which stays applied."""
+    reverted_keys = {get_graph_key(migration) for migration in reverted}
+    staying = loader.applied_migrations.keys() - reverted_keys
+    for migration in reverted:
+        descendants = loader.graph.backwards_plan(get_graph_key(migration))
+        for key in staying.intersection(descendants):
+            dependent = loader.get_node(key)
+            if not may_overtake(dependent, migration):
+                raise CommandError(
+                    f"{dependent} depends on {migration}, but isn't in "
+                    f"{undo.describe()}. Nothing was undone."
+                )
+
+
+# The migrations that MIGRATION_DROP_DELAY holds back, in a plain "migrate".
+
+
+def check_holds(database: Database, history: History, selection: Selection) -> None:
+    """Refuse to hold a migration without which the release can't work."""
+    held_names = {get_key(hold.migration): hold.names for hold in selection.holds}
+    _refuse_reused_names(history, selection.migrations, held_names)
+    refuse_held_rename(history.loader, selection.holds)
+    refuse_needed_migration(database.journal, history, selection)
+
+
+def _refuse_reused_names(
+    history: History,
+    migrations: Sequence[Migration],
+    held_names: Mapping[Key, Collection[Name]],
+) -> None:
+    """Refuse to keep a column or a table whose name the release uses again."""
+    keys = {get_key(migration) for migration in migrations}
+    are_all_held = keys.issubset(held_names)
+    keeps_names = any(held_names.values())
+    if are_all_held or not keeps_names:
+        return
+    state = history.get_state()
+    for migration in migrations:
+        migration.mutate_state(state, preserve=False)
+    needed_names = find_names(state)
+    for key, names in held_names.items():
+        reused_names = needed_names.intersection(names)
+        if reused_names:
+            name = min(reused_names).describe()
+            reason = f"This release needs the name {name}."
+            raise _make_hold_error(history.loader, key, reason)
+
+
+def refuse_held_rename(loader: Loader, holds: Iterable[Hold]) -> None:
+    """Refuse to hold a rename: the transitional schema doesn't have the new name."""
+    for hold in holds:
+        for operation in flatten(hold.migration.operations):
+            if isinstance(operation, RenameField | RenameModel):
+                reason = f"This release needs the rename in {hold.migration} now."
+                raise _make_hold_error(loader, hold.cause, reason)
+
+
+def refuse_needed_migration(
+    journal: Journal, history: History, selection: Selection
+) -> None:
+    """Refuse to hold a migration that the release would need before its rollout."""
+    holds = {get_key(hold.migration): hold for hold in selection.holds}
+    if not holds:
+        return
+    # If "migrate --pre-deploy" has postponed a migration, the release works without
+    # that migration.
+    never_postponed = holds.keys() - journal.get_postponed()
+    if not never_postponed:
+        return
+    for judged in judge_migrations(selection.migrations, history.get_state()):
+        if judged.key not in never_postponed:
+            continue
+        verdict = judged.verdict
+        is_needed_early = judged.first_part or verdict.needs is Stage.PRE_DEPLOY
+        if verdict.safe and not is_needed_early:
+            continue
+        reason = f"This release needs {judged.migration} now."
+        if judged.first_part:
+            reason += ' "migrate --pre-deploy" would apply only the part that it needs.'
+        raise _make_hold_error(history.loader, holds[judged.key].cause, reason)
+
+
+def _make_hold_error(loader: Loader, held: Key, reason: str) -> CommandError:
+    advice = advise_drop_now(loader, held)
+    return CommandError(f"{reason} Nothing was applied.\n{advice}")
+
+
+# The schedule of "migrate --pre-deploy".
+
+
+def refuse_reuse_of_held_names(
+    database: Database, history: History, selection: Selection
+) -> None:
+    """Refuse a release that needs the name of a column or a table that is held."""
+    held = _find_held_drops(database.journal, selection)
+    if not held:
+        return
+    drops = find_drops(database, history, selection.migrations)
+    held_names = {key: drops[key] for key in held}
+    _refuse_reused_names(history, selection.migrations, held_names)
+
+
+def check_stages(database: Database, loader: Loader, selection: Selection) -> None:
+    """Refuse a schedule that would break a release, or drop held data."""
+    refuse_ambiguous_schedule(database.journal, loader, selection)
+    refuse_early_drop(database.journal, loader, selection)
+
+
+def refuse_ambiguous_schedule(
+    journal: Journal, loader: Loader, selection: Selection
+) -> None:
+    """Raise ``StageError`` with the problems that ``stages/schedule.py`` has found."""
+    problems = selection.schedule.problems
+    if not problems:
+        return
+    refusal, *others = (problem.error for problem in problems)
+    for other in others:
+        refusal.add_note(str(other))
+    note_causes(refusal, journal, loader, selection)
+    raise refusal
+
+
+def refuse_early_drop(journal: Journal, loader: Loader, selection: Selection) -> None:
+    """Refuse a held migration that a fallback in the settings would run now."""
+    held = _find_held_drops(journal, selection)
+    for migration in selection.schedule.running:
+        key = get_key(migration)
+        if key in held:
+            reason = f"This release needs {migration} before the rollout."
+            raise _make_hold_error(loader, key, reason)
+
+
+def _find_held_drops(journal: Journal, selection: Selection) -> set[Key]:
+    """Return the selected migrations whose drops are held."""
+    if not selection.runs_forward:
+        return set()
+    owners = {entry.owner for entry in journal.get_held_drops()}
+    return owners & selection.keys
+
+
+# An interrupted migration on MySQL, before the command completes its last operation.
+
+
+def refuse_resuming_without_column(loader: Loader) -> None:
+    """Refuse to resume a migration if a column that it has added is missing."""
+    message = restores.describe_lost_column(loader)
+    if message:
+        raise CommandError(message)
+
+
+def refuse_abandoned_drop(
+    journal: Journal, loader: Loader, selection: Selection
+) -> None:
+    """Refuse to turn back from an interrupted drop, which would lose the column."""
+    withdraws = selection.request.is_last_release
+    resume.refuse_abandoned_drop(
+        journal, loader, selection.schedule, withdraws=withdraws
+    )
+
+
+# A database that releases use, in either stage.
+
+
+def check_database(
+    schema: TransitionalSchema, history: History, selection: Selection
+) -> None:
+    """Refuse a schedule that can't run on the database as it is."""
+    loader = history.loader
+    refuse_squash_of_unfinished(schema.journal, loader)
+    refuse_held_target(loader, selection)
+    refuse_hold_in_transaction(schema.connection, selection.holds)
+    refuse_mismatched_journal(schema, history, selection)
+    if selection.undo:
+        refuse_undo_of_other_history(loader, selection.undo)
+    refuse_irreversible(selection)
+    refuse_losing_temporary_changes(schema, history, selection.schedule)
+
+
+def refuse_squash_of_unfinished(journal: Journal, loader: Loader) -> None:
+    """Refuse a squash of a migration that is partially applied, or held."""
+    squashed = loader.get_known() - loader.graph.nodes.keys()
+    if not squashed:
+        return
+    partially_applied = squashed.intersection(journal.get_first_parts())
+    if partially_applied:
+        name = format_migration(min(partially_applied))
+        raise CommandError(
+            f"{name} is partially applied, and this release has squashed it. "
+            'Nothing was applied. Run "migrate" with a release from before the '
+            "squash first."
+        )
+    held = squashed.intersection(journal.get_held_migrations())
+    if held:
+        name = format_migration(min(held))
+        raise CommandError(
+            f"MIGRATION_DROP_DELAY holds back {name}, and this release has "
+            "squashed it. Nothing was applied. Leave it out of the squash, or drop "
+            "its data for good with a release from before the squash: "
+            f"migrate --drop-now {name}"
+        )
+
+
+def refuse_held_target(loader: Loader, selection: Selection) -> None:
+    """Refuse a held migration as the target, if later migrations have overtaken it."""
+    if selection.request.goal is not Goal.MIGRATION:
+        return
+    for hold in selection.holds:
+        key = get_key(hold.migration)
+        if key not in selection.targets:
+            continue
+        descendants = loader.graph.backwards_plan(key)
+        if any(descendant in loader.applied_migrations for descendant in descendants):
+            raise CommandError(
+                f"{hold.migration} can't be a target: MIGRATION_DROP_DELAY holds "
+                "it back, and later migrations are applied. Nothing was changed. "
+                "To revert them, use --undo."
+            )
+
+
+def refuse_hold_in_transaction(
+    connection: BaseDatabaseWrapper, holds: Iterable[Hold]
+) -> None:
+    """Refuse to begin a drop delay in a transaction, where no rollout is recorded."""
+    if not connection.in_atomic_block:
+        return
+    for hold in holds:
+        if hold.is_new:
+            raise CommandError(
+                f"MIGRATION_DROP_DELAY holds back {hold.migration}, and the delay "
+                "can't begin inside a transaction. Nothing was applied. Run "
+                '"migrate" outside of transaction.atomic().'
+            )
+
+
+def refuse_mismatched_journal(
+    schema: TransitionalSchema, history: History, selection: Selection
+) -> None:
+    """Refuse a database whose tables contradict the journal, as after a restore."""
+
+    def fakes(migration: Migration) -> bool:
+        if selection.request.faking is not Faking.INITIAL:
+            return False
+        is_soft_applied, _ = history.detect_soft_applied(None, migration)
+        return is_soft_applied
+
+    schedule = selection.schedule
+    message = restores.describe_mismatch(history.loader, schedule, schema, fakes)
+    if message:
+        raise CommandError(message)
+
+
+def refuse_undo_of_other_history(loader: Loader, undo: Undo) -> None:
+    """Refuse ``--undo`` if it may revert something else than is meant."""
+    if not undo.migrations:
+        return
+    foreign = find_foreign_records(loader, since=undo.rollouts[0])
+    options = format_database_options(loader.journal.connection.alias)
+    advice = f'Nothing was undone. Revert each app with "migrate APP NAME{options}".'
+    recorded_again = [key for key in foreign if key in undo.migrations]
+    if recorded_again:
+        raise CommandError(
+            f"{format_migration(recorded_again[0])} was recorded again after "
+            f"{undo.describe()}, so its file may have other operations now. {advice}"
+        )
+    if foreign and undo.argument == LAST:
+        raise CommandError(
+            f"{format_migration(foreign[0])} was applied after {undo.describe()} "
+            "began, and the journal doesn't have it. The journal may be from an older "
+            f"backup. {advice}"
+        )
+
+
+def refuse_irreversible(selection: Selection) -> None:
+    """Raise ``IrreversibleError`` before a rollback that would stop halfway."""
+    schedule = selection.schedule
+    is_reverting = schedule.is_backward and schedule.migration_plan
+    if not is_reverting:
+        return
+    lines = []
+    for migration in schedule.selected:
+        if is_only_recorded(selection, migration):
+            continue
+        for operation in migration.operations:
+            if not operation.reversible:
+                description = operation.describe()
+                lines.append(f"{migration}: {description} is irreversible.")
+    if not lines:
+        return
+    outcome = "Nothing was undone."
+    if selection.undo:
+        outcome += " To keep their effects, and undo the rest, add --fake."
+    lines.append(outcome)
+    raise IrreversibleError("\n".join(lines))
+
+
+def refuse_losing_temporary_changes(
+    schema: TransitionalSchema, history: History, schedule: Schedule
+) -> None:
+    """Refuse to remove the model of a table that stays, and is still relaxed."""
+    for migration, table in taken_over_tables.find_relaxed(schema, schedule, history):
+        options = format_database_options(schema.connection.alias)
+        command = f"migrate {migration.app_label} {migration.name}{options}"
+        raise CommandError(
+            f"Reverting {migration} removes the model of {table} before the "
+            "constraints and defaults of that table are restored. Nothing was undone. "
+            f'Run "{command}" first, and then this command again.'
+        )
+
+
+# A database that releases use, in "migrate --pre-deploy".
+
+
+def refuse_unusable_table(
+    loader: Loader, schedule: Schedule, schema: TransitionalSchema
+) -> None:
+    """Refuse to deploy a release that can't write to a table of a newer release.
+
+    A plain ``migrate`` isn't refused, because the pods of an old release may run it.
+    """
+    if schedule.is_backward:
+        return
+    message = describe_unusable_table(loader, schema.models)
+    if message:
+        raise CommandError(message)
+
+
+def refuse_incompatible_operations(
+    rollout: PlannedRollout, selection: Selection
+) -> None:
+    """Refuse the operations for which no temporary change supports both releases.
+
+    The ``validate()`` methods in ``changes/strategies/`` have the reasons.
+    """
+    try:
+        strategies.validate(rollout)
+    except CommandError as refusal:
+        _note_forgotten_migrate(refusal, rollout.schema.journal, selection)
+        raise
+
+
+# What earlier rollouts have to do with a refusal of "migrate --pre-deploy".
+
+
+def note_causes(
+    refusal: Exception, journal: Journal, loader: Loader, selection: Selection
+) -> None:
+    """Add to a refusal the unfinished rollouts and held migrations that cause it."""
+    _note_forgotten_migrate(refusal, journal, selection)
+    if selection.schedule.problems:
+        _note_held_blockers(refusal, journal, loader, selection)
+
+
+def _note_forgotten_migrate(
+    refusal: Exception, journal: Journal, selection: Selection
+) -> None:
+    """Add to a refusal each earlier rollout that waits for its ``migrate``."""
+    if selection.schedule.is_backward:
+        return
+    option = format_database_options(journal.connection.alias)
+    for rollout in journal.get_open():
+        is_this_release = selection.keys.issubset(rollout.migrations)
+        if rollout.status is Status.EXPANDED and not is_this_release:
+            refusal.add_note(
+                f"Rollout {rollout.id} isn't complete, which may be the cause. If "
+                f'its release is live, run "migrate{option}" with the code of that '
+                "release, and then this command again."
+            )
+
+
+def _note_held_blockers(
+    refusal: Exception, journal: Journal, loader: Loader, selection: Selection
+) -> None:
+    """Add to a refusal the held migrations that this release can't overtake."""
+    held = _find_held_drops(journal, selection)
+    blockers = set()
+    for key in selection.keys - journal.get_held_migrations():
+        blockers.update(find_blockers(loader.graph, key, held))
+    for blocker in sorted(blockers):
+        refusal.add_note(advise_drop_now(loader, blocker))

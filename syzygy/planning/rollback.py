@@ -1,0 +1,183 @@
+"""The steps that revert migrations while a release uses their tables.
+
+A reverted migration leaves the same transitional schema as a postponed one needs, so a
+rollback passes through the same window as a rollout. ``undo.py`` selects the migrations
+of ``--undo``.
+"""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
+
+from django.db.migrations import Migration, RemoveField
+from django.db.migrations.state import ProjectState
+
+from syzygy.changes import strategies
+from syzygy.changes.elements import ElementKey, Elements, field_key
+from syzygy.changes.recording import with_origins
+from syzygy.changes.schema import TransitionalSchema
+from syzygy.changes.strategies.adapter import Adapter
+from syzygy.changes.strategies.base import StrategyContext
+from syzygy.constants import Stage
+from syzygy.journal.loader import History
+from syzygy.journal.tables import Kind
+from syzygy.operations import find_conversions
+from syzygy.planning.conversions import Synchronizer
+from syzygy.planning.running import make_alteration, make_fake_step
+from syzygy.planning.selection import Selection
+from syzygy.rows.orphans import describe_orphans
+from syzygy.stages.split import get_first_part_key, get_graph_key
+from syzygy.steps.database import Database
+from syzygy.steps.step import JournalUpdate, Steps
+from syzygy.utils.states import advance
+
+
+class Reverter:
+    """Plans the migrations of a backward schedule."""
+
+    def __init__(
+        self,
+        database: Database,
+        history: History,
+        selection: Selection,
+        synchronizer: Synchronizer,
+        stage: Stage,
+    ) -> None:
+        self.database = database
+        self.connection = database.connection
+        self.history = history
+        self.loader = history.loader
+        self.selection = selection
+        self.synchronizer = synchronizer
+        self.stage = stage
+
+    def steps(self) -> Steps:
+        """Revert migrations as if all that stay applied had come before them."""
+        states = self._get_states_before()
+        applied = self.loader.applied_migrations
+        recorder = self.history.recorder
+        for migration in self.selection.schedule.running:
+            key = get_graph_key(migration)
+            first_part = get_first_part_key(key)
+            if first_part in applied and not self.database.is_preview:
+                # The first part stays applied.
+                record_first_part = partial(recorder.record_applied, *first_part)
+                yield JournalUpdate(record_first_part)
+            if is_only_recorded(self.selection, migration):
+                yield make_fake_step(self.history, migration, is_backward=True)
+            else:
+                yield from self._revert(migration, states[migration])
+            applied.pop(key, None)
+
+    def _get_states_before(self) -> dict[Migration, ProjectState]:
+        """Return the state before each of the migrations that are reverted."""
+        schedule = self.selection.schedule
+        state = self.history.get_state(schedule.migration_plan)
+        states = {}
+        for migration in self.history.sort(schedule.running):
+            states[migration] = state
+            state = advance(state, migration)
+        return states
+
+    def _revert(self, migration: Migration, state: ProjectState) -> Steps:
+        """Revert a migration. ``state`` is the declared state before the migration.
+
+        Its columns stay relaxed. They only get stricter at the end of the command.
+        """
+        database = self.database
+        # The schemas with the migration, and without it.
+        current = database.read_schema(advance(state, migration))
+        earlier = current.carry_back(migration, state)
+
+        # Reverting the migration leaves the same schema as postponing it.
+        relaxed_elements = strategies.relax([migration], earlier.state, self.connection)
+        earlier.assume(relaxed_elements)
+        returning_fields = self._relax_returning_fields(migration, state)
+        earlier.assume(returning_fields)
+
+        adapter = self._make_adapter(state, current, earlier)
+        adapted = adapter.adapt(migration)
+        if find_conversions([adapted]):
+            later_state = advance(earlier.state, adapted)
+            yield from self.synchronizer.verify(adapted, later_state)
+        before = current.changes
+        after = with_origins(
+            before, earlier.changes, migration, state, is_backward=True
+        )
+        alteration = replace(
+            make_alteration(
+                self.database, self.history, migration, earlier.state, is_backward=True
+            ),
+            migration=adapted,
+            before=before,
+            after=after,
+            is_destructive=adapter.destroys_data,
+        )
+        yield from alteration.steps()
+        reverted = database.read_schema(state)
+        yield JournalUpdate(reverted.settle_journal)
+
+    def _make_adapter(
+        self,
+        declared: ProjectState,
+        current: TransitionalSchema,
+        earlier: TransitionalSchema,
+    ) -> Adapter:
+        migrations = self.loader.get_unapplied() + self.selection.migrations
+        dropped_constraints = [key for key in current.changed_keys if not key.is_field]
+        context = StrategyContext(
+            connection=self.connection,
+            stage=self.stage,
+            declared=declared,
+            actual=earlier.state,
+            conversions=find_conversions(migrations),
+            dropped=dropped_constraints,
+        )
+        return Adapter(context, is_backward=True)
+
+    def _relax_returning_fields(
+        self, migration: Migration, state: ProjectState
+    ) -> Elements:
+        """Return the converted fields that reverting a migration restores, relaxed.
+
+        The migration has removed these fields, and an earlier migration converts them.
+        """
+        removed = _find_removed_fields(migration)
+        position = self.selection.migrations.index(migration)
+        earlier = self.selection.migrations[:position]
+        converting = [other for other in earlier if find_conversions([other])]
+        relaxed = strategies.relax(converting, state, self.connection)
+        return {key: field for key, field in relaxed.items() if key in removed}
+
+
+def is_only_recorded(selection: Selection, migration: Migration) -> bool:
+    """Return whether reverting a migration does nothing but delete its record."""
+    is_fake = selection.request.is_fake
+    if selection.undo is None:
+        return is_fake
+    if selection.undo.is_faked(migration):
+        return True
+    is_reversible = all(operation.reversible for operation in migration.operations)
+    return is_fake and not is_reversible
+
+
+def _find_removed_fields(migration: Migration) -> set[ElementKey]:
+    removed = set()
+    for operation in migration.operations:
+        if isinstance(operation, RemoveField):
+            model = (migration.app_label, operation.model_name_lower)
+            removed.add(field_key(model, operation.name))
+    return removed
+
+
+def describe_orphaned_rows(
+    schema: TransitionalSchema, selection: Selection
+) -> Iterator[str]:
+    """Yield a warning for each dropped foreign key that fails the old release."""
+    for key, entry in schema.entries:
+        is_foreign_key = entry.key.kind is Kind.DROPPED_FOREIGN_KEY
+        if not is_foreign_key or not selection.withdraws(entry.owner):
+            continue
+        model = schema.models.apps.get_model(*key.model)
+        for line in describe_orphans(model, key.field_name, schema.connection):
+            yield f"The old release may fail to read these rows. {line}"

@@ -1,0 +1,159 @@
+"""Selects the migrations that a command applies, reverts or leaves pending."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from django.db.migrations import Migration
+
+from syzygy.journal.loader import History, Loader
+from syzygy.planning.drop_delay import Hold
+from syzygy.planning.request import Goal, Request
+from syzygy.planning.undo import Undo, plan_undo
+from syzygy.stages.decision import JudgedMigration, judge_migrations
+from syzygy.stages.ordering import Key
+from syzygy.stages.schedule import MigrationPlan, Schedule, make_schedule
+from syzygy.stages.split import get_key
+from syzygy.utils import memo
+
+
+def _make_empty_schedule() -> Schedule:
+    return Schedule(migration_plan=[], postponed=[], verdicts={}, is_backward=False)
+
+
+@dataclass(frozen=True)
+class Selection:
+    """The migrations that a command is about, and which of them it runs."""
+
+    request: Request
+    # The rollouts that --undo reverts, whatever the targets are.
+    undo: Undo | None = None
+    # Django's targets. The name of the migration is None for "zero".
+    targets: list[Any] = field(default_factory=list)
+    # The selected migrations as their files have them, in the order of applying them.
+    migrations: list[Migration] = field(default_factory=list)
+    schedule: Schedule = field(default_factory=_make_empty_schedule)
+    # The migrations that MIGRATION_DROP_DELAY leaves pending.
+    holds: list[Hold] = field(default_factory=list)
+
+    @property
+    def keys(self) -> set[Key]:
+        """The keys of the selected migrations."""
+        return {get_key(migration) for migration in self.migrations}
+
+    @property
+    def runs_forward(self) -> bool:
+        """Whether the command neither reverts nor fakes its migrations."""
+        return not (self.schedule.is_backward or self.request.is_fake)
+
+    @property
+    def moves_forward(self) -> bool:
+        """Whether the command applies a migration, or begins to hold one."""
+        if self.schedule.is_backward:
+            return False
+        if self.schedule.migration_plan:
+            return True
+        return any(hold.is_new for hold in self.holds)
+
+    def withdraws(self, key: Key) -> bool:
+        """Return whether the command reverts a migration, or abandons a pending one."""
+        if self.undo:
+            return key in self.undo.migrations
+        if not self.request.is_last_release:
+            return False
+        selected = self.schedule.selected
+        if selected and not self.schedule.is_backward:
+            return False
+        app_label, _ = key
+        if app_label == self.request.app_label:
+            return True
+        return any(migration.app_label == app_label for migration in selected)
+
+    def with_holds(self, holds: list[Hold]) -> "Selection":
+        """Return a selection in which these migrations are postponed."""
+        held = [hold.migration for hold in holds]
+        migration_plan = [
+            (migration, is_backward)
+            for migration, is_backward in self.schedule.migration_plan
+            if migration not in held
+        ]
+        schedule = self.schedule._replace(migration_plan=migration_plan, postponed=held)
+        return replace(self, schedule=schedule, holds=holds)
+
+
+def select(
+    history: History, request: Request, undo: Undo | None, targets: Iterable[Any]
+) -> Selection:
+    """Return the migrations for Django's targets, all of which are to run.
+
+    Unlike Django's migration plan, the result has the pending migrations that applied
+    targets have overtaken.
+    """
+    targets = list(targets)
+    if undo:
+        migration_plan = plan_undo(undo, history)
+    elif request.goal is Goal.DROP_NOW:
+        app_label, _, name = request.argument.partition(".")
+        targets = [(app_label, name)]
+        migration_plan = _plan_drop(history, (app_label, name))
+    else:
+        overtaken = _find_overtaken(history.loader, targets)
+        migration_plan = history.migration_plan(overtaken + targets)
+    is_backward = any(is_reverted for _, is_reverted in migration_plan)
+    migrations = [migration for migration, _ in migration_plan]
+    if is_backward:
+        migrations.reverse()
+    schedule = Schedule(
+        migration_plan, postponed=[], verdicts={}, is_backward=is_backward
+    )
+    return Selection(request, undo, targets, migrations, schedule)
+
+
+def _plan_drop(history: History, key: Key) -> MigrationPlan:
+    """Return the migration plan of ``--drop-now``. It is empty if that has run."""
+    loader = history.loader
+    if key not in loader.graph.nodes or key in loader.applied_migrations:
+        return []
+    return history.migration_plan([key])
+
+
+def _find_overtaken(loader: Loader, targets: list[Any]) -> list[Key]:
+    """Return the pending ancestors of applied targets. Django doesn't plan them."""
+    graph = loader.graph
+    applied = loader.applied_migrations
+    pending = graph.nodes.keys() - applied.keys()
+    if not pending:
+        return []
+    overtaken = []
+    for leaf in graph.leaf_nodes():
+        if leaf not in targets or leaf not in applied:
+            continue
+        for key in graph.forwards_plan(leaf):
+            if key in pending:
+                overtaken.append(key)
+                # List each key once. Django would migrate back to a repeated one.
+                pending.remove(key)
+    return overtaken
+
+
+def divide_by_stage(history: History, selection: Selection) -> Schedule:
+    """Return the schedule of ``migrate --pre-deploy``. It may have ``problems``.
+
+    This modifies the loader's graph, as ``make_schedule()`` describes.
+    """
+    loader = history.loader
+    migrations = selection.migrations
+
+    def judge() -> list[JudgedMigration]:
+        state = history.get_state((migration, True) for migration in migrations)
+        return list(judge_migrations(migrations, state))
+
+    cache_key = (
+        "verdicts",
+        memo.identify(migrations),
+        memo.identify(loader.get_unapplied()),
+        memo.identify(loader.get_nodes()),
+    )
+    judged = memo.recall(cache_key, judge)
+    is_backward = selection.schedule.is_backward
+    return make_schedule(loader.graph, judged, is_backward=is_backward)

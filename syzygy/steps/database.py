@@ -1,0 +1,149 @@
+"""The database that a plan is for, and the sizes of its tables."""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from functools import partial
+
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.migrations.state import ProjectState
+
+from syzygy import conf
+from syzygy.backends import get_backend, timeouts
+from syzygy.backends.forecast import Forecast
+from syzygy.backends.statements import Statement, TableSize
+from syzygy.changes.schema import TransitionalSchema
+from syzygy.journal.tables import DraftJournal, Journal, MigrationKey
+from syzygy.steps.step import Step, StepKind
+
+
+class DatabaseUse(Enum):
+    """Who uses a database."""
+
+    NEW = auto()  # No migration is applied, so no release uses it yet.
+    TEST = auto()  # A test runner has kept it, or a test case migrates it.
+    LIVE = auto()  # Releases use it.
+
+
+@dataclass
+class Database:
+    """The database that a plan is for."""
+
+    journal: Journal
+    # In a preview, no step runs.
+    is_preview: bool = False
+    use: DatabaseUse = DatabaseUse.LIVE
+    # The option --allow-long-locks.
+    accepts_long_locks: bool = False
+    # The migrations that have "allow_long_locks = True".
+    accepting_migrations: Collection[MigrationKey] = ()
+    # What the earlier steps of a preview would have changed.
+    forecast: Forecast = field(default_factory=Forecast)
+
+    def __post_init__(self) -> None:
+        """Add the connection and its backend."""
+        self.connection = self.journal.connection
+        self.backend = get_backend(self.connection)
+        self._has_large_table: bool | None = None
+
+    @property
+    def editor_class(self) -> type[BaseDatabaseSchemaEditor]:
+        """The backend's own schema editor class, which has Django's SQL templates."""
+        return type(self.connection).SchemaEditorClass
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether the database has tables whose clients and rows need care."""
+        return self.use is not DatabaseUse.NEW
+
+    @property
+    def is_rollout(self) -> bool:
+        """Whether the command is a deployment, which the journal records."""
+        return self.use is DatabaseUse.LIVE and not self.connection.in_atomic_block
+
+    def for_preview(self) -> "Database":
+        """Return a copy with a draft of the journal, and with an empty forecast."""
+        preview = replace(
+            self,
+            journal=DraftJournal(self.connection),
+            is_preview=True,
+            forecast=Forecast(),
+        )
+        # The backend remembers what it has probed.
+        preview.backend = self.backend
+        return preview
+
+    def read_schema(self, models: ProjectState) -> TransitionalSchema:
+        """Return the database's schema, given the state of the applied migrations."""
+        schema = TransitionalSchema(self.journal, models, self.forecast.defaults)
+        return schema.read_journal()
+
+    def has_large_table(self) -> bool:
+        """Return whether any table is large. The answer is remembered."""
+        if self._has_large_table is None:
+            self._has_large_table = self.backend.has_large_table()
+        return self._has_large_table
+
+    def forget_sizes(self) -> None:
+        """Make :meth:`has_large_table` ask again, because tables may have grown."""
+        self._has_large_table = None
+
+    def is_large(self, table: str) -> bool:
+        """Return whether a table is too large to lock while the server scans it."""
+        current_name = self.forecast.get_current_name(table)
+        return self.backend.is_large(current_name)
+
+    def exceeds_lock_limit(self, table: str) -> bool:
+        """Return whether a table is larger than ``MIGRATION_LONG_LOCK_LIMIT``."""
+        if not self.is_large(table):
+            return False
+        current_name = self.forecast.get_current_name(table)
+        size = self.backend.read_size(current_name)
+        return is_above_lock_limit(size)
+
+    def is_guarded(self, table: str, *, allows_long_locks: bool) -> bool:
+        """Return whether the server is told to refuse a long lock on a table.
+
+        ``allows_long_locks`` is the attribute of the step that alters the table.
+        """
+        if allows_long_locks or self.accepts_long_locks or not self.is_in_use:
+            return False
+        if not self.backend.enforces_online_ddl:
+            return False
+        if not conf.get("MIGRATION_ONLINE_DDL"):
+            return False
+        return self.exceeds_lock_limit(table)
+
+    def make_sql_step(
+        self,
+        description: str,
+        statements: Sequence[str],
+        owner: MigrationKey | None,
+        table: str,
+    ) -> Step:
+        """Return a step that runs DDL, and retries after a lock timeout.
+
+        Several statements run in one transaction.
+        """
+        if len(statements) == 1:
+            # A single statement may be one that can't run in a transaction.
+            attempt = partial(self.backend.execute_ddl, statements[0])
+        else:
+            attempt = partial(self.backend.execute_all, statements)
+        return Step(
+            kind=StepKind.SCHEMA,
+            description=description,
+            run=partial(timeouts.retry, self.connection, attempt),
+            owner=owner,
+            table=table,
+            statements=[Statement(sql, parts={"table": table}) for sql in statements],
+            is_atomic=self.connection.features.can_rollback_ddl,
+        )
+
+
+def is_above_lock_limit(size: TableSize | None) -> bool:
+    """Return whether the size of a table is above ``MIGRATION_LONG_LOCK_LIMIT``."""
+    limit: int | None = conf.get("MIGRATION_LONG_LOCK_LIMIT")
+    if limit is None or size is None:
+        return False
+    return size.data_bytes > limit
