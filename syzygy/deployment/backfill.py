@@ -1,7 +1,7 @@
-"""The steps of ``backfill``: the slow and repeatable part of the plan of ``migrate``.
+"""The steps of the ``backfill`` command: the slow and repeatable ones of ``migrate``.
 
-``backfill`` reads that plan. For each migration, it runs the preparation with only the
-statements that are safe now. ``migrate`` later finds the prebuilt objects in the
+The command reads the plan of ``migrate``. For each migration, it prebuilds the objects
+of those statements that are safe now. ``migrate`` later finds these objects in the
 journal, as it does after an interruption.
 """
 
@@ -40,18 +40,18 @@ _HAS_VALUES = r"\b(DEFAULT|NOT NULL|GENERATED|PRIMARY KEY)\b"
 
 @dataclass
 class Job:
-    """The work that can be done ahead for one migration.
+    """The work for one migration that can be done before ``migrate`` runs.
 
-    The work is either that of the ``online_planner``, or the ``backfills`` with which
-    the migration begins. ``locks`` names the work locks that it needs. ``remarks`` has
-    a sentence for each part that is left for ``migrate``.
+    The work is either the steps of ``prebuild``, or the ``backfills`` with which the
+    migration begins. ``locks`` names the work locks that it needs. ``notes`` has a
+    sentence for each piece of work that is left for ``migrate``.
     """
 
     migration: Migration
     locks: set[str] = field(default_factory=set)
-    online_planner: Callable[[], Steps] | None = None
+    prebuild: Callable[[], Steps] | None = None
     backfills: list[Backfill] = field(default_factory=list)
-    remarks: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
 
     @property
     def key(self) -> MigrationKey:
@@ -59,8 +59,8 @@ class Job:
         return get_key(self.migration)
 
     def leave(self, reason: str) -> None:
-        """Add the remark that work is left for ``migrate``. ``reason`` is a clause."""
-        self.remarks.append(f"Left for migrate: {reason}.")
+        """Add the note that work is left for ``migrate``. ``reason`` is a clause."""
+        self.notes.append(f"Left for migrate: {reason}.")
 
 
 class BackfillPlanner:
@@ -85,14 +85,14 @@ class BackfillPlanner:
     def find_jobs(self) -> Iterator[Job]:
         """Yield the jobs in the order of the migrations.
 
-        Stop at the first data migration that can't be done ahead completely.
+        Stop at the first data migration that can't be done completely now.
         """
         schedule = self.planner.schedule
         if not self.database.is_in_use or not schedule.migration_plan:
             return
         # Another deployment may be halfway through its temporary changes.
         plan = make_plan(self.planner, validates=False)
-        # The data migrations that consist of backfills, all of which are done ahead.
+        # The data migrations that consist of backfills, all of which run now.
         backfilled: list[Migration] = []
         for position, planned in enumerate(plan):
             migration_run = planned.step.migration_run
@@ -100,8 +100,8 @@ class BackfillPlanner:
                 continue
             migration = migration_run.migration
             if not _is_data_migration(migration):
-                job = self._plan_preparation(migration, plan, position, backfilled)
-                if job.online_planner or job.remarks:
+                job = self._plan_prebuilding(migration, plan, position, backfilled)
+                if job.prebuild or job.notes:
                     yield job
                 continue
             job = self._plan_backfills(migration, backfilled)
@@ -111,13 +111,13 @@ class BackfillPlanner:
                 yield job
                 continue
             if _get_later_migration_steps(plan, position):
-                job.remarks.append("The later migrations are left for migrate too.")
+                job.notes.append("The later migrations are left for migrate too.")
             yield job
             return
 
     # Schema migrations.
 
-    def _plan_preparation(
+    def _plan_prebuilding(
         self,
         migration: Migration,
         plan: list[PlannedStep],
@@ -129,7 +129,7 @@ class BackfillPlanner:
         planned = plan[position]
         earlier = plan[:position]
         for lock in planned.long_locks:
-            job.remarks.append(f"Left for migrate: {lock.sentence}")
+            job.notes.append(f"Left for migrate: {lock.sentence}")
         source = planned.step.source
         if not source or not _ends_with_slow_work(earlier, job.key):
             return job
@@ -137,21 +137,21 @@ class BackfillPlanner:
             job.leave(f"it follows the data migration {backfilled[-1]}")
             return job
         later = _get_later_migration_steps(plan, position)
-        selection = _Selection(
+        statement_filter = _StatementFilter(
             self.database,
             earlier=_get_statements(earlier),
             later=_get_statements(later),
             obstacle=self._find_obstacle_to_restrictions(job.key),
         )
         for statement in source.statements:
-            selection.consider(statement)
-        job.remarks += selection.remarks
+            statement_filter.consider(statement)
+        job.notes += statement_filter.notes
         # With an obstacle, the selection has only objects that reject no write, and
         # that may therefore exist before the rollout.
-        stage = Stage.PRE_DEPLOY if selection.obstacle else Stage.POST_DEPLOY
-        selected = Source(selection.statements, source.state)
-        job.online_planner = partial(self._prepare, job, selected, stage)
-        job.locks = self._find_locks(migration, selection.statements)
+        stage = Stage.PRE_DEPLOY if statement_filter.obstacle else Stage.POST_DEPLOY
+        selected = Source(statement_filter.statements, source.state)
+        job.prebuild = partial(self._prebuild, job, selected, stage)
+        job.locks = self._find_locks(migration, statement_filter.statements)
         return job
 
     def _find_locks(
@@ -176,7 +176,7 @@ class BackfillPlanner:
             )
         return ""
 
-    def _prepare(self, job: Job, source: Source, stage: Stage) -> Steps:
+    def _prebuild(self, job: Job, source: Source, stage: Stage) -> Steps:
         online_planner = OnlinePlanner(self.database, job.key, prebuilt_for=stage)
         collected = CollectedSQL(list(source.statements))
         try:
@@ -184,16 +184,16 @@ class BackfillPlanner:
         except (Exception, KeyboardInterrupt) as error:
             yield from online_planner.abort(error)
             raise
-        if online_planner.obstacle and not job.remarks:
+        if online_planner.obstacle and not job.notes:
             # The plan hasn't foreseen this obstacle.
-            job.remarks.append(
-                f"A part is left for migrate: {online_planner.obstacle}."
+            job.notes.append(
+                f"Some work is left for migrate: {online_planner.obstacle}."
             )
 
     # Data migrations.
 
     def _plan_backfills(self, migration: Migration, backfilled: list[Migration]) -> Job:
-        """Return the job with the leading backfills that can run ahead."""
+        """Return the job with the leading backfills that can run now."""
         lock = work_locks.name_migration_lock(get_key(migration))
         job = Job(migration, locks={lock})
         obstacle = self._find_obstacle_to_backfills(migration, backfilled)
@@ -213,7 +213,7 @@ class BackfillPlanner:
     def _find_obstacle_to_backfills(
         self, migration: Migration, backfilled: list[Migration]
     ) -> str:
-        """Return why no backfill of a migration can run ahead, or ""."""
+        """Return why no backfill of a migration can run now, or ""."""
         if get_key(migration) not in self.postponed:
             # No trigger keeps the values current.
             return '"migrate --pre-deploy" has not postponed it'
@@ -258,7 +258,7 @@ class BackfillPlanner:
         rows = operation.find_rows(self.connection, app_label, state)
         return rows is not None and rows.exists()
 
-    def fill(self, job: Job, position: int) -> Steps:
+    def backfill(self, job: Job, position: int) -> Steps:
         """Yield the step that runs ``job.backfills[position]`` in this process.
 
         Afterwards, delete the entry of any ranges that were enqueued for workers.
@@ -320,14 +320,14 @@ def _get_statements(plan: Sequence[PlannedStep]) -> list[Statement]:
     return statements
 
 
-class _Selection:
+class _StatementFilter:
     """Selects the statements of a migration whose slow work can be done now.
 
     ``earlier`` and ``later`` are the statements of the other pending steps.
     ``obstacle`` says why no object may be built that can reject a write, or is "".
 
     ``statements`` collects the selected statements. They include fast statements, which
-    the preparation ignores. ``remarks`` names the slow statements that are left out.
+    ``OnlinePlanner`` ignores. ``notes`` names the slow statements that are left out.
     """
 
     def __init__(
@@ -345,7 +345,7 @@ class _Selection:
         self.later = later
         self.obstacle = obstacle
         self.statements: list[Statement] = []
-        self.remarks: list[str] = []
+        self.notes: list[str] = []
         # The columns that the selected statements add, and that hold only NULLs.
         self._empty_columns: set[QuotedColumn] = set()
         # The columns that get a new type from the selected statements.
@@ -373,7 +373,7 @@ class _Selection:
         """Leave a slow statement for ``migrate``. Later statements may depend on it."""
         self.unapplied.append(statement)
         if self.database.is_large(statement.table):
-            self.remarks.append(f"Left for migrate, as {obstacle}: {statement.sql}")
+            self.notes.append(f"Left for migrate, as {obstacle}: {statement.sql}")
 
     def _is_empty_column(self, addition: Statement) -> bool:
         """Return whether a column can be added now, and is NULL until its migration."""

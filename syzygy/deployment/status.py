@@ -39,7 +39,7 @@ _DESCRIPTIONS = {
     Status.UNDOING: "being undone",
     Status.UNDONE: "undone",
 }
-# These kinds of temporary changes have their own sections in the report.
+# These kinds of entries have their own sections in the report.
 _LISTED_SEPARATELY = {Kind.HELD_DROP, Kind.ENQUEUED_BACKFILL}
 _SECONDS_PER_UNIT = {
     "day": 86_400,
@@ -121,9 +121,9 @@ class StatusReport:
             due_times = [drop_delay.get_due_time(drop.since) for drop in self.held]
             first_due = format_time(min(due_times))
             return f"After {first_due}, to drop what is held: migrate{option}"
-        # The changes of a migration that "backfill" has prepared aren't left over.
-        prepared = {entry.owner for entry in self.temporary if entry.prebuilt_for}
-        if any(entry.owner not in prepared for entry in self.temporary):
+        # Nothing is left over of a migration for which "backfill" has built objects.
+        prebuilt = {entry.owner for entry in self.temporary if entry.prebuilt_for}
+        if any(entry.owner not in prebuilt for entry in self.temporary):
             return (
                 "Temporary changes are left over. If rows violate the models, correct "
                 "them. Then name the last migration of the app: "
@@ -177,8 +177,8 @@ def _find_postponed(
     for rollout in rollouts:
         if rollout.status is Status.UNDOING:
             continue
-        for key, entry in rollout.migrations.items():
-            if entry.stage is Stage.POST_DEPLOY and key not in applied:
+        for key, migration in rollout.migrations.items():
+            if migration.stage is Stage.POST_DEPLOY and key not in applied:
                 postponed.append(key)
     return postponed
 
@@ -194,7 +194,7 @@ def as_text(report: StatusReport) -> str:
     )
     lines += _format_section(
         "Temporary changes:",
-        [_describe_temporary_change(entry) for entry in report.temporary],
+        [_describe_entry(entry) for entry in report.temporary],
     )
     lines += _format_section(
         "Enqueued backfills:",
@@ -227,7 +227,7 @@ def _describe_rollout(rollout: Rollout) -> str:
     return f"Rollout {rollout.id} began {age} ago: {description}."
 
 
-def _describe_temporary_change(entry: Entry) -> str:
+def _describe_entry(entry: Entry) -> str:
     migration = ".".join(entry.owner)
     age = _format_age(entry.since)
     return f"{entry.describe()}, for {migration}, {age} old"
@@ -266,7 +266,7 @@ def as_json(report: StatusReport) -> dict[str, Any]:
     return {
         "rollouts": [_serialize_rollout(rollout) for rollout in report.rollouts],
         "postponed": [".".join(key) for key in report.postponed],
-        "temporary": [_serialize_change(entry) for entry in report.temporary],
+        "temporary": [_serialize_entry(entry) for entry in report.temporary],
         "held": [_serialize_held_drop(drop) for drop in report.held],
         "warnings": report.warnings + report.unreadable,
         "enqueued": [_serialize_backfill(backfill) for backfill in report.enqueued],
@@ -289,7 +289,7 @@ def _serialize_rollout(rollout: Rollout) -> dict[str, object]:
     }
 
 
-def _serialize_change(entry: Entry) -> dict[str, object]:
+def _serialize_entry(entry: Entry) -> dict[str, object]:
     return {
         "kind": entry.key.kind.value,
         "table": entry.key.table,

@@ -183,7 +183,7 @@ class Alteration:
     def _is_obsolete(self, leftover: Entry) -> bool:
         """Return whether an unused object was built for an older form of the migration.
 
-        If the object belongs to this migration, and the preparation hasn't used it, the
+        If the object belongs to this migration, and no step has used it, the
         migration's file has been edited since.
         """
         key = self.migration.app_label, self.migration.name
@@ -202,7 +202,7 @@ class Alteration:
         return self.migration
 
     def _find_obstacle(self) -> Obstacle | None:
-        """Return the reason why no work can be done ahead, or ``None``."""
+        """Return the reason why no work can be done online, or ``None``."""
         if self.database.connection.in_atomic_block:
             remedy = 'Call "migrate" outside of transaction.atomic().'
             return Obstacle("the command runs inside a transaction", remedy)
@@ -213,7 +213,7 @@ class Alteration:
         return find_obstacle(self._written_migration) or obstacle
 
     def _explain(self, online_planner: OnlinePlanner) -> Obstacle | None:
-        """Return the reason why a part of the work wasn't done ahead, or ``None``."""
+        """Return the reason why some of the work wasn't done online, or ``None``."""
         if not online_planner.obstacle:
             return None
         remedy = online_planner.remedy or suggest_separate_files(
@@ -276,8 +276,8 @@ class Alteration:
         statements = self.database.backend.get_refresh_triggers_sql()
         if not (statements and self.database.is_in_use):
             return []
-        changes = self.database.journal.get_entries()
-        if any(change.key.kind is Kind.SYNC_TRIGGER for change in changes):
+        entries = self.database.journal.get_entries()
+        if any(entry.key.kind is Kind.SYNC_TRIGGER for entry in entries):
             return statements
         return []
 
@@ -390,7 +390,7 @@ class Alteration:
         outcome = "reverted" if self.is_backward else "applied"
         subject = f"The {kind} {build.name} on {build.table}"
         problem = (
-            f"{subject} was built ahead as {build.temporary_name}, but is now missing "
+            f"{subject} was prebuilt as {build.temporary_name}, but is now missing "
             "or invalid. Another client may have dropped it."
         )
         advice = f"Run migrate again to rebuild the {kind} online."

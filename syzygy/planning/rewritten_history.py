@@ -133,9 +133,7 @@ def advise_on_stranded(loader: Loader, stranded: Collection[Entry]) -> str:
     caution = ""
     # Only the columns of a conversion have NULL as their temporary default.
     if unused and any(entry.definition.get("is_null") for entry in stranded):
-        caution = (
-            "Its conversion hasn't ended, so the other fields may miss some data. "
-        )
+        caution = "Its conversion hasn't ended, so the other fields may be incomplete. "
     return (
         f"{names} stays as it is: no migration of this release changes it, although "
         f"the journal has it on record for {migrations}. {caution}If this is an old "

@@ -253,7 +253,7 @@ class _StatisticsReader:
             self.has_statistics = True
 
     def wait(self, limit: float) -> None:
-        """Return when no query has relied on the losses for ``QUIET_SECONDS``.
+        """Return when no query has relied on the removals for ``QUIET_SECONDS``.
 
         Raises ``CommandError`` if a query still does after ``limit`` seconds.
         """
@@ -327,7 +327,7 @@ class _StatisticsReader:
         return _Reading(replica, server_id, calls)
 
     def _describe_new_uses(self, reading: _Reading) -> list[str]:
-        """Describe each use of the losses since the server's previous reading."""
+        """Describe each use of the removals since the server's previous reading."""
         previous = self.last_readings.get(reading.server_id)
         if previous is None:
             return []
@@ -348,14 +348,14 @@ class _StatisticsReader:
         return queries
 
     def _is_known_to_be_quiet(self) -> bool:
-        """Return whether the statistics show that no recent query needs the losses."""
+        """Return whether the statistics show no recent query that needs a removal."""
         if not self.backend.has_recent_query_statistics:
             return False
         queries = self._get_listed_queries()
         return not any(self._describe_use(query) for query in queries)
 
     def _describe_use(self, query: str, replica: str = "") -> str | None:
-        """Return how a query relies on the losses, or ``None`` if it doesn't."""
+        """Return how a query relies on a removal, or ``None`` if it doesn't."""
         place = f' on the replica "{replica}"' if replica else ""
         used_names = find_used_names(query, self.removals.dropped)
         if used_names:

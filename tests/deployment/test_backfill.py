@@ -157,7 +157,7 @@ def test_migrate_adopts_what_was_built_before_the_deployment(
     assert migrate("--status").endswith("Next: Nothing.\n")
     assert deploy() == []
     large.assert_same_as_django()
-    assert backfill() == "No pending migration has slow work that can be done ahead.\n"
+    assert backfill() == "No pending migration has slow work that can be done now.\n"
 
 
 @only_postgresql

@@ -390,7 +390,7 @@ def test_history_is_rewritten_during_a_conversion(shop: Books) -> None:
     shop.add(*CONVERSION)
     migrate(PRE)
     output = rewrite_history(shop, is_recorded_again=True, n=IntegerField(null=True))
-    assert "the other fields may lack its data" in output
+    assert "the other fields may be incomplete" in output
     follow(output)
     assert 'run "migrate shop 0001_step"' in output
     assert "WARNING" not in migrate("shop", "0001_step")

@@ -1,4 +1,4 @@
-"""``backfill``: does the slow work of pending migrations ahead of ``migrate``."""
+"""``backfill``: does the slow work of pending migrations before ``migrate`` runs."""
 
 from enum import Enum, auto
 from importlib.util import find_spec
@@ -16,7 +16,7 @@ from syzygy.deployment.backfill import BackfillPlanner, Job
 from syzygy.deployment.executor import Executor
 from syzygy.journal.tables import Journal
 from syzygy.lint.reporters import pluralize
-from syzygy.management import Interruptible
+from syzygy.management.base import Interruptible
 from syzygy.operations import Backfill
 from syzygy.utils.diagnosis import explained
 from syzygy.utils.output import format_database_options, printing_to
@@ -33,7 +33,7 @@ class _Next(Enum):
 class Command(Interruptible):
     """Runs the slow and repeatable steps of the plan, without the migration lock.
 
-    The command applies no migration. ``migrate`` adopts the result, and does the
+    The command applies no migration. ``migrate`` takes over the result, and does the
     remaining work.
     """
 
@@ -85,12 +85,12 @@ class Command(Interruptible):
             jobs = list(self._make_planner().find_jobs())
             if not jobs:
                 self.stdout.write(
-                    "No pending migration has slow work that can be done ahead."
+                    "No pending migration has slow work that can be done now."
                 )
             for job in jobs:
                 self.stdout.write(f"{job.migration}:", self.style.MIGRATE_LABEL)
-                if not job.online_planner and not job.backfills:
-                    self._print_remarks(job)
+                if not job.prebuild and not job.backfills:
+                    self._print_notes(job)
                     continue
                 next_action = self._run_with_locks(job)
                 if next_action is _Next.STOP:
@@ -121,8 +121,8 @@ class Command(Interruptible):
     def _run(self, planner: BackfillPlanner, jobs: list[Job], job: Job) -> _Next:
         """Run ``job``, which is one of the planner's ``jobs``."""
         executor = Executor(planner.planner, stdout=self.stdout)
-        if job.online_planner:
-            executor.run_backfill(job.online_planner())
+        if job.prebuild:
+            executor.run_backfill(job.prebuild())
         for position, operation in enumerate(job.backfills):
             unfinished = planner.find_unfinished_backfill(jobs, job, position)
             if unfinished:
@@ -137,8 +137,8 @@ class Command(Interruptible):
                 if task_count:
                     return _Next.STOP
             else:
-                executor.run_backfill(planner.fill(job, position))
-        self._print_remarks(job)
+                executor.run_backfill(planner.backfill(job, position))
+        self._print_notes(job)
         return _Next.CONTINUE
 
     def _enqueue(self, planner: BackfillPlanner, job: Job, position: int) -> int:
@@ -166,9 +166,9 @@ class Command(Interruptible):
             "for the ranges that fail, and for what follows."
         )
 
-    def _print_remarks(self, job: Job) -> None:
-        for remark in job.remarks:
-            self.stdout.write(f"  {remark}")
+    def _print_notes(self, job: Job) -> None:
+        for note in job.notes:
+            self.stdout.write(f"  {note}")
 
 
 def _find_current_job(jobs: list[Job], planned: Job) -> Job | None:

@@ -9,7 +9,7 @@ from django.db import connections
 
 from syzygy.deployment.executor import find_refusal
 from syzygy.lint.missing import find_missing_migrations
-from syzygy.management import Interruptible
+from syzygy.management.base import Interruptible
 from syzygy.rehearsal.releases import find_deployed
 from syzygy.rehearsal.reports import FORMATS
 from syzygy.rehearsal.run import rehearse

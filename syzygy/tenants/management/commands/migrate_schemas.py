@@ -26,7 +26,7 @@ from syzygy.constants import Stage
 from syzygy.journal.loader import Loader
 from syzygy.journal.rollouts import RolloutTracker
 from syzygy.journal.tables import Journal
-from syzygy.management import DropIn, Interruptible
+from syzygy.management.base import DropIn, Interruptible
 from syzygy.management.commands import migrate
 from syzygy.planning import waiting
 from syzygy.planning.undo import LAST

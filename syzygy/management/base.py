@@ -1,0 +1,70 @@
+"""The base classes of Syzygy's commands."""
+
+import signal
+import sys
+from types import FrameType
+from typing import Any
+
+from django.core.management import BaseCommand, CommandParser
+
+from syzygy.checks import without_stages
+from syzygy.utils.diagnosis import explained, explained_in_notes
+
+_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+
+
+def _interrupt(number: int, frame: FrameType | None) -> None:
+    # Ignore further signals, so that a second Ctrl+C can't interrupt the cleanup.
+    for stop_signal in _STOP_SIGNALS:
+        signal.signal(stop_signal, signal.SIG_IGN)
+    raise KeyboardInterrupt
+
+
+class Interruptible(BaseCommand):
+    """A command that cleans up on SIGTERM and Ctrl+C, and exits without a traceback."""
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        """Run the command."""
+        # As the first process of a container, Python would ignore SIGTERM.
+        for stop_signal in _STOP_SIGNALS:
+            signal.signal(stop_signal, _interrupt)
+        try:
+            super().run_from_argv(argv)
+        except KeyboardInterrupt as interrupt:
+            lines = ["\nInterrupted. You can run the command again."]
+            lines += getattr(interrupt, "__notes__", [])
+            sys.exit("\n".join(lines))
+
+
+class DropIn(BaseCommand):
+    """A command that takes the place of one of Django's, also for callers in Python.
+
+    With the option ``short_errors``, which is the default at the command line, an error
+    that Syzygy can explain becomes a ``CommandError``. Otherwise it keeps its type, and
+    gets the explanation as a note.
+    """
+
+    stealth_options: tuple[str, ...] = ("short_errors",)
+
+    def create_parser(
+        self, prog_name: str, subcommand: str, **kwargs: Any
+    ) -> CommandParser:
+        """Return the parser, with the default of ``short_errors``."""
+        parser = super().create_parser(prog_name, subcommand, **kwargs)
+        parser.set_defaults(short_errors=bool(parser.called_from_command_line))
+        return parser
+
+    def execute(self, *args: Any, **options: Any) -> Any:
+        """Run the command, and explain its error."""
+        explaining = explained if options.get("short_errors") else explained_in_notes
+        with explaining():
+            return super().execute(*args, **options)
+
+    def check(self, *args: Any, **options: Any) -> None:
+        """Run the system checks, except that of the stages.
+
+        The command judges the migrations that it applies or writes, and an old
+        migration mustn't block it.
+        """
+        with without_stages():
+            super().check(*args, **options)
