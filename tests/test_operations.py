@@ -325,7 +325,7 @@ def test_table_without_a_model_is_filled_in_batches(
     rows = [(n, n % 3) if key == "a" else (n % 3, n) for n in range(40)]
     run(f"INSERT INTO pair (a, b) VALUES {str(rows)[1:-1]}")
     table = connection.ops.quote_name("pair")
-    batches.fill_table(
+    batches.backfill_table(
         connection, table[1:-1], "c = a + b % 2", "c IS NULL AND a % 2 = 0"
     )
     expected = [(a, b, a + b % 2 if a % 2 == 0 else None) for a, b in sorted(rows)]

@@ -159,9 +159,9 @@ class Backend:
     # Django's SQL runs unchanged. check_migrations estimates locks from these when it
     # has no plan. A kind is the code of a rule, or "code" for a RunPython in a
     # transaction. For a RunSQL, see estimate().
-    blocking_changes: frozenset[str] = frozenset()
+    blocking_kinds: frozenset[str] = frozenset()
     # The blocking changes for which migrate has online DDL.
-    online_changes: frozenset[str] = frozenset()
+    online_kinds: frozenset[str] = frozenset()
 
     # The condition with which a trigger compares two values.
     sql_is_same = "{} IS NOT DISTINCT FROM {}"

@@ -113,7 +113,7 @@ class Editor(EditorHooks):
                 sql=text.strip().removesuffix(";"),
                 key=str(sql),
                 template=getattr(sql, "template", ""),
-                parts={name: str(part) for name, part in parts.items()},
+                placeholders={name: str(value) for name, value in parts.items()},
                 vendor=self.connection.vendor,
             )
             self.syzygy_options.collected.append(statement)

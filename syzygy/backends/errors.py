@@ -54,6 +54,13 @@ ALREADY_DONE = {1050, 1051, 1060, 1061, 1091}
 ACCESS_DENIED = {"42501", 1142, 1143, 1044, 1227}
 
 
+class CannotProbe(Exception):
+    """A statement can't be tried on an empty copy of its table. The message says why.
+
+    For example, the user may not create the copy, or the statement needs more than it.
+    """
+
+
 def get_code(error: Error) -> str | int | None:
     """Return the server's code for an error, or ``None`` if it has none."""
     # MySQL's drivers pass the error number as the first argument.

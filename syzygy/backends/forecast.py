@@ -55,7 +55,7 @@ class Forecast:
 
     def _note_renamed_table(self, statement: Statement) -> None:
         table = statement.table
-        new_table = unquote(statement.get_part("new_table"))
+        new_table = unquote(statement.get_placeholder("new_table"))
         # SQLite rewrites a table by copying it to "new__<table>" and renaming the copy.
         # That doesn't count as renaming the table.
         if new_table and table != f"new__{new_table}":

@@ -26,30 +26,34 @@ class Statement:
     # Django's template for the statement, if it has one, and the SQL that fills each
     # placeholder of the template. A part has "%s" where ``sql`` has a parameter.
     template: str = ""
-    parts: Mapping[str, str] = field(default_factory=dict)
+    placeholders: Mapping[str, str] = field(default_factory=dict)
     # Whether earlier steps have read the rows, so that the statement takes no time.
-    is_prepared: bool = False
+    needs_no_scan: bool = False
     # The vendor of the connection, or "" for that of the default database.
     vendor: str = ""
 
     @classmethod
-    def from_template(cls, template: str, parts: Mapping[str, str]) -> "Statement":
+    def from_template(
+        cls, template: str, placeholders: Mapping[str, str]
+    ) -> "Statement":
         """Return the statement ``template % parts``, which has no parameters."""
-        return cls(template % parts, template=template, parts=parts)
+        return cls(
+            template % placeholders, template=template, placeholders=placeholders
+        )
 
-    def get_part(self, name: str) -> str:
+    def get_placeholder(self, name: str) -> str:
         """Return the SQL of a part, such as "table", or "" if there is no such part."""
-        return str(self.parts.get(name, ""))
+        return str(self.placeholders.get(name, ""))
 
     @property
     def quoted_table(self) -> str:
         """The template's part "table", or "" if it has none."""
-        return self.get_part("table")
+        return self.get_placeholder("table")
 
     @property
     def quoted_column(self) -> str:
         """The template's part "column", or "" if it has none."""
-        return self.get_part("column")
+        return self.get_placeholder("column")
 
     @property
     def column_key(self) -> QuotedColumn:
@@ -59,7 +63,7 @@ class Statement:
     @property
     def table(self) -> str:
         """The statement's table in the form of ``db_table``, or "" if it is unknown."""
-        quoted_name = self.get_part("table") or self.get_part("old_table")
+        quoted_name = self.get_placeholder("table") or self.get_placeholder("old_table")
         return unquote(quoted_name or find_table(self.sql, self.vendor))
 
     @property

@@ -80,7 +80,7 @@ def unique_together_key(model: ModelKey, names: tuple[str, ...]) -> ElementKey:
     return ElementKey(app_label, model_name, names)
 
 
-def keep_relaxations(declared: Field, actual: Field, altered: Field) -> Field:
+def keep_temporary_changes(declared: Field, actual: Field, altered: Field) -> Field:
     """Return the field of an ``AlterField`` with the temporary changes that outlast it.
 
     ``declared`` is the field as the applied migrations declare it, ``actual`` is the

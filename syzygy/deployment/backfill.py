@@ -404,7 +404,7 @@ class _StatementFilter:
         if self._is_harmless(statement):
             return ""
         # The new release is written for the last of the pending migrations.
-        constraint = statement.get_part("name")
+        constraint = statement.get_placeholder("name")
         is_dropped = self._is_dropped_later(constraint)
         if is_dropped or self._is_invalidated(statement, self.later):
             return "a later migration changes the same column or constraint"
@@ -412,7 +412,8 @@ class _StatementFilter:
 
     def _is_dropped_later(self, constraint: str) -> bool:
         return any(
-            conflicts.drops_constraint(other) and other.get_part("name") == constraint
+            conflicts.drops_constraint(other)
+            and other.get_placeholder("name") == constraint
             for other in self.later
         )
 
@@ -420,9 +421,9 @@ class _StatementFilter:
         """Return whether a statement's objects accept every write that is valid now."""
         if statement.template == self.editor.sql_create_unique:
             # A constraint on several columns has no match among the empty columns.
-            columns = statement.get_part("columns")
+            columns = statement.get_placeholder("columns")
             key = QuotedColumn(statement.quoted_table, columns)
-            rejects_second_null = statement.get_part("nulls_distinct")
+            rejects_second_null = statement.get_placeholder("nulls_distinct")
             return key in self._empty_columns and not rejects_second_null
         if statement.template == self.editor.sql_create_fk:
             return self._is_harmless_foreign_key(statement)
@@ -435,7 +436,8 @@ class _StatementFilter:
     def _is_harmless_foreign_key(self, statement: Statement) -> bool:
         column = statement.column_key
         target = QuotedColumn(
-            table=statement.get_part("to_table"), column=statement.get_part("to_column")
+            table=statement.get_placeholder("to_table"),
+            column=statement.get_placeholder("to_column"),
         )
         if column in self._empty_columns:
             return True
@@ -447,8 +449,8 @@ class _StatementFilter:
     def _has_foreign_key(self, statement: Statement) -> bool:
         """Return whether the foreign key that a statement adds already exists."""
         column = unquote(statement.quoted_column)
-        to_table = unquote(statement.get_part("to_table"))
-        to_column = unquote(statement.get_part("to_column"))
+        to_table = unquote(statement.get_placeholder("to_table"))
+        to_column = unquote(statement.get_placeholder("to_column"))
         table = self.backend.read_table(statement.table)
         for constraint in table.constraints.values():
             if constraint["columns"] != [column]:

@@ -143,7 +143,7 @@ class Executor(ExecutorHooks):
         with self.reporter.reporting(step, planned):
             step.run()
         self.rollout_recorder.end_step(step)
-        if step.is_pending_change:
+        if step.is_pending_work:
             self.has_changed_database = True
         # Tables may have grown during the step.
         self.database.forget_sizes()

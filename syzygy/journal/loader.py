@@ -271,14 +271,14 @@ class History(MigrationExecutor):
         self.recorder: Recorder = Recorder(connection, self.loader)
         self.progress_callback = None
 
-    def get_full_plan(self) -> list[tuple[Migration, bool]]:
+    def get_full_migration_plan(self) -> list[tuple[Migration, bool]]:
         """Return the plan that applies all migrations to an empty database."""
         leaves = self.loader.graph.leaf_nodes()
         return self.migration_plan(leaves, clean_start=True)
 
     def get_all_in_order(self) -> list[Migration]:
-        """Return all migrations, in the order of :meth:`get_full_plan`."""
-        return [migration for migration, _ in self.get_full_plan()]
+        """Return all migrations, in the order of :meth:`get_full_migration_plan`."""
+        return [migration for migration, _ in self.get_full_migration_plan()]
 
     def get_state(
         self, migration_plan: Iterable[tuple[Migration, bool]] = ()

@@ -508,7 +508,7 @@ class _TableChange:
 
     # The name is "" if the table isn't in use yet.
     table: str
-    # See Backend.blocking_changes for the kinds.
+    # See Backend.blocking_kinds for the kinds.
     kind: str
 
 
@@ -543,15 +543,15 @@ def check_long_lock(subject: Subject) -> Iterator[Finding]:
         ]
     """
     backend = subject.backend
-    blocking_kinds = backend.blocking_changes
+    blocking_kinds = backend.blocking_kinds
     if _can_run_online(subject):
-        blocking_kinds -= backend.online_changes
+        blocking_kinds -= backend.online_kinds
     obstacles: dict[str, Obstacle | None] = {}
     for change in _find_table_changes(subject):
         if not change.table or change.kind not in blocking_kinds:
             continue
         obstacles[change.table] = None
-        if change.kind in backend.online_changes:
+        if change.kind in backend.online_kinds:
             obstacles[change.table] = find_obstacle(subject.migration)
     for table, statement in _find_long_locks_of_sql(subject):
         obstacles[table] = backend.find_obstacle(statement)
@@ -569,7 +569,7 @@ def check_long_lock(subject: Subject) -> Iterator[Finding]:
 def _find_long_locks_of_sql(subject: Subject) -> Iterator[tuple[str, Statement]]:
     """Yield each table in use, and the SQL that scans or rewrites it under a lock."""
     backend = subject.backend
-    if not isinstance(subject.operation, RunSQL) or not backend.blocking_changes:
+    if not isinstance(subject.operation, RunSQL) or not backend.blocking_kinds:
         return
     vendor = backend.connection.vendor
     has_transaction = backend.connection.features.can_rollback_ddl

@@ -135,7 +135,7 @@ class Builder:
         step = self._make_step(description, statements, build.table)
         if build.partitions:
             # The steps for the partitions have read all rows, so this step is fast.
-            validation = replace(step.statements[0], is_prepared=True)
+            validation = replace(step.statements[0], needs_no_scan=True)
             step = replace(step, statements=[validation])
         run = partial(self._scan, build)
         return replace(step, run=run, is_atomic=False, caveats=self.caveats)

@@ -29,7 +29,7 @@ def find_changed_columns(
 ) -> set[str]:
     """Return the columns that a statement adds, drops, alters or backfills."""
     if statement.template == editor.sql_alter_column:
-        return find_names(statement.get_part("changes"))
+        return find_names(statement.get_placeholder("changes"))
     templates = {
         editor.sql_create_column,
         editor.sql_delete_column,
@@ -60,7 +60,7 @@ def redefines_table(
     }
     if statement.template not in templates:
         return False
-    new_table = unquote(statement.get_part("new_table"))
+    new_table = unquote(statement.get_placeholder("new_table"))
     return table in {statement.table, new_table}
 
 
@@ -68,8 +68,8 @@ def invalidates_statement(
     editor: type[BaseDatabaseSchemaEditor], statement: Statement, other: Statement
 ) -> bool:
     """Return whether a statement changes a table or a column that ``other`` names."""
-    referenced_table = unquote(other.get_part("to_table"))
-    referenced_column = unquote(other.get_part("to_column"))
+    referenced_table = unquote(other.get_placeholder("to_table"))
+    referenced_column = unquote(other.get_placeholder("to_column"))
     for table in (other.table, referenced_table):
         if table and redefines_table(editor, statement, table):
             return True
@@ -86,7 +86,7 @@ def invalidates_statement(
 
 def drops_constraint(statement: Statement) -> bool:
     """Return whether a statement drops a constraint or an index."""
-    return "DROP " in statement.template and "name" in statement.parts
+    return "DROP " in statement.template and "name" in statement.placeholders
 
 
 def invalidates_object(
@@ -122,7 +122,7 @@ def _conflicts_with_column(
     if statement.template == editor.sql_create_column:
         new_name = statement.quoted_column
     else:
-        new_name = statement.get_part("new_column")
+        new_name = statement.get_placeholder("new_column")
     return unquote(new_name) == entry.key.column
 
 
@@ -135,7 +135,7 @@ def _may_drop_original(statement: Statement, entry: Entry) -> bool:
     if not statement.template:
         return original in statement.sql and "DROP" in statement.sql.upper()
     if entry.key.kind is Kind.PREBUILT_INDEX:
-        name = unquote(statement.get_part("name"))
+        name = unquote(statement.get_placeholder("name"))
         return drops_constraint(statement) and name == original
     # The copy of a foreign key has another name than the original.
     is_same_table = statement.table == entry.key.table

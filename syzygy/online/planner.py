@@ -24,7 +24,6 @@ from django.db.models import Field
 from syzygy.backends import errors
 from syzygy.backends.postgresql import online, partitions, shadow_columns, snapshots
 from syzygy.backends.postgresql.online import Build, Recipe
-from syzygy.backends.postgresql.probe import CannotProbe
 from syzygy.backends.postgresql.shadow_columns import ColumnSwap, ShadowColumn
 from syzygy.backends.statements import QuotedColumn, Statement
 from syzygy.constants import Stage
@@ -33,7 +32,7 @@ from syzygy.online.building import Builder
 from syzygy.online.obstacles import ACCEPT_LOCK
 from syzygy.online.prebuilt import PrebuiltObjects, drop_prebuilt
 from syzygy.rows import nulls
-from syzygy.rows.batches import fill_table
+from syzygy.rows.batches import backfill_table
 from syzygy.rows.verification import find_unverified_row
 from syzygy.rows.violations import CannotCheck
 from syzygy.steps.collecting import CollectedSQL
@@ -165,9 +164,9 @@ class OnlinePlanner:
             if replacement is None:
                 yield statement
                 continue
-            parts = {"table": statement.quoted_table}
+            placeholders = {"table": statement.quoted_table}
             for sql in replacement.planned:
-                yield Statement(sql, parts=parts, is_prepared=True)
+                yield Statement(sql, placeholders=placeholders, needs_no_scan=True)
 
     def get_lock_sql(self, statements: Sequence[Statement]) -> list[str]:
         """Return the SQL that locks the altered tables at the start of the migration.
@@ -181,7 +180,7 @@ class OnlinePlanner:
         referenced = set()
         altered = set(self._locked_first)
         for statement in statements:
-            referenced.add(statement.get_part("to_table"))
+            referenced.add(statement.get_placeholder("to_table"))
             if statement.quoted_table:
                 altered.add(statement.quoted_table)
         existing = {table for table in altered if not self._is_created(table)}
@@ -259,7 +258,7 @@ class OnlinePlanner:
                 # The new type may change the values, so nothing else is done ahead.
                 self._block(table, str(error), _REMOVE_OR_CONVERT)
                 continue
-            except CannotProbe as error:
+            except errors.CannotProbe as error:
                 self.obstacle = (
                     f"the new type can't be tried on a temporary table: {error}"
                 )
@@ -331,7 +330,7 @@ class OnlinePlanner:
         values, where = shadow_columns.get_backfill_sql(change)
         return make_backfill_step(
             description=f"Backfill the shadow columns of {table}",
-            run=partial(fill_table, self.connection, table, values, where),
+            run=partial(backfill_table, self.connection, table, values, where),
             owner=self.owner,
             table=table,
             sql=f"UPDATE {change.table} SET {values} WHERE {where}",
@@ -477,7 +476,7 @@ class OnlinePlanner:
             if adds_column and earlier.quoted_column == column:
                 return True
             # MySQL and MariaDB redefine a column with MODIFY.
-            if f"MODIFY {column} " in earlier.get_part("changes"):
+            if f"MODIFY {column} " in earlier.get_placeholder("changes"):
                 return True
             changes_type = shadow_columns.find_retyped_column(earlier) == column
             if changes_type and not self._fits_current_type(backfill, field):
@@ -534,7 +533,7 @@ class OnlinePlanner:
         column = unquote(backfill.quoted_column)
         value = _get_backfill_value(backfill)
         run = partial(
-            fill_table,
+            backfill_table,
             self.connection,
             table,
             values=f"{backfill.quoted_column} = {value}",
@@ -579,7 +578,7 @@ class OnlinePlanner:
             return
         if not self._is_online(key.table):
             return
-        referenced = statement.get_part("to_table")
+        referenced = statement.get_placeholder("to_table")
         if referenced and self._is_created(referenced):
             name = unquote(referenced)
             self.obstacle = f"its migration also creates {name}, which it refers to"
@@ -619,7 +618,7 @@ class OnlinePlanner:
     def _replace_with_recipe(self, statement: Statement, recipe: Recipe) -> None:
         """Let the migration adopt a recipe's objects instead of running a statement."""
         confirm = partial(self._finish, recipe)
-        referenced = statement.get_part("to_table")
+        referenced = statement.get_placeholder("to_table")
         if referenced and self._is_partitioned(referenced):
             caveat = "the constraints for the referenced partitions are looked up later"
             self.caveats.append(caveat)
@@ -670,7 +669,7 @@ class OnlinePlanner:
         Django's statement then only attaches these objects to the partitioned table.
         """
         table = statement.quoted_table
-        referenced = statement.get_part("to_table")
+        referenced = statement.get_placeholder("to_table")
         recipes = [
             partitions.get_recipe(self.editor, statement, leaf) for leaf in leaves
         ]

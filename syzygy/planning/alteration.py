@@ -236,7 +236,7 @@ class Alteration:
         prologue = []
         if is_atomic:
             prologue = lock_sql + refresh_sql
-        statements = [Statement(sql, is_prepared=True) for sql in prologue]
+        statements = [Statement(sql, needs_no_scan=True) for sql in prologue]
         statements += online_planner.replace(collected.statements)
         options = replace(options, replacements=online_planner.get_replacements())
         source = None

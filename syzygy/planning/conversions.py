@@ -93,7 +93,7 @@ def synchronize(  # noqa: PLR0913 - the last one is optional
         yield _make_trigger_step(database, conversion, side, owner)
     yield _record_status(journal, entry, EntryStatus.DONE)
 
-    if conversion.may_be_unfilled(side, journal):
+    if conversion.may_need_backfill(side, journal):
         yield make_backfill_step(
             description=f"Backfill {table}.{_format_columns(conversion, side)}",
             run=partial(conversion.backfill, side, only_empty=only_empty),
@@ -110,7 +110,7 @@ def synchronize(  # noqa: PLR0913 - the last one is optional
 def _make_entry(
     conversion: Conversion, side: Side, owner: MigrationKey, *, is_new: bool
 ) -> Entry:
-    """Return the journal entry of sync triggers. See ``Conversion.may_be_unfilled``."""
+    """Return the entry of sync triggers. See ``Conversion.may_need_backfill``."""
     unfilled = conversion.get_columns(side)
     if not is_new:
         unfilled += conversion.get_columns(conversion.get_other_side(side))

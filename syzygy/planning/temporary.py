@@ -20,7 +20,7 @@ from syzygy.changes.elements import (
     ElementKey,
     Elements,
     get_state_field,
-    keep_relaxations,
+    keep_temporary_changes,
 )
 from syzygy.changes.schema import AppOperation, TransitionalSchema
 from syzygy.changes.translation import TemporaryChanges, find_temporary_changes
@@ -208,7 +208,7 @@ def _with_existing_changes(
 
 def _combine_changes(declared: Field, actual: Field, needed: Field) -> Field:
     """Return the ``needed`` field with the temporary changes of the ``actual`` one."""
-    field = keep_relaxations(declared, actual, needed)
+    field = keep_temporary_changes(declared, actual, needed)
     has_temporary_default = actual.has_db_default() and not declared.has_db_default()
     needs_own_default = field.has_db_default() and get_purpose(field)
     if has_temporary_default and not needs_own_default:
@@ -380,7 +380,7 @@ def backfill_unique_field(
     quoted_column = database.backend.quote(column)
     yield make_backfill_step(
         description=f"Give each row a distinct value in {table}.{column}",
-        run=partial(batches.fill_defaults, connection, model, name, field),
+        run=partial(batches.backfill_defaults, connection, model, name, field),
         owner=owner,
         table=table,
         sql=(

@@ -149,7 +149,7 @@ def has_pending_changes(planner: Planner) -> bool:
         return True
     preview = planner.for_preview()
     with closing(_preview(preview, validates=False)) as steps:
-        return any(step.is_pending_change for step in steps)
+        return any(step.is_pending_work for step in steps)
 
 
 def _preview(planner: Planner, *, validates: bool) -> Generator[Step, None, None]:
@@ -164,7 +164,7 @@ def _preview(planner: Planner, *, validates: bool) -> Generator[Step, None, None
                     item.write()
                 elif isinstance(item, Step):
                     yield item
-                    if item.is_pending_change:
+                    if item.is_pending_work:
                         has_skipped_changes = True
                     _add_to_forecast(forecast, item)
         except (CommandError, IrreversibleError):
@@ -382,7 +382,7 @@ def _split(script: Statement) -> list[Statement]:
 
     On PostgreSQL, Django sends a whole ``RunSQL`` in one piece.
     """
-    is_generated = script.template or script.parts or script.is_prepared
+    is_generated = script.template or script.placeholders or script.needs_no_scan
     # On MySQL and SQLite, the body of a trigger has semicolons, but isn't a string.
     if is_generated or script.matches(r"^CREATE TRIGGER [^;]*\b(BEGIN|THEN)\b"):
         return [script]
@@ -464,7 +464,7 @@ def _find_obstacle(backend: Backend, step: Step, scanned: TableEffect) -> Obstac
     obstacle = backend.find_obstacle(statement) if statement else None
     if obstacle:
         return obstacle
-    is_own_sql = statement and not (statement.parts or statement.is_prepared)
+    is_own_sql = statement and not (statement.placeholders or statement.needs_no_scan)
     if statement and is_own_sql and statement.locking.lock.blocks >= Blocks.WRITES:
         return Obstacle(f"it runs {_abbreviate(statement)}", last_resort)
     if step.obstacle:

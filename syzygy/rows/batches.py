@@ -361,7 +361,7 @@ def backfill_each(
     run_in_batches(rows, change, within=within)
 
 
-def fill_defaults(
+def backfill_defaults(
     connection: BaseDatabaseWrapper, model: type[Model], name: str, field: Field
 ) -> None:
     """Replace each NULL in the model's field ``name`` with the default of ``field``.
@@ -658,7 +658,7 @@ def _is_different(field: Field, old: object, new: object) -> bool:
 # Backfills without a model.
 
 
-def fill_table(
+def backfill_table(
     connection: BaseDatabaseWrapper,
     table: str,
     values: str,

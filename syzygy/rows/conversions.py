@@ -113,7 +113,7 @@ class Conversion:
             return False
         return record.status is EntryStatus.BACKFILLED
 
-    def may_be_unfilled(self, side: Side, journal: Journal) -> bool:
+    def may_need_backfill(self, side: Side, journal: Journal) -> bool:
         """Return whether NULL in a side may mean that a row was never converted.
 
         Otherwise NULL is a value that a release has written, and no value of the other
@@ -270,7 +270,7 @@ class Conversion:
         """
         accepts_empty = False
         if not is_filled and not self.is_in_sync():
-            accepts_empty = self.may_be_unfilled(dropped, Journal(self.connection))
+            accepts_empty = self.may_need_backfill(dropped, Journal(self.connection))
         self._verify_sides_match(dropped, accepts_empty=accepts_empty)
         # A required column allows NULL until the conversion ends. Then its default
         # would take the place of the data.

@@ -136,7 +136,9 @@ class Database:
             run=partial(timeouts.retry, self.connection, attempt),
             owner=owner,
             table=table,
-            statements=[Statement(sql, parts={"table": table}) for sql in statements],
+            statements=[
+                Statement(sql, placeholders={"table": table}) for sql in statements
+            ],
             is_atomic=self.connection.features.can_rollback_ddl,
         )
 

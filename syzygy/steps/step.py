@@ -85,7 +85,7 @@ class Step:
         return None
 
     @property
-    def is_pending_change(self) -> bool:
+    def is_pending_work(self) -> bool:
         """Whether the command has work to do as long as this step is in its plan."""
         if self.is_optional:
             return False
@@ -129,7 +129,7 @@ def make_backfill_step(
         run=run,
         owner=owner,
         table=table,
-        statements=[Statement(sql, parts={"table": table})],
+        statements=[Statement(sql, placeholders={"table": table})],
         accesses=[Access(table, ROW_LOCKS, Work.SCAN)],
     )
 

@@ -6,7 +6,7 @@ from syzygy.tenants.survey import Schema, SchemaState, Survey
 
 _DESCRIPTIONS = {
     SchemaState.CURRENT: "up to date",
-    SchemaState.AHEAD: "migrated by a newer release",
+    SchemaState.NEWER: "migrated by a newer release",
     SchemaState.PENDING: "with pending migrations, and no rollout yet",
     SchemaState.EXPANDING: (
         'where "migrate --pre-deploy" has begun, and has not succeeded yet'

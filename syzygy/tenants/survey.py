@@ -28,7 +28,7 @@ class SchemaState(Enum):
     """How far a schema has come. The values are those of ``--status --format json``."""
 
     CURRENT = "current"  # A command without a target has nothing to do.
-    AHEAD = "ahead"  # It has migrations that this release doesn't have.
+    NEWER = "newer"  # It has migrations that this release doesn't have.
     # It is missing migrations, and no rollout has begun to apply them.
     PENDING = "pending"
     EXPANDING = "expanding"
@@ -141,14 +141,14 @@ def _make_record(
     rollouts = [_summarize(row) for row in rows.rollouts]
     changes = frozenset(tuple(change) for change in rows.changes)
     state = _get_state_of_work(rollouts, known.difference(applied), bool(changes))
-    if state is SchemaState.CURRENT and _is_ahead(applied, known, app_labels):
-        state = SchemaState.AHEAD
+    if state is SchemaState.CURRENT and _is_newer(applied, known, app_labels):
+        state = SchemaState.NEWER
     progress = tuple((rollout.status, rollout.migrations) for rollout in rollouts)
     fingerprint = hash((frozenset(applied), progress, changes))
     return SchemaRecord(state, rollouts, fingerprint)
 
 
-def _summarize(row: schemas.RolloutRow) -> RolloutSummary:
+def _summarize(row: schemas.StoredRollout) -> RolloutSummary:
     migrations = [(entry["app"], entry["name"]) for entry in row.migrations]
     return RolloutSummary(
         status=Status(row.status),
@@ -178,7 +178,7 @@ def _get_state_of_work(
     return SchemaState.CURRENT
 
 
-def _is_ahead(
+def _is_newer(
     applied: list[MigrationKey], known: set[MigrationKey], app_labels: set[str]
 ) -> bool:
     """Return whether the last applied migration of an app is from a newer release.

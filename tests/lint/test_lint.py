@@ -438,7 +438,7 @@ def test_required_field_is_accepted_after_a_backfill(shop: Project) -> None:
 def test_codes_that_are_compared_belong_to_a_rule() -> None:
     known = {*re.findall(r'"([a-z-]+)"', inspect.getsource(rules)), CONVERT.code}
     own = {"code", "compute", "exclude", "set-not-null"}  # Those of the checks.
-    blocking = PostgreSQLBackend.blocking_changes | MySQLBackend.blocking_changes
+    blocking = PostgreSQLBackend.blocking_kinds | MySQLBackend.blocking_kinds
     assert known | own >= catalog.ALWAYS_BREAKING_RULES | blocking | RESTRICTION_CODES
 
 

@@ -130,7 +130,7 @@ class MySQLBackend(Backend):
     resumes_operations = True
     coalesces_json_to_text = True
     has_recent_query_statistics = True
-    blocking_changes = frozenset(
+    blocking_kinds = frozenset(
         {
             "add-constraint",
             "alter-key",
@@ -282,7 +282,7 @@ class MySQLBackend(Backend):
             return sql
         try:
             result = self._prober.probe(statement, forecast)
-        except probe.CannotProbe:
+        except errors.CannotProbe:
             return sql  # The plan has the reason, from analyze().
         if isinstance(result.answer, Algorithm):
             return result.answer.add_to(sql)

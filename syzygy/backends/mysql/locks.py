@@ -1,5 +1,6 @@
 """The lock that a statement takes on MySQL and MariaDB, and the work that it does."""
 
+from syzygy.backends import errors
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.mysql import online, probe
 from syzygy.backends.mysql.online import Algorithm, Refusal
@@ -43,7 +44,7 @@ def analyze(
     if locking.has_timeout:
         return Access(table, METADATA_LOCK)
     if locking.lock == ROW_LOCKS:
-        work = Work.NONE if statement.is_prepared else locking.work
+        work = Work.NONE if statement.needs_no_scan else locking.work
         return Access(table, ROW_LOCKS, work)
     return None
 
@@ -58,7 +59,7 @@ def _analyze_alteration(
         return _estimate(statement)
     try:
         result = prober.probe(statement, forecast)
-    except probe.CannotProbe as error:
+    except errors.CannotProbe as error:
         assumption = f"the statement can't be tried on an empty copy: {error}"
         return _assume_copy(statement, assumption)
     return _interpret(statement, result)

@@ -45,10 +45,6 @@ _NEW_COLUMN_WITH_FOREIGN_KEY = re.compile(
 _NAME_OF_CHECK = re.compile(rf"\bCONSTRAINT {NAME} (?=CHECK\b)", re.IGNORECASE)
 
 
-class CannotProbe(Exception):
-    """The copy can't be created, or the server has rejected a statement on it."""
-
-
 @dataclass(frozen=True)
 class Result:
     """How the server runs a statement.
@@ -85,10 +81,10 @@ class Prober:
         """Try a statement that alters a table, and return how the server runs it.
 
         The copy is the table as the statements in ``forecast`` are going to leave it.
-        Raises :class:`CannotProbe` if the statement can't be tried.
+        Raises ``CannotProbe`` if the statement can't be tried.
         """
         if not _can_try(statement.sql):
-            raise CannotProbe("it may affect more than the copy")
+            raise errors.CannotProbe("it may affect more than the copy")
         earlier_statements = _get_earlier_statements(statement.table, forecast)
         current_name = forecast.get_current_name(statement.table)
         quoted_name = self.backend.quote(current_name)
@@ -102,7 +98,7 @@ class Prober:
             if not self.backend.connection.is_usable():
                 raise
             reason = errors.get_reason(error).rstrip(".")
-            raise CannotProbe(reason) from error
+            raise errors.CannotProbe(reason) from error
 
     def _try_once(self, definition: str, sql: str) -> Result:
         """Try a statement on a copy with this definition, or reuse the result."""
@@ -119,9 +115,9 @@ class Prober:
         # An administrator could write to a read-only replica, and must not do so by
         # accident.
         if self.backend.query_rows(_FIND_READ_ONLY):
-            raise CannotProbe("the server or the session is read-only")
+            raise errors.CannotProbe("the server or the session is read-only")
         if not re.search(r"^\) ENGINE=InnoDB\b", definition, re.MULTILINE):
-            raise CannotProbe("the table's engine isn't InnoDB")
+            raise errors.CannotProbe("the table's engine isn't InnoDB")
         with closing(self.backend.copy_connection()) as connection:
             session = Backend(connection)
             session.execute(f"SET SESSION lock_wait_timeout = {_LOCK_TIMEOUT_SECONDS}")
@@ -150,7 +146,7 @@ def _lock_copy(session: Backend) -> None:
     """Keep other processes from using the copy until the session ends."""
     sql = f"SELECT GET_LOCK({_LOCK}, {_LOCK_TIMEOUT_SECONDS})"
     if not session.query_value(sql):
-        raise CannotProbe(f"another process has been using {COPY} for too long")
+        raise errors.CannotProbe(f"another process has been using {COPY} for too long")
 
 
 def _leave_binary_log(session: Backend) -> None:
@@ -171,7 +167,7 @@ def _read_definition(backend: Backend, quoted_table: str) -> str:
         definition = definition.decode(errors="replace")
     definition, count = _CREATED_TABLE.subn(f"CREATE TABLE {COPY} (", definition)
     if not count:
-        raise CannotProbe("it isn't an ordinary table")
+        raise errors.CannotProbe("it isn't an ordinary table")
     definition = re.sub(r" AUTO_INCREMENT=\d+", "", definition)
     return _FOREIGN_KEY_OR_CHECK.sub("", definition)
 
@@ -191,7 +187,7 @@ def _redirect(sql: str) -> str:
     """Return the statement that does to the copy what ``sql`` does to its table."""
     [statement] = parse(_replace_foreign_key(sql), "mysql")
     if not statement.table:
-        raise CannotProbe("the table of the statement isn't recognized")
+        raise errors.CannotProbe("the table of the statement isn't recognized")
     without_names = _NAME_OF_CHECK.sub("", statement.masked)
     sql_on_copy = replace(statement, masked=without_names).replace_table(COPY)
     # Parsing has removed the comments.

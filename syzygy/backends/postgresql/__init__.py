@@ -334,7 +334,7 @@ class PostgreSQLBackend(Backend):
     backfills_online = True
     builds_online = True
     has_unique_constraints_as_indexes = False
-    online_changes = frozenset(
+    online_kinds = frozenset(
         {
             "add-constraint",
             "add-index",
@@ -347,7 +347,7 @@ class PostgreSQLBackend(Backend):
             "widen",
         }
     )
-    blocking_changes = online_changes | {"compute", "exclude"}
+    blocking_kinds = online_kinds | {"compute", "exclude"}
     sql_assign = "NEW.{} := {}"
     sql_assignment_separator = "; "
     sql_random_uuid = {"uuid": "gen_random_uuid()"}

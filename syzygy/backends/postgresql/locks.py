@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from syzygy.backends import errors
 from syzygy.backends.base import UNKNOWN_WORK, Backend
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import probe
@@ -64,7 +65,7 @@ _OBSTACLES_IN_OWN_SQL = {
 def find_obstacle(statement: Statement) -> Obstacle | None:
     """Return why a statement blocks its table in any migration, if known."""
     obstacles = _OBSTACLES
-    if not (statement.parts or statement.is_prepared):
+    if not (statement.placeholders or statement.needs_no_scan):
         obstacles = _OBSTACLES | _OBSTACLES_IN_OWN_SQL
     for pattern, obstacle in obstacles.items():
         if statement.matches(pattern):
@@ -77,20 +78,20 @@ def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[
 
     ``forecast`` has the statements that are planned before this statement.
     """
-    if statement.is_prepared and not statement.table:
+    if statement.needs_no_scan and not statement.table:
         return []  # Syzygy's own statement about functions.
     accesses = []
     locking = statement.locking
-    is_projects_own_sql = not (statement.parts or statement.is_prepared)
+    is_projects_own_sql = not (statement.placeholders or statement.needs_no_scan)
     if is_projects_own_sql:
         statement = _resolve_table(backend, statement)
         if locking.runs_query:
             accesses.append(UNKNOWN_WORK)
     if locking.lock != NO_LOCK:
         # If earlier steps have done the work, only the lock remains.
-        work = Work.NONE if statement.is_prepared else locking.work
+        work = Work.NONE if statement.needs_no_scan else locking.work
         accesses.append(Access(statement.table, locking.lock, work))
-    if locking.may_rewrite and not statement.is_prepared:
+    if locking.may_rewrite and not statement.needs_no_scan:
         probed_access = _probe(backend, statement, forecast)
         if probed_access is not None:
             accesses = [probed_access]
@@ -107,7 +108,7 @@ def _resolve_table(backend: Backend, statement: Statement) -> Statement:
     table = backend.query_value(_RESOLVE_TABLE, target)
     if not table:
         return statement
-    return replace(statement, parts={"table": table})
+    return replace(statement, placeholders={"table": table})
 
 
 def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access | None:
@@ -122,7 +123,7 @@ def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access
     try:
         with probe.empty_copy(backend, table, forecast):
             work = probe.measure_work(backend, statement)
-    except probe.CannotProbe as error:
+    except errors.CannotProbe as error:
         assumption = f"the statement can't be tried on a temporary table: {error}"
         return Access(table, ACCESS_EXCLUSIVE, Work.REWRITE, assumption)
     if work is not Work.NONE:

@@ -116,30 +116,30 @@ class Recipe(NamedTuple):
 class _Original:
     """The statement of Django's that a recipe replaces.
 
-    ``sql`` has the statement's parameters, for which ``parts`` has only placeholders.
+    ``sql`` has the statement's parameters, for which ``placeholders`` has only "%s".
     """
 
     sql: str
     template: str
-    parts: Mapping[str, str]
+    placeholders: Mapping[str, str]
 
     @property
     def table(self) -> str:
-        return self.parts["table"]
+        return self.placeholders["table"]
 
     @property
     def name(self) -> str:
-        return self.parts.get("name", "")
+        return self.placeholders.get("name", "")
 
     @property
     def temporary_name(self) -> str:
         # A parameter may differ from run to run, as the current time does.
-        return get_temporary_name(self.template % self.parts)
+        return get_temporary_name(self.template % self.placeholders)
 
     @property
-    def temporary_parts(self) -> dict[str, str]:
+    def temporary_placeholders(self) -> dict[str, str]:
         """The parts that create the same object under its temporary name."""
-        return {**self.parts, "name": self.temporary_name}
+        return {**self.placeholders, "name": self.temporary_name}
 
 
 def get_temporary_name(sql: str) -> str:
@@ -211,8 +211,8 @@ def get_recipe(
     ``editor`` has Django's templates. The object is built on the ``shadow_columns``
     instead of their originals. Returns ``None`` if the statement has nothing to build.
     """
-    parts = _use_shadow_columns(statement.parts, shadow_columns)
-    original = _Original(statement.sql, statement.template, parts)
+    placeholders = _use_shadow_columns(statement.placeholders, shadow_columns)
+    original = _Original(statement.sql, statement.template, placeholders)
     recipe = _choose_recipe(editor, original)
     if recipe is None:
         return None
@@ -234,7 +234,7 @@ def _choose_recipe(
         return _get_unique_recipe(editor, original)
     if template in {editor.sql_create_fk, editor.sql_create_check}:
         return _get_constraint_recipe(original)
-    match = _SET_NOT_NULL.fullmatch(original.parts.get("changes", ""))
+    match = _SET_NOT_NULL.fullmatch(original.placeholders.get("changes", ""))
     if match:
         return _get_not_null_recipe(editor, original, column=match[1])
     return None
@@ -246,7 +246,7 @@ def _get_index_recipe(original: _Original) -> Recipe:
         table=original.table,
         temporary_name=original.temporary_name,
         name=original.name,
-        validation=_concurrently(original.template % original.temporary_parts),
+        validation=_concurrently(original.template % original.temporary_placeholders),
     )
     index = _qualify(build.table, build.temporary_name)
     return Recipe([build], [f"ALTER INDEX {index} RENAME TO {build.name}"])
@@ -256,14 +256,14 @@ def _get_unique_recipe(
     editor: type[BaseDatabaseSchemaEditor], original: _Original
 ) -> Recipe:
     """Build a unique index concurrently, and turn it into the constraint."""
-    create_index = editor.sql_create_unique_index % original.temporary_parts
+    create_index = editor.sql_create_unique_index % original.temporary_placeholders
     build = Build(
         table=original.table,
         temporary_name=original.temporary_name,
         name=original.name,
         validation=_concurrently(create_index),
     )
-    deferrable = original.parts["deferrable"]
+    deferrable = original.placeholders["deferrable"]
     add_constraint = (
         f"ALTER TABLE {build.table} ADD CONSTRAINT {build.name} "
         f"UNIQUE USING INDEX {build.temporary_name}{deferrable}"
@@ -275,7 +275,7 @@ def _get_constraint_recipe(original: _Original) -> Recipe:
     """Add the foreign key or the check as NOT VALID, validate it, and rename it."""
     table = original.table
     temporary_name = original.temporary_name
-    add_constraint = original.template % original.temporary_parts
+    add_constraint = original.template % original.temporary_placeholders
     build = Build(
         table=table,
         temporary_name=temporary_name,
@@ -294,7 +294,10 @@ def _get_not_null_recipe(
     table = original.table
     temporary_name = original.temporary_name
     check = f"{column} IS NOT NULL"
-    add_check = editor.sql_create_check % {**original.temporary_parts, "check": check}
+    add_check = editor.sql_create_check % {
+        **original.temporary_placeholders,
+        "check": check,
+    }
     build = Build(
         table=table,
         temporary_name=temporary_name,
@@ -320,21 +323,21 @@ def _qualify(table: str, index: str) -> str:
 
 
 def _use_shadow_columns(
-    parts: Mapping[str, str], shadow_columns: ShadowColumns
+    placeholders: Mapping[str, str], shadow_columns: ShadowColumns
 ) -> dict[str, str]:
     """Return the parts of a statement, with shadow columns instead of the originals."""
-    new_parts = dict(parts)
-    for key in parts:
+    new_placeholders = dict(placeholders)
+    for key in placeholders:
         if key in {"table", "to_table", "name"}:
             continue
         # The target of a foreign key is a column of the referenced table.
         owner_key = "to_table" if key == "to_column" else "table"
-        owner = parts.get(owner_key)
+        owner = placeholders.get(owner_key)
         for (table, column), shadow in shadow_columns.items():
             if table == owner:
-                part = new_parts[key]
-                new_parts[key] = replace_name(part, column, shadow)
-    return new_parts
+                part = new_placeholders[key]
+                new_placeholders[key] = replace_name(part, column, shadow)
+    return new_placeholders
 
 
 def _use_original_columns(sql: str, shadow_columns: ShadowColumns) -> str:

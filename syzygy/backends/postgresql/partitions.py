@@ -104,8 +104,8 @@ def get_recipe(
 
     Raises ``ValueError`` if the statement has nothing to build.
     """
-    parts = {**statement.parts, "table": partition}
-    on_partition = Statement.from_template(statement.template, parts)
+    placeholders = {**statement.placeholders, "table": partition}
+    on_partition = Statement.from_template(statement.template, placeholders)
     recipe = online.get_recipe(editor, on_partition, shadow_columns={})
     if recipe is None:
         raise ValueError(f"Nothing can be built for {statement.sql}")
@@ -117,7 +117,7 @@ def get_recipe(
         return Recipe([build], finish=[])
     # A unique constraint adopts only an index that belongs to a constraint.
     name = build.temporary_name
-    deferrable = statement.get_part("deferrable")
+    deferrable = statement.get_placeholder("deferrable")
     add_constraint = (
         f"ALTER TABLE {partition} ADD CONSTRAINT {name} "
         f"UNIQUE USING INDEX {name}{deferrable}"

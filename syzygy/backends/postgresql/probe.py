@@ -35,13 +35,6 @@ _CHANGES_COLUMNS = (
 )
 
 
-class CannotProbe(Exception):
-    """A statement can't be tried on a copy of its table.
-
-    The role may not create temporary tables, or the statement needs more than the copy.
-    """
-
-
 class IndexOrCheck(NamedTuple):
     """An index or a check constraint, as the catalog has it. ``name`` is unquoted.
 
@@ -65,7 +58,7 @@ def empty_copy(backend: Backend, table: str, forecast: Forecast) -> Iterator[Non
     """Provide ``COPY``, an empty copy of an unquoted table with its indexes.
 
     The copy has the columns that the table has after the statements in ``forecast``.
-    Raises :class:`CannotProbe` if the server refuses to create the copy, or to run a
+    Raises ``CannotProbe`` if the server refuses to create the copy, or to run a
     statement in the block.
     """
     connection = backend.connection
@@ -83,7 +76,7 @@ def empty_copy(backend: Backend, table: str, forecast: Forecast) -> Iterator[Non
         # Otherwise a passing failure would make a change run under a long lock.
         if errors.is_interruption(error):
             raise
-        raise CannotProbe(errors.get_reason(error)) from error
+        raise errors.CannotProbe(errors.get_reason(error)) from error
 
 
 def _create_copy(backend: Backend, original: str) -> None:
@@ -136,10 +129,10 @@ def _redirect(statement: Statement) -> str:
     """Return the SQL of an ALTER TABLE, with the copy in place of its table."""
     # A second statement would run on the real table.
     if _may_have_several_statements(statement):
-        raise CannotProbe("the SQL may have several statements")
+        raise errors.CannotProbe("the SQL may have several statements")
     [parsed] = parse(statement.sql, "postgresql")
     if not parsed.get_actions():
-        raise CannotProbe("the table of the statement isn't recognized")
+        raise errors.CannotProbe("the table of the statement isn't recognized")
     return parsed.replace_table(COPY)
 
 

@@ -56,7 +56,7 @@ _TRY_LOCK = """
 """
 
 
-class RolloutRow(NamedTuple):
+class StoredRollout(NamedTuple):
     """A rollout as the journal stores it. ``began`` is in ISO 8601."""
 
     status: str
@@ -72,7 +72,7 @@ class Rows(NamedTuple):
     """
 
     migrations: list[list[str]]
-    rollouts: list[RolloutRow]
+    rollouts: list[StoredRollout]
     changes: list[list[str]]
 
 
@@ -124,7 +124,7 @@ def read_rows(backend: Backend, schema: str, tables: set[str]) -> Rows:
     migrations, rollouts, changes = row
     return Rows(
         migrations=migrations or [],
-        rollouts=[RolloutRow(*rollout) for rollout in rollouts or []],
+        rollouts=[StoredRollout(*rollout) for rollout in rollouts or []],
         changes=changes or [],
     )
 

@@ -186,7 +186,7 @@ class ColumnSwap:
 
 def find_retyped_column(statement: Statement) -> str | None:
     """Return the column whose type a statement changes, or ``None``."""
-    changes = statement.get_part("changes")
+    changes = statement.get_placeholder("changes")
     match = re.match("ALTER COLUMN (?P<column>.+?) TYPE ", changes)
     if match is None:
         return None
@@ -195,12 +195,12 @@ def find_retyped_column(statement: Statement) -> str | None:
 
 def is_lossless(backend: Backend, statement: Statement) -> bool:
     """Return whether a statement gives a column a type that holds any of its values."""
-    changes = statement.get_part("changes")
+    changes = statement.get_placeholder("changes")
     match = re.match(r"ALTER COLUMN (.+?) TYPE (\w+)", changes)
     if match is None:
         return False
     column, new_type = match.groups()
-    table = statement.get_part("table")
+    table = statement.get_placeholder("table")
     old = _read_definition(backend, table, column)
     return (old.type, new_type) in _LOSSLESS
 
@@ -252,7 +252,7 @@ class _Trial:
         change.indexes_and_checks = probe.find_indexes_and_checks(backend, probe.COPY)
 
     def _is_on_table(self, statement: Statement) -> bool:
-        return statement.get_part("table") == self.change.table
+        return statement.get_placeholder("table") == self.change.table
 
     def _try_drop(self, statement: Statement) -> None:
         """Drop an index or a constraint from the copy, and note a late drop."""
@@ -318,12 +318,12 @@ def _get_dropped_names(forecast: Forecast) -> list[str]:
 
 def _drops_by_name(statement: Statement) -> bool:
     """Return whether a statement drops an index or a constraint."""
-    return "DROP " in statement.template and "name" in statement.parts
+    return "DROP " in statement.template and "name" in statement.placeholders
 
 
 def _get_name(statement: Statement) -> str:
     """Return the unquoted name of a statement's index or constraint."""
-    return unquote(statement.get_part("name"))
+    return unquote(statement.get_placeholder("name"))
 
 
 def _drop_from_copy(backend: Backend, name: str) -> None:
@@ -355,8 +355,8 @@ def fits_current_type(
     ``backfill`` is Django's statement that replaces the column's NULLs. ``value`` and
     ``new_type`` are SQL.
     """
-    table = backfill.get_part("table")
-    column = backfill.get_part("column")
+    table = backfill.get_placeholder("table")
+    column = backfill.get_placeholder("column")
     old = _read_definition(backend, table, column)
     in_old_type = f"({value})::{old.type}"
     stored = f"({in_old_type})::{new_type}::text"
@@ -417,8 +417,8 @@ def _get_not_null_recipe(
     shadow_columns: online.ShadowColumns,
 ) -> Recipe | None:
     set_not_null = f"ALTER COLUMN {shadow.name} SET NOT NULL"
-    parts = {"table": table, "changes": set_not_null}
-    statement = Statement.from_template(editor.sql_alter_column, parts)
+    placeholders = {"table": table, "changes": set_not_null}
+    statement = Statement.from_template(editor.sql_alter_column, placeholders)
     recipe = online.get_recipe(editor, statement, shadow_columns)
     if recipe is None:
         return None
@@ -440,12 +440,12 @@ def _get_copy_recipe(
         template = f"{original.create_index} %(name)s ON %(table)s USING %(check)s"
     else:
         template = editor.sql_create_check
-    parts = {
+    placeholders = {
         "table": table,
         "name": f'"{original.name}"',
         "check": original.definition,
     }
-    statement = Statement.from_template(template, parts)
+    statement = Statement.from_template(template, placeholders)
     return online.get_recipe(editor, statement, shadow_columns)
 
 

@@ -36,7 +36,7 @@ from syzygy.changes.strategies.alter_field import AlterFieldStrategy
 from syzygy.changes.strategies.base import (
     LocatedOperation,
     PlannedRollout,
-    Relaxation,
+    RelaxContext,
     Strategy,
     follow_renamed_fields,
     follow_renamed_models,
@@ -123,7 +123,7 @@ def relax(
     # Conversions come last, so that no other operation overrides their fields.
     located_operations.sort(key=_is_conversion)
 
-    relaxation = Relaxation(connection, models)
+    context = RelaxContext(connection, models)
     model_keys = {located.model for located in located_operations}
     model_classes = {key: get_model(models, key) for key in model_keys}
     for located in located_operations:
@@ -132,9 +132,9 @@ def relax(
         model = model_classes[located.model]
         if operation.allow_migrate_model(connection.alias, model):
             strategy = get_strategy(operation, app_label, located.model)
-            relaxed_elements = strategy.relax(relaxation)
-            relaxation.elements.update(relaxed_elements)
-    return relaxation.elements
+            relaxed_elements = strategy.relax(context)
+            context.elements.update(relaxed_elements)
+    return context.elements
 
 
 def _is_conversion(located: LocatedOperation) -> bool:

@@ -11,7 +11,7 @@ from syzygy.changes.defaults import has_own_values, needs_distinct_values, with_
 from syzygy.changes.elements import Elements, field_key
 from syzygy.changes.strategies.base import (
     PlannedRollout,
-    Relaxation,
+    RelaxContext,
     Strategy,
     StrategyContext,
     with_field,
@@ -58,14 +58,14 @@ class AddFieldStrategy(Strategy):
                     "rollout."
                 )
 
-    def relax(self, relaxation: Relaxation) -> Elements:
+    def relax(self, context: RelaxContext) -> Elements:
         """Let an INSERT omit the column if it already exists, as during a rollback."""
         name = self.operation.name
         added = self.operation.field
-        field = relaxation.get_field(self.model, name)
+        field = context.get_field(self.model, name)
         if field is None or field.db_column != added.db_column:
             return {}
-        connection = relaxation.connection
+        connection = context.connection
         if field.has_default():
             optional = with_default(field, connection)
         else:
@@ -176,4 +176,4 @@ class AddFieldStrategy(Strategy):
         model = apps.get_model(*self.model)
         name = self.operation.name
         field = self.operation.field
-        batches.fill_defaults(editor.connection, model, name, field)
+        batches.backfill_defaults(editor.connection, model, name, field)

@@ -8,9 +8,9 @@ from django.db.migrations.state import ProjectState
 from django.db.models import DecimalField, Field
 
 from syzygy.changes.defaults import with_default
-from syzygy.changes.elements import Elements, field_key, keep_relaxations
+from syzygy.changes.elements import Elements, field_key, keep_temporary_changes
 from syzygy.changes.strategies.base import (
-    Relaxation,
+    RelaxContext,
     Strategy,
     StrategyContext,
     with_field,
@@ -28,10 +28,10 @@ class AlterFieldStrategy(Strategy):
 
     operation: AlterField
 
-    def relax(self, relaxation: Relaxation) -> Elements:
+    def relax(self, context: RelaxContext) -> Elements:
         """Accept the values of the altered column now, and forbid nothing yet."""
         name = self.operation.name
-        field = relaxation.get_field(self.model, name)
+        field = context.get_field(self.model, name)
         if field is None:
             return {}
         widened = widen(field, self.operation.field)
@@ -73,7 +73,7 @@ class AlterFieldStrategy(Strategy):
         if declared is None or actual is None:
             return [operation]
 
-        field = keep_relaxations(declared, actual, operation.field)
+        field = keep_temporary_changes(declared, actual, operation.field)
         # When a column becomes NOT NULL, Django replaces its NULLs with the default.
         fills_nulls = actual.null and not field.null
         keeps_default = _can_keep_temporary_default(declared, actual, field)

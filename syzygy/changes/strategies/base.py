@@ -42,7 +42,7 @@ class PlannedRollout:
 
 
 @dataclass(frozen=True)
-class Relaxation:
+class RelaxContext:
     """The progress of relaxing the models for the postponed operations."""
 
     connection: BaseDatabaseWrapper
@@ -110,7 +110,7 @@ class Strategy:
     def validate(self, rollout: PlannedRollout) -> None:
         """Raise ``CommandError`` if the operation can't run during the rollout."""
 
-    def relax(self, relaxation: Relaxation) -> Elements:
+    def relax(self, context: RelaxContext) -> Elements:
         """Return the parts that both releases need while the operation is postponed."""
         return {}
 

@@ -13,7 +13,7 @@ from syzygy.changes.elements import (
     get_unique_together,
     unique_together_key,
 )
-from syzygy.changes.strategies.base import Relaxation, Strategy, StrategyContext
+from syzygy.changes.strategies.base import RelaxContext, Strategy, StrategyContext
 from syzygy.stages.restrictions import UniqueSets, get_unique_sets
 
 
@@ -36,7 +36,7 @@ class RemoveConstraintStrategy(Strategy):
 
     operation: ops.RemoveConstraint
 
-    def relax(self, relaxation: Relaxation) -> Elements:
+    def relax(self, context: RelaxContext) -> Elements:
         """Drop the constraint."""
         key = constraint_key(self.model, self.operation.name)
         return {key: None}
@@ -64,7 +64,7 @@ class AlterUniqueTogetherStrategy(Strategy):
 
     operation: ops.AlterUniqueTogether
 
-    def relax(self, relaxation: Relaxation) -> Elements:
+    def relax(self, context: RelaxContext) -> Elements:
         """Drop the sets of fields that the operation removes.
 
         A declared set that the operation lists is kept, even if an earlier operation
@@ -72,7 +72,7 @@ class AlterUniqueTogetherStrategy(Strategy):
         """
         kept = self.operation.option_value or ()
         elements: Elements = {}
-        for names in get_unique_together(relaxation.models, self.model):
+        for names in get_unique_together(context.models, self.model):
             key = unique_together_key(self.model, names)
             if names in kept:
                 elements[key] = names

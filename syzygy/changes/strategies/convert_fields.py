@@ -20,7 +20,7 @@ from syzygy.changes.elements import Elements, field_key, get_model_column
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.changes.strategies.base import (
     PlannedRollout,
-    Relaxation,
+    RelaxContext,
     Strategy,
     StrategyContext,
 )
@@ -47,11 +47,11 @@ class ConvertFieldsStrategy(Strategy):
             'and run "migrate" without --pre-deploy.'
         )
 
-    def relax(self, relaxation: Relaxation) -> Elements:
+    def relax(self, context: RelaxContext) -> Elements:
         """Default both sides to NULL, which tells a trigger the side to compute."""
-        fields = relaxation.get_declared_fields(self.model)
+        fields = context.get_declared_fields(self.model)
         purposes = self._get_purposes(fields)
-        connection = relaxation.connection
+        connection = context.connection
         elements: Elements = {}
         for name, purpose in purposes.items():
             field = fields.get(name)

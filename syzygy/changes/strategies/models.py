@@ -1,7 +1,7 @@
 """``CreateModel`` and ``DeleteModel``. Only one of the two releases uses the table."""
 
 from syzygy.changes.elements import Elements, field_key
-from syzygy.changes.strategies.base import Relaxation, Strategy, StrategyContext
+from syzygy.changes.strategies.base import RelaxContext, Strategy, StrategyContext
 from syzygy.changes.strategies.remove_field import make_optional
 
 
@@ -16,17 +16,17 @@ class CreateModelStrategy(Strategy):
 class DeleteModelStrategy(Strategy):
     """Drops a table after the rollout, as Django does."""
 
-    def relax(self, relaxation: Relaxation) -> Elements:
+    def relax(self, context: RelaxContext) -> Elements:
         """Drop the model's foreign key constraints.
 
         The new release deletes the referenced rows without querying this table.
         """
-        fields = relaxation.get_declared_fields(self.model)
+        fields = context.get_declared_fields(self.model)
         elements: Elements = {}
         for name, field in fields.items():
             if field.remote_field:
                 key = field_key(self.model, name)
-                elements[key] = make_optional(field, relaxation.connection)
+                elements[key] = make_optional(field, context.connection)
         return elements
 
     def destroys_data(self, context: StrategyContext, *, is_backward: bool) -> bool:

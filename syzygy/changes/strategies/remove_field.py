@@ -6,7 +6,7 @@ from django.db.models import NOT_PROVIDED, Field
 
 from syzygy.changes.defaults import get_empty_value, with_default
 from syzygy.changes.elements import Elements, field_key
-from syzygy.changes.strategies.base import Relaxation, Strategy, StrategyContext
+from syzygy.changes.strategies.base import RelaxContext, Strategy, StrategyContext
 from syzygy.rows.defaults import Purpose
 from syzygy.stages.fields import (
     change,
@@ -24,13 +24,13 @@ class RemoveFieldStrategy(Strategy):
 
     operation: RemoveField
 
-    def relax(self, relaxation: Relaxation) -> Elements:
+    def relax(self, context: RelaxContext) -> Elements:
         """Let the new release omit the column, and delete the rows it references."""
         name = self.operation.name
-        field = relaxation.get_field(self.model, name)
+        field = context.get_field(self.model, name)
         if field is None:
             return {}
-        optional = make_optional(field, relaxation.connection)
+        optional = make_optional(field, context.connection)
         return {field_key(self.model, name): optional}
 
     def destroys_data(self, context: StrategyContext, *, is_backward: bool) -> bool:
