@@ -14,8 +14,8 @@ from django.db import connection, connections, migrations, models
 from django.db.migrations.operations.base import Operation
 
 from syzygy import Stage
-from syzygy.backends.mysql import MySQLBackend
-from syzygy.backends.postgresql import PostgreSQLBackend
+from syzygy.backends.mysql.backend import MySQLBackend
+from syzygy.backends.postgresql.backend import PostgreSQLBackend
 from syzygy.checks import without_stages
 from syzygy.operations import ConvertFields
 from tests.support import ROOT

@@ -13,8 +13,8 @@ from django.db import connection
 
 import tests.settings
 from syzygy import Stage, conf
-from syzygy.backends.mysql import MySQLBackend
-from syzygy.backends.postgresql import PostgreSQLBackend
+from syzygy.backends.mysql.backend import MySQLBackend
+from syzygy.backends.postgresql.backend import PostgreSQLBackend
 from syzygy.backends.sqlite import SQLiteBackend
 
 PRE, POST = Stage.PRE_DEPLOY, Stage.POST_DEPLOY

@@ -23,7 +23,7 @@ from syzygy import Stage, operations
 from syzygy.legacy import operations as old
 from syzygy.legacy.plan import get_operation_stage
 from syzygy.operations import Backfill
-from syzygy.rows import batches
+from syzygy.rows import backfills, batches
 from tests.settings import VENDOR
 from tests.support.processes import wait_until
 from tests.support.project import Project
@@ -325,7 +325,7 @@ def test_table_without_a_model_is_filled_in_batches(
     rows = [(n, n % 3) if key == "a" else (n % 3, n) for n in range(40)]
     run(f"INSERT INTO pair (a, b) VALUES {str(rows)[1:-1]}")
     table = connection.ops.quote_name("pair")
-    batches.backfill_table(
+    backfills.backfill_table(
         connection, table[1:-1], "c = a + b % 2", "c IS NULL AND a % 2 = 0"
     )
     expected = [(a, b, a + b % 2 if a % 2 == 0 else None) for a, b in sorted(rows)]

@@ -12,8 +12,8 @@ from syzygy.backends.base import Backend
 
 # The classes are imported on demand, because most projects use only one of them.
 _BACKENDS = {
-    "mysql": "syzygy.backends.mysql.MySQLBackend",
-    "postgresql": "syzygy.backends.postgresql.PostgreSQLBackend",
+    "mysql": "syzygy.backends.mysql.backend.MySQLBackend",
+    "postgresql": "syzygy.backends.postgresql.backend.PostgreSQLBackend",
     "sqlite": "syzygy.backends.sqlite.SQLiteBackend",
 }
 

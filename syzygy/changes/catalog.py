@@ -11,7 +11,7 @@ from django.db.models import Field, Model
 from syzygy.backends.base import Backend, Column, Table
 from syzygy.changes.elements import ElementName, get_model_column
 from syzygy.changes.translation import build_type
-from syzygy.journal.tables import Definition, Entry, EntryKey, Kind
+from syzygy.journal.records import Definition, Entry, EntryKey, Kind
 from syzygy.rows.defaults import (
     NULL,
     Purpose,

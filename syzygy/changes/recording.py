@@ -20,13 +20,8 @@ from syzygy.changes.translation import (
     find_earlier_place,
     locate,
 )
-from syzygy.journal.tables import (
-    Entry,
-    EntryKey,
-    EntryStatus,
-    Journal,
-    MigrationKey,
-)
+from syzygy.journal.records import Entry, EntryKey, EntryStatus, MigrationKey
+from syzygy.journal.tables import Journal
 from syzygy.utils.states import ModelKey, advance, get_model
 
 

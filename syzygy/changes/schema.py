@@ -27,14 +27,8 @@ from syzygy.changes.translation import (
     find_temporary_changes,
     locate,
 )
-from syzygy.journal.tables import (
-    Entry,
-    EntryKey,
-    EntryStatus,
-    Journal,
-    Kind,
-    MigrationKey,
-)
+from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind, MigrationKey
+from syzygy.journal.tables import Journal
 from syzygy.rows.defaults import get_purpose, is_null_default
 from syzygy.stages.fields import change
 from syzygy.utils.states import copy_models, get_model

@@ -24,7 +24,7 @@ from syzygy.changes.elements import (
     get_state_field,
     with_type,
 )
-from syzygy.journal.tables import Definition, Entry, EntryKey, Kind
+from syzygy.journal.records import Definition, Entry, EntryKey, Kind
 from syzygy.rows.defaults import Purpose, get_purpose, is_null_default
 from syzygy.stages.fields import change, get_column
 from syzygy.stages.ordering import flatten

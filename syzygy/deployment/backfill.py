@@ -17,7 +17,7 @@ from syzygy.backends.postgresql import shadow_columns
 from syzygy.backends.statements import Access, QuotedColumn, Statement
 from syzygy.constants import Stage
 from syzygy.deployment import work_locks
-from syzygy.journal.tables import MigrationKey
+from syzygy.journal.records import MigrationKey
 from syzygy.online import conflicts
 from syzygy.online.planner import OnlinePlanner
 from syzygy.operations import Backfill

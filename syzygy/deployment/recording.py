@@ -1,8 +1,8 @@
 """Records in the journal how far a command has brought its rollout."""
 
 from syzygy.constants import Stage
+from syzygy.journal.records import Kind, Status
 from syzygy.journal.rollouts import RolloutTracker
-from syzygy.journal.tables import Kind, Status
 from syzygy.planning import rewritten_history
 from syzygy.planning.planner import Planner
 from syzygy.planning.post_deploy import PostDeployPlanner

@@ -15,7 +15,8 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.constants import Stage
 from syzygy.journal.lock import work_locks
-from syzygy.journal.tables import Journal, MigrationKey
+from syzygy.journal.records import MigrationKey
+from syzygy.journal.tables import Journal
 from syzygy.operations import Backfill
 from syzygy.planning.planner import Planner
 from syzygy.rows.ranges import find_enqueued

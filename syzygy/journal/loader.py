@@ -14,7 +14,8 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
 
-from syzygy.journal.tables import Journal, RolloutMigration
+from syzygy.journal.records import RolloutMigration
+from syzygy.journal.tables import Journal
 from syzygy.stages.ordering import Key, may_overtake
 from syzygy.stages.schedule import get_ancestry
 from syzygy.stages.skipping import has_overtaken, restore_skipped

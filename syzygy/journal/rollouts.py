@@ -6,13 +6,8 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.utils import timezone
 
 from syzygy.constants import Stage
-from syzygy.journal.tables import (
-    Journal,
-    MigrationKey,
-    Rollout,
-    RolloutMigration,
-    Status,
-)
+from syzygy.journal.records import MigrationKey, Rollout, RolloutMigration, Status
+from syzygy.journal.tables import Journal
 
 
 class RolloutTracker:

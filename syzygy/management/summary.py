@@ -13,7 +13,8 @@ from django.db.migrations.operations.base import Operation
 from syzygy.changes.translation import locate
 from syzygy.constants import Stage
 from syzygy.deployment.executor import Executor
-from syzygy.journal.tables import Entry, Journal, Kind
+from syzygy.journal.records import Entry, Kind
+from syzygy.journal.tables import Journal
 from syzygy.lint.linter import find_warnings
 from syzygy.planning.planner import Planner
 from syzygy.planning.undo import LAST, Undo

@@ -14,7 +14,7 @@ from syzygy.backends.postgresql import online, privileges, shadow_columns
 from syzygy.backends.postgresql.online import Build, CatalogObject
 from syzygy.backends.postgresql.shadow_columns import ShadowColumn
 from syzygy.backends.statements import Statement
-from syzygy.journal.tables import Entry, EntryStatus, Kind
+from syzygy.journal.records import Entry, EntryStatus, Kind
 from syzygy.online.prebuilt import PrebuiltObjects
 from syzygy.steps.step import Step, Steps
 from syzygy.utils.output import format_bytes

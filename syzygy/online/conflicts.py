@@ -10,7 +10,7 @@ import re
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 
 from syzygy.backends.statements import Statement
-from syzygy.journal.tables import Entry, Kind
+from syzygy.journal.records import Entry, Kind
 from syzygy.utils.sql import text
 from syzygy.utils.sql.text import unquote
 

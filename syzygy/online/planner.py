@@ -27,12 +27,12 @@ from syzygy.backends.postgresql.online import Build, Recipe
 from syzygy.backends.postgresql.shadow_columns import ColumnSwap, ShadowColumn
 from syzygy.backends.statements import QuotedColumn, Statement
 from syzygy.constants import Stage
-from syzygy.journal.tables import MigrationKey
+from syzygy.journal.records import MigrationKey
 from syzygy.online.building import Builder
 from syzygy.online.obstacles import ACCEPT_LOCK
 from syzygy.online.prebuilt import PrebuiltObjects, drop_prebuilt
 from syzygy.rows import nulls
-from syzygy.rows.batches import backfill_table
+from syzygy.rows.backfills import backfill_table
 from syzygy.rows.verification import find_unverified_row
 from syzygy.rows.violations import CannotCheck
 from syzygy.steps.collecting import CollectedSQL

@@ -18,13 +18,7 @@ from syzygy.backends.postgresql import online
 from syzygy.backends.statements import Statement
 from syzygy.changes.translation import locate
 from syzygy.constants import Stage
-from syzygy.journal.tables import (
-    Entry,
-    EntryKey,
-    EntryStatus,
-    Kind,
-    MigrationKey,
-)
+from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind, MigrationKey
 from syzygy.online import conflicts
 from syzygy.steps.database import Database
 from syzygy.steps.step import JournalUpdate, Steps

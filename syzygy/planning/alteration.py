@@ -17,13 +17,7 @@ from syzygy.backends.statements import Obstacle, Statement
 from syzygy.changes.elements import get_state_field
 from syzygy.changes.recording import recorded
 from syzygy.changes.translation import TemporaryChanges, locate
-from syzygy.journal.tables import (
-    Entry,
-    EntryKey,
-    EntryStatus,
-    Kind,
-    MigrationKey,
-)
+from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind, MigrationKey
 from syzygy.online.obstacles import find_obstacle, suggest_separate_files
 from syzygy.online.planner import OnlinePlanner
 from syzygy.online.prebuilt import forget_taken_over_columns, has_leftovers

@@ -13,7 +13,7 @@ from syzygy.changes.strategies.data import with_historical_models
 from syzygy.changes.translation import find_temporary_changes
 from syzygy.constants import Stage
 from syzygy.journal.loader import History
-from syzygy.journal.tables import Entry
+from syzygy.journal.records import Entry
 from syzygy.online import prebuilt
 from syzygy.operations import find_conversions
 from syzygy.planning import temporary

@@ -16,14 +16,8 @@ from syzygy.backends import timeouts
 from syzygy.changes.strategies.base import PlannedRollout
 from syzygy.changes.strategies.convert_fields import ConvertFieldsStrategy
 from syzygy.journal.loader import History
-from syzygy.journal.tables import (
-    Entry,
-    EntryKey,
-    EntryStatus,
-    Journal,
-    Kind,
-    MigrationKey,
-)
+from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind, MigrationKey
+from syzygy.journal.tables import Journal
 from syzygy.operations import ConvertFields, RevertConversion, find_conversions
 from syzygy.rows.conversions import Conversion, Side
 from syzygy.stages.ordering import flatten

@@ -30,13 +30,8 @@ from django.utils import timezone
 from syzygy import conf
 from syzygy.backends import get_backend
 from syzygy.journal.loader import History, Loader
-from syzygy.journal.tables import (
-    Entry,
-    EntryKey,
-    EntryStatus,
-    Journal,
-    Kind,
-)
+from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
+from syzygy.journal.tables import Journal
 from syzygy.operations import find_conversions
 from syzygy.planning import waiting
 from syzygy.planning.columns import Name, Names, format_names

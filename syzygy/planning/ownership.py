@@ -10,7 +10,8 @@ from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 
 from syzygy.journal.loader import Loader
-from syzygy.journal.tables import Entry, Journal
+from syzygy.journal.records import Entry
+from syzygy.journal.tables import Journal
 from syzygy.planning.request import Goal
 from syzygy.planning.selection import Selection
 from syzygy.planning.undo import Undo

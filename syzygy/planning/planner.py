@@ -11,7 +11,8 @@ from django.db.migrations.state import ProjectState
 from syzygy.changes.schema import AppOperation, TransitionalSchema
 from syzygy.constants import Stage
 from syzygy.journal.loader import History, Loader
-from syzygy.journal.tables import Entry, Journal
+from syzygy.journal.records import Entry
+from syzygy.journal.tables import Journal
 from syzygy.planning import journal_steps, refusals, rewritten_history
 from syzygy.planning.applying import Applier
 from syzygy.planning.conversions import Synchronizer

@@ -8,7 +8,7 @@ from syzygy.changes import strategies
 from syzygy.changes.elements import Elements
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.constants import Stage
-from syzygy.journal.tables import Entry, Kind
+from syzygy.journal.records import Entry, Kind
 from syzygy.online import prebuilt
 from syzygy.planning import drop_delay, refusals, temporary, waiting
 from syzygy.planning.ownership import Ownership, find_ownership

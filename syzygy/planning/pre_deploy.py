@@ -10,7 +10,7 @@ from syzygy.backends import replicas
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.changes.strategies.base import PlannedRollout
 from syzygy.constants import Stage
-from syzygy.journal.tables import Entry, Kind
+from syzygy.journal.records import Entry, Kind
 from syzygy.online import prebuilt
 from syzygy.planning import refusals, temporary
 from syzygy.planning.planner import Planner

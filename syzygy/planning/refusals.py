@@ -19,7 +19,8 @@ from syzygy.changes.schema import TransitionalSchema
 from syzygy.changes.strategies.base import PlannedRollout
 from syzygy.constants import Stage
 from syzygy.journal.loader import History, Loader
-from syzygy.journal.tables import Journal, Status
+from syzygy.journal.records import Status
+from syzygy.journal.tables import Journal
 from syzygy.planning import restores, taken_over_tables
 from syzygy.planning.columns import Name, find_names
 from syzygy.planning.drop_delay import Hold, advise_drop_now, find_drops

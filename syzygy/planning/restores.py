@@ -20,7 +20,8 @@ from syzygy.backends import get_backend
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.constants import Stage
 from syzygy.journal.loader import Loader
-from syzygy.journal.tables import ROLLOUTS_TABLE, Entry, Kind, Rollout, Status
+from syzygy.journal.records import Entry, Kind, Rollout, Status
+from syzygy.journal.tables import ROLLOUTS_TABLE
 from syzygy.planning.columns import Name, Names, find_declared, format_names, get_name
 from syzygy.stages.ordering import Key
 from syzygy.stages.schedule import Schedule

@@ -11,7 +11,8 @@ from django.db.migrations import AddField
 from syzygy.backends import get_backend
 from syzygy.changes.translation import locate
 from syzygy.journal.loader import History, Loader
-from syzygy.journal.tables import ROLLOUTS_TABLE, Entry, Kind, Rollout, Status
+from syzygy.journal.records import Entry, Kind, Rollout, Status
+from syzygy.journal.tables import ROLLOUTS_TABLE
 from syzygy.planning.columns import Name, Names, find_declared, format_names, get_name
 from syzygy.planning.restores import name_shell
 from syzygy.stages.fields import find_field

@@ -20,7 +20,7 @@ from syzygy.changes.strategies.adapter import Adapter
 from syzygy.changes.strategies.base import StrategyContext
 from syzygy.constants import Stage
 from syzygy.journal.loader import History
-from syzygy.journal.tables import Kind
+from syzygy.journal.records import Kind
 from syzygy.operations import find_conversions
 from syzygy.planning.conversions import Synchronizer
 from syzygy.planning.running import make_alteration, make_fake_step

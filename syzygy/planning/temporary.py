@@ -24,9 +24,9 @@ from syzygy.changes.elements import (
 )
 from syzygy.changes.schema import AppOperation, TransitionalSchema
 from syzygy.changes.translation import TemporaryChanges, find_temporary_changes
-from syzygy.journal.tables import Kind, MigrationKey
+from syzygy.journal.records import Kind, MigrationKey
 from syzygy.planning.alteration import Alteration
-from syzygy.rows import batches
+from syzygy.rows import backfills
 from syzygy.rows.defaults import get_purpose
 from syzygy.rows.fields import get_field
 from syzygy.rows.violations import find_rounded, loses_decimal_places
@@ -380,7 +380,7 @@ def backfill_unique_field(
     quoted_column = database.backend.quote(column)
     yield make_backfill_step(
         description=f"Give each row a distinct value in {table}.{column}",
-        run=partial(batches.backfill_defaults, connection, model, name, field),
+        run=partial(backfills.backfill_defaults, connection, model, name, field),
         owner=owner,
         table=table,
         sql=(

@@ -10,7 +10,8 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.utils import timezone
 
 from syzygy.journal.loader import History, Loader
-from syzygy.journal.tables import Journal, Rollout, RolloutMigration, Status
+from syzygy.journal.records import Rollout, RolloutMigration, Status
+from syzygy.journal.tables import Journal
 from syzygy.stages.ordering import Key
 from syzygy.stages.schedule import MigrationPlan
 from syzygy.stages.split import get_graph_key, get_key, get_whole_key

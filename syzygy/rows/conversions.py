@@ -20,8 +20,9 @@ from django.db.models.sql.where import WhereNode
 
 from syzygy.backends import get_backend
 from syzygy.backends.base import Backend, SyncedSide
-from syzygy.journal.tables import Entry, EntryStatus, Journal, Kind
-from syzygy.rows import batches
+from syzygy.journal.records import Entry, EntryStatus, Kind
+from syzygy.journal.tables import Journal
+from syzygy.rows import batches, timestamps
 from syzygy.rows.fields import (
     Rows,
     filter_nulls,
@@ -219,7 +220,7 @@ class Conversion:
         rows = self._get_rows()
         if only_empty:
             rows = filter_nulls(rows, side)
-        update_batch = partial(batches.update, values=side)
+        update_batch = partial(timestamps.update, values=side)
         batches.run_in_batches(rows, update_batch)
 
     def get_backfill_sql(self, side: Side) -> str:

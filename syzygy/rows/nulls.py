@@ -25,7 +25,7 @@ from django.db.models.expressions import ExpressionList, RawSQL
 from django.db.models.functions import Coalesce
 
 from syzygy.backends import get_backend
-from syzygy.rows.batches import escape_percent
+from syzygy.rows.backfills import escape_percent
 from syzygy.rows.fields import Rows, filter_nulls, get_column
 from syzygy.rows.violations import (
     CannotCheck,

@@ -10,14 +10,8 @@ from typing import Any, Self
 from django.core.management import CommandError
 from django.core.serializers.json import DjangoJSONEncoder
 
-from syzygy.journal.tables import (
-    Entry,
-    EntryKey,
-    EntryStatus,
-    Journal,
-    Kind,
-    MigrationKey,
-)
+from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind, MigrationKey
+from syzygy.journal.tables import Journal
 from syzygy.rows import batches
 from syzygy.rows.batches import KeyRange
 from syzygy.rows.fields import Rows, get_column, get_field

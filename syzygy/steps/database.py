@@ -13,7 +13,8 @@ from syzygy.backends import get_backend, timeouts
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Statement, TableSize
 from syzygy.changes.schema import TransitionalSchema
-from syzygy.journal.tables import DraftJournal, Journal, MigrationKey
+from syzygy.journal.records import MigrationKey
+from syzygy.journal.tables import DraftJournal, Journal
 from syzygy.steps.step import Step, StepKind
 
 

@@ -35,15 +35,8 @@ from syzygy.backends.editor import EditorOptions
 from syzygy.backends.statements import Statement
 from syzygy.backends.timeouts import LockNotGranted
 from syzygy.journal.loader import Loader
-from syzygy.journal.tables import (
-    ENTRIES_TABLE,
-    Entry,
-    EntryKey,
-    EntryStatus,
-    Journal,
-    Kind,
-    MigrationKey,
-)
+from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind, MigrationKey
+from syzygy.journal.tables import ENTRIES_TABLE, Journal
 from syzygy.operations import ConvertFields
 from syzygy.stages.ordering import flatten
 from syzygy.stages.schedule import Schedule

@@ -9,7 +9,7 @@ from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
 from syzygy.backends.statements import Access, Obstacle, Statement
-from syzygy.journal.tables import MigrationKey
+from syzygy.journal.records import MigrationKey
 from syzygy.utils.output import format_migration
 from syzygy.utils.sql.locks import NO_LOCK, ROW_LOCKS, Work
 

@@ -10,7 +10,7 @@ from django.db.migrations.autodetector import MigrationAutodetector
 from django_tenants.utils import get_public_schema_name
 
 from syzygy.backends.errors import get_reason
-from syzygy.journal.tables import Status
+from syzygy.journal.records import Status
 from syzygy.management.commands import migrate
 from syzygy.planning.post_deploy import PostDeployPlanner
 from syzygy.planning.waiting import Removals

@@ -13,7 +13,8 @@ from syzygy.backends import get_backend
 from syzygy.backends.errors import get_reason
 from syzygy.backends.postgresql import schemas
 from syzygy.journal.loader import Loader
-from syzygy.journal.tables import MigrationKey, Status, describe_unknown_format
+from syzygy.journal.records import MigrationKey, Status
+from syzygy.journal.tables import describe_unknown_format
 
 
 @dataclass(frozen=True)

@@ -16,8 +16,8 @@ from django.db import IntegrityError, connection, migrations, models
 from pytest_django.fixtures import Settings
 
 import syzygy
-from syzygy.backends.mysql import MySQLBackend
-from syzygy.backends.postgresql import PostgreSQLBackend
+from syzygy.backends.mysql.backend import MySQLBackend
+from syzygy.backends.postgresql.backend import PostgreSQLBackend
 from syzygy.lint import catalog
 from syzygy.lint.catalog import CHECKS
 from syzygy.stages import rules

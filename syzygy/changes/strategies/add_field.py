@@ -17,7 +17,7 @@ from syzygy.changes.strategies.base import (
     with_field,
 )
 from syzygy.operations import ConvertFields, RevertConversion
-from syzygy.rows import batches
+from syzygy.rows import backfills
 from syzygy.rows.defaults import NULL
 from syzygy.stages.fields import change, get_column
 from syzygy.stages.ordering import Effect, flatten, get_effect
@@ -176,4 +176,4 @@ class AddFieldStrategy(Strategy):
         model = apps.get_model(*self.model)
         name = self.operation.name
         field = self.operation.field
-        batches.backfill_defaults(editor.connection, model, name, field)
+        backfills.backfill_defaults(editor.connection, model, name, field)

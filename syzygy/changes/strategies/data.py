@@ -11,7 +11,7 @@ from django.db.models import NOT_PROVIDED
 
 from syzygy.changes.strategies.base import Strategy, StrategyContext
 from syzygy.changes.translation import find_temporary_changes
-from syzygy.journal.tables import Kind
+from syzygy.journal.records import Kind
 from syzygy.stages.fields import change, get_column
 from syzygy.utils.sql.actions import DDLKind, find_altered_defaults, find_ddl_actions
 from syzygy.utils.sql.text import parse

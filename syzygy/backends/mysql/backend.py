@@ -1,0 +1,510 @@
+"""MySQL and MariaDB."""
+
+import re
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
+from functools import cached_property
+from typing import Any
+
+from django.core.management import CommandError
+from django.db import DatabaseError, ProgrammingError
+from django.db.models import CharField, Field, TextField
+
+from syzygy.backends import errors
+from syzygy.backends.base import (
+    PROBE_TABLE,
+    Backend,
+    Blocker,
+    Column,
+    LogPosition,
+    Progress,
+)
+from syzygy.backends.forecast import Forecast
+from syzygy.backends.mysql import binlog, locks, online, probe, server
+from syzygy.backends.mysql.editor import MySQLEditor
+from syzygy.backends.mysql.online import Algorithm
+from syzygy.backends.statements import Access, Statement, TableSize
+from syzygy.utils.output import say
+from syzygy.utils.sql.locks import locks_table
+from syzygy.utils.sql.text import find_table
+
+_FIND_COLUMN = """
+    SELECT is_nullable = 'YES', column_default,
+        extra LIKE '%%DEFAULT_GENERATED%%' OR version() LIKE '%%MariaDB%%'
+    FROM information_schema.columns
+    WHERE table_schema = database() AND table_name = %s AND column_name = %s
+"""
+_FIND_SIZE = """
+    SELECT table_rows, data_length, data_length + index_length
+    FROM information_schema.tables
+    WHERE table_schema = database() AND table_name = %s AND table_type <> 'VIEW'
+"""
+_FIND_LARGEST_SIZE = """
+    SELECT max(data_length) FROM information_schema.tables
+    WHERE table_schema = database()
+"""
+_FIND_VIEWS = """
+    SELECT table_name, view_definition, database() FROM information_schema.views
+    WHERE locate(%s, view_definition) > 0
+"""
+_FIND_TIMESTAMPS = """
+    SELECT column_name FROM information_schema.columns
+    WHERE table_schema = database() AND table_name = %s
+    AND lower(extra) LIKE '%%on update%%'
+"""
+_FIND_TRIGGERS = """
+    SELECT trigger_name FROM information_schema.triggers
+    WHERE trigger_schema = database() AND event_object_table = %s
+"""
+_FIND_SYNC_TRIGGERS = """
+    SELECT 1 FROM information_schema.triggers
+    WHERE trigger_schema = database() AND trigger_name LIKE concat(%s, '%%')
+"""
+# The oldest transaction of another session. The query requires the PROCESS privilege.
+_FIND_BLOCKER = """
+    SELECT concat(
+        'Process ', trx_mysql_thread_id, ' has been using a table for ',
+        timestampdiff(SECOND, trx_started, now()), ' seconds: ',
+        left(coalesce(trx_query, ''), 60)
+    )
+    FROM information_schema.innodb_trx
+    WHERE trx_mysql_thread_id <> connection_id() ORDER BY trx_started LIMIT 1
+"""
+# When its digest table is full, the Performance Schema counts all other queries in one
+# row, whose digest and text are NULL.
+_FIND_QUERIES = """
+    SELECT coalesce(digest_text, 'SELECT ...'), count_star
+    FROM performance_schema.events_statements_summary_by_digest
+    WHERE last_seen > now() - INTERVAL %s SECOND
+    AND (digest IS NULL OR (schema_name = database() AND digest_text REGEXP %s))
+"""
+# A version 4 UUID as 32 hexadecimal digits, which MariaDB's uuid type also accepts. The
+# server's own uuid() is based on the time, so its values can be guessed.
+_RANDOM_UUID = (
+    "lower(concat("
+    "hex(random_bytes(6)), "
+    "'4', "  # The version.
+    "substr(hex(random_bytes(2)), 2), "
+    "hex((ascii(random_bytes(1)) >> 6) | 8), "  # The variant: 8, 9, a or b.
+    "substr(hex(random_bytes(8)), 2)"
+    "))"
+)
+_SET_LOCK_TIMEOUTS = (
+    "SET SESSION lock_wait_timeout = {timeout}, innodb_lock_wait_timeout = {timeout}"
+)
+# ``old`` and ``new`` are each a SyncedSide.
+_CREATE_INSERT_TRIGGER = (
+    "CREATE TRIGGER {name} BEFORE INSERT ON {table} FOR EACH ROW "
+    "IF {new.is_missing} THEN SET {new.assignments}; "
+    "ELSEIF {old.is_missing} THEN SET {old.assignments}; "
+    "END IF"
+)
+_CREATE_UPDATE_TRIGGER = (
+    "CREATE TRIGGER {name} BEFORE UPDATE ON {table} FOR EACH ROW "
+    "IF {old.was_written} THEN SET {new.assignments}; "
+    "ELSEIF {new.was_written} THEN SET {old.assignments}; "
+    "END IF"
+)
+_AS_UTF8_BYTES = "CAST(CONVERT({} USING utf8mb4) AS BINARY)"
+# The names of locks are shared by all databases of a server.
+_MIGRATION_LOCK = "CONCAT('syzygy:', SHA2(DATABASE(), 224))"
+_WORK_LOCK = "CONCAT('syzygy:', SHA2(CONCAT(DATABASE(), ' ', %s), 224))"
+
+# The errors of SHOW CREATE TABLE if the table doesn't exist yet, or if find_table() has
+# found a word in a RunSQL that isn't a table name (1064: syntax error, 1103: incorrect
+# table name).
+_NO_TABLE = {*errors.UNDEFINED_TABLE, 1064, 1103}
+_NEEDS_SUPER_PRIVILEGE = 1419
+
+
+class MySQLBackend(Backend):
+    """See :class:`~syzygy.backends.base.Backend` for what each method does."""
+
+    editor_class = MySQLEditor
+    has_lock_timeout = True
+    default_lock_timeout = 1  # The server accepts only whole seconds.
+    has_replication = True
+    backfills_online = True
+    enforces_online_ddl = True
+    resumes_operations = True
+    coalesces_json_to_text = True
+    has_recent_query_statistics = True
+    blocking_kinds = frozenset(
+        {
+            "add-constraint",
+            "alter-key",
+            "compute",
+            "convert-fields",
+            "exclude",
+            "narrow",
+            "widen",
+        }
+    )
+    # A collation may ignore case.
+    sql_is_same = "CAST({} AS BINARY) <=> CAST({} AS BINARY)"
+    sql_create_triggers = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
+    long_lock_advice = (
+        "To copy a table without blocking writes, make the change with "
+        "pt-online-schema-change (gh-ost can't handle foreign keys), and record the "
+        'migration with "migrate --fake".'
+    )
+    lost_lock_advice = (
+        "Run the command again. If a migration or a signal receiver closes the "
+        "connection, which holds the lock, remove that call or set "
+        "MIGRATION_LOCK = False."
+    )
+    conversion_warning = (
+        "Writes to {table} may wait for a second while its columns and triggers change."
+    )
+
+    @property
+    def is_mariadb(self) -> bool:
+        """Whether the server is MariaDB."""
+        return server.is_mariadb(self.connection)
+
+    # In the base class, the next two are writable attributes. Nothing assigns to them.
+    @property
+    def always_waits_for_rows(self) -> bool:  # type: ignore[override]
+        # MySQL's shortest lock timeout is a second, and MariaDB's is 0.
+        return not self.is_mariadb
+
+    @property
+    def sql_random_uuid(self) -> Mapping[str, str]:  # type: ignore[override]
+        if self.is_mariadb and server.get_version(self.connection) < (10, 10):
+            # These versions have no random_bytes().
+            return {"uuid": "uuid()", "char(32)": "replace(uuid(), '-', '')"}
+        return {"uuid": _RANDOM_UUID, "char(32)": _RANDOM_UUID}
+
+    def interpolate(self, sql: str, params: Sequence[object]) -> str:
+        with self.connection.cursor() as cursor:
+            return str(cursor.mogrify(sql, params))
+
+    def count_rows(self, query: str, timeout: float) -> int:
+        count = f"COUNT(*) FROM ({query}) AS found"
+        if self.is_mariadb:
+            sql = f"SET STATEMENT max_statement_time = {timeout} FOR SELECT {count}"
+        else:
+            milliseconds = round(timeout * 1000)
+            sql = f"SELECT /*+ MAX_EXECUTION_TIME({milliseconds}) */ {count}"
+        return int(self.query_value(sql))
+
+    def read_definition(self, statement: str) -> str:
+        table = find_table(statement, self.connection.vendor)
+        if not table or not locks_table(statement, self.connection.vendor):
+            return ""
+        try:
+            [row] = self.query_rows(f"SHOW CREATE TABLE {table}")
+        except ProgrammingError as error:
+            if errors.get_code(error) not in _NO_TABLE:
+                raise
+            return ""
+        definition = row[1]
+        # The counter changes whenever a client inserts a row.
+        return re.sub(r" AUTO_INCREMENT=\d+", "", definition)
+
+    def read_column(self, table: str, name: str) -> Column | None:
+        rows = self.query_rows(_FIND_COLUMN, table, name)
+        if not rows:
+            return None
+        is_nullable, default, is_sql = rows[0]
+        if is_sql and default == "NULL":
+            default = None
+        is_expression = is_sql and default
+        if is_expression and not self.is_mariadb:
+            # MySQL's catalog escapes the quotes in an expression once more.
+            default = re.sub(r"\\(.)", r"\1", default)
+        return Column(
+            is_nullable=bool(is_nullable), default=default, is_sql=bool(is_sql)
+        )
+
+    def read_default(self, table: str, name: str, field: Field) -> Column | None:
+        column = self.read_column(table, name)
+        if column is None or column.default is None:
+            return column
+        is_text = isinstance(field, (CharField, TextField))
+        if not is_text or not field.has_default():
+            return column
+        declared_default = field.get_default()
+        if str(declared_default).isascii():
+            return column
+        # information_schema garbles non-ASCII characters, so use the field's default.
+        return replace(column, default=declared_default, is_sql=False)
+
+    def read_size(self, table: str) -> TableSize | None:
+        rows = self._query_statistics(_FIND_SIZE, table)
+        if not rows:
+            return None
+        row_count, data_bytes, total_bytes = rows[0]
+        return TableSize(
+            rows=int(row_count or 0),
+            data_bytes=int(data_bytes or 0),
+            total_bytes=int(total_bytes or 0),
+        )
+
+    def read_largest_size(self) -> int:
+        [(size,)] = self._query_statistics(_FIND_LARGEST_SIZE)
+        return int(size or 0)
+
+    def _query_statistics(self, sql: str, *params: object) -> list[Any]:
+        """Return the rows of a query for the current sizes of tables."""
+        if self.is_mariadb:
+            return self.query_rows(sql, *params)
+        # By default, MySQL answers from a cache that is up to a day old.
+        self.execute("SET SESSION information_schema_stats_expiry = 0")
+        rows = self.query_rows(sql, *params)
+        self.execute("SET SESSION information_schema_stats_expiry = DEFAULT")
+        return rows
+
+    def find_views(self, table: str, column: str | None) -> list[str]:
+        views = []
+        candidates = self.query_rows(_FIND_VIEWS, f"`{table}`")
+        for name, definition, database in candidates:
+            if _view_uses(definition, database, table, column):
+                views.append(name)
+        return sorted(views)
+
+    def estimate(self, statement: Statement) -> Access | None:
+        return locks.analyze(statement, Forecast(), prober=None)
+
+    def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
+        prober = None
+        if self._is_worth_probing(statement.table, forecast):
+            prober = self._prober
+        access = locks.analyze(statement, forecast, prober)
+        if access is None:
+            return []
+        return [access]
+
+    def get_online_sql(self, statement: Statement, forecast: Forecast) -> str:
+        sql = statement.sql
+        if not online.takes_algorithm(sql) or online.checks_foreign_key(sql):
+            return sql
+        try:
+            result = self._prober.probe(statement, forecast)
+        except errors.CannotProbe:
+            return sql  # The plan has the reason, from analyze().
+        if isinstance(result.answer, Algorithm):
+            return result.answer.add_to(sql)
+        return sql
+
+    @cached_property
+    def _prober(self) -> probe.Prober:
+        return probe.Prober(self)
+
+    def _is_worth_probing(self, table: str, forecast: Forecast) -> bool:
+        current_name = forecast.get_current_name(table)
+        return self.is_large(current_name) and not forecast.creates(table)
+
+    def prepare_backfill(self) -> None:
+        # The server scans the whole table for (a, b) > (1, 2). Make Django write the
+        # equivalent a > 1 OR a = 1 AND b > 2, which can use the index.
+        self.connection.features.supports_tuple_lookups = False
+
+    def _can_use_read_committed(self) -> bool:
+        # At that level, InnoDB refuses to write to a statement-based binary log.
+        return not self.query_value(
+            "SELECT @@log_bin AND @@binlog_format = 'STATEMENT'"
+        )
+
+    @contextmanager
+    def refusing_row_waits(self) -> Iterator[None]:
+        seconds = 1 if self.always_waits_for_rows else 0
+        with self._using_lock_timeout(seconds), self.read_committed():
+            yield
+
+    def find_automatic_timestamps(self, table: str) -> list[str]:
+        return self.query_values(_FIND_TIMESTAMPS, table)
+
+    def get_is_stored_sql(
+        self, column: str, value: str, cast: str, *, is_text: bool
+    ) -> str:
+        if is_text:
+            # Compare regardless of the column's collation and character set.
+            stored_bytes = _AS_UTF8_BYTES.format(column)
+            expected_bytes = _AS_UTF8_BYTES.format(value)
+            return f"{stored_bytes} <=> {expected_bytes}"
+        # A cast doesn't always give what an assignment stores.
+        return f"({column} <=> ({value}) OR {column} <=> ({cast}))"
+
+    def store_temporarily(self, columns: Mapping[str, str], query: str) -> None:
+        definitions = [f"{name} {definition}" for name, definition in columns.items()]
+        # Managed servers often set sql_require_primary_key.
+        definitions.append("syzygy_row bigint AUTO_INCREMENT PRIMARY KEY")
+        definition_list = ", ".join(definitions)
+        column_list = ", ".join(columns)
+        # Without the word TEMPORARY, DROP TABLE would end the transaction.
+        self.execute(f"DROP TEMPORARY TABLE IF EXISTS {PROBE_TABLE}")
+        self.execute(f"CREATE TEMPORARY TABLE {PROBE_TABLE} ({definition_list})")
+        self.execute(f"INSERT INTO {PROBE_TABLE} ({column_list}) {query}")
+        self.execute(f"DROP TEMPORARY TABLE IF EXISTS {PROBE_TABLE}")
+
+    def find_triggers(self, table: str) -> list[str]:
+        return self.query_values(_FIND_TRIGGERS, table)
+
+    def can_see_triggers(self) -> bool:
+        for grant in self.query_values("SHOW GRANTS"):
+            if "TRIGGER" in grant or "ALL PRIVILEGES" in grant:
+                return True
+        return False
+
+    def has_sync_triggers(self, name: str) -> bool:
+        return bool(self.query_rows(_FIND_SYNC_TRIGGERS, name))
+
+    def create_triggers(self, table: str, statements: Sequence[str]) -> None:
+        try:
+            super().create_triggers(table, statements)
+        except DatabaseError as error:
+            if errors.get_code(error) != _NEEDS_SUPER_PRIVILEGE:
+                raise
+            raise CommandError(
+                "This user may not create triggers while the server writes a binary "
+                "log. Let an administrator run this, and run the command again:\n"
+                "SET GLOBAL log_bin_trust_function_creators = 1;"
+            ) from error
+        account = self.query_value("SELECT current_user()")
+        say(
+            f"The sync triggers of {table} run as the account {account}. Don't drop "
+            "that account before the rollout is complete, or each write to the table "
+            "fails."
+        )
+
+    def limiting_lock_waits(self, seconds: float) -> AbstractContextManager[object]:
+        return self._using_lock_timeout(max(1, round(seconds)))
+
+    @contextmanager
+    def _using_lock_timeout(self, whole_seconds: int) -> Iterator[None]:
+        reset_sql = _SET_LOCK_TIMEOUTS.format(timeout="DEFAULT")
+        self.execute(_SET_LOCK_TIMEOUTS.format(timeout=whole_seconds))
+        try:
+            yield
+        except BaseException:
+            server.clean_up_session(self.connection, reset_sql)
+            raise
+        self.execute(reset_sql)
+
+    def find_work_id(self, table: str) -> int | None:
+        return int(self.query_value("SELECT connection_id()"))
+
+    def read_progress(self, work_id: int | None) -> Progress:
+        # Only MariaDB reports a percentage, and only for some of the phases.
+        percentage_sql = "nullif(progress, 0)" if self.is_mariadb else "NULL"
+        sql = (
+            f"SELECT state, {percentage_sql} "
+            "FROM information_schema.processlist WHERE id = %s"
+        )
+        rows = self.query_rows(sql, work_id)
+        if not rows:
+            return Progress()
+        phase, percentage = rows[0]
+        fraction = None
+        if percentage is not None:
+            fraction = float(percentage) / 100
+        return Progress(phase=phase or "", fraction=fraction)
+
+    def find_blocker(self, statement: str) -> Blocker | None:
+        description = self.query_value(_FIND_BLOCKER)
+        if not description:
+            return None
+        return Blocker(description)
+
+    def read_query_statistics(
+        self, pattern: str, seconds: int
+    ) -> dict[str, int] | None:
+        try:
+            return dict(self.query_rows(_FIND_QUERIES, seconds, pattern))
+        except ProgrammingError as error:
+            if errors.get_code(error) not in errors.UNDEFINED_TABLE:
+                raise
+            return None
+
+    def advise_on_truncated_query(self, query: str) -> str | None:
+        is_truncated = query.startswith("SELECT ") and " FROM " not in query
+        if not is_truncated:
+            return None
+        return (
+            "To see more next time, start the server with a larger max_digest_length "
+            "and performance_schema_digests_size."
+        )
+
+    def attempt_migration_lock(self) -> Generator[bool, None, None]:
+        # The connection that migrates holds the lock itself.
+        try_lock = f"SELECT GET_LOCK({_MIGRATION_LOCK}, 0)"
+        try:
+            while self.query_value(try_lock) != 1:
+                yield False
+            yield from self._confirm_session()
+        finally:
+            # A closed session has already lost its locks. An open session holds the
+            # lock once for each successful GET_LOCK(), so a single RELEASE_LOCK()
+            # wouldn't be enough.
+            server.clean_up_session(self.connection, "DO RELEASE_ALL_LOCKS()")
+
+    def attempt_work_locks(self, names: Sequence[str]) -> Generator[bool, None, None]:
+        try:
+            while not self._take_work_locks(names):
+                self._release_work_locks(names)
+                yield False
+            yield from self._confirm_session()
+        finally:
+            self._release_work_locks(names)
+
+    def _take_work_locks(self, names: Sequence[str]) -> bool:
+        """Take the locks in order. Stop and return ``False`` if one isn't free."""
+        sql = f"SELECT GET_LOCK({_WORK_LOCK}, 0)"
+        return all(self.query_value(sql, name) for name in names)
+
+    def _confirm_session(self) -> Iterator[bool]:
+        """Yield whether the connection still has the session that has taken a lock.
+
+        No statement can run in a session that has ended. But Django opens a new session
+        without notice, for example after a failed rollback.
+        """
+        session = self.connection.connection
+        while True:
+            yield self.connection.connection is session
+
+    def _release_work_locks(self, names: Sequence[str]) -> None:
+        # The session may also hold the migration lock, so each lock is released by its
+        # name.
+        calls = ", ".join(f"RELEASE_LOCK({_WORK_LOCK})" for _ in names)
+        server.clean_up_session(self.connection, f"DO {calls}", names)
+
+    def describe_migration_lock_holder(self) -> str | None:
+        connection_id = self.query_value(f"SELECT IS_USED_LOCK({_MIGRATION_LOCK})")
+        if not connection_id:
+            return None
+        return f"held by connection {connection_id}"
+
+    def find_imitation(self) -> str | None:
+        version = self.query_value("SELECT version()")
+        # Their versions are like "8.0.11-TiDB-v8.5.0" and "8.0.40-Vitess".
+        product = re.search("TiDB|Vitess", version)
+        if product is None:
+            return None
+        return product[0]
+
+    def read_server_id(self) -> str:
+        sql = "SELECT concat_ws(' ', @@server_id, @@hostname, @@port)"
+        return str(self.query_value(sql))
+
+    def read_log_position(self) -> LogPosition:
+        return binlog.read_position(self)
+
+    def has_replayed(self, position: LogPosition) -> bool:
+        return binlog.has_replayed(self, position)
+
+
+def _view_uses(definition: str, database: str, table: str, column: str | None) -> bool:
+    """Return whether a view uses a column, or the table if ``column`` is ``None``."""
+    # In the definition that the server stores, each table is `database`.`table`,
+    # followed by its alias. Each column is qualified by the table's name or alias.
+    qualified_table = f"`{database}`.`{table}`"
+    if qualified_table not in definition:
+        return False
+    if column is None:
+        return True
+    alias_pattern = re.escape(qualified_table) + r" (`[^`]+`)"
+    aliases = re.findall(alias_pattern, definition)
+    qualifiers = [f"`{table}`", *aliases]
+    return any(f"{qualifier}.`{column}`" in definition for qualifier in qualifiers)

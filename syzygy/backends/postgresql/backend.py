@@ -1,0 +1,711 @@
+"""The backend for PostgreSQL."""
+
+import re
+import string
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from typing import Any
+
+from django.db import DatabaseError, NotSupportedError, transaction
+from django.db.backends import ddl_references
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.utils import split_identifier
+from django.db.models import Field, Model
+
+from syzygy.backends import errors
+from syzygy.backends.base import (
+    Backend,
+    Blocker,
+    Column,
+    FoundTables,
+    LogPosition,
+    Progress,
+    SyncedSide,
+)
+from syzygy.backends.editor import Editor
+from syzygy.backends.forecast import Forecast
+from syzygy.backends.postgresql import locks, partitions, privileges, schemas, triggers
+from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
+from syzygy.utils.internals import Constraints
+
+_MAX_NAME_LENGTH = 63
+
+# The catalog.
+
+_FIND_COLUMN = """
+    SELECT NOT attnotnull, pg_get_expr(adbin, adrelid)
+    FROM pg_attribute
+    LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
+    WHERE attrelid = to_regclass(%s) AND attname = (parse_ident(%s))[1]::name
+"""
+# The parameters are the name of a constraint, and a table of its schema.
+_FIND_CONSTRAINT_IN_SCHEMA = """
+    SELECT 1 FROM pg_constraint JOIN pg_class c ON relnamespace = connamespace
+    WHERE conname = %s AND c.oid = to_regclass(%s)
+"""
+_FIND_KEY_COLUMNS = """
+    SELECT attname
+    FROM pg_constraint
+    JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY(conkey)
+    WHERE conrelid = to_regclass(%s) AND contype = 'p'
+    ORDER BY array_position(conkey, attnum)
+"""
+_FIND_DERIVED_CONSTRAINTS = """
+    SELECT derived.conname
+    FROM pg_constraint derived
+    JOIN pg_constraint own
+        ON (own.oid, own.conrelid) = (derived.conparentid, derived.conrelid)
+    WHERE own.conrelid = to_regclass(%s)
+"""
+# Either estimate of the rows may be too low: reltuples is as old as the last ANALYZE,
+# and the count of live rows starts again when the statistics are reset.
+_FIND_SIZE = """
+    SELECT
+        sum(greatest(reltuples, pg_stat_get_live_tuples(oid)))::bigint,
+        sum(pg_relation_size(oid))::bigint,
+        sum(pg_total_relation_size(oid))::bigint
+    FROM pg_class, to_regclass(%s) AS target
+    WHERE relkind = 'r'
+        AND (oid = target OR oid IN (SELECT relid FROM pg_partition_tree(target)))
+"""
+_FIND_LARGEST_SIZE = """
+    SELECT sum(pg_relation_size(oid)) FROM pg_class
+    WHERE relkind = 'r' AND relnamespace <> 'pg_catalog'::regnamespace
+    GROUP BY coalesce(pg_partition_root(oid), oid) ORDER BY 1 DESC NULLS LAST LIMIT 1
+"""
+_FIND_VIEWS = """
+    SELECT DISTINCT rule.ev_class::regclass::text
+    FROM pg_depend dep
+    JOIN pg_rewrite rule
+        ON (dep.classid, dep.objid) = ('pg_rewrite'::regclass, rule.oid)
+    LEFT JOIN pg_attribute att
+        ON (att.attrelid, att.attnum) = (dep.refobjid, dep.refobjsubid)
+    WHERE (dep.refclassid, dep.refobjid) = ('pg_class'::regclass, to_regclass(%s))
+        AND rule.ev_type = '1'
+        AND (%s::text IS NULL OR att.attname = %s::name)
+"""
+# The schema of django_migrations, whether it is the first on the search path, and which
+# of some tables it has. A new tenant has no django_migrations yet, and the search path
+# would lead to that of the public schema.
+_FIND_BESIDE_HISTORY = """
+    SELECT nspname, nspname = current_schema(), ARRAY(
+        SELECT relname::text FROM pg_class
+        WHERE relnamespace = pg_namespace.oid AND relname = ANY(%s::name[])
+    )
+    FROM pg_namespace
+    WHERE nspname = coalesce(
+        %s::name,
+        (
+            SELECT nspname FROM pg_class
+            JOIN pg_namespace ON pg_namespace.oid = relnamespace
+            WHERE pg_class.oid = to_regclass('django_migrations')
+        ),
+        current_schema()
+    )
+"""
+# A table without any pages has no rows to hide. That is the case in a new database.
+_FIND_RESTRICTED_ROLE = """
+    SELECT current_user
+    FROM pg_class
+    WHERE oid = to_regclass(%s)
+        AND row_security_active(oid)
+        AND (relhassubclass OR pg_relation_size(oid) > 0)
+"""
+
+# The body of a sync trigger. ``old`` and ``new`` are each a SyncedSide.
+_SYNC_TRIGGER_CODE = (
+    "IF (CASE TG_OP WHEN 'INSERT' THEN {new.is_missing} ELSE {old.was_written} END) "
+    "THEN {new.assignments}; "
+    "ELSIF (CASE TG_OP WHEN 'INSERT' THEN {old.is_missing} ELSE {new.was_written} END) "
+    "THEN {old.assignments}; "
+    "END IF"
+)
+
+# Other sessions and slow statements.
+
+# The oldest transaction that has a lock on a table of a statement, and that table. The
+# server shows the age and the query only to some roles.
+_FIND_BLOCKER = """
+    SELECT concat(
+        'Process ', pid, ' has been using ', relation::regclass,
+        ' for ' || round(extract(epoch FROM now() - xact_start)) || ' seconds',
+        ': ', left(query, 60)
+    ), relation::regclass
+    FROM pg_locks
+    JOIN pg_stat_activity USING (pid)
+    JOIN pg_class c ON c.oid = relation
+    WHERE datname = current_database() AND pid <> pg_backend_pid() AND granted
+        AND relkind IN ('r', 'p') AND strpos(%s, format('"%%s"', relname)) > 0
+    ORDER BY xact_start LIMIT 1
+"""
+# This session's locks that block writes, except on the listed tables. A dropped table
+# has no row in pg_class. Indexes, sequences and TOAST tables go with their tables.
+_FIND_OWN_LOCKS = """
+    SELECT relation
+    FROM pg_locks
+    LEFT JOIN pg_class c ON c.oid = relation
+    WHERE pid = pg_backend_pid() AND locktype = 'relation'
+        AND mode IN (
+            'ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock'
+        )
+        AND coalesce(relkind, 'r') NOT IN ('i', 'I', 'S', 't')
+        AND NOT EXISTS (
+            SELECT FROM unnest(%s::text[]) AS name WHERE to_regclass(name) = relation
+        )
+"""
+_IDLE_TIMEOUT = "idle_in_transaction_session_timeout"
+# The units in which SHOW reports a duration.
+_SECONDS_PER_UNIT = {"": 0.001, "ms": 0.001, "s": 1, "min": 60, "h": 3600, "d": 86400}
+# The index build is found by its table, because behind a pooler the process differs
+# from statement to statement.
+_FIND_PROGRESS = """
+    SELECT
+        phase,
+        coalesce(tuples_done::float / nullif(tuples_total, 0),
+            blocks_done::float / nullif(blocks_total, 0)),
+        nullif(current_locker_pid, 0),
+        concat(
+            'Process ', current_locker_pid, ' has had it open',
+            ' for ' || round(extract(epoch FROM now() - xact_start)) || ' seconds',
+            ': ' || left(query, 60)
+        )
+    FROM pg_stat_progress_create_index progress
+    LEFT JOIN pg_stat_activity locker ON locker.pid = current_locker_pid
+    WHERE progress.datname = current_database() AND relid = %s::oid
+"""
+_FIND_TIME_LIMITS = """
+    SELECT name, setting FROM pg_settings WHERE name = ANY(%s) AND setting <> '0'
+"""
+_FIND_QUERIES = """
+    SELECT query, sum(calls)
+    FROM pg_stat_statements
+    JOIN pg_database d ON d.oid = dbid
+    WHERE datname = current_database() AND query ~* %s
+    GROUP BY query
+"""
+# The error codes if pg_stat_statements isn't installed, or isn't loaded.
+_NO_STATISTICS = {*errors.UNDEFINED_TABLE, "55000"}
+
+# The migration lock and the work locks.
+
+# Keeps the server from ending a connection that does nothing but hold a lock.
+_DISABLE_IDLE_TIMEOUTS = """
+    SELECT set_config(name, '0', true)
+    FROM (VALUES ('idle_in_transaction_session_timeout'), ('transaction_timeout'))
+        AS timeouts (name)
+    WHERE current_setting(name, true) IS NOT NULL
+"""
+_TRY_LOCKS = """
+    SELECT bool_and(pg_try_advisory_xact_lock(hashtext(name), {schema}))
+    FROM unnest(ARRAY[{names}]) AS name
+"""
+_CHANGES_ROWS = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE)\b", re.IGNORECASE)
+_NO_TRANSACTION = 0  # libpq's PQTRANS_IDLE.
+_FIND_MIGRATION_LOCK_HOLDER = """
+    SELECT concat('held by process ', pid,
+        ' of the role ' || usename,
+        ' from ' || client_addr)
+    FROM pg_locks
+    JOIN pg_stat_activity USING (pid)
+    WHERE locktype = 'advisory' AND granted AND datname = current_database()
+        AND classid = hashtext('syzygy migrate')::oid
+        AND objid = hashtext(%s)::oid
+"""
+
+# Replicas.
+
+_FIND_START_TIME = "SELECT extract(epoch FROM pg_postmaster_start_time())"
+# Standbys receive only the part of the log that is flushed. An asynchronous commit is
+# flushed a moment later.
+_FIND_LOG_POSITION = """
+    SELECT CASE current_setting('synchronous_commit')
+        WHEN 'off' THEN pg_current_wal_insert_lsn() ELSE pg_current_wal_flush_lsn()
+    END::text
+"""
+_HAS_REPLAYED = """
+    SELECT pg_last_wal_replay_lsn() >= %s::pg_lsn WHERE pg_is_in_recovery()
+"""
+
+
+def _to_milliseconds(seconds: float) -> int:
+    return max(1, round(seconds * 1000))  # 0 would disable a timeout.
+
+
+def _parse_seconds(setting: str) -> float:
+    """Return the seconds of a duration as SHOW reports it, such as "5min" or "0"."""
+    unit = setting.lstrip(string.digits)
+    number = setting.removesuffix(unit)
+    return int(number) * _SECONDS_PER_UNIT[unit]
+
+
+class PostgreSQLEditor(Editor):
+    """Can add each constraint of a new column by a statement of its own."""
+
+    def omits_inline_unique(self) -> bool:
+        """Return whether ADD COLUMN leaves out the keyword UNIQUE."""
+        return self.syzygy_options.separates_constraints
+
+    def add_field(self, model: type[Model], field: Field) -> None:
+        """Add a column, and then its check and its unique constraint."""
+        check = self._get_separate_check(field)
+        if check:
+            self._add_field_without_check(model, field)
+            self._add_check(model, field, check)
+        else:
+            super().add_field(model, field)
+        if self.omits_inline_unique() and field.unique and field.column:
+            self._add_unique_constraint(model, field)
+
+    def _get_separate_check(self, field: Field) -> str | None:
+        """Return the check of a new column, if ADD COLUMN has to leave it out."""
+        if not (self.syzygy_options.separates_constraints and field.column):
+            return None
+        parameters = field.db_parameters(self.connection)
+        check: str | None = parameters["check"]
+        # What "%%" means in ADD COLUMN depends on whether the column has a default.
+        if not parameters["type"] or not check or "%%" in check:
+            return None
+        return check
+
+    def _add_field_without_check(self, model: type[Model], field: Field) -> None:
+        template = self.sql_check_constraint
+        self.sql_check_constraint = ""
+        try:
+            super().add_field(model, field)
+        finally:
+            self.sql_check_constraint = template
+
+    def _add_check(self, model: type[Model], field: Field, check: str) -> None:
+        table = model._meta.db_table
+        name = self._choose_check_name(table, str(field.column))
+        statement = ddl_references.Statement(
+            self.sql_create_check,
+            table=ddl_references.Table(table, self.quote_name),
+            name=self.quote_name(name),
+            check=check,
+        )
+        self.execute(statement, None)
+
+    def _choose_check_name(self, table: str, column: str) -> str:
+        """Return the name that PostgreSQL would give to the check of a new column."""
+        backend = PostgreSQLBackend(self.connection)
+        forecast = self.syzygy_options.forecast
+        _, unqualified_table = split_identifier(table)
+        quoted_table = self.quote_name(forecast.get_current_name(table))
+        suffix = "check"
+        number = 0
+        while True:
+            name = partitions.make_name(unqualified_table, column, suffix)
+            exists = backend.query_rows(_FIND_CONSTRAINT_IN_SCHEMA, name, quoted_table)
+            if exists and forecast.changes(table):
+                forecast.add_caveat(f"the name {name} may be free by then")
+            if not exists and not forecast.mentions(table, self.quote_name(name)):
+                return name
+            number += 1
+            suffix = f"check{number}"
+
+    def _add_unique_constraint(self, model: type[Model], field: Field) -> None:
+        table = model._meta.db_table
+        # PostgreSQL gives this name to the constraint of a new column, if it is free.
+        _, unqualified_table = split_identifier(table)
+        name = f"{unqualified_table}_{field.column}_key"
+        backend = PostgreSQLBackend(self.connection)
+        quoted_name = self.quote_name(name)
+        is_taken = backend.query_value("SELECT to_regclass(%s)", quoted_name)
+        forecast = self.syzygy_options.forecast
+        if is_taken and forecast.changes(table):
+            forecast.add_caveat(f"the name {name} may be free by then")
+        if is_taken or len(name) > _MAX_NAME_LENGTH:
+            statement = self.get_unique_statement(field)  # Django chooses a name.
+        else:
+            statement = self.get_unique_statement(field, name=name)
+        self.execute(statement, None)
+
+
+class PostgreSQLBackend(Backend):
+    """See :class:`~syzygy.backends.base.Backend` for what each method does."""
+
+    editor_class = PostgreSQLEditor
+    has_lock_timeout = True
+    # The server looks for deadlocks after a second. By then the migration has released
+    # its locks.
+    default_lock_timeout = 0.2
+    has_replication = True
+    backfills_online = True
+    builds_online = True
+    has_unique_constraints_as_indexes = False
+    online_kinds = frozenset(
+        {
+            "add-constraint",
+            "add-index",
+            "add-unique",
+            "alter-key",
+            "code",
+            "leaves-null",
+            "narrow",
+            "not-null",
+            "widen",
+        }
+    )
+    blocking_kinds = online_kinds | {"compute", "exclude"}
+    sql_assign = "NEW.{} := {}"
+    sql_assignment_separator = "; "
+    sql_random_uuid = {"uuid": "gen_random_uuid()"}
+
+    def interpolate(self, sql: str, params: Sequence[object]) -> str:
+        operations: Any = self.connection.ops
+        return str(operations.compose_sql(sql, params))
+
+    def count_rows(self, query: str, timeout: float) -> int:
+        milliseconds = round(timeout * 1000)
+        with transaction.atomic(self.connection.alias):
+            self.execute(f"SET LOCAL statement_timeout = {milliseconds}")
+            return super().count_rows(query, timeout)
+
+    def migration_transaction(
+        self, *, sees_commits: bool
+    ) -> AbstractContextManager[object]:
+        if sees_commits:
+            return self.read_committed()
+        return transaction.atomic(self.connection.alias)
+
+    def find_beside_history(self, tables: Sequence[str]) -> FoundTables:
+        tenant = schemas.get_tenant_schema(self)
+        rows = self.query_rows(_FIND_BESIDE_HISTORY, list(tables), tenant)
+        if not rows:
+            return FoundTables(prefix="", names=[])
+        schema, is_first, names = rows[0]
+        prefix = "" if is_first else f"{self.quote(schema)}."
+        return FoundTables(prefix, names)
+
+    def get_grant_sql(self, table: str) -> list[str]:
+        return privileges.get_table_sql(self, table)
+
+    def get_search_path_sql(self) -> list[str]:
+        names = self.query_values("SELECT unnest(current_schemas(false))")
+        if names == ["public"]:
+            return []
+        path = ", ".join(self.quote(name) for name in names)
+        return [f"SET search_path TO {path}"]
+
+    def read_column(self, table: str, name: str) -> Column | None:
+        quoted_table = self.quote(table)
+        quoted_column = self.quote(name)
+        rows = self.query_rows(_FIND_COLUMN, quoted_table, quoted_column)
+        if not rows:
+            return None
+        is_nullable, default = rows[0]
+        if default == "NULL":
+            default = None
+        return Column(is_nullable, default, is_sql=True)
+
+    def select_constraints(
+        self, read: Callable[[], Constraints], table: str
+    ) -> Constraints:
+        constraints = super().select_constraints(read, table)
+        foreign_keys = [
+            constraint
+            for constraint in constraints.values()
+            if constraint["foreign_key"]
+        ]
+        # A foreign key has a derived constraint for each partition that it refers to.
+        # These are dropped with the foreign key, so Django would fail to drop them.
+        if len(foreign_keys) > 1:
+            derived = self.query_values(_FIND_DERIVED_CONSTRAINTS, self.quote(table))
+            for name in derived:
+                constraints.pop(name, None)
+        return constraints
+
+    def has_table(self, table: str) -> bool:
+        schema = schemas.get_tenant_schema(self)
+        if schema:
+            return schemas.has_table(self, schema, table)
+        return super().has_table(table)
+
+    def read_size(self, table: str) -> TableSize | None:
+        [size] = self.query_rows(_FIND_SIZE, self.quote(table))
+        rows, data_bytes, total_bytes = size
+        if data_bytes is None:
+            return None
+        return TableSize(rows, data_bytes, total_bytes)
+
+    def read_largest_size(self) -> int:
+        if schemas.is_tenant(self):
+            return schemas.read_largest_size(self)
+        return int(self.query_value(_FIND_LARGEST_SIZE) or 0)
+
+    def find_key_columns(self, table: str) -> list[str]:
+        # Django's introspection finds no table outside of the search path.
+        return self.query_values(_FIND_KEY_COLUMNS, self.quote(table))
+
+    def find_views(self, table: str, column: str | None) -> list[str]:
+        views = self.query_values(_FIND_VIEWS, self.quote(table), column, column)
+        return sorted(views)
+
+    def find_obstacle(self, statement: Statement) -> Obstacle | None:
+        return locks.find_obstacle(statement)
+
+    def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
+        return locks.analyze(self, statement, forecast)
+
+    @contextmanager
+    def without_time_limits(self, *, is_atomic: bool) -> Iterator[None]:
+        names = ["statement_timeout", "transaction_timeout"]
+        # CREATE INDEX CONCURRENTLY waits for old transactions as for a lock.
+        if not is_atomic:
+            names.append("lock_timeout")
+        limits = dict(self.query_rows(_FIND_TIME_LIMITS, names))
+        if not limits:
+            yield
+        elif is_atomic:
+            with transaction.atomic(self.connection.alias):
+                for name in limits:
+                    self.execute(f"SET LOCAL {name} = 0")
+                yield
+        elif self._is_pooled():
+            # A setting of the session could reach another client, so the limits stay.
+            yield
+        else:
+            with self._without_session_limits(limits):
+                yield
+
+    @contextmanager
+    def _without_session_limits(self, limits: Mapping[str, str]) -> Iterator[None]:
+        """Disable time limits in the block. ``limits`` has their current settings."""
+        for name in limits:
+            self.execute(f"SET SESSION {name} = 0")
+        try:
+            yield
+        finally:
+            if self.connection.is_usable():
+                for name, milliseconds in limits.items():
+                    self.execute(f"SET SESSION {name} = {milliseconds}")
+
+    def _is_pooled(self) -> bool:
+        """Return whether the connection leads through a pooler such as PgBouncer."""
+        actual_pid = self.query_value("SELECT pg_backend_pid()")
+        # A pooler makes up the process ID that it reports to the driver.
+        reported_pid = self.connection.connection.info.backend_pid
+        return bool(actual_pid != reported_pid)
+
+    def copy_connection(self) -> BaseDatabaseWrapper:
+        connection = self.connection.copy()
+        options = connection.settings_dict["OPTIONS"]
+        options.pop("pool", None)
+        # A prepared SELECT keeps its snapshot.
+        options.pop("prepare_threshold", None)
+        return connection
+
+    def find_work_id(self, table: str) -> int | None:
+        sql = "SELECT to_regclass(%s)::oid"
+        oid: int | None = self.query_value(sql, self.quote(table))
+        return oid
+
+    def read_progress(self, work_id: int | None) -> Progress:
+        rows = self.query_rows(_FIND_PROGRESS, work_id)
+        if not rows:
+            # PostgreSQL reports nothing about VALIDATE CONSTRAINT or a table rewrite.
+            return Progress()
+        phase, fraction, blocker_id, blocker = rows[0]
+        # The columns that don't apply to the current phase keep their last values.
+        if phase.startswith("waiting"):
+            blocker = " ".join(blocker.split())
+            return Progress(phase, blocker_id=blocker_id, blocker=blocker)
+        return Progress(phase, fraction)
+
+    def get_analyze_sql(self, table: str) -> list[str]:
+        return [f"ANALYZE {self.quote(table)}"]
+
+    def _can_use_read_committed(self) -> bool:
+        return True
+
+    @contextmanager
+    def refusing_row_waits(self) -> Iterator[None]:
+        with self.read_committed():
+            # This is enough for the server's internal locks, such as the one to extend
+            # a table. It also applies to the foreign keys that are checked on commit.
+            self.execute("SET LOCAL lock_timeout = '10ms'")
+            yield
+
+    def find_restricted_role(self, table: str) -> str | None:
+        role: str | None = self.query_value(_FIND_RESTRICTED_ROLE, self.quote(table))
+        return role
+
+    def find_triggers(self, table: str) -> list[str]:
+        return self.query_values(triggers.FIND_NAMES, self.quote(table))
+
+    def has_sync_triggers(self, name: str) -> bool:
+        return bool(self.query_rows(triggers.FIND_ANYWHERE, name))
+
+    def get_trigger_names(self, name: str) -> list[str]:
+        return [name]  # One trigger serves for both INSERT and UPDATE.
+
+    def get_create_triggers_sql(
+        self, table: str, name: str, old: SyncedSide, new: SyncedSide
+    ) -> list[str]:
+        code = _SYNC_TRIGGER_CODE.format(old=old, new=new)
+        function = triggers.get_function(self, name)
+        create = triggers.get_create_sql(self.quote(table), name, function, code)
+        # The function may have outlived its trigger.
+        return [
+            *self.get_drop_triggers_sql(name),
+            *create,
+            *privileges.get_function_sql(self, function, self.quote(table)),
+        ]
+
+    def get_drop_triggers_sql(self, name: str) -> list[str]:
+        function = triggers.get_function(self, name)
+        return [f"DROP FUNCTION IF EXISTS {function} CASCADE"]
+
+    def get_refresh_triggers_sql(self) -> list[str]:
+        return [triggers.REFRESH]
+
+    @contextmanager
+    def limiting_lock_waits(self, seconds: float) -> Iterator[None]:
+        if not self.connection.in_atomic_block:
+            with self.limiting_all_lock_waits(seconds):
+                yield
+            return
+        # The setting is local, because a pooler may give the session to another client.
+        self.execute(f"SET LOCAL lock_timeout = {_to_milliseconds(seconds)}")
+        yield
+        # After an error, the rollback resets the timeout.
+        self.execute("SET LOCAL lock_timeout = DEFAULT")
+
+    @contextmanager
+    def limiting_all_lock_waits(self, seconds: float) -> Iterator[None]:
+        if self._is_pooled():
+            # A setting of the session could reach another client.
+            yield
+            return
+        original = self.query_value("SHOW lock_timeout")
+        self.execute(f"SET SESSION lock_timeout = {_to_milliseconds(seconds)}")
+        try:
+            yield
+        finally:
+            if self.connection.is_usable():
+                self.execute(f"SET SESSION lock_timeout = '{original}'")
+
+    def limit_idle_time(self, seconds: int) -> None:
+        # Unlike SELECT, these statements take no snapshot. With REPEATABLE READ, a
+        # snapshot from before LOCK TABLE would hide what the lock has waited for.
+        setting = self.query_value(f"SHOW {_IDLE_TIMEOUT}")
+        if not 0 < _parse_seconds(setting) <= seconds:
+            self.execute(f"SET LOCAL {_IDLE_TIMEOUT} = '{seconds}s'")
+
+    def blocks_clients(self, new_tables: Collection[str]) -> bool:
+        ignored = [self.quote(table) for table in ("django_migrations", *new_tables)]
+        return bool(self.query_rows(_FIND_OWN_LOCKS, ignored))
+
+    def find_blocker(self, statement: str) -> Blocker | None:
+        with transaction.atomic(self.connection.alias):
+            rows = self.query_rows(_FIND_BLOCKER, statement)
+        if not rows:
+            return None
+        description, table = rows[0]
+        return Blocker(description, table)
+
+    def cancel_autovacuum(self, table: str) -> None:
+        # Autovacuum releases its lock once another session has waited for a second. The
+        # lock that this method waits for blocks no query.
+        try:
+            with transaction.atomic(self.connection.alias):
+                self.execute("SET LOCAL lock_timeout = '5s'")
+                self.execute(f"LOCK TABLE {table} IN SHARE UPDATE EXCLUSIVE MODE")
+        except DatabaseError as error:
+            # The caller waits for the same lock, and reports which session has it. A
+            # table that a foreign key refers to may belong to another role.
+            expected_codes = errors.LOCK_NOT_GRANTED | errors.ACCESS_DENIED
+            if errors.get_code(error) not in expected_codes:
+                raise
+
+    def read_query_statistics(
+        self, pattern: str, seconds: int
+    ) -> dict[str, int] | None:
+        try:
+            return dict(self.query_rows(_FIND_QUERIES, pattern))
+        except DatabaseError as error:
+            if errors.get_code(error) not in _NO_STATISTICS:
+                raise
+            return None
+
+    def attempt_migration_lock(self) -> Generator[bool, None, None]:
+        return self.attempt_work_locks(["migrate"])
+
+    def attempt_work_locks(self, names: Sequence[str]) -> Generator[bool, None, None]:
+        # An open transaction of a separate connection holds the lock, so that it works
+        # through PgBouncer. No process waits inside a transaction or keeps a snapshot,
+        # because CREATE INDEX CONCURRENTLY would wait for that.
+        try_locks = self._get_try_locks_sql(names)
+        connection = self.copy_connection()
+        with closing(connection), connection.cursor() as cursor:
+            while True:
+                cursor.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
+                cursor.execute(_DISABLE_IDLE_TIMEOUTS)
+                cursor.execute(try_locks)
+                has_locks = cursor.fetchone()[0]
+                if has_locks:
+                    break
+                cursor.execute("ROLLBACK")
+                yield False
+            while True:
+                yield True
+                cursor.execute("SELECT 1")  # It fails if the locks are lost.
+
+    def committing_separately(self, sql: str) -> AbstractContextManager[object]:
+        # DDL with a lock timeout has a transaction already. Other DDL may refuse one.
+        if not _CHANGES_ROWS.match(sql):
+            return nullcontext()
+        # Django doesn't know of a transaction that a RunSQL has begun.
+        if self.connection.connection.info.transaction_status != _NO_TRANSACTION:
+            return nullcontext()
+        return transaction.atomic(self.connection.alias)
+
+    def _get_try_locks_sql(self, names: Sequence[str]) -> str:
+        """Return the query that takes work locks, and tells whether it got them all."""
+        # The schema is read here, because the lock's connection may have another.
+        schema_hash = self.interpolate("hashtext(%s)", [self._find_history_schema()])
+        literals = ", ".join(f"'syzygy {name}'" for name in names)
+        return _TRY_LOCKS.format(schema=schema_hash, names=literals)
+
+    def _find_history_schema(self) -> str:
+        """Return the schema that has ``django_migrations``, or is going to get it.
+
+        Locks belong to that schema, because logins may differ in their search paths.
+        """
+        tenant = schemas.get_tenant_schema(self)
+        return str(self.query_value(_FIND_BESIDE_HISTORY, [], tenant) or "")
+
+    def describe_migration_lock_holder(self) -> str | None:
+        schema = self._find_history_schema()
+        description: str | None = self.query_value(_FIND_MIGRATION_LOCK_HOLDER, schema)
+        return description
+
+    def get_block_writes_sql(self, table: str) -> list[str]:
+        return [f"LOCK TABLE {self.quote(table)} IN SHARE ROW EXCLUSIVE MODE"]
+
+    def lock_migration_history(self) -> None:
+        if self.connection.in_atomic_block:
+            self.execute('LOCK TABLE "django_migrations" IN SHARE ROW EXCLUSIVE MODE')
+
+    def find_imitation(self) -> str | None:
+        version = self.query_value("SELECT version()")
+        if "CockroachDB" in version:
+            return "CockroachDB"
+        return None
+
+    def read_server_id(self) -> str:
+        # A standby has the same system identifier as its primary, but it hasn't started
+        # in the same microsecond.
+        return str(self.query_value(_FIND_START_TIME))
+
+    def read_log_position(self) -> LogPosition:
+        return str(self.query_value(_FIND_LOG_POSITION))
+
+    def has_replayed(self, position: LogPosition) -> bool:
+        has_replayed = self.query_value(_HAS_REPLAYED, position)
+        if has_replayed is None:
+            raise NotSupportedError(
+                "it isn't a physical standby, so its lag is unknown"
+            )
+        return bool(has_replayed)

@@ -1,0 +1,156 @@
+"""What the journal records: rollouts, and entries such as temporary changes.
+
+The values of the enums are stored in the database, so they must never change.
+"""
+
+from dataclasses import dataclass, field
+from datetime import datetime
+from enum import Enum
+from typing import Any, NamedTuple, TypeAlias
+
+from django.utils import timezone
+
+from syzygy.constants import Stage
+
+# The app label and the name.
+MigrationKey: TypeAlias = tuple[str, str]
+# The parameters of a temporary change, as JSON. Each kind of change has its own.
+Definition: TypeAlias = dict[str, Any]
+
+
+class Status(Enum):
+    """How far a rollout has come."""
+
+    # "migrate --pre-deploy" has begun, and hasn't succeeded yet.
+    EXPANDING = "expanding"
+    # Both releases can run. The rollout waits for "migrate".
+    EXPANDED = "expanded"
+    # "migrate" has begun without a preceding "migrate --pre-deploy".
+    APPLYING = "applying"
+    # The rollout has ended, but MIGRATION_DROP_DELAY holds back some migrations.
+    HOLDING = "holding"
+    COMPLETE = "complete"
+    UNDOING = "undoing"
+    UNDONE = "undone"
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether no command is left to run for the rollout."""
+        return self in {Status.COMPLETE, Status.UNDONE}
+
+
+@dataclass
+class RolloutMigration:
+    """What a rollout knows about one of its migrations.
+
+    ``stage`` is ``None`` if the rollout had only one stage. While a migration is
+    applied in part, ``first_part`` has the positions of the operations that have run,
+    and ``operations`` has the names of their classes.
+    """
+
+    stage: Stage | None = None
+    is_faked: bool = False
+    first_part: list[int] = field(default_factory=list)
+    operations: list[str] = field(default_factory=list)
+
+
+@dataclass
+class Rollout:
+    """The migrations that went out with one release.
+
+    A postponed migration belongs to the rollout that has postponed it, whenever it is
+    applied.
+    """
+
+    id: int
+    status: Status
+    began: datetime
+    ended: datetime | None
+    migrations: dict[MigrationKey, RolloutMigration]
+
+
+class Kind(Enum):
+    """A way in which the database temporarily differs from the applied migrations."""
+
+    TEMPORARY_DEFAULT = "temporary default"
+    DROPPED_NOT_NULL = "dropped NOT NULL"
+    DROPPED_UNIQUE = "dropped UNIQUE"
+    DROPPED_FOREIGN_KEY = "dropped foreign key"
+    DROPPED_CONSTRAINT = "dropped constraint"
+    DROPPED_UNIQUE_TOGETHER = "dropped unique_together"
+    WIDENED_COLUMN = "widened column"
+    SYNC_TRIGGER = "sync trigger"
+    # Of a column, or of a table if the name of the column is "".
+    HELD_DROP = "held drop"
+    # These exist only while a migration runs, after it was interrupted, and after
+    # "backfill".
+    PREBUILT_INDEX = "prebuilt index"
+    PREBUILT_CONSTRAINT = "prebuilt constraint"
+    PREBUILT_COLUMN = "prebuilt column"
+    SHADOW_COLUMN = "shadow column of a type change"
+    UNFINISHED_STATEMENT = "unfinished statement"
+    # Its ranges of keys, and which of them are done.
+    ENQUEUED_BACKFILL = "enqueued backfill"
+
+    @property
+    def is_prebuilt(self) -> bool:
+        """Whether it is an object that is built ahead of its migration."""
+        return self.name.startswith("PREBUILT_") or self is Kind.SHADOW_COLUMN
+
+    @property
+    def is_transitional(self) -> bool:
+        """Whether it is a part of the schema that the two releases share."""
+        if self.is_prebuilt:
+            return False
+        return self not in {
+            Kind.UNFINISHED_STATEMENT,
+            Kind.HELD_DROP,
+            Kind.ENQUEUED_BACKFILL,
+        }
+
+
+class EntryStatus(Enum):
+    """How far a temporary change has come."""
+
+    INTENDED = "intended"  # The statement that makes it may or may not have run.
+    DONE = "done"
+    # A sync trigger exists, and the rows before it are converted.
+    BACKFILLED = "backfilled"
+    ENDING = "ending"  # The statement that ends it may or may not have run.
+
+
+class EntryKey(NamedTuple):
+    """What identifies a temporary change.
+
+    ``column`` is the name of a column, a many-to-many field, a constraint or a trigger.
+    For ``unique_together`` it has the names of the columns, separated by commas.
+    """
+
+    kind: Kind
+    table: str
+    column: str
+
+
+@dataclass(frozen=True)
+class Entry:
+    """A temporary change. ``owner`` is the migration that the change is made for."""
+
+    key: EntryKey
+    owner: MigrationKey
+    definition: Definition
+    status: EntryStatus
+    since: datetime = field(default_factory=timezone.now)
+    id: int | None = None
+
+    @property
+    def prebuilt_for(self) -> Stage | None:
+        """The stage for which ``backfill`` has built this object, if it has."""
+        if "ahead" not in self.definition:
+            return None
+        return Stage(self.definition["ahead"])
+
+    def describe(self) -> str:
+        """Name the change, such as "shop_book.code: temporary default"."""
+        kind, table, column = self.key
+        place = ".".join(name for name in (table, column) if name)
+        return f"{place}: {kind.value}"

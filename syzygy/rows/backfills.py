@@ -1,0 +1,345 @@
+"""Backfills: they set a field or a column of existing rows, in batches.
+
+After an interruption, call the same function again: it continues with the remaining
+rows. :mod:`~syzygy.rows.batches` divides the rows, and takes their locks.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+from uuid import UUID
+
+from django.apps.registry import Apps
+from django.core.management import CommandError
+from django.db import connections, models
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations.operations.base import Operation
+from django.db.models import Expression, ExpressionWrapper, Field, Model
+from django.db.models.functions import Random
+
+from syzygy.backends import get_backend
+from syzygy.rows.batches import (
+    ALL_KEYS,
+    KeyRange,
+    get_table,
+    run_in_batches,
+    select_for_update,
+)
+from syzygy.rows.fields import (
+    Rows,
+    filter_nulls,
+    get_column,
+    get_field,
+    get_key_columns,
+)
+from syzygy.rows.timestamps import find_timestamps, update
+from syzygy.rows.verification import format_key, require_visible_rows
+from syzygy.utils import internals
+
+
+@dataclass
+class _Assignment:
+    """What an UPDATE of one field is expected to do to the row with this key."""
+
+    key: object
+    old_value: object
+    new_value: object
+
+
+# Backfills of a model's field.
+
+
+def backfill(rows: Rows, name: str, value: object, within: KeyRange = ALL_KEYS) -> None:
+    """Set the field ``name`` to a constant or an expression, in batches.
+
+    Raises ``CommandError`` if the session can't see all rows, or if the database
+    rejects a row or leaves it unchanged.
+    """
+    _require_visible_rows(rows, name)
+    change = partial(_set_value, rows, name=name, value=value)
+    run_in_batches(rows, change, within=within)
+
+
+def backfill_each(
+    rows: Rows,
+    name: str,
+    compute: Callable[[Model], object],
+    within: KeyRange = ALL_KEYS,
+) -> None:
+    """Set the field ``name`` to what ``compute`` returns for each row, in batches.
+
+    Raises the same errors as :func:`backfill`.
+    """
+    _require_visible_rows(rows, name)
+    change = partial(_set_computed_values, rows, name=name, compute=compute)
+    run_in_batches(rows, change, within=within)
+
+
+def backfill_defaults(
+    connection: BaseDatabaseWrapper, model: type[Model], name: str, field: Field
+) -> None:
+    """Replace each NULL in the model's field ``name`` with the default of ``field``.
+
+    The default is evaluated for each row. Raises the same errors as :func:`backfill`.
+    """
+    if not Operation().allow_migrate_model(connection.alias, model):
+        return
+    rows = model._base_manager.using(connection.alias)
+    null_rows = filter_nulls(rows, [name])
+    backfill_each(null_rows, name, lambda row: field.get_default())
+
+
+def _require_visible_rows(rows: Rows, name: str) -> None:
+    connection = connections[rows.db]
+    field = get_field(rows.model, name)
+    # With inheritance, the field may be in the table of a parent.
+    for model in {rows.model, field.model}:
+        require_visible_rows(connection, model._meta.db_table)
+
+
+def _set_value(selection: Rows, batch: Rows, name: str, value: object) -> None:
+    """Set a field in a batch. ``selection`` has the conditions of the backfill."""
+    locked_rows = select_for_update(batch, name)
+    assignments = _read_assignments(locked_rows, name, value)
+    changed_count = update(batch, {name: value})
+    _require_changed(batch & selection, name, changed_count, assignments)
+
+
+def _read_assignments(rows: Rows, name: str, value: Any) -> list[_Assignment]:
+    """Return what setting a field to a constant or an expression does to each row."""
+    # Both queries select the field before the key, because Django can't lock rows whose
+    # first column is a composite key.
+    if not hasattr(value, "resolve_expression"):
+        results = rows.values_list(name, "pk")
+        return [_Assignment(key, old_value, value) for old_value, key in results]
+
+    expression = ExpressionWrapper(value, output_field=Field())
+    is_random = _is_random(expression)
+    assignments = []
+    for old_value, key, new_value in rows.values_list(name, "pk", expression):
+        assignment = _Assignment(key, old_value, new_value)
+        if is_random:
+            # The UPDATE evaluates Random() again. Its result is unknown, so the value
+            # isn't required to change.
+            assignment.new_value = old_value
+        assignments.append(assignment)
+    return assignments
+
+
+def _is_random(expression: Expression) -> bool:
+    parts = expression.flatten()
+    return any(isinstance(part, Random) for part in parts)
+
+
+def _set_computed_values(
+    selection: Rows, batch: Rows, name: str, compute: Callable[[Model], object]
+) -> None:
+    """Set a field in a batch. ``selection`` has the conditions of the backfill."""
+    field = get_field(batch.model, name)
+    # The rows are locked, so that no write of a release is lost between the SELECT and
+    # the UPDATE.
+    rows = list(select_for_update(batch, name))
+    if not rows:
+        return
+    old_values = [getattr(row, field.attname) for row in rows]
+    _assign_computed_values(rows, field, compute)
+    changed_count = _save_field(batch, name, rows)
+
+    assignments = []
+    for row, old_value in zip(rows, old_values, strict=True):
+        new_value = getattr(row, field.attname)
+        assignments.append(_Assignment(row.pk, old_value, new_value))
+    _require_changed(batch & selection, name, changed_count, assignments)
+
+
+def _assign_computed_values(
+    rows: Sequence[Model], field: Field, compute: Callable[[Model], object]
+) -> None:
+    """Set a field of each instance to what ``compute`` returns, without saving."""
+    first_row, *other_rows = rows
+    _assign(first_row, field, compute(first_row))
+    # The function probably follows the same relations from the other rows, so these
+    # relations are fetched for all rows at once.
+    relations = internals.get_fetched_relations(first_row)
+    models.prefetch_related_objects(other_rows, *relations)
+    for row in other_rows:
+        _assign(row, field, compute(row))
+
+
+def _assign(row: Model, field: Field, value: object) -> None:
+    """Set a field of an instance. A foreign key accepts an instance or its key."""
+    if isinstance(value, Model):
+        setattr(row, field.name, value)
+    else:
+        setattr(row, field.attname, value)
+
+
+def _save_field(batch: Rows, name: str, rows: Sequence[Model]) -> int:
+    """Write one field of the rows of a batch. Return the count of changed rows.
+
+    This takes a tenth of the time of ``bulk_update()``.
+    """
+    connection = connections[batch.db]
+    field = get_field(batch.model, name)
+    params = [_get_update_row_params(connection, field, row) for row in rows]
+    timestamps = find_timestamps(connection, field.model, assigned=[name])
+    sql = _get_update_row_sql(connection, field, timestamps)
+    with connection.cursor() as cursor:
+        cursor.executemany(sql, params)
+        return int(cursor.rowcount)
+
+
+def _get_update_row_sql(
+    connection: BaseDatabaseWrapper, field: Field, timestamps: Sequence[str]
+) -> str:
+    """Return the UPDATE of one field in one row, which keeps the ``timestamps``."""
+    quote = connection.ops.quote_name
+    table = quote(field.model._meta.db_table)
+    column = quote(get_column(field))
+    values = f"{column} = %s"
+    # The server keeps a timestamp that the UPDATE assigns to itself.
+    for timestamp in timestamps:
+        quoted = quote(timestamp)
+        values += f", {quoted} = {quoted}"
+    key_columns = [quote(key) for key in get_key_columns(field.model)]
+    where = " AND ".join(f"{key} = %s" for key in key_columns)
+    return f"UPDATE {table} SET {values} WHERE {where}"
+
+
+def _get_update_row_params(
+    connection: BaseDatabaseWrapper, field: Field, row: Model
+) -> list[Any]:
+    """Return the parameters of a row's UPDATE: the value, then the primary key."""
+    key_fields = field.model._meta.pk_fields
+    params = []
+    for param_field in [field, *key_fields]:
+        value = getattr(row, param_field.attname)
+        params.append(param_field.get_db_prep_save(value, connection))
+    return params
+
+
+# Verifying a batch.
+
+
+def _require_changed(
+    batch: Rows, name: str, changed_count: int, assignments: Sequence[_Assignment]
+) -> None:
+    """Raise ``CommandError`` if an UPDATE of a field has had no effect on a locked row.
+
+    ``changed_count`` is the server's count of changed rows.
+    """
+    table = get_table(batch)
+    unchanged_keys = _find_unchanged_keys(batch, name, assignments)
+    locked_count = len({assignment.key for assignment in assignments})
+    if unchanged_keys:
+        key = format_key(unchanged_keys[0])
+        problem = f"Row {key} of {table} is unchanged after the backfill."
+    elif changed_count < locked_count:
+        problem = (
+            f"The backfill has changed only {changed_count} of {locked_count} rows "
+            f"of {table} in a batch."
+        )
+    else:
+        return
+    raise CommandError(
+        f"{problem} A trigger or a rule prevents the UPDATE. "
+        "Earlier batches stay as they are.\n"
+        "Disable the trigger or the rule, and run the command again."
+    )
+
+
+def _find_unchanged_keys(
+    batch: Rows, name: str, assignments: Sequence[_Assignment]
+) -> list[object]:
+    """Return the keys of the rows that should have a new value, but have the old."""
+    field = get_field(batch.model, name)
+    old_values = {
+        assignment.key: assignment.old_value
+        for assignment in assignments
+        if _is_different(field, assignment.old_value, assignment.new_value)
+    }
+    if not old_values:
+        return []
+    unchanged_keys = []
+    # A row that hasn't changed still matches the conditions of the batch.
+    for key, value in batch.values_list("pk", name):
+        if key in old_values and value == old_values[key]:
+            unchanged_keys.append(key)
+    return unchanged_keys
+
+
+def _is_different(field: Field, old: object, new: object) -> bool:
+    """Return whether storing a new value is certain to change the old value."""
+    if new is None:
+        return False
+    # Django reads both JSON's null and SQL's NULL as None.
+    is_json = isinstance(field, models.JSONField)
+    if is_json and new == "null":
+        return False
+    if old is None:
+        # Some fields store an empty string as NULL.
+        is_stored_as_null = new == "" and field.get_prep_value(new) is None
+        return not is_stored_as_null
+    if type(old) is not type(new):
+        return False
+    # A column may round values of other types.
+    if not isinstance(new, (int, str, UUID)):
+        return False
+    # A field may normalize the value that it stores.
+    return old != new and old != field.get_prep_value(new)
+
+
+# Backfills without a model.
+
+
+def backfill_table(
+    connection: BaseDatabaseWrapper,
+    table: str,
+    values: str,
+    where: str,
+    on_commit: Callable[[int], None] = lambda count: None,
+) -> None:
+    """Run ``UPDATE table SET values WHERE where`` with :func:`run_in_batches`.
+
+    ``table`` is an unquoted name; ``values`` and ``where`` are SQL. The caller has to
+    verify the result.
+    """
+    backend = get_backend(connection)
+    key_columns = backend.find_key_columns(table)
+    model = _make_model(table, key_columns)
+    quoted_table = backend.quote(table)
+    statement = escape_percent(f"UPDATE {quoted_table} SET {values}")
+
+    def update_batch(batch: Rows) -> None:
+        compiler = batch.query.get_compiler(batch.db)
+        condition, params = compiler.compile(batch.query.where)
+        backend.execute(f"{statement} WHERE {condition}", *params)
+
+    rows = model._base_manager.using(connection.alias)
+    rows = rows.extra(where=[escape_percent(where)])  # noqa: S610
+    run_in_batches(rows, update_batch, on_commit=on_commit)
+
+
+def escape_percent(sql: str) -> str:
+    """Return SQL in which the driver takes no percent sign for a placeholder."""
+    return sql.replace("%", "%%")
+
+
+def _make_model(table: str, key_columns: Sequence[str]) -> type[Model]:
+    """Return a model that has only the primary key of a table."""
+
+    class Meta:
+        app_label = ""
+        apps = Apps()
+        db_table = table
+
+    is_composite = len(key_columns) > 1
+    fields: dict[str, Field] = {}
+    for number, column in enumerate(key_columns):
+        name = f"key{number}"
+        fields[name] = Field(db_column=column, primary_key=not is_composite)
+    if is_composite:
+        fields["pk"] = models.CompositePrimaryKey(*fields)
+    attributes = {**fields, "Meta": Meta, "__module__": __name__}
+    return type("Row", (Model,), attributes)
