@@ -22,10 +22,10 @@ from syzygy.planning.planner import Planner
 from syzygy.rows.ranges import find_enqueued
 from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import flatten
-from syzygy.stages.rules import model_key
 from syzygy.stages.split import get_key
 from syzygy.steps.database import DatabaseUse
 from syzygy.utils.output import format_migration
+from syzygy.utils.states import model_key
 
 
 def name_table_lock(table: str) -> str:

@@ -13,7 +13,7 @@ from syzygy.lint.linter import lint, select_own
 from syzygy.lint.reporters import group_by_migration, shorten
 from syzygy.lint.source import get_path
 from syzygy.stages.ordering import Key, find_blockers
-from syzygy.stages.rules import DECLARED, Verdict
+from syzygy.stages.rules.verdicts import DECLARED, Verdict
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_whole_key
 

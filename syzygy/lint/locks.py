@@ -19,7 +19,8 @@ from syzygy.preview.reports import describe_effect
 from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import Key, flatten
-from syzygy.stages.rules import NO_EFFECT, model_key
+from syzygy.stages.rules.verdicts import NO_EFFECT
+from syzygy.utils.states import model_key
 
 UNKNOWN_LOCKS = "depends on its Python code or SQL"
 

@@ -9,7 +9,7 @@ from syzygy.exceptions import AmbiguousStage
 from syzygy.lint.linter import lint, select_own
 from syzygy.lint.reporters import Finding, describe, group_by_migration
 from syzygy.lint.source import locate
-from syzygy.stages.rules import AMBIGUOUS
+from syzygy.stages.rules.verdicts import AMBIGUOUS
 from syzygy.stages.schedule import Problem, Schedule
 
 

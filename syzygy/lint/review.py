@@ -20,7 +20,7 @@ from syzygy.lint.reporters import Finding, MigrationSummary, Report, group_by_mi
 from syzygy.preview.plan import PlannedStep
 from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.ordering import Key
-from syzygy.stages.rules import SPLIT, Verdict
+from syzygy.stages.rules.verdicts import SPLIT, Verdict
 from syzygy.stages.schedule import (
     find_destructive_sql,
     find_history,

@@ -12,9 +12,9 @@ from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.drops import Drop
 from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import Effect, Key, get_effect
-from syzygy.stages.rules import NO_EFFECT, Verdict, model_key
+from syzygy.stages.rules.verdicts import NO_EFFECT, Verdict
 from syzygy.utils.sql.actions import DDLAction, find_ddl_actions
-from syzygy.utils.states import ModelKey
+from syzygy.utils.states import ModelKey, model_key
 
 
 @dataclass(frozen=True, eq=False, repr=False)

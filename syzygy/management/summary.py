@@ -20,7 +20,7 @@ from syzygy.planning.planner import Planner
 from syzygy.planning.undo import LAST, Undo
 from syzygy.preview.long_locks import describe_postponed_locks
 from syzygy.rows.violations import describe_violations
-from syzygy.stages.rules import FALLBACK, describe_failure
+from syzygy.stages.rules.verdicts import FALLBACK, describe_failure
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.skipping import Skipped
 from syzygy.stages.split import get_key

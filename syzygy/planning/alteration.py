@@ -25,13 +25,13 @@ from syzygy.operations import find_conversions
 from syzygy.rows.defaults import get_purpose
 from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import flatten
-from syzygy.stages.rules import model_key
 from syzygy.steps import project_code
 from syzygy.steps.collecting import CollectedSQL, Collector
 from syzygy.steps.database import Database
 from syzygy.steps.resume import resumed, skip_done
 from syzygy.steps.step import MigrationRun, Source, Step, StepKind, Steps
 from syzygy.utils import internals, states
+from syzygy.utils.states import model_key
 
 
 @dataclass

@@ -17,10 +17,10 @@ from syzygy.planning.planner import Planner
 from syzygy.planning.selection import divide_by_stage
 from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import ADDITIONS, flatten
-from syzygy.stages.rules import model_key
 from syzygy.stages.schedule import find_destructive_sql
 from syzygy.stages.split import get_key, is_applied
 from syzygy.steps.step import Step, StepKind, Steps
+from syzygy.utils.states import model_key
 
 
 class PreDeployPlanner(Planner):

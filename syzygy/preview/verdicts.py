@@ -3,7 +3,7 @@
 from syzygy.planning.planner import Planner
 from syzygy.planning.post_deploy import PostDeployPlanner
 from syzygy.planning.selection import divide_by_stage
-from syzygy.stages.rules import Verdict
+from syzygy.stages.rules.verdicts import Verdict
 
 
 def find_verdicts(planner: Planner) -> dict[int, Verdict]:

@@ -30,7 +30,7 @@ from syzygy.backends.errors import STATEMENT_TIMEOUT, get_code, get_reason
 from syzygy.rows.fields import Rows, exclude_nulls, filter_nulls, get_field
 from syzygy.stages.fields import can_store, get_kind
 from syzygy.stages.ordering import flatten
-from syzygy.stages.rules import model_key
+from syzygy.utils.states import model_key
 
 # The statement timeout of a count, in seconds, so that a large table doesn't delay the
 # rollout.

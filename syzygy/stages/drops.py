@@ -14,7 +14,9 @@ from syzygy.stages.fields import (
     get_table,
     has_through_model,
 )
-from syzygy.stages.rules import NO_EFFECT, ReleaseChanges, judge
+from syzygy.stages.new_release import ReleaseChanges
+from syzygy.stages.rules.registry import judge
+from syzygy.stages.rules.verdicts import NO_EFFECT
 from syzygy.utils.sql.actions import DDLKind, find_ddl_actions, find_dropped_columns
 from syzygy.utils.states import ModelKey
 
@@ -37,7 +39,7 @@ def find_drops(
 ) -> list[Drop]:
     """Return what an operation drops that the old release writes to.
 
-    The arguments are those of :func:`~syzygy.stages.rules.judge`.
+    The arguments are those of :func:`~syzygy.stages.rules.registry.judge`.
     """
     drops = []
     for drop in _find_all(operation, app_label, state):

@@ -22,7 +22,7 @@ from syzygy.lint import catalog
 from syzygy.lint.catalog import CHECKS
 from syzygy.stages import rules
 from syzygy.stages.decision import RESTRICTION_CODES
-from syzygy.stages.rules import CONVERT
+from syzygy.stages.rules.verdicts import CONVERT
 from tests.support.plugin import require_program
 from tests.support.project import Project
 
@@ -148,7 +148,8 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
 def test_each_unsafe_code_of_the_rules_is_in_the_catalog() -> None:
     """All that rules call unsafe can be explained and ignored."""
     folder = Path(syzygy.__file__).parent / "stages"
-    source = (folder / "rules.py").read_text() + (folder / "decision.py").read_text()
+    paths = [*folder.glob("rules/*.py"), folder / "decision.py"]
+    source = "".join(path.read_text() for path in paths)
     assert set(re.findall(r'\bunsafe\(\s*"([\w-]+)"', source)) == {
         code for code in UNSAFE if not code.startswith("ambiguous")
     }

@@ -31,7 +31,8 @@ from django.db.models import (
 )
 
 from syzygy import Stage
-from syzygy.stages.rules import ReleaseChanges, judge, post, rule
+from syzygy.stages.new_release import ReleaseChanges
+from syzygy.stages.rules import judge, post, rule
 from tests.support.fields import char
 
 # What a verdict comes to: before, after, either one of them, never; "-" for no effect.

@@ -52,8 +52,7 @@ from syzygy.changes.strategies.models import CreateModelStrategy, DeleteModelStr
 from syzygy.changes.strategies.remove_field import RemoveFieldStrategy
 from syzygy.operations import ConvertFields
 from syzygy.stages.ordering import flatten
-from syzygy.stages.rules import model_key
-from syzygy.utils.states import ModelKey, get_model
+from syzygy.utils.states import ModelKey, get_model, model_key
 
 _STRATEGIES: dict[type[Operation], type[Strategy]] = {
     ops.AddField: AddFieldStrategy,

@@ -11,8 +11,7 @@ from syzygy.changes.strategies import get_strategy
 from syzygy.changes.strategies.base import Strategy, StrategyContext
 from syzygy.changes.translation import TemporaryChanges, find_temporary_changes
 from syzygy.constants import Stage
-from syzygy.stages.rules import model_key
-from syzygy.utils.states import copy_models
+from syzygy.utils.states import copy_models, model_key
 
 
 class Adapter:

@@ -23,8 +23,7 @@ from syzygy.changes.schema import TransitionalSchema
 from syzygy.constants import Stage
 from syzygy.operations import LocatedConversion
 from syzygy.stages.fields import find_field
-from syzygy.stages.rules import model_key
-from syzygy.utils.states import ModelKey
+from syzygy.utils.states import ModelKey, model_key
 
 FieldDefinition = TypeVar("FieldDefinition", AddField, AlterField)
 

@@ -1,0 +1,463 @@
+"""The rules for operations on fields and their columns."""
+
+import dataclasses
+from collections.abc import Callable, Hashable, Iterator
+
+from django.db.migrations import operations as ops
+from django.db.models import Field, ForeignKey
+
+from syzygy.constants import Stage
+from syzygy.stages.fields import (
+    can_compute,
+    can_store,
+    find_common,
+    get_column,
+    get_join_table,
+    get_kind,
+    get_related_model,
+    get_table,
+    get_target,
+    has_constraint,
+    has_db_index,
+    has_through_model,
+)
+from syzygy.stages.rules.constraints import judge_unique
+from syzygy.stages.rules.models import (
+    TABLE_IS_RENAMED,
+    is_table_name_taken,
+    refuse_existing_table,
+)
+from syzygy.stages.rules.registry import Context, rule
+from syzygy.stages.rules.verdicts import (
+    ADD_FIELD,
+    ADD_UNIQUE,
+    COMMENT,
+    NO_EFFECT,
+    REMOVE_FIELD,
+    REMOVE_INDEX,
+    REQUIRE_NEW_FIELD,
+    Verdict,
+    disregard_old_release,
+    either,
+    post,
+    pre,
+    unsafe,
+    with_renamed_tables,
+)
+
+# The fix for changes that no SQL expression can convert.
+_CONVERT_IN_APPLICATION = (
+    "Add another field, write to both, and backfill the existing rows. "
+    "Read only the new field in the next release, "
+    "and remove the old field in the release after that."
+)
+_COLUMN_IS_RENAMED = (
+    "The old release needs the old column name, and the new release the new one."
+)
+COLLATION = post("collation", "The old release relies on the old collation.")
+
+
+# As a db_default, these functions make the database compute a value for each existing
+# row.
+_VOLATILE_FUNCTIONS = {"Random", "RandomUUID", "UUID4", "UUID7"}
+
+
+@dataclasses.dataclass(frozen=True)
+class _ColumnProperty:
+    """A property of a column, other than its name and type, with its verdicts.
+
+    ``get_value`` returns a false value for a field without the property. A change from
+    one true value to another gets both verdicts.
+    """
+
+    get_value: Callable[[Field], object]
+    added: Verdict
+    removed: Verdict
+
+
+def _has_index(field: Field) -> bool:
+    return has_db_index(field) or field.unique
+
+
+def _get_db_default(field: Field) -> list[object]:
+    """Return the ``db_default`` in a list, so that 0 and "" are true values."""
+    if field.has_db_default():
+        return [field.db_default]
+    return []
+
+
+def _get_database_on_delete(field: Field) -> object:
+    """Return the ON DELETE action of an option such as ``DB_CASCADE``, or ``None``."""
+    on_delete = getattr(field.remote_field, "on_delete", None)
+    return getattr(on_delete, "operation", None)
+
+
+_COLUMN_PROPERTIES = [
+    _ColumnProperty(
+        get_value=lambda field: field.null,
+        added=pre("null", "The new release may write NULL."),
+        removed=post("not-null", "The old release may still write NULL."),
+    ),
+    _ColumnProperty(
+        get_value=lambda field: field.unique,
+        added=ADD_UNIQUE,
+        removed=pre("remove-unique", "The new release may write duplicates."),
+    ),
+    _ColumnProperty(
+        get_value=_has_index,
+        added=either(
+            "add-index",
+            Stage.PRE_DEPLOY,
+            "The new release may be slow without the index.",
+        ),
+        removed=REMOVE_INDEX,
+    ),
+    _ColumnProperty(
+        get_value=_get_db_default,
+        added=pre("add-default", "The new release relies on the DEFAULT."),
+        removed=post("remove-default", "The old release relies on the DEFAULT."),
+    ),
+    _ColumnProperty(
+        get_value=has_constraint,
+        added=post(
+            "add-constraint", "The old release may still violate the foreign key."
+        ),
+        removed=pre(
+            "remove-constraint", "The new release may violate the foreign key."
+        ),
+    ),
+    _ColumnProperty(
+        get_value=_get_database_on_delete,
+        added=pre("add-on-delete", "The new release relies on the ON DELETE action."),
+        removed=post(
+            "drop-on-delete", "The old release relies on the ON DELETE action."
+        ),
+    ),
+    _ColumnProperty(
+        get_value=lambda field: getattr(field, "db_collation", None),
+        added=COLLATION,
+        removed=COLLATION,
+    ),
+    _ColumnProperty(
+        get_value=lambda field: field.db_comment,
+        added=COMMENT,
+        removed=COMMENT,
+    ),
+]
+
+
+@rule(ops.AddField)
+def _add_field(operation: ops.AddField, context: Context) -> Verdict:
+    name = operation.name
+    field = operation.field
+    if has_through_model(field):
+        return NO_EFFECT
+
+    join_table = getattr(field, "db_table", None)
+    if join_table is not None and is_table_name_taken(join_table, context):
+        return refuse_existing_table(join_table)
+
+    if _is_field_name_taken(name, context):
+        reason = (
+            "The old release has another field of this name, in the model or in a "
+            "subclass."
+        )
+        fix = (
+            "Give the field another name, or add it in a later release. If the release "
+            "that removes the old field is already deployed, run migrate first."
+        )
+        return unsafe("replace-field", reason, fix)
+
+    has_callable_default = field.has_default() and callable(field.default)
+    may_differ_by_row = field.has_db_default() or has_callable_default
+    if field.unique and not field.null and not may_differ_by_row:
+        reason = "All existing rows would get the same value, but the field is unique."
+        fix = f"Give {name} null=True, or a callable default such as uuid.uuid4."
+        return unsafe("add-unique-field", reason, fix)
+
+    return ADD_FIELD._replace(parts=_get_new_column_codes(field))
+
+
+def _is_field_name_taken(name: str, context: Context) -> bool:
+    """Return whether the model or a subclass loses a field of this name."""
+    label = ".".join(context.model)
+    models = [context.model]
+    for model, model_state in context.state.models.items():
+        if label in model_state.bases:
+            models.append(model)
+    for app_label, model_name in models:
+        if (app_label, model_name, name) in context.new.removed:
+            return True
+    return False
+
+
+def _get_new_column_codes(field: Field) -> tuple[str, ...]:
+    """Return the codes for the work that a new column causes, such as an index."""
+    if field.many_to_many:
+        return ()
+    is_stored_generated = getattr(field, "db_persist", False)
+    has_volatile_default = type(field.db_default).__name__ in _VOLATILE_FUNCTIONS
+    if is_stored_generated or has_volatile_default:
+        return ("compute",)
+    return tuple(
+        column_property.added.code
+        for column_property in _COLUMN_PROPERTIES
+        if column_property.get_value(field)
+    )
+
+
+@rule(ops.RemoveField)
+def _remove_field(operation: ops.RemoveField, context: Context) -> Verdict:
+    field = context.find_field(operation.name)
+    if field is not None and has_through_model(field):
+        return NO_EFFECT
+    if context.is_new(operation.name):
+        reason = "Neither release uses the column."
+        return either("remove-field", Stage.PRE_DEPLOY, reason)
+    return REMOVE_FIELD
+
+
+@rule(ops.RenameField)
+def _rename_field(operation: ops.RenameField, context: Context) -> Verdict:
+    if context.is_new(operation.old_name):
+        return pre("rename-field", "Only the new release uses the column.")
+
+    # A field that isn't in the state is taken for an ordinary column.
+    field = context.find_field(operation.old_name) or Field()
+    if field.db_column or has_through_model(field):
+        return NO_EFFECT
+    if field.many_to_many:
+        return _rename_join_table(operation, field, context)
+    return _rename_column(operation, field, context)
+
+
+def _rename_join_table(
+    operation: ops.RenameField, field: Field, context: Context
+) -> Verdict:
+    if getattr(field, "db_table", None):
+        return NO_EFFECT
+    models = context.state.models
+    table = get_join_table(operation.old_name, field, context.model, models)
+    fix = (
+        f'Keep the join table: add db_table="{table}" to {operation.new_name}, '
+        "and run makemigrations again."
+    )
+    return with_renamed_tables(unsafe("rename-field", TABLE_IS_RENAMED, fix), table)
+
+
+def _rename_column(
+    operation: ops.RenameField, field: Field, context: Context
+) -> Verdict:
+    table = get_table(context.model, context.state.models)
+    column = get_column(operation.old_name, field)
+    fix = (
+        f'Keep the column: add db_column="{column}" to {operation.new_name}, '
+        "and run makemigrations again.\n"
+        'To rename the column as well, see "Rename a field" in the documentation.'
+    )
+    return with_renamed_tables(unsafe("rename-field", _COLUMN_IS_RENAMED, fix), table)
+
+
+@rule(ops.AlterField)
+def _alter_field(operation: ops.AlterField, context: Context) -> Iterator[Verdict]:
+    name = operation.name
+    old = context.find_field(name)
+    new = operation.field
+    if old is None:
+        reason = "The old definition of the field is unknown."
+        yield either("alter-field", Stage.PRE_DEPLOY, reason)
+    elif context.is_new(name):
+        yield from _alter_new_field(name, old, new, context)
+    else:
+        becomes_required = old.null and not new.null
+        if becomes_required and new.has_default():
+            # Django replaces the existing NULLs with the default.
+            yield post("fill-nulls", "The old release may still write NULL.")
+        for verdict in _compare_fields(name, old, new, context):
+            if verdict is ADD_UNIQUE:
+                yield judge_unique([name], context)
+            else:
+                yield verdict
+
+
+def _alter_new_field(
+    name: str, old: Field, new: Field, context: Context
+) -> Iterator[Verdict]:
+    """Judge a change to a field that the same rollout adds.
+
+    The INSERTs of the old release omit the column of such a field.
+    """
+    becomes_unique = new.unique and not old.unique
+    becomes_required = old.null and not new.null
+    has_default_value = old.has_default() or old.has_db_default() or not old.null
+
+    if becomes_unique and has_default_value:
+        yield unsafe(
+            "add-unique-field",
+            "All rows that the old release inserts get the same default value.",
+            _suggest_distinct_values(name, old, context),
+        )
+    elif becomes_required:
+        yield _require_new_field(new)
+    else:
+        for verdict in _compare_fields(name, old, new, context):
+            if verdict.code == "remove-default":
+                # The old release omits the column, so it does rely on the default.
+                yield verdict
+            else:
+                reason = "Only the new release uses the column."
+                yield disregard_old_release(verdict, reason)
+
+
+def _suggest_distinct_values(name: str, added: Field, context: Context) -> str:
+    """Return how a new field gets a value of its own in each row."""
+    if added.has_default() and callable(added.default):
+        return (
+            "Set unique=True in the AddField itself. "
+            "Then migrate gives each row its own value."
+        )
+    _, model_name = context.model
+    return (
+        f"Give {name} null=True and no default in its AddField. Before this migration, "
+        "add one with atomic = False that fills the field after the rollout, with "
+        "syzygy.operations:\n"
+        f'Backfill("{model_name}", "{name}", value=...)'
+    )
+
+
+def _require_new_field(field: Field) -> Verdict:
+    """Return the verdict on setting NOT NULL on a field that the same rollout adds."""
+    # Until the post-deploy stage, the field's default is the column's default.
+    has_temporary_default = field.has_default() and not field.unique
+    if field.has_db_default() or has_temporary_default:
+        return REQUIRE_NEW_FIELD
+    return post("leaves-null", "The old release inserts rows with NULL in the column.")
+
+
+def _compare_fields(
+    name: str, old: Field, new: Field, context: Context
+) -> Iterator[Verdict]:
+    """Yield a verdict on each difference between two definitions of a field."""
+    old_column = get_column(name, old)
+    new_column = get_column(name, new)
+    if old.many_to_many or new.many_to_many:
+        yield from _compare_join_tables(name, old, new, context)
+    elif old.is_relation == new.is_relation and old_column != new_column:
+        fix = f'Keep the column: db_column="{old_column}".'
+        table = get_table(context.model, context.state.models)
+        yield with_renamed_tables(
+            unsafe("rename-column", _COLUMN_IS_RENAMED, fix), table
+        )
+    elif old.primary_key != new.primary_key:
+        yield unsafe(
+            "primary-key",
+            "The old release and the new release use different primary keys.",
+            "Keep the primary key, and give the other field unique=True.",
+        )
+    elif _get_generation(old) != _get_generation(new):
+        yield unsafe(
+            "alter-generated",
+            "Django can't alter a generated column.",
+            "Give the new field another name. "
+            "One rollout can add it and remove the old field.",
+        )
+    elif isinstance(old, ForeignKey) and isinstance(new, ForeignKey):
+        yield from _compare_targets(old, new, context)
+    else:
+        yield from _compare_types(name, old, new)
+    yield from _compare_properties(old, new)
+
+
+def _compare_targets(old: Field, new: Field, context: Context) -> Iterator[Verdict]:
+    """Yield a verdict if two foreign keys reference different columns."""
+    old_target = get_target(old, context.model, context.state)
+    new_target = get_target(new, context.model, context.state)
+    if old_target != new_target:
+        reason = "A foreign key can't reference the old target and the new one at once."
+        yield unsafe("alter-target", reason, _CONVERT_IN_APPLICATION)
+
+
+def _compare_join_tables(
+    name: str, old: Field, new: Field, context: Context
+) -> Iterator[Verdict]:
+    """Yield a verdict if two fields can't share a join table."""
+    old_table = _identify_join_table(name, old, context)
+    new_table = _identify_join_table(name, new, context)
+    if old_table != new_table:
+        reason = "The old release and the new release need different join tables."
+        yield unsafe("alter-join-table", reason, _CONVERT_IN_APPLICATION)
+
+
+def _identify_join_table(name: str, field: Field, context: Context) -> Hashable:
+    """Return a value that is equal for fields that can share their join table."""
+    if not field.many_to_many:
+        return None
+    table = get_join_table(name, field, context.model, context.state.models)
+    if not table:
+        return "through model"  # The operations on that model change its table.
+    # A column of the join table is named after the related model, even if that is a
+    # proxy.
+    return table, get_related_model(field, context.model)
+
+
+def _get_generation(field: Field) -> tuple[object, object]:
+    """Return the expression of a generated column, and whether the column is stored."""
+    expression = getattr(field, "expression", None)
+    is_stored = getattr(field, "db_persist", None)
+    return expression, is_stored
+
+
+def _compare_properties(old: Field, new: Field) -> Iterator[Verdict]:
+    """Yield a verdict on each column property that is added or removed."""
+    for column_property in _COLUMN_PROPERTIES:
+        old_value = column_property.get_value(old)
+        new_value = column_property.get_value(new)
+        if old_value == new_value:
+            continue
+        if new_value:
+            yield column_property.added
+        if old_value:
+            yield column_property.removed
+
+
+def _compare_types(name: str, old: Field, new: Field) -> Iterator[Verdict]:
+    """Yield the verdicts on a change of type, which may both widen and narrow."""
+    widens = not can_store(old, new)
+    narrows = not can_store(new, old)
+    if not widens and not narrows:
+        return
+    if find_common(old, new) is None:
+        yield _refuse_incompatible_type(name, old, new)
+        return
+    if old.primary_key:
+        yield either("alter-key", Stage.PRE_DEPLOY, "The database generates the keys.")
+        return
+    if widens:
+        if get_kind(new) == "text":
+            yield pre("lengthen", "The new release may write longer values.")
+        else:
+            yield pre("widen", "The new release may write larger values.")
+    if narrows:
+        reason = "The old release may still write values that don't fit the new type."
+        yield post("narrow", reason)
+
+
+def _refuse_incompatible_type(name: str, old: Field, new: Field) -> Verdict:
+    override = (
+        "If both releases can use the same column, use syzygy.operations.AlterField."
+    )
+    if not can_compute(old, new):
+        return unsafe(
+            "alter-type",
+            "The old release and the new release store the values in different "
+            "formats.",
+            f"{_CONVERT_IN_APPLICATION}\n{override}",
+        )
+    type_name = new.get_internal_type().removesuffix("Field").lower()
+    column = f"{name}_{type_name}"
+    return unsafe(
+        "alter-type",
+        "No column type is compatible with both releases.",
+        f'Give the field a new column: add db_column="{column}", '
+        f"and run makemigrations again.\n{override}",
+    )

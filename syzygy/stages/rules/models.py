@@ -1,0 +1,148 @@
+"""The rules for operations on models and their tables."""
+
+from django.db.migrations import operations as ops
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+
+from syzygy.stages.fields import (
+    get_default_table,
+    get_join_table,
+    get_related_model,
+    get_table,
+    has_table,
+    has_through_model,
+)
+from syzygy.stages.rules.registry import Context, rule
+from syzygy.stages.rules.verdicts import (
+    COMMENT,
+    DELETE_MODEL,
+    NO_EFFECT,
+    Verdict,
+    pre,
+    unsafe,
+    with_renamed_tables,
+)
+from syzygy.utils.states import ModelKey
+
+TABLE_IS_RENAMED = (
+    "The old release needs the old table name, and the new release the new one."
+)
+
+
+@rule(ops.CreateModel)
+def _create_model(operation: ops.CreateModel, context: Context) -> Verdict:
+    if not has_table(operation.options):
+        return NO_EFFECT
+    table = operation.options.get("db_table")
+    if table is not None and is_table_name_taken(table, context):
+        return refuse_existing_table(table)
+    return pre("create-model", "The new release uses the table.")
+
+
+def is_table_name_taken(table: str, context: Context) -> bool:
+    """Return whether a table exists, or is only dropped after the rollout."""
+    if not table or table in context.new.tables:
+        return True
+    models = context.state.models
+    for model, model_state in models.items():
+        options = model_state.options
+        # A custom user model may take over the table of Django's, which is then swapped
+        # out.
+        is_swappable = "swappable" in options
+        owns_table = has_table(options) and not is_swappable
+        if owns_table and get_table(model, models) == table:
+            return True
+        for name, field in model_state.fields.items():
+            if get_join_table(name, field, model, models) == table:
+                return True
+    return False
+
+
+def refuse_existing_table(table: str) -> Verdict:
+    """Return the verdict on creating a table whose name is taken."""
+    fix = (
+        'For a model, see "Move a model to another app" in the documentation. '
+        "For a many-to-many field, let makemigrations write the migration: "
+        "it keeps the table."
+    )
+    return unsafe("existing-table", f"The table {table} already exists.", fix)
+
+
+@rule(ops.DeleteModel)
+def _delete_model(operation: ops.DeleteModel, context: Context) -> Verdict:
+    return DELETE_MODEL
+
+
+@rule(ops.RenameModel)
+def _rename_model(operation: ops.RenameModel, context: Context) -> Verdict:
+    old_name = operation.old_name
+    new_name = operation.new_name
+    table = get_table(context.model, context.state.models)
+    keeps_table = bool(context.options.get("db_table"))
+    join_tables = _find_join_tables(context.model, context.state)
+    if join_tables:
+        verdict = unsafe(
+            "rename-model",
+            "The join tables of the model have a column that is named after the model.",
+            f"Add {new_name} as a new model, copy the rows, "
+            f"and delete {old_name} in a later release.",
+        )
+        if keeps_table:
+            return with_renamed_tables(verdict, *join_tables)
+        return with_renamed_tables(verdict, table, *join_tables)
+    if keeps_table:
+        return NO_EFFECT
+    fix = (
+        f'Set db_table = "{table}" in the Meta of {new_name}, '
+        "and run makemigrations again."
+    )
+    return with_renamed_tables(unsafe("rename-model", TABLE_IS_RENAMED, fix), table)
+
+
+def _find_join_tables(model: ModelKey, state: ProjectState) -> list[str]:
+    """Return the automatic join tables that have a model on either side."""
+    tables = []
+    for owner, model_state in state.models.items():
+        for name, field in model_state.fields.items():
+            if not field.many_to_many or has_through_model(field):
+                continue
+            if not field.remote_field:
+                continue
+            related_model = get_related_model(field, owner)
+            if model in (owner, related_model):
+                tables.append(get_join_table(name, field, owner, state.models))
+    return tables
+
+
+@rule(ops.AlterModelTable)
+def _alter_model_table(operation: ops.AlterModelTable, context: Context) -> Verdict:
+    old_table = get_table(context.model, context.state.models)
+    new_table = operation.table or get_default_table(context.model)
+    if old_table == new_table:
+        return NO_EFFECT
+    fix = f'Keep db_table = "{old_table}".'
+    return with_renamed_tables(unsafe("rename-table", TABLE_IS_RENAMED, fix), old_table)
+
+
+@rule(ops.AlterOrderWithRespectTo)
+def _alter_order(operation: ops.AlterOrderWithRespectTo, context: Context) -> Verdict:
+    had_order_column = bool(context.options.get("order_with_respect_to"))
+    has_order_column = bool(operation.order_with_respect_to)
+    if had_order_column == has_order_column:
+        return NO_EFFECT
+    return unsafe(
+        "alter-order",
+        "The column _order is required, but only one of the releases writes it.",
+        "Leave order_with_respect_to as it is, or order by an IntegerField with a "
+        "default.",
+    )
+
+
+@rule(ops.AlterModelTableComment)
+def _alter_comment(operation: ops.AlterModelTableComment, context: Context) -> Verdict:
+    return COMMENT
+
+
+@rule(ops.AlterModelOptions, ops.AlterModelManagers)
+def _alter_options(operation: Operation, context: Context) -> Verdict:
+    return NO_EFFECT

@@ -1,0 +1,171 @@
+"""Registers the rules, and judges an operation by the rule for its class."""
+
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple, TypeAlias
+
+from django.db.migrations import operations as ops
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+from django.db.models import Field
+
+from syzygy.constants import Stage
+from syzygy.stages.fields import find_field, get_options, has_table
+from syzygy.stages.new_release import ReleaseChanges
+from syzygy.stages.rules.verdicts import (
+    DECLARED,
+    IMPLIED_UNIQUE,
+    NO_EFFECT,
+    Verdict,
+    combine,
+    disregard_old_release,
+    post,
+    unsafe,
+)
+from syzygy.utils.states import ModelKey, model_key
+
+
+class Context(NamedTuple):
+    """What a rule knows in addition to the operation."""
+
+    app_label: str
+    # The model that the operation changes. If it isn't in ``state``, it has no options
+    # or fields.
+    model: ModelKey
+    # The state before the operation.
+    state: ProjectState
+    # What the earlier operations of the same rollout have changed.
+    new: ReleaseChanges
+
+    @property
+    def options(self) -> dict[str, Any]:
+        """The ``Meta`` options of the model."""
+        return get_options(self.model, self.state.models)
+
+    def find_field(self, name: str) -> Field | None:
+        """Return a field of the model, or ``None``."""
+        app_label, model_name = self.model
+        return find_field(self.state, app_label, model_name, name)
+
+    def is_new(self, name: str) -> bool:
+        """Return whether only the new release has this field of the model."""
+        return (*self.model, name) in self.new.fields
+
+
+# The first argument is an instance of the operation class that the rule is registered
+# for.
+Rule: TypeAlias = Callable[[Any, Context], Verdict | Iterable[Verdict]]
+
+
+_rules: dict[type[Operation], Rule] = {}
+
+
+def rule(*classes: type[Operation]) -> Callable[[Rule], Rule]:
+    """Register a rule for these operation classes and their subclasses.
+
+    A rule is a function that takes the operation and a :class:`Context`. It returns a
+    :class:`Verdict`, or an iterable of verdicts if the operation makes several changes.
+    """
+
+    def register(function: Rule) -> Rule:
+        for operation_class in classes:
+            _rules[operation_class] = function
+        return function
+
+    return register
+
+
+def judge(
+    operation: Operation,
+    app_label: str,
+    state: ProjectState,
+    new: ReleaseChanges | None = None,
+) -> Verdict:
+    """Return the verdict on an operation.
+
+    ``state`` is the state before the operation, and ``new`` has the changes of the
+    earlier operations of the same rollout. Neither is modified.
+
+    Raises ``ValueError`` if the operation declares a stage that doesn't exist.
+    """
+    declaration = getattr(operation, "stage", None)
+    if not declaration:
+        return _judge_by_rule(operation, app_label, state, new)
+    stage = Stage(declaration)
+    verdict = Verdict(DECLARED, stage, "The operation declares this stage.")
+    if isinstance(operation, ops.RenameField | ops.RenameModel | ops.AlterField):
+        undeclared = _judge_by_rule(operation, app_label, state, new)
+        return verdict._replace(renamed_tables=undeclared.renamed_tables)
+    return verdict
+
+
+def _judge_by_rule(
+    operation: Operation,
+    app_label: str,
+    state: ProjectState,
+    new: ReleaseChanges | None,
+) -> Verdict:
+    """Return the verdict on an operation, whichever stage it declares."""
+    model = model_key(operation, app_label)
+    if model is None:
+        model = (app_label, "")  # No state has such a model.
+    changes = new or ReleaseChanges()
+    context = Context(app_label, model, state, changes)
+    if not has_table(context.options):
+        return NO_EFFECT
+
+    verdicts = _apply_rule(operation, context)
+    is_new_model = model in changes.models
+    if is_new_model and not isinstance(operation, ops.DeleteModel):
+        reason = "Only the new release uses the table."
+        verdicts = [disregard_old_release(verdict, reason) for verdict in verdicts]
+
+    combined = combine(verdicts)
+    if combined is None:
+        combined = _judge_both_stages(operation, verdicts)
+    elif IMPLIED_UNIQUE in verdicts and combined.needs is Stage.PRE_DEPLOY:
+        # As with any other unique constraint, the operation may also be postponed.
+        combined = combined._replace(required=not _can_lift_temporarily(operation))
+    codes: list[str] = []
+    renamed_tables: list[str] = []
+    for verdict in verdicts:
+        codes.extend(verdict.codes)
+        renamed_tables.extend(verdict.renamed_tables)
+    return combined._replace(parts=tuple(codes), renamed_tables=tuple(renamed_tables))
+
+
+def _get_rule(operation: Operation) -> Rule:
+    """Return the rule for the most specific class of an operation that has one."""
+    for operation_class in type(operation).__mro__:
+        if operation_class in _rules:
+            return _rules[operation_class]
+    raise TypeError(f"{operation!r} is not a migration operation.")
+
+
+def _apply_rule(operation: Operation, context: Context) -> list[Verdict]:
+    """Return the verdicts of an operation's rule."""
+    function = _get_rule(operation)
+    result = function(operation, context)
+    if isinstance(result, Verdict):
+        return [result]
+    return list(result)
+
+
+def _judge_both_stages(operation: Operation, verdicts: Iterable[Verdict]) -> Verdict:
+    """Return the verdict on an operation that both lifts a restriction and adds one."""
+    if _can_lift_temporarily(operation):
+        reason = "During the rollout, the database accepts the writes of both releases."
+        return post("allow-then-forbid", reason)
+    requirements = [verdict.reason for verdict in verdicts if verdict.required]
+    reasons = " ".join(dict.fromkeys(requirements))  # Without duplicates.
+    fix = (
+        "Write two migrations: the first lifts the old restriction, the second adds "
+        "the new one."
+    )
+    return unsafe("both-stages", f"It needs both stages. {reasons}", fix)
+
+
+def _can_lift_temporarily(operation: Operation) -> bool:
+    """Return whether a temporary change can lift the restriction in pre-deploy."""
+    if isinstance(operation, ops.AlterField):
+        return not operation.field.is_relation
+    return isinstance(operation, ops.AlterUniqueTogether)

@@ -1,0 +1,177 @@
+"""Verdicts: the stage in which an operation or a migration may run, and why."""
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from syzygy.constants import Stage
+
+
+class Verdict(NamedTuple):
+    """In which stage an operation or a migration may run, and why.
+
+    Rules create verdicts with :func:`pre`, :func:`post`, :func:`either` and
+    :func:`unsafe`.
+    """
+
+    # The identifier of the rule, such as "remove-field".
+    code: str
+    # None if the database doesn't change (NO_EFFECT), and if ``safe`` is false.
+    stage: Stage | None
+    reason: str
+    # What to write instead, if ``safe`` is false.
+    fix: str = ""
+    # Whether a release breaks in the other stage. Otherwise ``stage`` is only a
+    # preference.
+    required: bool = True
+    # False if a release breaks in both stages.
+    safe: bool = True
+    # The codes of all rules that apply, if there are several.
+    parts: tuple[str, ...] = ()
+    # The tables of the old release that the operation renames, or in which it renames
+    # a column. In either stage, one of the releases fails on these tables.
+    renamed_tables: tuple[str, ...] = ()
+
+    @property
+    def needs(self) -> Stage | None:
+        """The stage if it is required, and ``None`` if it is only a preference."""
+        if self.required:
+            return self.stage
+        return None
+
+    @property
+    def codes(self) -> set[str]:
+        """The codes of all rules that apply."""
+        return {self.code, *self.parts}
+
+    @property
+    def is_declared(self) -> bool:
+        """Whether the settings, the migration or the operation declare the stage."""
+        return self.code == DECLARED
+
+    def reverse(self) -> "Verdict":
+        """Return the verdict for a rollback, in which the stages are swapped."""
+        # A rollback reverts the post-deploy migrations first.
+        if self.stage is Stage.POST_DEPLOY:
+            return self._replace(stage=Stage.PRE_DEPLOY)
+        return self._replace(stage=Stage.POST_DEPLOY)
+
+
+def pre(code: str, reason: str) -> Verdict:
+    """Return the verdict that an operation has to run before the rollout."""
+    return Verdict(code, Stage.PRE_DEPLOY, reason)
+
+
+def post(code: str, reason: str) -> Verdict:
+    """Return the verdict that an operation has to run after the rollout."""
+    return Verdict(code, Stage.POST_DEPLOY, reason)
+
+
+def either(code: str, stage: Stage, reason: str) -> Verdict:
+    """Return the verdict that both stages are safe, and that ``stage`` is preferred."""
+    return Verdict(code, stage, reason, required=False)
+
+
+def unsafe(code: str, reason: str, fix: str) -> Verdict:
+    """Return the verdict that no stage is safe. ``fix`` says what to write instead."""
+    return Verdict(code, None, reason, fix, safe=False)
+
+
+def with_renamed_tables(verdict: Verdict, *tables: str) -> Verdict:
+    """Return the verdict on a rename, with the tables that it affects."""
+    return verdict._replace(renamed_tables=tables)
+
+
+def describe_failure(tables: Iterable[str], stage: Stage | None) -> str:
+    """Return which release fails, and how long, if a rename is applied in a stage."""
+    names = ", ".join(dict.fromkeys(tables))  # Without duplicates.
+    if stage is Stage.POST_DEPLOY:
+        return f'The new release fails on {names} until "migrate" has run.'
+    return f"The old release fails on {names} until it is replaced."
+
+
+def combine(verdicts: Iterable[Verdict]) -> Verdict | None:
+    """Return the decisive verdict, or ``None`` if both stages are required."""
+    verdicts = list(verdicts)
+    decisive = min(verdicts, key=_get_precedence, default=NO_EFFECT)
+    if not decisive.safe:
+        return decisive
+    required_stages = {verdict.needs for verdict in verdicts if verdict.needs}
+    if len(required_stages) > 1:
+        return None
+    return decisive
+
+
+def _get_precedence(verdict: Verdict) -> tuple[bool, ...]:
+    """Return a sort key that puts the decisive verdict first."""
+    # False sorts before True.
+    return (
+        verdict.safe,  # Unsafe before safe.
+        verdict.stage is None,  # An effect before no effect.
+        not verdict.required,  # A requirement before a preference.
+        verdict.stage is Stage.POST_DEPLOY,  # Pre-deploy before post-deploy.
+    )
+
+
+def disregard_old_release(verdict: Verdict, reason: str) -> Verdict:
+    """Return the verdict for a table or column that the old release doesn't use."""
+    if not verdict.safe:
+        return Verdict(verdict.code, Stage.PRE_DEPLOY, reason)
+    if verdict.stage is Stage.POST_DEPLOY:
+        return Verdict(verdict.code, Stage.PRE_DEPLOY, reason, required=False)
+    return verdict
+
+
+# The codes of verdicts that don't come from a rule.
+AMBIGUOUS = "ambiguous-stage"
+DECLARED = "declared"
+FALLBACK = "fallback"
+
+# The verdicts that several rules return, or that other modules compare with.
+NO_EFFECT = Verdict(
+    code="no-effect",
+    stage=None,
+    reason="It changes nothing in the database.",
+    required=False,
+)
+UNKNOWN = either("unknown", Stage.PRE_DEPLOY, "Syzygy has no rule for this operation.")
+DELETE_MODEL = post("delete-model", "The old release uses the table.")
+REMOVE_FIELD = post("remove-field", "The old release uses the column.")
+ADD_FIELD = pre("add-field", "The new release uses the column.")
+REQUIRE_NEW_FIELD = pre(
+    "not-null", "The new release doesn't expect NULL in the column."
+)
+ADD_UNIQUE = post("add-unique", "The old release may still write duplicates.")
+IMPLIED_UNIQUE = either(
+    "implied-unique",
+    Stage.PRE_DEPLOY,
+    "A unique constraint of the old release already excludes these duplicates.",
+)._replace(parts=(ADD_UNIQUE.code,))
+CHECK_OF_NULL = either(
+    "check-of-null",
+    Stage.PRE_DEPLOY,
+    "The old release leaves the new columns NULL, which the check accepts.",
+)._replace(parts=("add-constraint",))
+# The codes of the rules for constraints that the old release can't violate.
+OBEYED_CODES = {IMPLIED_UNIQUE.code, CHECK_OF_NULL.code}
+UNIQUE_BY_SQL = post("unique-by-sql", "The old release may still write duplicates.")
+OBEYED_UNIQUE_BY_SQL = either(
+    "unique-by-sql", Stage.PRE_DEPLOY, "Another index already excludes the duplicates."
+)
+REMOVE_CONSTRAINT = pre(
+    "remove-constraint", "The new release may write rows that violate this constraint."
+)
+SPLIT = pre("split", "The remaining operations run after the rollout.")
+COMMENT = either("comment", Stage.PRE_DEPLOY, "No query depends on a comment.")
+REMOVE_INDEX = either(
+    "remove-index", Stage.POST_DEPLOY, "The old release may be slow without the index."
+)
+CONVERT = post(
+    "convert-fields",
+    "During the rollout, sync triggers convert between the old and new fields.",
+)
+OPAQUE = pre(
+    "opaque", "RunPython and RunSQL run before the rollout, unless a stage is declared."
+)
+PREPARE = post(
+    "prepare", "The data migration prepares the rows for a post-deploy constraint."
+)
