@@ -220,7 +220,7 @@ def _check_own_stage(subject: Subject) -> Iterator[Finding]:
         return
     if any(other.runs_python_or_sql for other in subject.earlier_in_migration):
         return  # One finding is enough for a migration.
-    old_models = judged.models.keys() - judged.release_changes.models
+    old_models = judged.models.keys() - judged.new_release.models
     old_app_labels = {app_label for app_label, _ in old_models}
     if subject.migration.app_label not in old_app_labels:
         return  # The old release uses none of the app's tables.

@@ -67,7 +67,7 @@ class Subject:
     def new_tables(self) -> set[str]:
         """The tables that this rollout creates, which the old release doesn't use."""
         judged = self.judged
-        new_models = judged.release_changes.models
+        new_models = judged.new_release.models
         return {get_table(model, judged.models) for model in new_models}
 
     @property
@@ -150,6 +150,6 @@ def find_table(operation: Operation, judged: JudgedMigration) -> str:
     model = model_key(operation, judged.migration.app_label)
     if model is None or model not in judged.models:
         return ""
-    if model in judged.release_changes.models:
+    if model in judged.new_release.models:
         return ""
     return get_table(model, judged.models)

@@ -14,7 +14,7 @@ from syzygy.stages.fields import (
     get_table,
     has_through_model,
 )
-from syzygy.stages.new_release import ReleaseChanges
+from syzygy.stages.new_release import NewRelease
 from syzygy.stages.rules.registry import judge
 from syzygy.stages.rules.verdicts import NO_EFFECT
 from syzygy.utils.sql.actions import DDLKind, find_ddl_actions, find_dropped_columns
@@ -35,7 +35,7 @@ class Drop(NamedTuple):
 
 
 def find_drops(
-    operation: Operation, app_label: str, state: ProjectState, new: ReleaseChanges
+    operation: Operation, app_label: str, state: ProjectState, new: NewRelease
 ) -> list[Drop]:
     """Return what an operation drops that the old release writes to.
 

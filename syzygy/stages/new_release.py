@@ -32,7 +32,7 @@ class ConstraintKey(NamedTuple):
 
 
 @dataclasses.dataclass
-class ReleaseChanges:
+class NewRelease:
     """How the operations recorded so far make the new release differ from the old."""
 
     # The models and fields that only the new release has.

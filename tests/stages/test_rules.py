@@ -31,7 +31,7 @@ from django.db.models import (
 )
 
 from syzygy import Stage
-from syzygy.stages.new_release import ReleaseChanges
+from syzygy.stages.new_release import NewRelease
 from syzygy.stages.rules import judge, post, rule
 from tests.support.fields import char
 
@@ -278,7 +278,7 @@ CASES: list[tuple[str, Operation]] = [
 ]
 
 
-def sum_up(operation: Operation, new: ReleaseChanges) -> str:
+def sum_up(operation: Operation, new: NewRelease) -> str:
     verdict = judge(operation, "shop", state(), new)
     if not verdict.safe:
         assert verdict.fix
@@ -288,12 +288,12 @@ def sum_up(operation: Operation, new: ReleaseChanges) -> str:
 
 @pytest.mark.parametrize(("expected", "operation"), CASES)
 def test_each_operation_gets_its_verdict(expected: str, operation: Operation) -> None:
-    assert sum_up(operation, ReleaseChanges()) == expected
+    assert sum_up(operation, NewRelease()) == expected
 
 
 NEW_MODEL, NEW_FIELD = (
-    ReleaseChanges({("shop", "product")}),
-    ReleaseChanges(fields={("shop", "product", "size")}),
+    NewRelease({("shop", "product")}),
+    NewRelease(fields={("shop", "product", "size")}),
 )
 
 
@@ -312,27 +312,27 @@ NEW_MODEL, NEW_FIELD = (
         (
             "post",
             alter("note", char()),
-            ReleaseChanges(fields={("shop", "product", "note")}),
+            NewRelease(fields={("shop", "product", "note")}),
         ),
         (
             "never",
             m.CreateModel("New", [], {"db_table": "gone"}),
-            ReleaseChanges(tables={"gone"}),
+            NewRelease(tables={"gone"}),
         ),
         (
             "never",
             m.AddField("Product", "pages", char()),
-            ReleaseChanges(removed={("shop", "book", "pages")}),
+            NewRelease(removed={("shop", "book", "pages")}),
         ),
         (
             "pre",
             m.AddField("Brand", "pages", char()),
-            ReleaseChanges(removed={("shop", "book", "pages")}),
+            NewRelease(removed={("shop", "book", "pages")}),
         ),
     ],
 )
 def test_verdict_considers_what_only_the_new_release_knows(
-    expected: str, operation: Operation, new: ReleaseChanges
+    expected: str, operation: Operation, new: NewRelease
 ) -> None:
     assert sum_up(operation, new) == expected
 

@@ -10,7 +10,7 @@ from django.db.models import Field
 
 from syzygy.constants import Stage
 from syzygy.stages.fields import find_field, get_options, has_table
-from syzygy.stages.new_release import ReleaseChanges
+from syzygy.stages.new_release import NewRelease
 from syzygy.stages.rules.verdicts import (
     DECLARED,
     IMPLIED_UNIQUE,
@@ -34,7 +34,7 @@ class Context(NamedTuple):
     # The state before the operation.
     state: ProjectState
     # What the earlier operations of the same rollout have changed.
-    new: ReleaseChanges
+    new: NewRelease
 
     @property
     def options(self) -> dict[str, Any]:
@@ -78,7 +78,7 @@ def judge(
     operation: Operation,
     app_label: str,
     state: ProjectState,
-    new: ReleaseChanges | None = None,
+    new: NewRelease | None = None,
 ) -> Verdict:
     """Return the verdict on an operation.
 
@@ -102,19 +102,19 @@ def _judge_by_rule(
     operation: Operation,
     app_label: str,
     state: ProjectState,
-    new: ReleaseChanges | None,
+    new: NewRelease | None,
 ) -> Verdict:
     """Return the verdict on an operation, whichever stage it declares."""
     model = model_key(operation, app_label)
     if model is None:
         model = (app_label, "")  # No state has such a model.
-    changes = new or ReleaseChanges()
-    context = Context(app_label, model, state, changes)
+    new_release = new or NewRelease()
+    context = Context(app_label, model, state, new_release)
     if not has_table(context.options):
         return NO_EFFECT
 
     verdicts = _apply_rule(operation, context)
-    is_new_model = model in changes.models
+    is_new_model = model in new_release.models
     if is_new_model and not isinstance(operation, ops.DeleteModel):
         reason = "Only the new release uses the table."
         verdicts = [disregard_old_release(verdict, reason) for verdict in verdicts]
