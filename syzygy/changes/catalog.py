@@ -20,7 +20,7 @@ from syzygy.rows.defaults import (
     TemporaryValue,
 )
 from syzygy.rows.fields import get_field
-from syzygy.stages.fields import can_store, get_kind
+from syzygy.stages.column_types import can_store, get_kind
 
 
 def read_default(backend: Backend, temporary: Entry, field: Field) -> TemporaryDefault:

@@ -17,12 +17,9 @@ from syzygy.rows.defaults import (
     TemporaryExpression,
     TemporaryValue,
 )
-from syzygy.stages.fields import (
-    change,
-    get_kind,
-    has_computed_default,
-    is_automatic_timestamp,
-)
+from syzygy.stages.column_types import get_kind
+from syzygy.stages.field_copies import change
+from syzygy.stages.fields import has_computed_default, is_automatic_timestamp
 from syzygy.utils import internals
 
 # The value of a removed column in the rows of the new release, by the column's kind.

@@ -6,7 +6,9 @@ from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import BaseConstraint, Field, Model
 
 from syzygy.rows.fields import get_column, get_field
-from syzygy.stages.fields import can_store, change, has_constraint
+from syzygy.stages.column_types import can_store
+from syzygy.stages.field_copies import change
+from syzygy.stages.fields import has_constraint
 from syzygy.stages.restrictions import UniqueSets, get_unique_sets
 from syzygy.utils.states import ModelKey
 

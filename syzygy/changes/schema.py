@@ -30,7 +30,7 @@ from syzygy.changes.translation import (
 from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind, MigrationKey
 from syzygy.journal.tables import Journal
 from syzygy.rows.defaults import get_purpose, is_null_default
-from syzygy.stages.fields import change
+from syzygy.stages.field_copies import change
 from syzygy.utils.states import copy_models, get_model
 
 # With these statuses, the statement of a change may or may not have run.

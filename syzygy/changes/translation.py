@@ -26,8 +26,9 @@ from syzygy.changes.elements import (
 )
 from syzygy.journal.records import Definition, Entry, EntryKey, Kind
 from syzygy.rows.defaults import Purpose, get_purpose, is_null_default
-from syzygy.stages.fields import change, get_column
-from syzygy.stages.ordering import flatten
+from syzygy.stages.effects import flatten
+from syzygy.stages.field_copies import change
+from syzygy.stages.fields import get_column
 from syzygy.stages.restrictions import (
     Restriction,
     UniqueSets,

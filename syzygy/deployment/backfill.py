@@ -25,7 +25,8 @@ from syzygy.planning.post_deploy import PostDeployPlanner
 from syzygy.planning.request import Request
 from syzygy.preview.plan import PlannedStep, make_plan
 from syzygy.rows.ranges import find_entry
-from syzygy.stages.ordering import Effect, find_blockers, flatten, get_effect
+from syzygy.stages.effects import Effect, flatten, get_effect
+from syzygy.stages.ordering import find_blockers
 from syzygy.stages.split import get_key
 from syzygy.steps.collecting import CollectedSQL
 from syzygy.steps.database import Database

@@ -7,7 +7,7 @@ from syzygy.planning import rewritten_history
 from syzygy.planning.planner import Planner
 from syzygy.planning.post_deploy import PostDeployPlanner
 from syzygy.planning.request import Goal
-from syzygy.stages.ordering import Key
+from syzygy.stages.graph import Key
 from syzygy.stages.split import get_key
 from syzygy.steps.step import Step
 

@@ -20,8 +20,8 @@ from syzygy.journal.tables import Journal
 from syzygy.operations import Backfill
 from syzygy.planning.planner import Planner
 from syzygy.rows.ranges import find_enqueued
+from syzygy.stages.effects import flatten
 from syzygy.stages.fields import get_table
-from syzygy.stages.ordering import flatten
 from syzygy.stages.split import get_key
 from syzygy.steps.database import DatabaseUse
 from syzygy.utils.output import format_migration

@@ -16,8 +16,8 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.journal.records import RolloutMigration
 from syzygy.journal.tables import Journal
-from syzygy.stages.ordering import Key, may_overtake
-from syzygy.stages.schedule import get_ancestry
+from syzygy.stages.graph import Key, get_ancestry
+from syzygy.stages.ordering import may_overtake
 from syzygy.stages.skipping import has_overtaken, restore_skipped
 from syzygy.stages.split import (
     FirstPart,

@@ -12,7 +12,8 @@ from syzygy.lint.copies import COPY_THEN_DROP
 from syzygy.lint.linter import lint, select_own
 from syzygy.lint.reporters import group_by_migration, shorten
 from syzygy.lint.source import get_path
-from syzygy.stages.ordering import Key, find_blockers
+from syzygy.stages.graph import Key
+from syzygy.stages.ordering import find_blockers
 from syzygy.stages.rules.verdicts import DECLARED, Verdict
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_whole_key

@@ -24,7 +24,7 @@ from syzygy.lint.mentions import read_mentions
 from syzygy.lint.reporters import Finding
 from syzygy.lint.subject import Subject
 from syzygy.online.obstacles import ACCEPT_LOCK, find_obstacle
-from syzygy.stages.ordering import is_schema_only
+from syzygy.stages.effects import is_schema_only
 from syzygy.stages.rules.verdicts import DECLARED, OPAQUE, UNKNOWN, describe_failure
 from syzygy.utils.sql.actions import find_created_tables, get_plain_name
 from syzygy.utils.sql.locks import Blocks

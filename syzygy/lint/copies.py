@@ -10,8 +10,8 @@ from syzygy.lint.mentions import read_mentions
 from syzygy.lint.source import is_ignored
 from syzygy.lint.subject import Subject
 from syzygy.operations import ConvertFields
+from syzygy.stages.column_types import can_compute
 from syzygy.stages.drops import Drop
-from syzygy.stages.fields import can_compute
 
 COPY_THEN_DROP = "copy-then-drop"
 

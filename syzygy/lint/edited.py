@@ -15,7 +15,7 @@ from django.db.migrations import Migration
 from syzygy.lint.git import ChangedFile, find_changed
 from syzygy.lint.reporters import Finding
 from syzygy.lint.source import locate
-from syzygy.stages.ordering import Key
+from syzygy.stages.graph import Key
 
 FINDING_CODE = "edited-migration"
 EXPLANATION = """\

@@ -11,7 +11,7 @@ from pathlib import Path
 from django.core.management import CommandError
 from django.db.migrations.loader import MigrationLoader
 
-from syzygy.stages.ordering import Key
+from syzygy.stages.graph import Key
 
 logger = logging.getLogger("syzygy")
 

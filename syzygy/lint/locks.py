@@ -17,8 +17,9 @@ from syzygy.planning.request import Request
 from syzygy.preview.plan import LongLock, PlannedStep, make_both_plans
 from syzygy.preview.reports import describe_effect
 from syzygy.stages.decision import JudgedMigration
+from syzygy.stages.effects import flatten
 from syzygy.stages.fields import get_table
-from syzygy.stages.ordering import Key, flatten
+from syzygy.stages.graph import Key
 from syzygy.stages.rules.verdicts import NO_EFFECT
 from syzygy.utils.states import model_key
 

@@ -18,15 +18,11 @@ from syzygy.lint.linter import lint
 from syzygy.lint.problems import report_problems
 from syzygy.lint.reporters import Finding, MigrationSummary, Report, group_by_migration
 from syzygy.preview.plan import PlannedStep
-from syzygy.stages.decision import JudgedMigration
-from syzygy.stages.ordering import Key
+from syzygy.stages.decision import JudgedMigration, judge_selected
+from syzygy.stages.destructive_sql import find_destructive_sql
+from syzygy.stages.graph import Key, find_history
 from syzygy.stages.rules.verdicts import SPLIT, Verdict
-from syzygy.stages.schedule import (
-    find_destructive_sql,
-    find_history,
-    judge_selected,
-    make_schedule,
-)
+from syzygy.stages.schedule import make_schedule
 
 
 def review_pending(connection: BaseDatabaseWrapper) -> Report:

@@ -10,8 +10,9 @@ from syzygy.backends.base import Backend
 from syzygy.constants import Stage
 from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.drops import Drop
+from syzygy.stages.effects import Effect, get_effect
 from syzygy.stages.fields import get_table
-from syzygy.stages.ordering import Effect, Key, get_effect
+from syzygy.stages.graph import Key
 from syzygy.stages.rules.verdicts import NO_EFFECT, Verdict
 from syzygy.utils.sql.actions import DDLAction, find_ddl_actions
 from syzygy.utils.states import ModelKey, model_key

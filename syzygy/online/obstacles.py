@@ -7,8 +7,8 @@ from django.db.migrations.operations.base import Operation
 
 from syzygy import conf
 from syzygy.backends.statements import Obstacle
-from syzygy.stages.dividing import File, describe_files
-from syzygy.stages.ordering import is_schema_only
+from syzygy.stages.effects import is_schema_only
+from syzygy.stages.split_advice import File, describe_files
 
 # The remedy of a lock that no change to the migration avoids.
 ACCEPT_LOCK = 'Migrate with "--allow-long-locks" while few clients use the table.'

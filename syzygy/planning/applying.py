@@ -22,8 +22,8 @@ from syzygy.planning.conversions import Synchronizer
 from syzygy.planning.request import Faking
 from syzygy.planning.running import make_alteration, make_fake_step
 from syzygy.planning.selection import Selection
+from syzygy.stages.effects import flatten
 from syzygy.stages.fields import find_field
-from syzygy.stages.ordering import flatten
 from syzygy.stages.split import get_graph_key, get_key
 from syzygy.steps.database import Database
 from syzygy.steps.step import Steps, StepsToState

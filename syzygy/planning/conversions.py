@@ -20,7 +20,7 @@ from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind, Migration
 from syzygy.journal.tables import Journal
 from syzygy.operations import ConvertFields, RevertConversion, find_conversions
 from syzygy.rows.conversions import Conversion, Side
-from syzygy.stages.ordering import flatten
+from syzygy.stages.effects import flatten
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_key
 from syzygy.steps.database import Database

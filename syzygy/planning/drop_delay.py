@@ -35,7 +35,9 @@ from syzygy.journal.tables import Journal
 from syzygy.operations import find_conversions
 from syzygy.planning import waiting
 from syzygy.planning.columns import Name, Names, format_names
-from syzygy.stages.ordering import Key, find_blockers, flatten
+from syzygy.stages.effects import flatten
+from syzygy.stages.graph import Key
+from syzygy.stages.ordering import find_blockers
 from syzygy.stages.split import get_key
 from syzygy.steps.database import Database, DatabaseUse
 from syzygy.steps.step import Step, StepKind, Steps

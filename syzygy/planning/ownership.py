@@ -15,7 +15,7 @@ from syzygy.journal.tables import Journal
 from syzygy.planning.request import Goal
 from syzygy.planning.selection import Selection
 from syzygy.planning.undo import Undo
-from syzygy.stages.ordering import Key
+from syzygy.stages.graph import Key
 from syzygy.stages.split import get_key
 
 

@@ -15,9 +15,10 @@ from syzygy.online import prebuilt
 from syzygy.planning import refusals, temporary
 from syzygy.planning.planner import Planner
 from syzygy.planning.selection import divide_by_stage
+from syzygy.stages.destructive_sql import find_destructive_sql
+from syzygy.stages.effects import flatten
 from syzygy.stages.fields import get_table
-from syzygy.stages.ordering import ADDITIONS, flatten
-from syzygy.stages.schedule import find_destructive_sql
+from syzygy.stages.ordering import ADDITIONS
 from syzygy.stages.split import get_key, is_applied
 from syzygy.steps.step import Step, StepKind, Steps
 from syzygy.utils.states import model_key

@@ -31,7 +31,9 @@ from syzygy.planning.rollback import is_only_recorded
 from syzygy.planning.selection import Selection
 from syzygy.planning.undo import LAST, Undo, find_missing, find_squashes
 from syzygy.stages.decision import judge_migrations
-from syzygy.stages.ordering import Key, find_blockers, flatten, may_overtake
+from syzygy.stages.effects import flatten
+from syzygy.stages.graph import Key
+from syzygy.stages.ordering import find_blockers, may_overtake
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_graph_key, get_key
 from syzygy.steps import resume

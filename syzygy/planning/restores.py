@@ -23,7 +23,7 @@ from syzygy.journal.loader import Loader
 from syzygy.journal.records import Entry, Kind, Rollout, Status
 from syzygy.journal.tables import ROLLOUTS_TABLE
 from syzygy.planning.columns import Name, Names, find_declared, format_names, get_name
-from syzygy.stages.ordering import Key
+from syzygy.stages.graph import Key
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_key, get_whole_key
 from syzygy.steps import resume

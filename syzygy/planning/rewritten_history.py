@@ -16,7 +16,7 @@ from syzygy.journal.tables import ROLLOUTS_TABLE
 from syzygy.planning.columns import Name, Names, find_declared, format_names, get_name
 from syzygy.planning.restores import name_shell
 from syzygy.stages.fields import find_field
-from syzygy.stages.ordering import Key
+from syzygy.stages.graph import Key
 from syzygy.utils.output import format_migration
 
 # Entries that no migration will end.

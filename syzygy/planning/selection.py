@@ -11,7 +11,7 @@ from syzygy.planning.drop_delay import Hold
 from syzygy.planning.request import Goal, Request
 from syzygy.planning.undo import Undo, plan_undo
 from syzygy.stages.decision import JudgedMigration, judge_migrations
-from syzygy.stages.ordering import Key
+from syzygy.stages.graph import Key
 from syzygy.stages.schedule import MigrationPlan, Schedule, make_schedule
 from syzygy.stages.split import get_key
 from syzygy.utils import memo

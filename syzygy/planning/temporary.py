@@ -30,8 +30,9 @@ from syzygy.rows import backfills
 from syzygy.rows.defaults import get_purpose
 from syzygy.rows.fields import get_field
 from syzygy.rows.violations import find_rounded, loses_decimal_places
-from syzygy.stages.fields import change, find_field
-from syzygy.stages.ordering import Key
+from syzygy.stages.field_copies import change
+from syzygy.stages.fields import find_field
+from syzygy.stages.graph import Key
 from syzygy.stages.split import get_key
 from syzygy.steps.database import Database
 from syzygy.steps.step import (

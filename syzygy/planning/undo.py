@@ -12,7 +12,7 @@ from django.utils import timezone
 from syzygy.journal.loader import History, Loader
 from syzygy.journal.records import Rollout, RolloutMigration, Status
 from syzygy.journal.tables import Journal
-from syzygy.stages.ordering import Key
+from syzygy.stages.graph import Key
 from syzygy.stages.schedule import MigrationPlan
 from syzygy.stages.split import get_graph_key, get_key, get_whole_key
 from syzygy.utils.output import format_time

@@ -10,7 +10,7 @@ from django.db.migrations.exceptions import IrreversibleError
 from syzygy.planning.planner import Planner
 from syzygy.planning.post_deploy import PostDeployPlanner
 from syzygy.preview.plan import LongLock, PlannedStep, make_both_plans, make_plan
-from syzygy.stages.ordering import Key
+from syzygy.stages.graph import Key
 from syzygy.stages.split import get_key
 from syzygy.steps.database import Database
 from syzygy.steps.step import Step

@@ -21,7 +21,7 @@ from syzygy.changes.strategies.base import StrategyContext
 from syzygy.online.obstacles import ACCEPT_LOCK
 from syzygy.planning.planner import Planner
 from syzygy.planning.post_deploy import PostDeployPlanner
-from syzygy.stages.ordering import flatten
+from syzygy.stages.effects import flatten
 from syzygy.stages.split import get_key
 from syzygy.steps.database import Database, is_above_lock_limit
 from syzygy.steps.step import JournalUpdate, MigrationRun, Step, StepKind

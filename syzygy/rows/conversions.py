@@ -31,7 +31,7 @@ from syzygy.rows.fields import (
     get_key_columns,
 )
 from syzygy.rows.verification import find_unverified_row, require_visible_rows
-from syzygy.stages.fields import get_kind
+from syzygy.stages.column_types import get_kind
 from syzygy.utils.output import say
 
 # Maps the name of each field to the expression that computes it from the other side.

@@ -24,15 +24,14 @@ from django.db.models import (
     UniqueConstraint,
 )
 
+from syzygy.stages.column_types import can_store, find_custom_classes
+from syzygy.stages.effects import Effect, flatten, get_effect
 from syzygy.stages.fields import (
-    can_store,
-    find_custom_classes,
     find_field,
     find_model,
     get_column,
     is_automatic_timestamp,
 )
-from syzygy.stages.ordering import Effect, flatten, get_effect
 from syzygy.stages.restrictions import get_unique_sets
 from syzygy.utils.sql.actions import find_unique_indexes
 from syzygy.utils.sql.text import get_scripts

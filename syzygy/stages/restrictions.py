@@ -17,7 +17,8 @@ from django.db.migrations.state import ProjectState
 from django.db.models import Field
 from django.db.models.options import normalize_together
 
-from syzygy.stages.fields import can_store, find_field, get_options, has_constraint
+from syzygy.stages.column_types import can_store
+from syzygy.stages.fields import find_field, get_options, has_constraint
 from syzygy.utils.states import ModelKey
 
 # The entries of unique_together, each a tuple of field names.

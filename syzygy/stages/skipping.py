@@ -14,7 +14,7 @@ from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.operations.base import Operation
 
 from syzygy.stages.fields import has_constraint
-from syzygy.stages.ordering import Key, get_migration
+from syzygy.stages.graph import Key, get_migration
 from syzygy.stages.restrictions import get_unique_sets
 
 

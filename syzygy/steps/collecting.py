@@ -18,8 +18,8 @@ from syzygy.backends.editor import EditorOptions
 from syzygy.backends.errors import get_reason, is_interruption
 from syzygy.backends.statements import Access, Statement
 from syzygy.operations import Backfill, ConvertFields
+from syzygy.stages.effects import Effect, get_effect
 from syzygy.stages.fields import get_table
-from syzygy.stages.ordering import Effect, get_effect
 from syzygy.steps.database import Database
 from syzygy.utils import internals, states
 from syzygy.utils.internals import Constraints

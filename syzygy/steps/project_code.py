@@ -13,7 +13,7 @@ from django.db.migrations import Migration, RunPython, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation
 
 from syzygy.operations import Backfill
-from syzygy.stages.ordering import flatten
+from syzygy.stages.effects import flatten
 from syzygy.utils.states import has_own_apply
 
 _KNOWN_PACKAGES = {"django", "syzygy"}

@@ -38,7 +38,7 @@ from syzygy.journal.loader import Loader
 from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind, MigrationKey
 from syzygy.journal.tables import ENTRIES_TABLE, Journal
 from syzygy.operations import ConvertFields
-from syzygy.stages.ordering import flatten
+from syzygy.stages.effects import flatten
 from syzygy.stages.schedule import Schedule
 from syzygy.steps.database import Database
 from syzygy.steps.project_code import has_project_code

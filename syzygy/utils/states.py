@@ -78,6 +78,20 @@ _METHODS_OF_OPERATION = (
 _OPTIONS_WITH_FIELDS = {"constraints", "indexes", "order_with_respect_to"}
 
 
+def model_key(operation: Operation, app_label: str) -> ModelKey | None:
+    """Return the existing model that an operation changes, or ``None``."""
+    model_name = getattr(operation, "model_name_lower", "")
+    if model_name:
+        return app_label, model_name
+    if isinstance(operation, ops.CreateModel):
+        return None
+    if isinstance(operation, ops.RenameModel):
+        return app_label, operation.old_name_lower
+    if isinstance(operation, ModelOperation):
+        return app_label, operation.name_lower
+    return None
+
+
 # The whole state.
 
 
@@ -666,17 +680,3 @@ def _make_outline(model: ModelState, referenced_names: set[str]) -> ModelState:
     return ModelState(
         model.app_label, model.name, keys, options, model.bases, model.managers
     )
-
-
-def model_key(operation: Operation, app_label: str) -> ModelKey | None:
-    """Return the existing model that an operation changes, or ``None``."""
-    model_name = getattr(operation, "model_name_lower", "")
-    if model_name:
-        return app_label, model_name
-    if isinstance(operation, ops.CreateModel):
-        return None
-    if isinstance(operation, ops.RenameModel):
-        return app_label, operation.old_name_lower
-    if isinstance(operation, ModelOperation):
-        return app_label, operation.name_lower
-    return None

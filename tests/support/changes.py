@@ -72,7 +72,7 @@ from django.utils import timezone
 
 from syzygy import Stage
 from syzygy.operations import AlterField
-from syzygy.stages.fields import find_common
+from syzygy.stages.column_types import find_common
 from tests.support.fields import brand, char, money, refer
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from django.utils import timezone
 from syzygy.backends.base import Backend
 from syzygy.backends.editor import Editor, EditorSQL, Params
 from syzygy.backends.mysql import online, server
-from syzygy.stages.fields import get_kind
+from syzygy.stages.column_types import get_kind
 from syzygy.utils import internals
 from syzygy.utils.internals import Fragment
 from syzygy.utils.sql.text import find_table, unquote

@@ -51,7 +51,7 @@ from syzygy.changes.strategies.data import RunSQLStrategy
 from syzygy.changes.strategies.models import CreateModelStrategy, DeleteModelStrategy
 from syzygy.changes.strategies.remove_field import RemoveFieldStrategy
 from syzygy.operations import ConvertFields
-from syzygy.stages.ordering import flatten
+from syzygy.stages.effects import flatten
 from syzygy.utils.states import ModelKey, get_model, model_key
 
 _STRATEGIES: dict[type[Operation], type[Strategy]] = {

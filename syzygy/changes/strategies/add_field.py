@@ -19,8 +19,9 @@ from syzygy.changes.strategies.base import (
 from syzygy.operations import ConvertFields, RevertConversion
 from syzygy.rows import backfills
 from syzygy.rows.defaults import NULL
-from syzygy.stages.fields import change, get_column
-from syzygy.stages.ordering import Effect, flatten, get_effect
+from syzygy.stages.effects import Effect, flatten, get_effect
+from syzygy.stages.field_copies import change
+from syzygy.stages.fields import get_column
 
 
 class AddFieldStrategy(Strategy):

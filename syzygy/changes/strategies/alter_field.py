@@ -16,7 +16,9 @@ from syzygy.changes.strategies.base import (
     with_field,
 )
 from syzygy.rows.defaults import Purpose, get_purpose, is_null_default
-from syzygy.stages.fields import change, find_common, find_field, get_kind, widen
+from syzygy.stages.column_types import find_common, get_kind, widen
+from syzygy.stages.field_copies import change
+from syzygy.stages.fields import find_field
 
 
 class AlterFieldStrategy(Strategy):

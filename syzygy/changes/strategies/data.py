@@ -12,7 +12,8 @@ from django.db.models import NOT_PROVIDED
 from syzygy.changes.strategies.base import Strategy, StrategyContext
 from syzygy.changes.translation import find_temporary_changes
 from syzygy.journal.records import Kind
-from syzygy.stages.fields import change, get_column
+from syzygy.stages.field_copies import change
+from syzygy.stages.fields import get_column
 from syzygy.utils.sql.actions import DDLKind, find_altered_defaults, find_ddl_actions
 from syzygy.utils.sql.text import parse
 from syzygy.utils.states import copy_models, with_own_state

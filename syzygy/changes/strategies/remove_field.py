@@ -8,11 +8,9 @@ from syzygy.changes.defaults import get_empty_value, with_default
 from syzygy.changes.elements import Elements, field_key
 from syzygy.changes.strategies.base import RelaxContext, Strategy, StrategyContext
 from syzygy.rows.defaults import Purpose
-from syzygy.stages.fields import (
-    change,
-    find_custom_classes,
-    has_through_model,
-)
+from syzygy.stages.column_types import find_custom_classes
+from syzygy.stages.field_copies import change
+from syzygy.stages.fields import has_through_model
 
 
 class RemoveFieldStrategy(Strategy):

@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 
+from syzygy.stages.effects import is_noop
 from syzygy.stages.fields import find_model, get_column
-from syzygy.stages.ordering import is_noop
 from syzygy.stages.rules.registry import Context, judge, rule
 from syzygy.stages.rules.verdicts import (
     ADD_UNIQUE,

@@ -7,13 +7,10 @@ from django.db.migrations import operations as ops
 from django.db.models import Field, ForeignKey
 
 from syzygy.constants import Stage
+from syzygy.stages.column_types import can_compute, can_store, find_common, get_kind
 from syzygy.stages.fields import (
-    can_compute,
-    can_store,
-    find_common,
     get_column,
     get_join_table,
-    get_kind,
     get_related_model,
     get_table,
     get_target,

@@ -1,0 +1,227 @@
+"""Compare the types of two fields, by the values that their columns can store."""
+
+import math
+from collections.abc import Collection
+from typing import NamedTuple, cast
+
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.models import BigIntegerField, DecimalField, Field, GeneratedField
+
+from syzygy.stages.field_copies import change, get_class
+from syzygy.stages.fields import has_db_index
+
+# The keys and members of these two are results of Field.get_internal_type().
+_INTEGER_BITS = {
+    "SmallAutoField": 16,
+    "SmallIntegerField": 16,
+    "PositiveSmallIntegerField": 16,
+    "AutoField": 32,
+    "IntegerField": 32,
+    "PositiveIntegerField": 32,
+    "BigAutoField": 64,
+    "BigIntegerField": 64,
+    "PositiveBigIntegerField": 64,
+}
+_TEXT_TYPES = {"CharField", "SlugField", "FileField", "FilePathField", "TextField"}
+
+# A custom field that overrides one of these methods may store its values in a format of
+# its own.
+_STORAGE_METHODS = {
+    "db_type",
+    "get_prep_value",
+    "get_db_prep_value",
+    "get_db_prep_save",
+    "get_placeholder",
+    "get_placeholder_sql",
+}
+# A custom field that overrides one of these methods may have another column than its
+# base class, although the type is the same.
+_COLUMN_METHODS = {"db_check", "db_parameters", "db_type_suffix"}
+
+
+class _Capacity(NamedTuple):
+    """The values that a column can hold.
+
+    The meaning of ``limits`` depends on ``kind``, and a greater limit always allows
+    more values:
+
+    - "integer": the bits for positive values, and the bits for negative values;
+    - "text": the number of characters;
+    - "decimal": the digits before the decimal point, and the digits after it.
+    """
+
+    kind: str
+    limits: tuple[float, ...] = ()
+
+
+def _has_internal_type(field: Field) -> bool:
+    """Return whether a field names its type, instead of reporting its class name."""
+    return type(field).get_internal_type is not Field.get_internal_type
+
+
+def _get_internal_type(field: Field) -> str:
+    """Return the internal type of a field, which a mere subclass doesn't change."""
+    if not _has_internal_type(field):
+        for field_class in type(field).__mro__:
+            if field_class is Field:
+                break
+            is_django_class = field_class.__module__.startswith("django.")
+            defines_type = is_django_class or "db_type" in vars(field_class)
+            if defines_type and issubclass(field_class, Field):
+                return field_class.__name__
+    return field.get_internal_type()
+
+
+def _get_capacity(field: Field) -> _Capacity:
+    internal_type = _get_internal_type(field)
+    if field.generated:
+        generated_field = cast("GeneratedField", field)
+        field = cast("Field", generated_field.output_field)
+
+    if internal_type in _INTEGER_BITS:
+        bits = _INTEGER_BITS[internal_type]
+        negative_bits = bits
+        if internal_type.startswith("Positive"):
+            negative_bits = 0
+        return _Capacity("integer", (bits, negative_bits))
+
+    if internal_type in _TEXT_TYPES:
+        # The max_length of a TextField only applies to forms.
+        if internal_type == "TextField" or not field.max_length:
+            return _Capacity("text", (math.inf,))
+        return _Capacity("text", (field.max_length,))
+
+    if internal_type == "DecimalField":
+        decimal = cast("DecimalField", field)
+        if decimal.max_digits:
+            places = decimal.decimal_places
+            whole_digits = decimal.max_digits - places
+            return _Capacity("decimal", (whole_digits, places))
+
+    base_field = getattr(field, "base_field", None)
+    if isinstance(base_field, Field):  # An ArrayField.
+        item_capacity = _get_capacity(base_field)
+        kind = f"{internal_type} of {item_capacity.kind}"
+        return _Capacity(kind, item_capacity.limits)
+
+    return _Capacity(internal_type + _describe_geometry(field))
+
+
+def _describe_geometry(field: Field) -> str:
+    """Return what PostGIS requires of each value, or "" for any other field."""
+    if hasattr(field, "dim") and hasattr(field, "srid"):
+        shape = getattr(field, "geom_type", "")
+        return f" ({shape}, {field.dim}D, SRID {field.srid})"
+    return ""
+
+
+def get_kind(field: Field) -> str:
+    """Return the kind of values that a column holds, regardless of their size.
+
+    That is "integer", "text" or "decimal", and the internal type for other fields.
+    """
+    return _get_capacity(field).kind
+
+
+def can_store(field: Field, other: Field) -> bool:
+    """Return whether the column of ``field`` can hold all values of ``other``."""
+    capacity = _get_capacity(field)
+    other_capacity = _get_capacity(other)
+    if capacity.kind != other_capacity.kind:
+        return False
+    if not _has_same_storage(field, other):
+        return False
+    pairs = zip(capacity.limits, other_capacity.limits, strict=False)
+    return all(limit >= other_limit for limit, other_limit in pairs)
+
+
+def find_common(old: Field, new: Field) -> Field | None:
+    """Return a field whose column can hold all values of both fields, or ``None``."""
+    kind = get_kind(old)
+    if kind != get_kind(new) or not _has_same_storage(old, new):
+        return None
+    if can_store(old, new):
+        return old
+    if can_store(new, old):
+        return new
+    # Each field is larger in one respect, and smaller in another.
+    if kind == "integer":
+        return BigIntegerField()
+    if kind == "decimal":
+        return _get_common_decimal(old, new)
+    return None
+
+
+def _get_common_decimal(old: Field, new: Field) -> Field:
+    """Return a copy of ``new`` with enough digits on each side of the decimal point."""
+    old_digits, old_places = _get_capacity(old).limits
+    new_digits, new_places = _get_capacity(new).limits
+    whole_digits = max(old_digits, new_digits)
+    places = max(old_places, new_places)
+    return change(new, max_digits=whole_digits + places, decimal_places=places)
+
+
+def can_compute(old: Field, new: Field) -> bool:
+    """Return whether an SQL expression can convert the values between two fields."""
+    for field in (old, new):
+        if field.is_relation or field.generated or field.primary_key:
+            return False
+        if find_custom_classes(field, _STORAGE_METHODS):
+            return False
+    return True
+
+
+def widen(old: Field, new: Field) -> Field:
+    """Return a field whose column accepts the writes of both fields.
+
+    Return ``old`` if there is no such field.
+    """
+    common = find_common(old, new)
+    if common is None:
+        return old
+    if old.many_to_many or old.generated or old.primary_key:
+        return old
+    db_default = new.db_default
+    if old.has_db_default():
+        db_default = old.db_default
+    return change(
+        common,
+        null=old.null or new.null,
+        unique=old.unique and new.unique,
+        db_index=has_db_index(old),
+        db_column=old.db_column,
+        db_default=db_default,
+        db_collation=getattr(old, "db_collation", None),
+    )
+
+
+def _has_same_storage(old: Field, new: Field) -> bool:
+    """Return whether the same custom classes, if any, store both fields' values."""
+    methods = _STORAGE_METHODS | _COLUMN_METHODS
+    if find_custom_classes(old, methods) != find_custom_classes(new, methods):
+        return False
+    old_items = getattr(old, "base_field", None)
+    new_items = getattr(new, "base_field", None)
+    if isinstance(old_items, Field) and isinstance(new_items, Field):
+        return _has_same_storage(old_items, new_items)
+    if get_class(old) is get_class(new) or _has_internal_type(old):
+        return True
+    if not find_custom_classes(old, {"db_type"}):
+        return True
+    # A subclass may set the attributes from which the inherited method builds the type.
+    database = connections[DEFAULT_DB_ALIAS]
+    return old.db_type(database) == new.db_type(database)
+
+
+def find_custom_classes(field: Field, methods: Collection[str]) -> list[type]:
+    """Return the custom classes of a field that define one of these methods.
+
+    These are the class of the field and its base classes, except for Django's own.
+    """
+    classes = []
+    for field_class in type(field).__mro__:
+        if field_class.__module__.startswith("django."):
+            continue
+        if any(method in vars(field_class) for method in methods):
+            classes.append(field_class)
+    return classes

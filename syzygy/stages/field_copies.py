@@ -1,0 +1,82 @@
+"""Copy a field with other options, even if its constructor would reject them."""
+
+from collections.abc import Sequence
+from copy import deepcopy
+from typing import Any
+
+from django.db.models import Field, Model
+
+from syzygy.utils import internals
+
+
+class _Changed(Field):
+    """A mixin for a field whose options were set without calling its constructor."""
+
+    # A copy of the field from before it was added to a model.
+    unbound: "_Changed | None" = None
+
+    def clone(self) -> "_Changed":
+        """Return an unbound copy.
+
+        Django's method calls the constructor, which may lose options.
+        """
+        copy = deepcopy(self.unbound or self)
+        copy.creation_counter = Field().creation_counter
+        return copy
+
+    def deconstruct(self) -> tuple[str, str, Sequence[Any], dict[str, Any]]:
+        """Include the options that the class omits.
+
+        Otherwise Django sees no change to apply.
+        """
+        name, path, args, options = super().deconstruct()
+        if self.is_relation:
+            return name, path, args, options
+        _, _, _, common_options = Field.deconstruct(self)
+        return name, path, args, {**common_options, **options}
+
+    def contribute_to_class(
+        self, cls: type[Model], name: str, *args: Any, **kwargs: Any
+    ) -> None:
+        """Add the field to a model, replacing a namesake that another field added."""
+        if self.unbound is None:
+            self.unbound = deepcopy(self)
+        internals.remove_model_field(cls, name)
+        super().contribute_to_class(cls, name, *args, **kwargs)
+
+
+def change(field: Field, **options: object) -> Field:
+    """Return a copy of a field with other options.
+
+    This also works for options that the constructor of the field rejects.
+    """
+    changed = field.clone()
+    if not isinstance(field, _Changed):
+        changed.__class__ = _make_changed_class(type(field))
+    internals.set_field_options(changed, options)
+    if changed.remote_field:
+        # A relation keeps some of its options, such as on_delete, in remote_field.
+        relation_options = vars(changed.remote_field)
+        for name, value in options.items():
+            if name in relation_options:
+                relation_options[name] = value
+    return changed
+
+
+def _make_changed_class(field_class: type[Field]) -> type[Field]:
+    """Return a subclass of a field class that has the mixin :class:`_Changed`."""
+    bases = (_Changed, field_class)
+    # Keep the import path of the class, which Django compares to detect a new type.
+    attributes = {
+        "__module__": field_class.__module__,
+        "__qualname__": field_class.__qualname__,
+    }
+    return type(field_class.__name__, bases, attributes)
+
+
+def get_class(field: Field) -> type:
+    """Return the class that a field had before :func:`change`."""
+    if isinstance(field, _Changed):
+        _, original_class = type(field).__bases__
+        return original_class
+    return type(field)
