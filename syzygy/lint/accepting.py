@@ -9,8 +9,8 @@ from django.db.migrations.graph import MigrationGraph
 from syzygy import conf
 from syzygy.constants import Stage
 from syzygy.lint.copies import COPY_THEN_DROP
+from syzygy.lint.findings import group_by_migration, shorten
 from syzygy.lint.linter import lint, select_own
-from syzygy.lint.reporters import group_by_migration, shorten
 from syzygy.lint.source import get_path
 from syzygy.stages.graph import Key
 from syzygy.stages.ordering import find_blockers

@@ -12,8 +12,8 @@ from itertools import zip_longest
 
 from django.db.migrations import Migration
 
+from syzygy.lint.findings import Finding
 from syzygy.lint.git import ChangedFile, find_changed
-from syzygy.lint.reporters import Finding
 from syzygy.lint.source import locate
 from syzygy.stages.graph import Key
 

@@ -8,7 +8,7 @@ from django.core.management import CommandError
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from syzygy.exceptions import StageError
-from syzygy.lint.reporters import Finding
+from syzygy.lint.findings import Finding
 from syzygy.lint.source import locate
 from syzygy.lint.subject import find_table, is_python_or_sql
 from syzygy.operations import ConvertFields

@@ -14,7 +14,7 @@ from django.db.migrations.state import ProjectState
 from django.utils import translation
 
 from syzygy import conf
-from syzygy.lint.reporters import Finding
+from syzygy.lint.findings import Finding
 from syzygy.lint.source import find_ignored_codes
 from syzygy.utils.states import model_key
 

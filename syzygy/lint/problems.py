@@ -6,8 +6,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.graph import MigrationGraph
 
 from syzygy.exceptions import AmbiguousStage
+from syzygy.lint.findings import Finding, describe, group_by_migration
 from syzygy.lint.linter import lint, select_own
-from syzygy.lint.reporters import Finding, describe, group_by_migration
 from syzygy.lint.source import locate
 from syzygy.stages.rules.verdicts import AMBIGUOUS
 from syzygy.stages.schedule import Problem, Schedule

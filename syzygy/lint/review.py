@@ -13,10 +13,10 @@ from syzygy.constants import Stage
 from syzygy.lint import locks
 from syzygy.lint.accepting import describe_acceptance
 from syzygy.lint.edited import find_edited_migrations
+from syzygy.lint.findings import Finding, MigrationSummary, Report, group_by_migration
 from syzygy.lint.git import find_new
 from syzygy.lint.linter import lint
 from syzygy.lint.problems import report_problems
-from syzygy.lint.reporters import Finding, MigrationSummary, Report, group_by_migration
 from syzygy.preview.plan import PlannedStep
 from syzygy.stages.decision import JudgedMigration, judge_selected
 from syzygy.stages.destructive_sql import find_destructive_sql

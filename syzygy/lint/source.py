@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 
 from django.db.migrations import Migration
 
-from syzygy.lint.reporters import Finding
+from syzygy.lint.findings import Finding
 
 _IGNORE_COMMENT = re.compile(r"#\s*syzygy:\s*ignore\[([^\]]*)\]")
 

@@ -176,3 +176,10 @@ def format_bytes(size: int) -> str:
         if size >= factor:
             return f"{size / factor:.1f} {unit}"
     return f"{round(size / 1000)} kB"
+
+
+def pluralize(count: int, noun: str) -> str:
+    """Return a count with its noun, such as "1 error" or "2 errors"."""
+    if count == 1:
+        return f"1 {noun}"
+    return f"{count} {noun}s"

@@ -18,8 +18,8 @@ from pytest_django.fixtures import Settings
 import syzygy
 from syzygy.backends.mysql.backend import MySQLBackend
 from syzygy.backends.postgresql.backend import PostgreSQLBackend
-from syzygy.lint import catalog
-from syzygy.lint.catalog import CHECKS
+from syzygy.lint import checks
+from syzygy.lint.checks import CHECKS
 from syzygy.stages import rules
 from syzygy.stages.decision import RESTRICTION_CODES
 from syzygy.stages.rules.verdicts import CONVERT
@@ -440,7 +440,7 @@ def test_codes_that_are_compared_belong_to_a_rule() -> None:
     known = {*re.findall(r'"([a-z-]+)"', inspect.getsource(rules)), CONVERT.code}
     own = {"code", "compute", "exclude", "set-not-null"}  # Those of the checks.
     blocking = PostgreSQLBackend.blocking_kinds | MySQLBackend.blocking_kinds
-    assert known | own >= catalog.ALWAYS_BREAKING_RULES | blocking | RESTRICTION_CODES
+    assert known | own >= checks.ALWAYS_BREAKING_RULES | blocking | RESTRICTION_CODES
 
 
 def test_migrations_in_an_unsafe_order_are_reported(shop: Project) -> None:

@@ -44,8 +44,8 @@ from django.db.models.signals import post_migrate
 
 from syzygy.operations import ConvertFields
 from syzygy.rehearsal import run
+from syzygy.rehearsal.formats import as_text
 from syzygy.rehearsal.releases import find_deployed
-from syzygy.rehearsal.reports import as_text
 from tests.support.changes import BASE, CHANGES, Change, develop
 from tests.support.fields import char, money
 from tests.support.plugin import require_program

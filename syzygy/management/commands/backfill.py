@@ -15,11 +15,10 @@ from syzygy.deployment import work_locks
 from syzygy.deployment.backfill import BackfillPlanner, Job
 from syzygy.deployment.executor import Executor
 from syzygy.journal.tables import Journal
-from syzygy.lint.reporters import pluralize
 from syzygy.management.base import Interruptible
 from syzygy.operations import Backfill
 from syzygy.utils.diagnosis import explained
-from syzygy.utils.output import format_database_options, printing_to
+from syzygy.utils.output import format_database_options, pluralize, printing_to
 
 
 class _Next(Enum):

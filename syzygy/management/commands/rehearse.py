@@ -10,8 +10,8 @@ from django.db import connections
 from syzygy.deployment.executor import find_refusal
 from syzygy.lint.missing import find_missing_migrations
 from syzygy.management.base import Interruptible
+from syzygy.rehearsal.formats import FORMATS
 from syzygy.rehearsal.releases import find_deployed
-from syzygy.rehearsal.reports import FORMATS
 from syzygy.rehearsal.run import rehearse
 from syzygy.utils.diagnosis import explained
 from syzygy.utils.output import erasing_progress, printing_to

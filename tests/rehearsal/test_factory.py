@@ -14,7 +14,7 @@ from django.db.models.functions import Length, Lower
 from django.db.models.lookups import GreaterThan
 
 from syzygy.rehearsal import values
-from syzygy.rehearsal.rows import RowFactory
+from syzygy.rehearsal.factory import RowFactory
 from syzygy.rehearsal.values import CannotMakeRow, register_values
 
 FULL = (False, True)

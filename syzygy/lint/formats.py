@@ -1,111 +1,18 @@
-"""The findings of ``check_migrations``, and the formats in which it reports them."""
+"""The formats in which ``check_migrations`` prints its report."""
 
 import html
 import json
 import os
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
-from textwrap import indent
+from collections.abc import Callable, Sequence
 
-
-@dataclass(frozen=True)
-class Finding:
-    """A problem with an operation or a migration, with its fix and its location."""
-
-    reason: str
-    fix: str
-    is_error: bool = False
-    # The table, if the problem is a lock. Such a finding is dropped if the table is
-    # small.
-    locked_table: str = ""
-    # The identifier for "--explain" and for ignore comments, such as "long-lock". The
-    # linter fills in the check's identifier, unless the check has set another one.
-    code: str = ""
-
-    # source.locate() fills in the remaining fields.
-    operation: str = ""  # The result of Operation.describe().
-    migration: str = ""
-    path: str = ""  # An absolute path.
-    line: int = 0
-
-    @property
-    def level(self) -> str:
-        """``error`` or ``warning``. GitHub's workflow commands have the same names."""
-        return "error" if self.is_error else "warning"
-
-    @property
-    def details(self) -> str:
-        """The reason, followed by the fix if there is one."""
-        if self.fix:
-            return f"{self.reason}\n{self.fix}"
-        return self.reason
-
-    @property
-    def message(self) -> str:
-        """The complete text of the finding, without its location."""
-        return f"{self.operation}: {self.details}"
-
-
-@dataclass(frozen=True)
-class MigrationSummary:
-    """What a migration does, for a row of the Markdown table."""
-
-    migration: str
-    stage: str
-    operations: list[str]
-    locks: list[str]
-
-
-@dataclass(frozen=True)
-class Report:
-    """The result of ``check_migrations``, with a summary of each checked migration."""
-
-    findings: list[Finding]
-    summaries: list[MigrationSummary]
-    # For each rollout with errors, what has to be written to accept them.
-    acceptances: list[str] = field(default_factory=list)
-
-    @property
-    def errors(self) -> list[Finding]:
-        """The findings that make the command fail."""
-        return [finding for finding in self.findings if finding.is_error]
-
-    @property
-    def warnings(self) -> list[Finding]:
-        """The findings that don't make the command fail."""
-        return [finding for finding in self.findings if not finding.is_error]
-
-
-def shorten(path: str) -> str:
-    """Return a path relative to the working directory, if it is inside of that."""
-    relative_path = os.path.relpath(path)
-    if relative_path.startswith(os.pardir):
-        return path
-    return relative_path
-
-
-def describe(finding: Finding) -> str:
-    """Return a finding as text for a terminal."""
-    location = f"{shorten(finding.path)}:{finding.line}"
-    label = f"{finding.level}[{finding.code}]"
-    heading = f"{location}: {label} {finding.operation}"
-    details = indent(finding.details, "    ")
-    return f"{heading}\n{details}"
-
-
-def group_by_migration(findings: Iterable[Finding]) -> dict[str, list[Finding]]:
-    """Return the findings by the name of their migration, in their order."""
-    groups: dict[str, list[Finding]] = {}
-    for finding in findings:
-        groups.setdefault(finding.migration, []).append(finding)
-    return groups
-
-
-def pluralize(count: int, noun: str) -> str:
-    """Return a count with its noun, such as "1 error" or "2 errors"."""
-    if count == 1:
-        return f"1 {noun}"
-    return f"{count} {noun}s"
+from syzygy.lint.findings import (
+    Finding,
+    MigrationSummary,
+    Report,
+    describe,
+    group_by_migration,
+)
+from syzygy.utils.output import pluralize
 
 
 def as_text(report: Report) -> str:

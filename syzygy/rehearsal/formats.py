@@ -1,6 +1,7 @@
 """The formats in which ``rehearse`` reports its result."""
 
-from syzygy.lint import reporters
+from syzygy.lint.findings import describe
+from syzygy.lint.formats import annotate_for_github
 from syzygy.rehearsal.releases import NOT_TESTED
 from syzygy.rehearsal.run import Rehearsal, count_problems
 
@@ -15,7 +16,7 @@ def as_text(rehearsal: Rehearsal) -> str:
         lines += [f"  {step}" for step in rehearsal.steps]
         lines.append("")
     for finding in rehearsal.findings:
-        lines += [reporters.describe(finding), ""]
+        lines += [describe(finding), ""]
     lines += rehearsal.notes
     lines.append(_describe_total(rehearsal))
     return "\n".join(lines)
@@ -31,7 +32,7 @@ def _describe_total(rehearsal: Rehearsal) -> str:
 
 def as_github(rehearsal: Rehearsal) -> str:
     """Return GitHub workflow commands that annotate the lines of a pull request."""
-    commands = reporters.annotate_for_github(rehearsal.findings, rehearsal.notes)
+    commands = annotate_for_github(rehearsal.findings, rehearsal.notes)
     return "\n".join(commands)
 
 
