@@ -27,8 +27,9 @@ from syzygy.legacy.quorum import (
     poll_quorum,
     sever_quorum,
 )
-from syzygy.quorum import Party, Quorum, waiting_for_turn
 from syzygy.quorum.backends.cache import CacheQuorum
+from syzygy.quorum.party import Party
+from syzygy.quorum.turn import Quorum, waiting_for_turn
 from tests.support import ROOT
 from tests.support.clusters import Clusters, Migrate, server
 from tests.support.processes import wait_until
@@ -370,7 +371,7 @@ def test_caller_whose_migration_fails_gets_its_exception(
 ) -> None:
     clusters.mark("fail")
     # As if the other cluster had joined.
-    monkeypatch.setattr("syzygy.quorum._wait_for_quorum", lambda *arguments: None)
+    monkeypatch.setattr("syzygy.quorum.turn._wait_for_quorum", lambda *arguments: None)
     with pytest.raises(LookupError, match="The shelf is empty"):
         call_command("migrate", "shop", quorum=2, verbosity=0)
 
@@ -379,7 +380,7 @@ def test_clusters_with_another_database_or_plan_do_not_count(
     clusters: Clusters, project: Project, local: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another database, another target, other migrations."""
-    monkeypatch.setattr("syzygy.quorum.HEARTBEAT_TIMEOUT", 600)
+    monkeypatch.setattr("syzygy.quorum.party.HEARTBEAT_TIMEOUT", 600)
 
     def join(host: str, *arguments: str) -> str:
         monkeypatch.setattr("socket.gethostname", lambda: host)

@@ -1,0 +1,4 @@
+"""Where a quorum keeps its state. ``MIGRATION_QUORUM_BACKEND`` names the class.
+
+``cache.py`` has the only backend. ``base.py`` is an import path of Syzygy 1.x.
+"""

@@ -30,7 +30,7 @@ from syzygy.management.base import DropIn, Interruptible
 from syzygy.management.commands import migrate
 from syzygy.planning import waiting
 from syzygy.planning.undo import LAST
-from syzygy.quorum import Quorum, waiting_for_turn
+from syzygy.quorum.turn import Quorum, waiting_for_turn
 from syzygy.steps.database import Database
 from syzygy.steps.step import Step
 from syzygy.tenants import running, status

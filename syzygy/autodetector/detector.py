@@ -1,13 +1,10 @@
 """Detect model changes as Django does, and write a migration for each stage."""
 
-import re
 from copy import copy
 from enum import IntEnum
 from graphlib import TopologicalSorter
-from inspect import signature
 from typing import Any
 
-from django.core.management import CommandError
 from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
@@ -16,14 +13,12 @@ from django.db.migrations.questioner import (
     NonInteractiveMigrationQuestioner,
 )
 from django.db.migrations.state import ProjectState
-from django.db.migrations.utils import field_is_referenced
-from django.db.models import Field, TextField
-from django.db.models.functions import Cast
 
 from syzygy import operations
+from syzygy.autodetector.conversions import add_conversions
+from syzygy.autodetector.renames import keep_tables
 from syzygy.constants import Stage
-from syzygy.legacy import find as __getattr__  # noqa: F401
-from syzygy.stages.column_types import can_compute, can_store, get_kind
+from syzygy.exceptions import Refused
 from syzygy.stages.decision import (
     JudgedOperation,
     combine_verdicts,
@@ -31,7 +26,6 @@ from syzygy.stages.decision import (
     has_conversion,
     judge_migrations,
 )
-from syzygy.stages.fields import find_field, get_column, get_join_table
 from syzygy.stages.graph import Key
 from syzygy.stages.ordering import may_overtake
 from syzygy.stages.rules.verdicts import (
@@ -41,7 +35,6 @@ from syzygy.stages.rules.verdicts import (
     describe_failure,
 )
 from syzygy.utils import internals
-from syzygy.utils.states import ModelKey
 
 # The variants of Django's operations that take a stage, by the name of the class.
 _STAGED_OPERATIONS: dict[str, type[Operation]] = {
@@ -76,17 +69,6 @@ _CHOICES = {
         "That is safe only if the new release doesn't use it until then."
     ),
 }
-
-
-class Refused(CommandError, SystemExit):
-    """No stage is safe for a change. The message says why, and what to write instead.
-
-    The exit status is 3. It is also a ``SystemExit``, which Syzygy 1.x raised.
-    """
-
-    def __init__(self, text: str) -> None:
-        super().__init__(text, returncode=3)
-        self.code = self.returncode
 
 
 class MigrationAutodetector(internals.AutodetectorHooks):
@@ -130,8 +112,8 @@ class MigrationAutodetector(internals.AutodetectorHooks):
 
         detected = _sort_by_dependencies(found)
         for migration in detected:
-            migration.operations = _keep_tables(migration, state)
-            migration.operations = _add_conversions(migration, state)
+            migration.operations = keep_tables(migration, state)
+            migration.operations = add_conversions(migration, state)
 
         for judged in judge_migrations(detected, state):
             self._parts[judged.key] = []
@@ -389,158 +371,3 @@ def _split_by_stage(
 def _has_rename(steps: list[JudgedOperation]) -> bool:
     renames = (ops.RenameField, ops.RenameModel)
     return any(isinstance(step.operation, renames) for step in steps)
-
-
-def _keep_tables(migration: Migration, state: ProjectState) -> list[Operation]:
-    """Return the operations, rewritten so that renames with ``db_table`` keep tables.
-
-    For a renamed model whose ``db_table`` is its old table, Django would rename the
-    table twice. For such a many-to-many field, it would drop the join table with its
-    rows, and create it again.
-    """
-    table_changes = {}
-    additions_by_table = {}
-    for operation in migration.operations:
-        if isinstance(operation, ops.AlterModelTable):
-            table_changes[operation.name_lower] = operation
-        elif isinstance(operation, ops.AddField):
-            join_table = getattr(operation.field, "db_table", None)
-            additions_by_table[join_table] = operation
-
-    rewritten = list(migration.operations)
-    for operation in migration.operations:
-        if isinstance(operation, ops.RenameModel):
-            table_change = table_changes.get(operation.new_name_lower)
-            if table_change is not None:
-                _set_table_before_rename(rewritten, operation, table_change)
-        elif isinstance(operation, ops.RemoveField):
-            model = (migration.app_label, operation.model_name_lower)
-            old_field = find_field(state, *model, operation.name)
-            if old_field is None:
-                continue
-            join_table = get_join_table(operation.name, old_field, model, state.models)
-            addition = additions_by_table.get(join_table)
-            if addition and addition.is_same_model_operation(operation):
-                _replace_with_rename(rewritten, operation, addition)
-    return rewritten
-
-
-def _set_table_before_rename(
-    rewritten: list[Operation],
-    rename: ops.RenameModel,
-    table_change: ops.AlterModelTable,
-) -> None:
-    """Move a change of ``db_table`` before the rename, which then keeps the table."""
-    rewritten.remove(table_change)
-    position = rewritten.index(rename)
-    moved_change = ops.AlterModelTable(rename.old_name, table_change.table)
-    rewritten.insert(position, moved_change)
-
-
-def _replace_with_rename(
-    rewritten: list[Operation], removal: ops.RemoveField, addition: ops.AddField
-) -> None:
-    """Alter and rename a field, instead of removing it and adding another one."""
-    model_name = removal.model_name
-    old_name = removal.name
-    position = rewritten.index(removal)
-    rewritten[position] = ops.AlterField(model_name, old_name, addition.field)
-    position = rewritten.index(addition)
-    rewritten[position] = ops.RenameField(model_name, old_name, addition.name)
-
-
-def _add_conversions(migration: Migration, state: ProjectState) -> list[Operation]:
-    """Return the operations, with conversions for fields that change type and column.
-
-    Raises :class:`Refused` if an index, a constraint or a foreign key refers to such a
-    field: Django wouldn't recreate it for the new column.
-    """
-    rewritten: list[Operation] = []
-    for operation in migration.operations:
-        if isinstance(operation, ops.AlterField):
-            rewritten += _rewrite_alteration(operation, migration.app_label, state)
-        else:
-            rewritten.append(operation)
-    return rewritten
-
-
-def _rewrite_alteration(
-    operation: ops.AlterField, app_label: str, state: ProjectState
-) -> list[Operation]:
-    """Return a conversion if the operation needs one, and otherwise the operation."""
-    name = operation.name
-    model_name = operation.model_name_lower
-    old_field = find_field(state, app_label, model_name, name)
-    if old_field is None:
-        return [operation]
-    if not _needs_conversion(name, old_field, operation.field):
-        return [operation]
-    if _is_referenced(name, old_field, (app_label, model_name), state):
-        raise Refused(
-            f"{operation.describe()}: "
-            "an index, a constraint or a foreign key refers to the field.\n"
-            "Give the new field another name, and write a ConvertFields operation."
-        )
-    return _make_conversion(operation, old_field)
-
-
-def _needs_conversion(name: str, old: Field, new: Field) -> bool:
-    if get_column(name, old) == get_column(name, new):
-        return False
-    has_same_type = can_store(old, new) and can_store(new, old)
-    if has_same_type:
-        return False
-    return can_compute(old, new)
-
-
-def _is_referenced(
-    name: str, field: Field, model: ModelKey, state: ProjectState
-) -> bool:
-    """Return whether an index, a constraint or a foreign key may refer to a field."""
-    options = state.models[model].options
-    # The name may be anywhere in an expression or a condition, so search their text.
-    definitions = [index.deconstruct() for index in options["indexes"]]
-    definitions += [constraint.deconstruct() for constraint in options["constraints"]]
-    unique_together = options.get("unique_together")
-    text = f"{definitions} {unique_together}"
-    if re.search(rf"\b{name}(\b|__)", text):
-        return True
-    return field_is_referenced(state, model, (name, field))
-
-
-def _make_conversion(operation: ops.AlterField, old_field: Field) -> list[Operation]:
-    """Return the operations that move a field's values to its new column and type."""
-    model_name = operation.model_name
-    name = operation.name
-    # The old column stays until after the rollout, as a field with a temporary name.
-    old_name = f"{name}_before"
-    pinned_field = old_field.clone()
-    pinned_field.db_column = get_column(name, old_field)
-    new_type = _get_cast_type(operation.field)
-    old_type = _get_cast_type(old_field)
-    conversion = operations.ConvertFields(
-        model_name,
-        forwards={name: Cast(old_name, new_type)},
-        backwards={old_name: Cast(name, old_type)},
-    )
-    return [
-        ops.AlterField(model_name, name, pinned_field),
-        ops.RenameField(model_name, name, old_name),
-        ops.AddField(model_name, name, operation.field, operation.preserve_default),
-        conversion,
-        ops.RemoveField(model_name, old_name),
-    ]
-
-
-def _get_cast_type(field: Field) -> Field:
-    """Return a field of the same type, without the options that all fields have."""
-    if get_kind(field) == "text":
-        # On PostgreSQL, a cast to varchar(n) truncates longer values.
-        return TextField()
-    common_options = signature(Field).parameters
-    _, _, _, options = field.deconstruct()
-    type_options = {
-        name: value for name, value in options.items() if name not in common_options
-    }
-    field_class = type(field)
-    return field_class(**type_options)

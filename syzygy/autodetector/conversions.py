@@ -1,0 +1,115 @@
+"""Write a ``ConvertFields`` for a field that gets another type and another column."""
+
+import re
+from inspect import signature
+
+from django.db.migrations import Migration
+from django.db.migrations import operations as ops
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+from django.db.migrations.utils import field_is_referenced
+from django.db.models import Field, TextField
+from django.db.models.functions import Cast
+
+from syzygy import operations
+from syzygy.exceptions import Refused
+from syzygy.stages.column_types import can_compute, can_store, get_kind
+from syzygy.stages.fields import find_field, get_column
+from syzygy.utils.states import ModelKey
+
+
+def add_conversions(migration: Migration, state: ProjectState) -> list[Operation]:
+    """Return the operations, with conversions for fields that change type and column.
+
+    Raises :class:`Refused` if an index, a constraint or a foreign key refers to such a
+    field: Django wouldn't recreate it for the new column.
+    """
+    rewritten: list[Operation] = []
+    for operation in migration.operations:
+        if isinstance(operation, ops.AlterField):
+            rewritten += _rewrite_alteration(operation, migration.app_label, state)
+        else:
+            rewritten.append(operation)
+    return rewritten
+
+
+def _rewrite_alteration(
+    operation: ops.AlterField, app_label: str, state: ProjectState
+) -> list[Operation]:
+    """Return a conversion if the operation needs one, and otherwise the operation."""
+    name = operation.name
+    model_name = operation.model_name_lower
+    old_field = find_field(state, app_label, model_name, name)
+    if old_field is None:
+        return [operation]
+    if not _needs_conversion(name, old_field, operation.field):
+        return [operation]
+    if _is_referenced(name, old_field, (app_label, model_name), state):
+        raise Refused(
+            f"{operation.describe()}: "
+            "an index, a constraint or a foreign key refers to the field.\n"
+            "Give the new field another name, and write a ConvertFields operation."
+        )
+    return _make_conversion(operation, old_field)
+
+
+def _needs_conversion(name: str, old: Field, new: Field) -> bool:
+    if get_column(name, old) == get_column(name, new):
+        return False
+    has_same_type = can_store(old, new) and can_store(new, old)
+    if has_same_type:
+        return False
+    return can_compute(old, new)
+
+
+def _is_referenced(
+    name: str, field: Field, model: ModelKey, state: ProjectState
+) -> bool:
+    """Return whether an index, a constraint or a foreign key may refer to a field."""
+    options = state.models[model].options
+    # The name may be anywhere in an expression or a condition, so search their text.
+    definitions = [index.deconstruct() for index in options["indexes"]]
+    definitions += [constraint.deconstruct() for constraint in options["constraints"]]
+    unique_together = options.get("unique_together")
+    text = f"{definitions} {unique_together}"
+    if re.search(rf"\b{name}(\b|__)", text):
+        return True
+    return field_is_referenced(state, model, (name, field))
+
+
+def _make_conversion(operation: ops.AlterField, old_field: Field) -> list[Operation]:
+    """Return the operations that move a field's values to its new column and type."""
+    model_name = operation.model_name
+    name = operation.name
+    # The old column stays until after the rollout, as a field with a temporary name.
+    old_name = f"{name}_before"
+    pinned_field = old_field.clone()
+    pinned_field.db_column = get_column(name, old_field)
+    new_type = _get_cast_type(operation.field)
+    old_type = _get_cast_type(old_field)
+    conversion = operations.ConvertFields(
+        model_name,
+        forwards={name: Cast(old_name, new_type)},
+        backwards={old_name: Cast(name, old_type)},
+    )
+    return [
+        ops.AlterField(model_name, name, pinned_field),
+        ops.RenameField(model_name, name, old_name),
+        ops.AddField(model_name, name, operation.field, operation.preserve_default),
+        conversion,
+        ops.RemoveField(model_name, old_name),
+    ]
+
+
+def _get_cast_type(field: Field) -> Field:
+    """Return a field of the same type, without the options that all fields have."""
+    if get_kind(field) == "text":
+        # On PostgreSQL, a cast to varchar(n) truncates longer values.
+        return TextField()
+    common_options = signature(Field).parameters
+    _, _, _, options = field.deconstruct()
+    type_options = {
+        name: value for name, value in options.items() if name not in common_options
+    }
+    field_class = type(field)
+    return field_class(**type_options)
