@@ -108,7 +108,7 @@ class MigrationAutodetector(internals.AutodetectorHooks):
         }
         self.refusals: list[str] = []
         # The migrations that are written in place of each detected one.
-        self._parts: dict[Key, list[Migration]] = {}
+        self._replacements: dict[Key, list[Migration]] = {}
 
         detected = _sort_by_dependencies(found)
         for migration in detected:
@@ -116,25 +116,29 @@ class MigrationAutodetector(internals.AutodetectorHooks):
             migration.operations = add_conversions(migration, state)
 
         for judged in judge_migrations(detected, state):
-            self._parts[judged.key] = []
-            self._add_parts(judged.operations, judged.migration)
+            self._replacements[judged.key] = []
+            self._add_migrations(judged.operations, judged.migration)
 
         if self.refusals:
             raise Refused("\n\n".join(self.refusals))
         return self.migrations
 
-    def _add_parts(self, steps: list[JudgedOperation], detected: Migration) -> None:
+    def _add_migrations(
+        self, judged_operations: list[JudgedOperation], detected: Migration
+    ) -> None:
         """Add a migration for each stage that the operations of ``detected`` need."""
         app_label = detected.app_label
         if self._is_requested(app_label):
-            steps = [self._choose_stage(step) for step in steps]
-        steps = [_allow_postponing(step) for step in steps]
-        parts = _split_by_stage(steps, app_label)
-        if parts is None:
-            self._refuse_order(steps, app_label)
-            parts = [steps]
-        for part in parts:
-            self._add_migration(part, detected)
+            judged_operations = [
+                self._choose_stage(judged) for judged in judged_operations
+            ]
+        judged_operations = [_allow_postponing(judged) for judged in judged_operations]
+        files = _split_by_stage(judged_operations, app_label)
+        if files is None:
+            self._refuse_order(judged_operations, app_label)
+            files = [judged_operations]
+        for file_operations in files:
+            self._add_migration(file_operations, detected)
 
     def _is_requested(self, app_label: str) -> bool:
         """Return whether the command was run for an app.
@@ -144,14 +148,14 @@ class MigrationAutodetector(internals.AutodetectorHooks):
         specified_apps = self.questioner.specified_apps
         return not specified_apps or app_label in specified_apps
 
-    def _choose_stage(self, step: JudgedOperation) -> JudgedOperation:
+    def _choose_stage(self, judged: JudgedOperation) -> JudgedOperation:
         """Give an unsafe operation the stage that the developer chooses.
 
         If the developer chooses none, record a refusal.
         """
-        operation, verdict = step
+        operation, verdict = judged
         if verdict.safe:
-            return step
+            return judged
         answer = self._ask_for_stage(operation, verdict)
         if answer == _Answer.QUIT:
             # Carry on, so that the error lists all unsafe changes.
@@ -188,45 +192,49 @@ class MigrationAutodetector(internals.AutodetectorHooks):
             return _Answer.QUIT
         return _Answer.POST_DEPLOY
 
-    def _refuse_order(self, steps: list[JudgedOperation], app_label: str) -> None:
+    def _refuse_order(
+        self, judged_operations: list[JudgedOperation], app_label: str
+    ) -> None:
         """Record the refusal of operations that can't be divided into two stages."""
         if not self._refuses_unsafe or not self._is_requested(app_label):
             return
         descriptions = []
-        for operation, verdict in steps:
+        for operation, verdict in judged_operations:
             if verdict.required:
                 descriptions.append(operation.describe())
-        changes = "; ".join(descriptions)
+        listing = "; ".join(descriptions)
         self.refusals.append(
-            f"No rollout can apply these changes in order: {changes}.\n"
+            f"No rollout can apply these changes in order: {listing}.\n"
             "Make the changes in two releases."
         )
 
-    def _add_migration(self, steps: list[JudgedOperation], detected: Migration) -> None:
+    def _add_migration(
+        self, judged_operations: list[JudgedOperation], detected: Migration
+    ) -> None:
         """Add a migration that has some of the operations of ``detected``."""
         app_migrations = self.migrations[detected.app_label]
         number = len(app_migrations) + 1
         stage = None
-        verdict = combine_verdicts(steps)
+        verdict = combine_verdicts(judged_operations)
         if verdict is not None:
             stage = verdict.stage
 
-        part = copy(detected)
-        part.name = f"auto_{number}"  # Django chooses the final name later.
-        part.operations = [step.operation for step in steps]
-        part.stage = stage  # type: ignore[attr-defined]
-        part.dependencies = self._get_dependencies(part, stage, detected)
+        migration = copy(detected)
+        migration.name = f"auto_{number}"  # Django chooses the final name later.
+        migration.operations = [judged.operation for judged in judged_operations]
+        migration.stage = stage  # type: ignore[attr-defined]
+        migration.dependencies = self._get_dependencies(migration, stage, detected)
 
-        app_migrations.append(part)
-        self._parts[detected.app_label, detected.name].append(part)
+        app_migrations.append(migration)
+        self._replacements[detected.app_label, detected.name].append(migration)
 
     def _get_dependencies(
-        self, part: Migration, stage: Stage | None, detected: Migration
+        self, migration: Migration, stage: Stage | None, detected: Migration
     ) -> list[Key]:
         """Return the dependencies of the next part of a detected migration."""
         app_label = detected.app_label
         app_migrations = self.migrations[app_label]
-        is_first_part = not self._parts[app_label, detected.name]
+        is_first_file = not self._replacements[app_label, detected.name]
         dependencies = []
         if app_migrations:
             previous = app_migrations[-1]
@@ -234,24 +242,24 @@ class MigrationAutodetector(internals.AutodetectorHooks):
 
         for dependency in detected.dependencies:
             dependency_label, _ = dependency
-            is_on_disk = dependency not in self._parts
+            is_on_disk = dependency not in self._replacements
             if is_on_disk:
                 # The second part has this dependency through the first part.
-                if is_first_part:
+                if is_first_file:
                     dependencies.append(dependency)
             elif dependency_label != app_label:
-                needed = self._find_last_needed_part(part, stage, dependency)
+                needed = self._find_last_needed(migration, stage, dependency)
                 if needed is not None:
                     dependencies.append((dependency_label, needed.name))
         return dependencies
 
-    def _find_last_needed_part(
-        self, part: Migration, stage: Stage | None, dependency: Key
+    def _find_last_needed(
+        self, migration: Migration, stage: Stage | None, dependency: Key
     ) -> Migration | None:
-        """Return the last part of a detected dependency that ``part`` has to follow."""
-        for other in reversed(self._parts[dependency]):
+        """Return the last part of a detected dependency that ``migration`` has to follow."""
+        for other in reversed(self._replacements[dependency]):
             # A pre-deploy part needn't depend on the parts that it may overtake.
-            if stage is Stage.POST_DEPLOY or not may_overtake(part, other):
+            if stage is Stage.POST_DEPLOY or not may_overtake(migration, other):
                 return other
         return None
 
@@ -319,55 +327,57 @@ def _with_stage(operation: Operation, stage: Stage) -> Operation:
     return staged_class(*args, **kwargs, stage=stage)
 
 
-def _allow_postponing(step: JudgedOperation) -> JudgedOperation:
+def _allow_postponing(judged: JudgedOperation) -> JudgedOperation:
     """Keep a constraint that the old release obeys apart from pre-deploy operations.
 
     Another migration of the same rollout may yet require the constraint to wait.
     """
-    operation, verdict = step
+    operation, verdict = judged
     if verdict.stage is not Stage.PRE_DEPLOY or verdict.required:
-        return step
+        return judged
     if verdict.codes.isdisjoint(OBEYED_CODES):
-        return step
+        return judged
     postponed = verdict._replace(stage=Stage.POST_DEPLOY, required=True)
     return JudgedOperation(operation, postponed)
 
 
 def _split_by_stage(
-    steps: list[JudgedOperation], app_label: str
+    judged_operations: list[JudgedOperation], app_label: str
 ) -> list[list[JudgedOperation]] | None:
     """Return the operations for each file to write: one file, or one for each stage.
 
     Return ``None`` if the operations need both stages, but can't be divided.
     """
-    verdict = combine_verdicts(steps)
+    verdict = combine_verdicts(judged_operations)
     if verdict is not None:
         # No migration can overtake a rename, so a safe rename isn't postponed with
         # other operations.
         is_post_deploy = verdict.stage is Stage.POST_DEPLOY
-        postpones_rename = is_post_deploy and _has_rename(steps)
+        postpones_rename = is_post_deploy and _has_rename(judged_operations)
         if not postpones_rename:
-            return [steps]
+            return [judged_operations]
 
-    first_part = find_first_part(steps, app_label)
+    first_part = find_first_part(judged_operations, app_label)
     if not first_part:
         needs_both_stages = verdict is None
         if needs_both_stages:
             return None
-        return [steps]
-    if has_conversion(steps):
-        return [steps]  # It stays one file, which "migrate" runs in two parts.
+        return [judged_operations]
+    if has_conversion(judged_operations):
+        return [
+            judged_operations
+        ]  # It stays one file, which "migrate" runs in two parts.
 
     pre_deploy = []
     post_deploy = []
-    for position, step in enumerate(steps):
+    for position, judged in enumerate(judged_operations):
         if position in first_part:
-            pre_deploy.append(step)
+            pre_deploy.append(judged)
         else:
-            post_deploy.append(step)
+            post_deploy.append(judged)
     return [pre_deploy, post_deploy]
 
 
-def _has_rename(steps: list[JudgedOperation]) -> bool:
+def _has_rename(judged_operations: list[JudgedOperation]) -> bool:
     renames = (ops.RenameField, ops.RenameModel)
-    return any(isinstance(step.operation, renames) for step in steps)
+    return any(isinstance(judged.operation, renames) for judged in judged_operations)

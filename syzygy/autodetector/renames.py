@@ -15,11 +15,11 @@ def keep_tables(migration: Migration, state: ProjectState) -> list[Operation]:
     table twice. For such a many-to-many field, it would drop the join table with its
     rows, and create it again.
     """
-    table_changes = {}
+    table_alterations = {}
     additions_by_table = {}
     for operation in migration.operations:
         if isinstance(operation, ops.AlterModelTable):
-            table_changes[operation.name_lower] = operation
+            table_alterations[operation.name_lower] = operation
         elif isinstance(operation, ops.AddField):
             join_table = getattr(operation.field, "db_table", None)
             additions_by_table[join_table] = operation
@@ -27,9 +27,9 @@ def keep_tables(migration: Migration, state: ProjectState) -> list[Operation]:
     rewritten = list(migration.operations)
     for operation in migration.operations:
         if isinstance(operation, ops.RenameModel):
-            table_change = table_changes.get(operation.new_name_lower)
-            if table_change is not None:
-                _set_table_before_rename(rewritten, operation, table_change)
+            alteration = table_alterations.get(operation.new_name_lower)
+            if alteration is not None:
+                _set_table_before_rename(rewritten, operation, alteration)
         elif isinstance(operation, ops.RemoveField):
             model = (migration.app_label, operation.model_name_lower)
             old_field = find_field(state, *model, operation.name)
@@ -45,13 +45,13 @@ def keep_tables(migration: Migration, state: ProjectState) -> list[Operation]:
 def _set_table_before_rename(
     rewritten: list[Operation],
     rename: ops.RenameModel,
-    table_change: ops.AlterModelTable,
+    alteration: ops.AlterModelTable,
 ) -> None:
     """Move a change of ``db_table`` before the rename, which then keeps the table."""
-    rewritten.remove(table_change)
+    rewritten.remove(alteration)
     position = rewritten.index(rename)
-    moved_change = ops.AlterModelTable(rename.old_name, table_change.table)
-    rewritten.insert(position, moved_change)
+    moved = ops.AlterModelTable(rename.old_name, alteration.table)
+    rewritten.insert(position, moved)
 
 
 def _replace_with_rename(

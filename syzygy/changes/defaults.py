@@ -18,7 +18,7 @@ from syzygy.rows.defaults import (
     TemporaryValue,
 )
 from syzygy.stages.column_types import get_kind
-from syzygy.stages.field_copies import change
+from syzygy.stages.field_copies import with_options
 from syzygy.stages.fields import has_computed_default, is_automatic_timestamp
 from syzygy.utils import internals
 
@@ -103,15 +103,15 @@ def _get_distinct_default(
 
 
 def _make_nullable(field: Field, db_default: TemporaryDefault) -> Field:
-    return change(field, db_default=db_default, null=True, default=NOT_PROVIDED)
+    return with_options(field, db_default=db_default, null=True, default=NOT_PROVIDED)
 
 
 def _with_current_time(field: Field, purpose: Purpose) -> Field:
     # If the output field had a name, Django would look for its model.
-    output_field = change(field, name=None)
+    output_field = with_options(field, name=None)
     current_time = Cast(Now(), output_field)
     default = TemporaryExpression(current_time, purpose)
-    return change(field, db_default=default)
+    return with_options(field, db_default=default)
 
 
 def _with_constant_default(
@@ -126,7 +126,7 @@ def _with_constant_default(
         return field
     default = TemporaryValue(value, purpose)
     default.is_computed = has_computed_default(field)
-    return change(field, db_default=default)
+    return with_options(field, db_default=default)
 
 
 def _get_default_value(field: Field, connection: BaseDatabaseWrapper) -> object:

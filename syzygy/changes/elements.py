@@ -7,7 +7,7 @@ from django.db.models import BaseConstraint, Field, Model
 
 from syzygy.rows.fields import get_column, get_field
 from syzygy.stages.column_types import can_store
-from syzygy.stages.field_copies import change
+from syzygy.stages.field_copies import with_options
 from syzygy.stages.fields import has_constraint
 from syzygy.stages.restrictions import UniqueSets, get_unique_sets
 from syzygy.utils.states import ModelKey
@@ -98,22 +98,22 @@ def keep_temporary_changes(declared: Field, actual: Field, altered: Field) -> Fi
 
     is_not_null_dropped = actual.null and not declared.null
     if is_not_null_dropped and not altered.null:
-        field = change(field, null=True)
+        field = with_options(field, null=True)
 
     is_unique_dropped = declared.unique and not actual.unique
     if is_unique_dropped and altered.unique:
-        field = change(field, unique=False)
+        field = with_options(field, unique=False)
 
     is_foreign_key_dropped = has_constraint(declared) and not has_constraint(actual)
     if is_foreign_key_dropped and has_constraint(altered):
-        field = change(field, db_constraint=False)
+        field = with_options(field, db_constraint=False)
     return field
 
 
 def with_type(field: Field, other: Field) -> Field:
     """Return a field with the options of ``field``, and the type of ``other``."""
     options = {name: getattr(field, name, None) for name in _OPTIONS_BESIDE_TYPE}
-    return change(other, **options)
+    return with_options(other, **options)
 
 
 def get_element(state: ProjectState, key: ElementKey) -> Element | None:

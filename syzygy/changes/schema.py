@@ -30,7 +30,7 @@ from syzygy.changes.translation import (
 from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind, MigrationKey
 from syzygy.journal.tables import Journal
 from syzygy.rows.defaults import get_purpose, is_null_default
-from syzygy.stages.field_copies import change
+from syzygy.stages.field_copies import with_options
 from syzygy.utils.states import copy_models, get_model
 
 # With these statuses, the statement of a change may or may not have run.
@@ -307,7 +307,7 @@ def _get_alterations(
     becomes_nullable = target.null and not current.null
     if becomes_nullable and target.has_db_default():
         # MySQL needs the column to be nullable before it gets the default.
-        nullable = change(current, null=True)
+        nullable = with_options(current, null=True)
         yield ops.AlterField(model_name, name, nullable)
     if _get_signature(current) != _get_signature(target):
         yield ops.AlterField(model_name, name, target)

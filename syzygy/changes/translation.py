@@ -27,7 +27,7 @@ from syzygy.changes.elements import (
 from syzygy.journal.records import Definition, Entry, EntryKey, Kind
 from syzygy.rows.defaults import Purpose, get_purpose, is_null_default
 from syzygy.stages.effects import flatten
-from syzygy.stages.field_copies import change
+from syzygy.stages.field_copies import with_options
 from syzygy.stages.fields import get_column
 from syzygy.stages.restrictions import (
     Restriction,
@@ -301,13 +301,13 @@ def _apply_change(
     kind = row.key.kind
     if kind is Kind.TEMPORARY_DEFAULT and not field.has_db_default():
         default = get_default(row, field)
-        return change(field, db_default=default)
+        return with_options(field, db_default=default)
     if kind is Kind.DROPPED_NOT_NULL:
-        return change(field, null=True)
+        return with_options(field, null=True)
     if kind is Kind.DROPPED_UNIQUE:
-        return change(field, unique=False)
+        return with_options(field, unique=False)
     if kind is Kind.DROPPED_FOREIGN_KEY:
-        return change(field, db_constraint=False)
+        return with_options(field, db_constraint=False)
     if kind is Kind.WIDENED_COLUMN:
         return build_type(field, row.definition)
     return field
@@ -318,10 +318,10 @@ def build_type(declared: Field, definition: Definition) -> Field:
     if "base_field" in definition:
         array = cast("ArrayField[object, object]", declared)
         base_field = build_type(array.base_field, definition["base_field"])
-        return change(declared, base_field=base_field)
+        return with_options(declared, base_field=base_field)
     sizes = {name: definition[name] for name in _SIZES if name in definition}
     internal_type = definition["type"]
     if internal_type == declared.get_internal_type():
-        return change(declared, **sizes)
+        return with_options(declared, **sizes)
     field_class = getattr(models, internal_type)
     return with_type(declared, field_class(**sizes))

@@ -272,7 +272,7 @@ class BackfillPlanner:
         yield Step(
             kind=StepKind.BACKFILL,
             description=operation.describe(),
-            run=partial(operation.fill, self.connection, app_label, state),
+            run=partial(operation.update_rows, self.connection, app_label, state),
             owner=job.key,
             table=table,
             accesses=[Access(table, ROW_LOCKS, Work.SCAN)],

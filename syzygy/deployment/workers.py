@@ -247,7 +247,7 @@ class _Worker:
             )
         state = loader.project_state(self.migration_key, at_end=False)
         with lock_timeouts(get_backend(self.connection)):
-            operation.fill(self.connection, self.app_label, state, key_range)
+            operation.update_rows(self.connection, self.app_label, state, key_range)
 
     def _find_operation(self, loader: Loader) -> Backfill | None:
         """Return the operation, if this worker has the source that was enqueued."""

@@ -29,56 +29,56 @@ def describe_acceptance(
     The migrations in question then run before the rollout, like a plain ``migrate``.
     That includes the errors which only these stages cause.
     """
-    early = _find_early_migrations(graph, schedule)
+    pre_deploy = _find_migrations_to_declare(graph, schedule)
     own_migrations = []
     for judged in select_own(graph, schedule.judged):
-        if judged.key in early:
+        if judged.key in pre_deploy:
             own_migrations.append(judged._replace(verdict=_PRE_DEPLOY, first_part=[]))
         else:
             own_migrations.append(judged)
-    verdicts = schedule.verdicts | dict.fromkeys(early, _PRE_DEPLOY)
+    verdicts = schedule.verdicts | dict.fromkeys(pre_deploy, _PRE_DEPLOY)
     findings = lint(own_migrations, verdicts, connection)
     errors = group_by_migration(finding for finding in findings if finding.is_error)
 
     own_keys = {judged.key for judged in own_migrations}
     lines = ["To accept these risks instead, write the following."]
-    entries = []
+    overrides = []
     for judged in schedule.judged:
         migration = judged.migration
         codes = sorted({finding.code for finding in errors.get(str(migration), [])})
-        needs_stage = judged.key in early
+        needs_stage = judged.key in pre_deploy
         # A stage in the file would have no effect next to an override.
         is_editable = judged.key in own_keys and not conf.get_override(*judged.key)
         if needs_stage and not is_editable:
-            entries.append(f'    "{migration}": Stage.PRE_DEPLOY,')
+            overrides.append(f'    "{migration}": Stage.PRE_DEPLOY,')
             needs_stage = False
             codes = [code for code in codes if code == COPY_THEN_DROP]
         if codes or needs_stage:
             lines += _describe_edit(migration, codes, needs_stage=needs_stage)
-    if entries:
-        lines += ["In MIGRATION_STAGES_OVERRIDE, in the settings:", *entries]
-    if early:
+    if overrides:
+        lines += ["In MIGRATION_STAGES_OVERRIDE, in the settings:", *overrides]
+    if pre_deploy:
         lines.append('Stage needs "from syzygy import Stage".')
     return "\n".join(lines)
 
 
-def _find_early_migrations(graph: MigrationGraph, schedule: Schedule) -> set[Key]:
+def _find_migrations_to_declare(graph: MigrationGraph, schedule: Schedule) -> set[Key]:
     """Return the migrations that solve all problems if they are pre-deploy."""
     verdicts = schedule.verdicts
-    early = set()
+    pre_deploy = set()
     for problem in schedule.problems:
         migration = problem.migration
-        early.add(problem.cause or (migration.app_label, migration.name))
+        pre_deploy.add(problem.cause or (migration.app_label, migration.name))
     # These migrations take along the dependencies that they can't overtake.
-    moved = set(early)
+    moved = set(pre_deploy)
     for key in reversed(verdicts):
-        if key not in moved and get_whole_key(key) not in early:
+        if key not in moved and get_whole_key(key) not in pre_deploy:
             continue
         for blocker in find_blockers(graph, key, verdicts):
             moved.add(blocker)
             if verdicts[blocker].needs is Stage.POST_DEPLOY:
-                early.add(blocker)
-    return early
+                pre_deploy.add(blocker)
+    return pre_deploy
 
 
 def _describe_edit(

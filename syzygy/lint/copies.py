@@ -87,7 +87,7 @@ def find_lost_copies(subject: Subject) -> Iterator[LostCopy]:
             yield LostCopy(copy, subject, drop)
 
 
-def describe_unfilled_rows(subject: Subject) -> str | None:
+def describe_missed_rows(subject: Subject) -> str | None:
     """Return a warning if a field is filled before the rollout, and required after."""
     operation = subject.operation
     if not isinstance(operation, AlterField) or subject.model is None:
@@ -99,11 +99,11 @@ def describe_unfilled_rows(subject: Subject) -> str | None:
     if not subject.table or subject.verdict.needs is not Stage.POST_DEPLOY:
         return None
     field = Drop(subject.model, operation.name, operation.field)
-    fill = _find_unrepeated(subject, field)
-    if fill is None:
+    backfill = _find_unrepeated(subject, field)
+    if backfill is None:
         return None
     return (
-        f"{fill.migration} fills {field} before the rollout, so it misses the rows "
+        f"{backfill.migration} fills {field} before the rollout, so it misses the rows "
         'that the old release writes afterwards. "migrate" fails on these rows.\n'
         'Before you run "migrate", fill only the rows in which the column is NULL.'
     )

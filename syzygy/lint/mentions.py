@@ -165,10 +165,10 @@ class _Reader:
         elif issubclass(kind, Combinable | Q):
             self.mentions.add_string(repr(value))
         elif kind.__module__ != "django.utils.functional":
-            for part in self._get_parts(value):
-                self.read(part)
+            for item in self._get_contents(value):
+                self.read(item)
 
-    def _get_parts(self, value: object) -> Iterable[object]:
+    def _get_contents(self, value: object) -> Iterable[object]:
         match value:
             case list() | tuple() | set() | frozenset():
                 return value

@@ -18,9 +18,9 @@ from syzygy.lint.git import find_new
 from syzygy.lint.linter import lint
 from syzygy.lint.problems import report_problems
 from syzygy.preview.plan import PlannedStep
-from syzygy.stages.decision import JudgedMigration, judge_selected
+from syzygy.stages.decision import JudgedMigration, judge_rollouts
 from syzygy.stages.destructive_sql import find_destructive_sql
-from syzygy.stages.graph import Key, find_history
+from syzygy.stages.graph import Key, find_exempt_migrations
 from syzygy.stages.rules.verdicts import SPLIT, Verdict
 from syzygy.stages.schedule import make_schedule
 
@@ -32,14 +32,14 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
     """
     loader = MigrationLoader(connection)
     applied = set(loader.applied_migrations)
-    selected = _select_migrations(loader) - applied
+    checked = _select_migrations(loader) - applied
     # No release is using a database without any applied migration.
     has_old_release = bool(applied)
     review = _Review(connection, loader.graph, has_old_release=has_old_release)
     review.existing_tables = connection.introspection.table_names()
-    if has_old_release and selected:
+    if has_old_release and checked:
         review.planned_steps = locks.read_steps(connection)
-    return review.run(selected, each_alone=False)
+    return review.run(checked, each_alone=False)
 
 
 def review_since(connection: BaseDatabaseWrapper, ref: str) -> Report:
@@ -50,9 +50,9 @@ def review_since(connection: BaseDatabaseWrapper, ref: str) -> Report:
     """
     loader = MigrationLoader(None)
     own_migrations = _get_own_migrations(loader)
-    selected = _select_migrations(loader) & find_new(own_migrations, ref)
+    checked = _select_migrations(loader) & find_new(own_migrations, ref)
     review = _Review(connection, loader.graph, has_old_release=True)
-    report = review.run(selected, each_alone=False)
+    report = review.run(checked, each_alone=False)
     report.findings.extend(find_edited_migrations(own_migrations, ref))
     return report
 
@@ -64,8 +64,8 @@ def review_all(connection: BaseDatabaseWrapper) -> Report:
     """
     loader = MigrationLoader(None)
     review = _Review(connection, loader.graph, has_old_release=False)
-    selected = _select_migrations(loader)
-    return review.run(selected, each_alone=True)
+    checked = _select_migrations(loader)
+    return review.run(checked, each_alone=True)
 
 
 def _get_own_migrations(loader: MigrationLoader) -> dict[Key, Migration]:
@@ -80,7 +80,7 @@ def _select_migrations(loader: MigrationLoader) -> set[Key]:
     """Return the project's own migrations that come after the baseline."""
     graph = loader.graph
     own_keys = {key for key in _get_own_migrations(loader) if key in graph.nodes}
-    return own_keys - find_history(graph)
+    return own_keys - find_exempt_migrations(graph)
 
 
 class _Review:
@@ -104,8 +104,8 @@ class _Review:
         self.planned_steps: Mapping[Key, list[PlannedStep]] = {}
         self.report = Report(findings=[], summaries=[])
 
-    def run(self, selected: Collection[Key], *, each_alone: bool) -> Report:
-        rollouts = judge_selected(self.graph, selected, each_alone=each_alone)
+    def run(self, checked: Collection[Key], *, each_alone: bool) -> Report:
+        rollouts = judge_rollouts(self.graph, checked, each_alone=each_alone)
         for rollout in rollouts:
             self._add_rollout(rollout)
         return self.report

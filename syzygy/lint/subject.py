@@ -61,8 +61,8 @@ class Subject:
         """The schema changes of a ``RunSQL``, except to this rollout's new tables."""
         if not isinstance(self.operation, RunSQL):
             return []
-        changes = find_ddl_actions(self.operation.sql)
-        return [change for change in changes if change.table not in self.new_tables]
+        actions = find_ddl_actions(self.operation.sql)
+        return [action for action in actions if action.table not in self.new_tables]
 
     @property
     def new_tables(self) -> set[str]:

@@ -8,7 +8,7 @@ from django.db.migrations.operations.base import Operation
 from syzygy import conf
 from syzygy.backends.statements import Obstacle
 from syzygy.stages.effects import is_schema_only
-from syzygy.stages.split_advice import File, describe_files
+from syzygy.stages.split_advice import SuggestedFile, describe_files
 
 # The remedy of a lock that no change to the migration avoids.
 ACCEPT_LOCK = 'Migrate with "--allow-long-locks" while few clients use the table.'
@@ -35,7 +35,7 @@ def find_obstacle(migration: Migration) -> Obstacle | None:
     return Obstacle("its migration has atomic = False", remedy)
 
 
-def _separate_schema_changes(migration: Migration) -> list[File]:
+def _separate_schema_changes(migration: Migration) -> list[SuggestedFile]:
     """Return the files in which no operation keeps another from running online."""
     operations = migration.operations
     files = []
@@ -44,11 +44,11 @@ def _separate_schema_changes(migration: Migration) -> list[File]:
         key=lambda position: _runs_as_written(operations[position], migration),
     ):
         if not is_as_written:
-            remark = "in a transaction, which is the default"
-            files.append(File(list(positions), remark))
+            advice = "in a transaction, which is the default"
+            files.append(SuggestedFile(list(positions), advice))
             continue
-        remark = f"with atomic = {migration.atomic}"
-        files += [File([position], remark) for position in positions]
+        advice = f"with atomic = {migration.atomic}"
+        files += [SuggestedFile([position], advice) for position in positions]
     return files
 
 
@@ -65,5 +65,7 @@ def suggest_separate_files(migration: Migration) -> str:
     count = len(migration.operations)
     if count == 1:
         return ACCEPT_LOCK
-    files = [File([position], "with one operation") for position in range(count)]
+    files = [
+        SuggestedFile([position], "with one operation") for position in range(count)
+    ]
     return f"{describe_files(migration, files)}\n{_SAME_STAGE}"

@@ -349,16 +349,16 @@ class Alteration:
 
         def attempt() -> None:
             # Before the first statement, so that no table is locked meanwhile.
-            prepared = states.prepare(
+            bound = states.bind(
                 self.migration, self.state, renders_for_python=self.database.is_in_use
             )
             with internals.closing_abandoned_transaction(connection), transaction():
                 self._check_builds(online_planner)
                 for statement in prologue:
                     backend.execute_ddl(statement)
-                returned_state = self._run_operations(prepared, running.note_code)
+                returned_state = self._run_operations(bound, running.note_code)
                 online_planner.prebuilt.forget_taken_over()
-            self._result = prepared.result or returned_state
+            self._result = bound.result or returned_state
 
         if self._new_changes:
             self.database.journal.ensure_tables()
@@ -391,7 +391,7 @@ class Alteration:
         raise CommandError(f"{problem} The migration wasn't {outcome}.\n{advice}")
 
     def _run_operations(
-        self, prepared: states.PreparedMigration, on_code: Callable[[str], None]
+        self, bound: states.BoundMigration, on_code: Callable[[str], None]
     ) -> ProjectState:
         journal = self.database.journal
         if self.claim:
@@ -401,7 +401,7 @@ class Alteration:
             # Reverse SQL and custom operations don't follow the state, so the catalog
             # has to confirm the temporary changes.
             outcome = EntryStatus.INTENDED
-        migration = project_code.watch(prepared.migration, on_code)
+        migration = project_code.watch(bound.migration, on_code)
         originals = migration.operations
         with (
             recorded(journal, self.before, self.after, self._owner_of_changes, outcome),
@@ -409,9 +409,9 @@ class Alteration:
         ):
             migration.operations = list(operations)
             if self.run_and_record:
-                return self.run_and_record(prepared.state, migration)
+                return self.run_and_record(bound.state, migration)
             with self.database.connection.schema_editor() as editor:
-                return migration.apply(prepared.state, editor)
+                return migration.apply(bound.state, editor)
 
 
 def _adds_expression(operation: Operation) -> bool:

@@ -30,7 +30,7 @@ from syzygy.rows import backfills
 from syzygy.rows.defaults import get_purpose
 from syzygy.rows.fields import get_field
 from syzygy.rows.violations import find_rounded, loses_decimal_places
-from syzygy.stages.field_copies import change
+from syzygy.stages.field_copies import with_options
 from syzygy.stages.fields import find_field
 from syzygy.stages.graph import Key
 from syzygy.stages.split import get_key
@@ -213,7 +213,7 @@ def _combine_changes(declared: Field, actual: Field, needed: Field) -> Field:
     has_temporary_default = actual.has_db_default() and not declared.has_db_default()
     needs_own_default = field.has_db_default() and get_purpose(field)
     if has_temporary_default and not needs_own_default:
-        return change(field, db_default=actual.db_default)
+        return with_options(field, db_default=actual.db_default)
     return field
 
 
@@ -284,11 +284,11 @@ class _Restorer:
     def restore_partially(self, field: Field) -> Steps:
         """Restore a field except for NOT NULL, or failing that, only its default."""
         current = self._get_current_field()
-        except_not_null = change(field, null=current.null)
+        except_not_null = with_options(field, null=current.null)
         rejected = yield from self.try_to_restore(except_not_null)
         if rejected:
             current = self._get_current_field()
-            only_default = change(current, db_default=field.db_default)
+            only_default = with_options(current, db_default=field.db_default)
             yield from self.try_to_restore(only_default)
 
     def _get_current_field(self) -> Field:

@@ -43,7 +43,7 @@ class _Heartbeat(NamedTuple):
     party_id: str
     round_id: str
     name: str
-    plan: str
+    fingerprint: str
 
 
 class _Notification(NamedTuple):
@@ -61,7 +61,7 @@ class Party:
     the process that replaces it never count as two, although the cache still has the
     heartbeat of the first.
 
-    ``database`` identifies the database, and ``plan`` the migrations and options.
+    ``database`` identifies the database, and ``fingerprint`` the migrations and options.
     ``size`` is the number of parties that complete the quorum.
 
     Each call of :meth:`check_in` updates three attributes:
@@ -72,20 +72,20 @@ class Party:
     """
 
     def __init__(
-        self, backend: CacheQuorum, database: str, plan: str, size: int
+        self, backend: CacheQuorum, database: str, fingerprint: str, size: int
     ) -> None:
         self.has_quorum = False
         self.present: list[str] = []
         self.status = ""
         self._backend = backend
         self._database = database
-        self._plan = plan
+        self._fingerprint = fingerprint
         self._size = size
         self._slot = 0
         self._id = uuid4().hex
         self._name = f"{socket.gethostname()} (process {os.getpid()})"
         # A notification that already exists is about an earlier attempt.
-        self._stale_notification = backend.read(database, plan)
+        self._stale_notification = backend.read(database, fingerprint)
 
     def check_in(self) -> None:
         """Exchange state with the other parties. Repeat this until ``has_quorum``.
@@ -98,7 +98,7 @@ class Party:
         try:
             notification = self._read_notification()
             if notification is None:
-                self._take_part_in_round()
+                self._join_round()
         except CommandError as error:
             # The cache may be available again at the next check-in.
             self.status = str(error)
@@ -118,14 +118,14 @@ class Party:
             failure = f"{self._name} failed: {failure}"
         notification = _Notification(unique_id=uuid4().hex, failure=failure)
         try:
-            self._write(self._plan, tuple(notification), NOTIFICATION_TIMEOUT)
+            self._write(self._fingerprint, tuple(notification), NOTIFICATION_TIMEOUT)
         except CommandError as error:
             # The other parties will look at the database when their timeout expires.
             message = "The other clusters of the quorum can't be notified. %s"
             logger.warning(message, error)
 
     def _read_notification(self) -> _Notification | None:
-        entry = self._backend.read(self._database, self._plan)
+        entry = self._backend.read(self._database, self._fingerprint)
         if not entry or entry == self._stale_notification:
             return None
         return _Notification(*entry)
@@ -134,7 +134,7 @@ class Party:
         entries = self._backend.read_many(self._database, SLOTS)
         return [_Heartbeat(*entry) for entry in entries]
 
-    def _take_part_in_round(self) -> None:
+    def _join_round(self) -> None:
         """Send a heartbeat, and notify the others if the round has enough parties."""
         round_id = self._backend.read(self._database, _ROUND_ENTRY)
         heartbeats = self._read_heartbeats()
@@ -151,7 +151,8 @@ class Party:
         in_round = [
             heartbeat
             for heartbeat in heartbeats
-            if heartbeat.plan == self._plan and heartbeat.round_id == round_id
+            if heartbeat.fingerprint == self._fingerprint
+            and heartbeat.round_id == round_id
         ]
         if len(in_round) >= self._size:
             self.notify()
@@ -166,23 +167,23 @@ class Party:
             party_id=self._id,
             round_id=round_id,
             name=self._name,
-            plan=self._plan,
+            fingerprint=self._fingerprint,
         )
         self._write(self._slot, tuple(heartbeat), HEARTBEAT_TIMEOUT)
 
     def _update_status(self, heartbeats: list[_Heartbeat]) -> None:
-        with_same_plan = {self._name}
-        with_other_plan = []
+        matching = {self._name}
+        others = []
         for heartbeat in heartbeats:
-            if heartbeat.plan == self._plan:
-                with_same_plan.add(heartbeat.name)
+            if heartbeat.fingerprint == self._fingerprint:
+                matching.add(heartbeat.name)
             else:
-                with_other_plan.append(heartbeat.name)
-        self.present = sorted(with_same_plan)
+                others.append(heartbeat.name)
+        self.present = sorted(matching)
         names = ", ".join(self.present)
         self.status = f"Joined: {names}."
-        if with_other_plan:
-            names = ", ".join(sorted(with_other_plan))
+        if others:
+            names = ", ".join(sorted(others))
             self.status += f" With other migrations or options: {names}."
 
     def _write(self, name: str | int, value: object, timeout: int) -> None:

@@ -99,7 +99,7 @@ def _create_party(connection: BaseDatabaseWrapper, quorum: Quorum) -> Party:
     return Party(
         backend=backend,
         database=_identify_database(connection),
-        plan=_hash_plan(quorum),
+        fingerprint=_make_fingerprint(quorum),
         size=quorum.size,
     )
 
@@ -116,11 +116,11 @@ def _identify_database(connection: BaseDatabaseWrapper) -> str:
     return f"{name} {first_applied}"
 
 
-def _hash_plan(quorum: Quorum) -> str:
+def _make_fingerprint(quorum: Quorum) -> str:
     """Return a hash of the options and migration names that all parties must share."""
     migrations = sorted(MigrationLoader(None).disk_migrations)
-    plan = f"{quorum.size} {quorum.goal} {migrations}"
-    return sha256(plan.encode()).hexdigest()
+    fingerprint = f"{quorum.size} {quorum.goal} {migrations}"
+    return sha256(fingerprint.encode()).hexdigest()
 
 
 def _wait_for_quorum(

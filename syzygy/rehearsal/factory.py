@@ -58,7 +58,7 @@ class RowFactory:
         # Seeded, so that a rehearsal is reproducible.
         self._random = Random(0)  # noqa: S311
         # Why a kind of row can't be generated.
-        self._obstacles: dict[_RowKind, str] = {}
+        self._failure_reasons: dict[_RowKind, str] = {}
 
     def create(
         self,
@@ -78,13 +78,13 @@ class RowFactory:
         Raises ``CannotMakeRow`` if no valid row is found.
         """
         kind = _RowKind(model, other_model, full)
-        if kind in self._obstacles:
-            raise CannotMakeRow(self._obstacles[kind])
+        if kind in self._failure_reasons:
+            raise CannotMakeRow(self._failure_reasons[kind])
         row = self._build(kind, number)
         try:
             self._satisfy_constraints(row, other_model)
         except CannotMakeRow as error:
-            self._obstacles[kind] = str(error)
+            self._failure_reasons[kind] = str(error)
             raise
         # Bypass any save() that the model inherits from a mixin.
         Model.save(row, using=self.alias, force_insert=True)
@@ -95,14 +95,14 @@ class RowFactory:
         label = kind.model._meta.label
         # While the row is built, create() refuses another row of its kind. That ends
         # the recursion if required foreign keys form a cycle.
-        self._obstacles[kind] = f"the first row of {label} would need another one"
+        self._failure_reasons[kind] = f"the first row of {label} would need another one"
         values = {}
         try:
             for field in get_written_fields(kind.model):
                 if kind.full or _needs_value(field):
                     values[field.attname] = self._make_value(field, number)
         finally:
-            del self._obstacles[kind]
+            del self._failure_reasons[kind]
         return kind.model(**values)
 
     def _make_value(self, field: Field, number: int) -> object:

@@ -8,12 +8,12 @@ from syzygy.rehearsal.run import Rehearsal, count_problems
 
 def as_text(rehearsal: Rehearsal) -> str:
     """Return the steps, the findings, the notes and the number of problems."""
-    if not rehearsal.steps and not rehearsal.findings:
+    if not rehearsal.log and not rehearsal.findings:
         return "There is nothing to rehearse: no migration is pending."
     lines = []
-    if rehearsal.steps:
+    if rehearsal.log:
         lines.append("Rehearsal:")
-        lines += [f"  {step}" for step in rehearsal.steps]
+        lines += [f"  {line}" for line in rehearsal.log]
         lines.append("")
     for finding in rehearsal.findings:
         lines += [describe(finding), ""]

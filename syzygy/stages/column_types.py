@@ -7,7 +7,7 @@ from typing import NamedTuple, cast
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.models import BigIntegerField, DecimalField, Field, GeneratedField
 
-from syzygy.stages.field_copies import change, get_class
+from syzygy.stages.field_copies import get_class, with_options
 from syzygy.stages.fields import has_db_index
 
 # The keys and members of these two are results of Field.get_internal_type().
@@ -158,7 +158,7 @@ def _get_common_decimal(old: Field, new: Field) -> Field:
     new_digits, new_places = _get_capacity(new).limits
     whole_digits = max(old_digits, new_digits)
     places = max(old_places, new_places)
-    return change(new, max_digits=whole_digits + places, decimal_places=places)
+    return with_options(new, max_digits=whole_digits + places, decimal_places=places)
 
 
 def can_compute(old: Field, new: Field) -> bool:
@@ -184,7 +184,7 @@ def widen(old: Field, new: Field) -> Field:
     db_default = new.db_default
     if old.has_db_default():
         db_default = old.db_default
-    return change(
+    return with_options(
         common,
         null=old.null or new.null,
         unique=old.unique and new.unique,

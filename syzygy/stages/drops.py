@@ -54,7 +54,7 @@ def _find_all(
     operation: Operation, app_label: str, state: ProjectState
 ) -> Iterator[Drop]:
     if isinstance(operation, ops.SeparateDatabaseAndState):
-        for nested in [*operation.database_operations, *_get_removals(operation)]:
+        for nested in [*operation.database_operations, *_get_removed_fields(operation)]:
             yield from _find_all(nested, app_label, state)
     elif isinstance(operation, ops.RunSQL):
         yield from _find_in_sql(operation, state)
@@ -65,7 +65,7 @@ def _find_all(
             yield from _find_in_state(operation, app_label, state)
 
 
-def _get_removals(operation: ops.SeparateDatabaseAndState) -> list[Operation]:
+def _get_removed_fields(operation: ops.SeparateDatabaseAndState) -> list[Operation]:
     """Return the removals of fields from the state, which prepare a later drop."""
     nested = operation.state_operations
     if any(isinstance(other, ops.AddField) for other in nested):
@@ -88,9 +88,9 @@ def _find_in_state(
 
 def _find_in_sql(operation: ops.RunSQL, state: ProjectState) -> Iterator[Drop]:
     tables = {
-        change.table.lower()
-        for change in find_ddl_actions(operation.sql)
-        if change.kind is DDLKind.DROP_TABLE
+        action.table.lower()
+        for action in find_ddl_actions(operation.sql)
+        if action.kind is DDLKind.DROP_TABLE
     }
     columns = {
         (table.lower(), column.lower())

@@ -9,13 +9,13 @@ from django.db.models import Field, Model
 from syzygy.utils import internals
 
 
-class _Changed(Field):
+class _WithOptions(Field):
     """A mixin for a field whose options were set without calling its constructor."""
 
     # A copy of the field from before it was added to a model.
-    unbound: "_Changed | None" = None
+    unbound: "_WithOptions | None" = None
 
-    def clone(self) -> "_Changed":
+    def clone(self) -> "_WithOptions":
         """Return an unbound copy.
 
         Django's method calls the constructor, which may lose options.
@@ -45,27 +45,27 @@ class _Changed(Field):
         super().contribute_to_class(cls, name, *args, **kwargs)
 
 
-def change(field: Field, **options: object) -> Field:
+def with_options(field: Field, **options: object) -> Field:
     """Return a copy of a field with other options.
 
     This also works for options that the constructor of the field rejects.
     """
-    changed = field.clone()
-    if not isinstance(field, _Changed):
-        changed.__class__ = _make_changed_class(type(field))
-    internals.set_field_options(changed, options)
-    if changed.remote_field:
+    copy = field.clone()
+    if not isinstance(field, _WithOptions):
+        copy.__class__ = _make_subclass(type(field))
+    internals.set_field_options(copy, options)
+    if copy.remote_field:
         # A relation keeps some of its options, such as on_delete, in remote_field.
-        relation_options = vars(changed.remote_field)
+        relation_options = vars(copy.remote_field)
         for name, value in options.items():
             if name in relation_options:
                 relation_options[name] = value
-    return changed
+    return copy
 
 
-def _make_changed_class(field_class: type[Field]) -> type[Field]:
-    """Return a subclass of a field class that has the mixin :class:`_Changed`."""
-    bases = (_Changed, field_class)
+def _make_subclass(field_class: type[Field]) -> type[Field]:
+    """Return a subclass of a field class that has the mixin :class:`_WithOptions`."""
+    bases = (_WithOptions, field_class)
     # Keep the import path of the class, which Django compares to detect a new type.
     attributes = {
         "__module__": field_class.__module__,
@@ -75,8 +75,8 @@ def _make_changed_class(field_class: type[Field]) -> type[Field]:
 
 
 def get_class(field: Field) -> type:
-    """Return the class that a field had before :func:`change`."""
-    if isinstance(field, _Changed):
+    """Return the class that a field had before :func:`with_options`."""
+    if isinstance(field, _WithOptions):
         _, original_class = type(field).__bases__
         return original_class
     return type(field)

@@ -25,7 +25,7 @@ def get_ancestry(graph: MigrationGraph, targets: Iterable[Key]) -> list[Key]:
     return list(dict.fromkeys(keys))  # Without duplicates.
 
 
-def find_history(graph: MigrationGraph) -> set[Key]:
+def find_exempt_migrations(graph: MigrationGraph) -> set[Key]:
     """Return the migrations that need no stage.
 
     These are the migrations up to ``MIGRATION_STAGES_BASELINE``, and squashed

@@ -58,11 +58,11 @@ class NewRelease:
             self.models.add((app_label, operation.name_lower))
         elif model is not None:
             self.restrictions.record(operation, model, state)
-            self._record_change(operation, model, state)
+            self._record_on_model(operation, model, state)
         for nested_operation in _get_nested_operations(operation):
             self.add(nested_operation, app_label, state)
 
-    def _record_change(
+    def _record_on_model(
         self, operation: Operation, model: ModelKey, state: ProjectState
     ) -> None:
         """Record an operation on an existing model."""

@@ -51,7 +51,7 @@ _COMPARISONS = {
 }
 _CONSTANTS = (str, bytes, int, float, Decimal, date, time, timedelta, UUID)
 # SQL that may put a value into a column which an INSERT omits.
-_FILLS_COLUMN = re.compile(r"\b(?:DEFAULT|FUNCTION|RULE|TRIGGER)\b", re.IGNORECASE)
+_SETS_COLUMN = re.compile(r"\b(?:DEFAULT|FUNCTION|RULE|TRIGGER)\b", re.IGNORECASE)
 
 
 class OldRelease:
@@ -160,22 +160,20 @@ class OldRelease:
         return {
             name: field
             for name, field in added.items()
-            if not self._may_fill(model, name, field)
+            if not self._may_set(model, name, field)
         }
 
-    def _may_fill(self, model: ModelKey, name: str, field: Field) -> bool:
+    def _may_set(self, model: ModelKey, name: str, field: Field) -> bool:
         """Return whether the rollout may fill a new field in old-release rows."""
         column = get_column(name, field)
         for app_label, operation in self._operations:
-            if isinstance(operation, ops.RunSQL) and _may_fill_column(
-                operation, column
-            ):
+            if isinstance(operation, ops.RunSQL) and _may_set_column(operation, column):
                 return True
             names_model = any(
                 (app_label, model_name) == model
                 for model_name in _get_model_names(operation)
             )
-            if names_model and _may_fill_field(operation, app_label, name):
+            if names_model and _may_set_field(operation, app_label, name):
                 return True
         return False
 
@@ -221,10 +219,10 @@ def _is_null_if_omitted(field: Field) -> bool:
     return not find_custom_classes(field, {"db_type"})
 
 
-def _may_fill_column(operation: ops.RunSQL, column: str) -> bool:
+def _may_set_column(operation: ops.RunSQL, column: str) -> bool:
     """Return whether SQL may give values to a column that an INSERT omits."""
     sql = " ".join(get_scripts(operation.sql)).lower()
-    return column.lower() in sql and _FILLS_COLUMN.search(sql) is not None
+    return column.lower() in sql and _SETS_COLUMN.search(sql) is not None
 
 
 def _get_model_names(operation: Operation) -> list[str]:
@@ -234,7 +232,7 @@ def _get_model_names(operation: Operation) -> list[str]:
     return [getattr(operation, "model_name", "").lower()]
 
 
-def _may_fill_field(operation: Operation, app_label: str, name: str) -> bool:
+def _may_set_field(operation: Operation, app_label: str, name: str) -> bool:
     """Return whether an operation on a model may give values to one of its fields."""
     if isinstance(operation, ops.RenameModel):
         return True  # Operations on the other name of the model aren't examined.

@@ -56,7 +56,7 @@ def get_unique_sets(unique_together: UniqueSets | None) -> UniqueSets:
     return set(normalize_together(unique_together or ()))
 
 
-class _Member(NamedTuple):
+class _Element(NamedTuple):
     """Identifies a field or a constraint."""
 
     model: ModelKey
@@ -89,10 +89,10 @@ class RestrictionLog:
 
     def __init__(self) -> None:
         self.reversals: dict[Operation, Reversal] = {}
-        self._fields: dict[_Member, _FieldHistory] = defaultdict(dict)
+        self._fields: dict[_Element, _FieldHistory] = defaultdict(dict)
         self._unique_sets: dict[ModelKey, _UniqueHistory] = defaultdict(dict)
         # The operation that has added each constraint.
-        self._constraints: dict[_Member, Operation] = {}
+        self._constraints: dict[_Element, Operation] = {}
 
     def record(
         self, operation: Operation, model: ModelKey, state: ProjectState
@@ -124,7 +124,7 @@ class RestrictionLog:
         self, operation: ops.AlterField, model: ModelKey, state: ProjectState
     ) -> None:
         new_field = operation.field
-        key = _Member(model, operation.name)
+        key = _Element(model, operation.name)
         history = self._fields[key]
         for earlier, added in history.items():
             # The restrictions that the earlier field has, and the new field doesn't.
@@ -143,13 +143,13 @@ class RestrictionLog:
             history[operation] = find_restrictions(old_field, new_field)
 
     def _rename_field(self, operation: ops.RenameField, model: ModelKey) -> None:
-        old_key = _Member(model, operation.old_name)
-        new_key = _Member(model, operation.new_name)
+        old_key = _Element(model, operation.old_name)
+        new_key = _Element(model, operation.new_name)
         history = self._fields.pop(old_key, {})
         self._fields[new_key] = history
 
     def _remove_field(self, operation: ops.RemoveField, model: ModelKey) -> None:
-        key = _Member(model, operation.name)
+        key = _Element(model, operation.name)
         history = self._fields.pop(key, {})
         for earlier, added in history.items():
             # The new release omits the column, and its default fits into any type.
@@ -184,13 +184,13 @@ class RestrictionLog:
         history[operation] = new_sets - old_sets
 
     def _add_constraint(self, operation: ops.AddConstraint, model: ModelKey) -> None:
-        key = _Member(model, operation.constraint.name)
+        key = _Element(model, operation.constraint.name)
         self._constraints[key] = operation
 
     def _remove_constraint(
         self, operation: ops.RemoveConstraint, model: ModelKey
     ) -> None:
-        key = _Member(model, operation.name)
+        key = _Element(model, operation.name)
         addition = self._constraints.pop(key, None)
         if addition:
             self.reversals[addition] = Reversal(operation, is_complete=True)

@@ -6,18 +6,18 @@ from typing import NamedTuple
 from django.db.migrations import Migration
 
 
-class File(NamedTuple):
+class SuggestedFile(NamedTuple):
     """The positions of the operations that go into one file, and a remark about it."""
 
     positions: Sequence[int]
-    remark: str
+    advice: str
 
 
-def describe_files(migration: Migration, files: Iterable[File]) -> str:
+def describe_files(migration: Migration, files: Iterable[SuggestedFile]) -> str:
     """Return the advice to split a migration, with the operations of each file."""
     lines = ["Split the migration into these files, each depending on the one before:"]
     for number, file in enumerate(files, start=1):
-        lines.append(f"  File {number}, {file.remark}:")
+        lines.append(f"  File {number}, {file.advice}:")
         for position in file.positions:
             description = migration.operations[position].describe()
             lines.append(f"    operation {position + 1}: {description}")

@@ -68,16 +68,16 @@ class Collector:
         if states.has_own_apply(migration):
             self.forecast.add_caveat("its migration has an apply() of its own")
             migration = _without_own_code(migration)
-        prepared = states.prepare(migration, state, renders_for_python=False)
-        guarded = self._guard_migration(prepared.migration)
+        bound = states.bind(migration, state, renders_for_python=False)
+        guarded = self._guard_migration(bound.migration)
         with (
             self.backend.collecting(self.options) as editor,
             internals.filtering_constraints(self.connection, self._look_up_constraints),
         ):
             if is_backward:
-                guarded.unapply(prepared.state, editor)
+                guarded.unapply(bound.state, editor)
             else:
-                guarded.apply(prepared.state, editor)
+                guarded.apply(bound.state, editor)
         return self.result
 
     def _look_up_constraints(

@@ -45,12 +45,12 @@ class Origin:
     location: str = ""
 
     @property
-    def step(self) -> str:
+    def label(self) -> str:
         """The migration and the description of the operation, if they are known."""
-        step = str(self.migration or "")
+        label = str(self.migration or "")
         if self.operation is not None:
-            step += f": {self.operation.describe()}"
-        return step
+            label += f": {self.operation.describe()}"
+        return label
 
 
 @contextmanager
@@ -174,9 +174,9 @@ def _explain(error: Exception) -> list[str] | None:
 def _explain_database_error(error: DatabaseError) -> list[str]:
     reason = _get_server_message(error)
     origin = find_origin(error)
-    if not origin.step:
+    if not origin.label:
         return [f"The database refused: {reason}", *_get_notes(error)]
-    heading = origin.step
+    heading = origin.label
     if origin.location:
         heading += f" ({origin.location})"
     return [
@@ -215,10 +215,10 @@ def _explain_by_origin(error: Exception) -> str | None:
         if origin.is_loading:
             return f"{origin.location}: {description}"
         return None  # A bug in the project's code needs its traceback.
-    if not origin.step:
+    if not origin.label:
         return None
     if isinstance(error, ValueError):
-        return f"{origin.step}: {description}"
+        return f"{origin.label}: {description}"
     if isinstance(error, LookupError | FieldDoesNotExist | FieldError):
-        return f"{origin.step}: No such model or field: {description}"
+        return f"{origin.label}: No such model or field: {description}"
     return None

@@ -237,9 +237,9 @@ class EditorHooks(BaseDatabaseSchemaEditor):
 
     def _iter_column_sql(self, *args: Any) -> Iterator[str]:
         is_added = args[-1]  # Django passes include_default=True when it adds a column.
-        for part in self._django._iter_column_sql(*args):
-            if not (part == "UNIQUE" and is_added and self.omits_inline_unique()):
-                yield part
+        for keyword in self._django._iter_column_sql(*args):
+            if not (keyword == "UNIQUE" and is_added and self.omits_inline_unique()):
+                yield keyword
 
 
 # Temporary patches.

@@ -213,7 +213,7 @@ class _States(NamedTuple):
     after: ProjectState
 
 
-class PreparedMigration(NamedTuple):
+class BoundMigration(NamedTuple):
     """A migration that renders no model while it runs.
 
     Pass ``state`` to the ``apply()`` or ``unapply()`` of ``migration``, once. Usually
@@ -227,9 +227,9 @@ class PreparedMigration(NamedTuple):
     result: ProjectState | None
 
 
-def prepare(
+def bind(
     migration: Migration, state: ProjectState, *, renders_for_python: bool
-) -> PreparedMigration:
+) -> BoundMigration:
     """Render the models that the operations of a migration need, in either direction.
 
     ``state`` is the state without the migration, and stays as it is. Without
@@ -239,11 +239,11 @@ def prepare(
     if has_own_apply(migration):
         # Its own methods may do anything with the state and the operations.
         _render(working_state)
-        return PreparedMigration(migration, working_state, result=None)
+        return BoundMigration(migration, working_state, result=None)
     binder = _Binder(migration.app_label, working_state, renders_for_python)
-    prepared = copy(migration)
-    prepared.operations = binder.bind_all(migration.operations)
-    return PreparedMigration(prepared, ProjectState(), binder.state)
+    bound = copy(migration)
+    bound.operations = binder.bind_all(migration.operations)
+    return BoundMigration(bound, ProjectState(), binder.state)
 
 
 def has_own_apply(migration: Migration) -> bool:
@@ -252,19 +252,19 @@ def has_own_apply(migration: Migration) -> bool:
 
 
 def get_state_before(operation: Operation) -> ProjectState | None:
-    """Return the state that :func:`prepare` has bound to an operation, if any."""
+    """Return the state that :func:`bind` has bound to an operation, if any."""
     return getattr(operation, "syzygy_state_before", None)
 
 
 def with_own_state(operation: ops.RunPython, state: ProjectState) -> ops.RunPython:
     """Return a copy of a ``RunPython`` whose code gets the models of this state."""
     replacement = copy(operation)
-    replacement.code = _CodeWithState(operation.code, copy_models(state))
+    replacement.code = _FunctionWithState(operation.code, copy_models(state))
     return replacement
 
 
 @dataclass(frozen=True)
-class _CodeWithState:
+class _FunctionWithState:
     code: Callable[..., object]
     state: ProjectState
 
@@ -317,7 +317,7 @@ class _Binder:
         functions = [operation.code, operation.reverse_code]
         if all(code in (ops.RunPython.noop, None) for code in functions):
             return no_models
-        if isinstance(operation.code, _CodeWithState):
+        if isinstance(operation.code, _FunctionWithState):
             if self.renders_for_python:
                 _render(operation.code.state)
             return no_models

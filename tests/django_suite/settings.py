@@ -20,18 +20,18 @@ DATABASES = settings.DATABASES
 SECRET_KEY = "not a secret"
 USE_TZ = False
 
-_is_prepared = False
+_is_bound = False
 
 
 @contextmanager
-def running_prepared() -> Iterator[None]:
+def running_bound() -> Iterator[None]:
     """Let the patched methods behave as Django's do."""
-    global _is_prepared  # noqa: PLW0603
-    _is_prepared = True
+    global _is_bound  # noqa: PLW0603
+    _is_bound = True
     try:
         yield
     finally:
-        _is_prepared = False
+        _is_bound = False
 
 
 def patch_migration(method_name: str) -> None:
@@ -39,11 +39,11 @@ def patch_migration(method_name: str) -> None:
 
     @wraps(original)
     def run(migration: Migration, state: ProjectState, *args: Any, **kw: Any) -> Any:
-        if _is_prepared:
+        if _is_bound:
             return original(migration, state, *args, **kw)
-        prepared = states.prepare(migration, state, renders_for_python=True)
-        with running_prepared():
-            original(prepared.migration, prepared.state, *args, **kw)
+        bound = states.bind(migration, state, renders_for_python=True)
+        with running_bound():
+            original(bound.migration, bound.state, *args, **kw)
         if method_name == "apply":
             # Django's method advances the state that it is given.
             migration.mutate_state(state, preserve=False)
@@ -63,7 +63,7 @@ def patch_operation(operation_class: type[Operation], method_name: str) -> None:
         from_state: ProjectState | None,
         to_state: ProjectState | None,
     ) -> None:
-        if _is_prepared:
+        if _is_bound:
             original(operation, app_label, schema_editor, from_state, to_state)
             return
         migration = Migration("test", app_label)
@@ -71,11 +71,11 @@ def patch_operation(operation_class: type[Operation], method_name: str) -> None:
         before = from_state if method_name == "database_forwards" else to_state
         # Some tests of RunSQL pass no states.
         before = before or ProjectState()
-        prepared = states.prepare(migration, before, renders_for_python=True)
-        [bound] = prepared.migration.operations
-        with running_prepared():
-            method = getattr(bound, method_name)
-            method(app_label, schema_editor, prepared.state, prepared.state)
+        bound = states.bind(migration, before, renders_for_python=True)
+        [bound_operation] = bound.migration.operations
+        with running_bound():
+            method = getattr(bound_operation, method_name)
+            method(app_label, schema_editor, bound.state, bound.state)
 
     setattr(operation_class, method_name, run)
 

@@ -725,7 +725,7 @@ def test_since_rehearses_the_migrations_after_a_commit(
         "shop", "0002_size", [m.AddField("Product", "size", IntegerField(default=1))]
     )
     report = run.rehearse("default", find_deployed("default", "HEAD"))
-    assert report.steps[0] == "migrate --pre-deploy: shop.0002_size"
+    assert report.log[0] == "migrate --pre-deploy: shop.0002_size"
     with pytest.raises(CommandError, match='no commit "nowhere"') as caught:
         call_command("rehearse", since="nowhere")
     assert caught.value.returncode == 2
@@ -752,5 +752,5 @@ def test_since_works_without_the_files_that_a_squashed_migration_replaces(
         "shop", "0002_size", [m.AddField("Product", "size", IntegerField(default=1))]
     )
     report = run.rehearse("default", find_deployed("default", "HEAD"))
-    assert report.steps[0] == "migrate --pre-deploy: shop.0002_size"
+    assert report.log[0] == "migrate --pre-deploy: shop.0002_size"
     assert not report.findings

@@ -20,7 +20,7 @@ from syzygy.operations import ConvertFields, RevertConversion
 from syzygy.rows import backfills
 from syzygy.rows.defaults import NULL
 from syzygy.stages.effects import Effect, flatten, get_effect
-from syzygy.stages.field_copies import change
+from syzygy.stages.field_copies import with_options
 from syzygy.stages.fields import get_column
 
 
@@ -73,7 +73,7 @@ class AddFieldStrategy(Strategy):
             # With preserve_default=False, only the operation's field has the default.
             optional = with_default(added, connection)
         is_nullable = field.null or optional.null
-        relaxed = change(field, null=is_nullable, db_default=optional.db_default)
+        relaxed = with_options(field, null=is_nullable, db_default=optional.db_default)
         return {field_key(self.model, name): relaxed}
 
     def expand(self, context: StrategyContext) -> list[Operation]:
@@ -134,7 +134,7 @@ class AddFieldStrategy(Strategy):
         self, context: StrategyContext, conversion: ConvertFields
     ) -> list[Operation]:
         # NULL tells the sync triggers that a release hasn't written the column.
-        field = change(self.operation.field, db_default=NOT_PROVIDED)
+        field = with_options(self.operation.field, db_default=NOT_PROVIDED)
         field = with_default(field, context.connection, empty=NULL)
         addition = with_field(self.operation, field)
         reversal = RevertConversion(
@@ -148,7 +148,7 @@ class AddFieldStrategy(Strategy):
         """Add the column empty, because Django would give all rows the same value."""
         operation = self.operation
         field = operation.field
-        empty = change(field, null=True, default=NOT_PROVIDED)
+        empty = with_options(field, null=True, default=NOT_PROVIDED)
         is_required = has_own_values(field)
         if is_required:
             field = with_default(field, context.connection)

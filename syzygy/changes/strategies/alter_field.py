@@ -17,7 +17,7 @@ from syzygy.changes.strategies.base import (
 )
 from syzygy.rows.defaults import Purpose, get_purpose, is_null_default
 from syzygy.stages.column_types import find_common, get_kind, widen
-from syzygy.stages.field_copies import change
+from syzygy.stages.field_copies import with_options
 from syzygy.stages.fields import find_field
 
 
@@ -80,7 +80,7 @@ class AlterFieldStrategy(Strategy):
         fills_nulls = actual.null and not field.null
         keeps_default = _can_keep_temporary_default(declared, actual, field)
         if keeps_default and not fills_nulls:
-            field = change(field, db_default=actual.db_default)
+            field = with_options(field, db_default=actual.db_default)
             return [with_field(operation, field)]
 
         was_optional = fills_nulls or actual.has_db_default()
@@ -92,7 +92,7 @@ class AlterFieldStrategy(Strategy):
         if keeps_default and not field.has_db_default():
             # In a single operation, Django would replace the NULLs with the temporary
             # default.
-            field = change(field, db_default=actual.db_default)
+            field = with_options(field, db_default=actual.db_default)
             operations.append(with_field(operation, field))
         return operations
 
@@ -138,5 +138,5 @@ def find_early_defaults(migration: Migration, actual: ProjectState) -> Elements:
         gets_default = new.has_db_default() and not old.has_db_default()
         if becomes_required and gets_default:
             key = field_key(model, operation.name)
-            elements[key] = change(old, db_default=new.db_default)
+            elements[key] = with_options(old, db_default=new.db_default)
     return elements

@@ -12,7 +12,7 @@ from django.db.models import NOT_PROVIDED
 from syzygy.changes.strategies.base import Strategy, StrategyContext
 from syzygy.changes.translation import find_temporary_changes
 from syzygy.journal.records import Kind
-from syzygy.stages.field_copies import change
+from syzygy.stages.field_copies import with_options
 from syzygy.stages.fields import get_column
 from syzygy.utils.sql.actions import DDLKind, find_altered_defaults, find_ddl_actions
 from syzygy.utils.sql.text import parse
@@ -66,7 +66,7 @@ class RunSQLStrategy(Strategy):
             model_state = context.actual.models[difference.model]
             for name, field in model_state.fields.items():
                 if get_column(name, field) == key.column:
-                    without_default = change(field, db_default=NOT_PROVIDED)
+                    without_default = with_options(field, db_default=NOT_PROVIDED)
                     removal = ops.AlterField(model_name, name, without_default)
                     removals.append(removal)
         return removals

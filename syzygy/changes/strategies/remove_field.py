@@ -9,7 +9,7 @@ from syzygy.changes.elements import Elements, field_key
 from syzygy.changes.strategies.base import RelaxContext, Strategy, StrategyContext
 from syzygy.rows.defaults import Purpose
 from syzygy.stages.column_types import find_custom_classes
-from syzygy.stages.field_copies import change
+from syzygy.stages.field_copies import with_options
 from syzygy.stages.fields import has_through_model
 
 
@@ -45,7 +45,7 @@ def make_optional(field: Field, connection: BaseDatabaseWrapper) -> Field:
         return field
     if field.remote_field:
         # Also with DB_CASCADE: it would delete rows that the new release means to keep.
-        field = change(field, db_constraint=False)
+        field = with_options(field, db_constraint=False)
     if field.many_to_many or field.primary_key or field.generated or field.null:
         return field
     if _can_have_constant_default(field):
@@ -53,7 +53,7 @@ def make_optional(field: Field, connection: BaseDatabaseWrapper) -> Field:
         field = with_default(field, connection, Purpose.LEAVING, empty)
     if field.has_db_default():
         return field
-    return change(field, null=True, default=NOT_PROVIDED)
+    return with_options(field, null=True, default=NOT_PROVIDED)
 
 
 def _can_have_constant_default(field: Field) -> bool:

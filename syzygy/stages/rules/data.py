@@ -41,10 +41,10 @@ def _run_python(operation: ops.RunPython, context: Context) -> Verdict:
 def _run_sql(operation: ops.RunSQL, context: Context) -> Verdict | list[Verdict]:
     if not operation.sql:
         return NO_EFFECT
-    changes = list(find_ddl_actions(operation.sql))
-    kinds = {change.kind for change in changes}
+    actions = list(find_ddl_actions(operation.sql))
+    kinds = {action.kind for action in actions}
     renames = {DDLKind.RENAME_TABLE, DDLKind.RENAME_COLUMN}
-    renamed_tables = [change.table for change in changes if change.kind in renames]
+    renamed_tables = [action.table for action in actions if action.kind in renames]
     if renamed_tables:
         verdict = unsafe(
             "rename-by-sql",

@@ -172,7 +172,7 @@ def _add_field(operation: ops.AddField, context: Context) -> Verdict:
         fix = f"Give {name} null=True, or a callable default such as uuid.uuid4."
         return unsafe("add-unique-field", reason, fix)
 
-    return ADD_FIELD._replace(parts=_get_new_column_codes(field))
+    return ADD_FIELD._replace(extra_codes=_get_new_column_codes(field))
 
 
 def _is_field_name_taken(name: str, context: Context) -> bool:

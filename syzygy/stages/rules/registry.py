@@ -130,7 +130,9 @@ def _judge_by_rule(
     for verdict in verdicts:
         codes.extend(verdict.codes)
         renamed_tables.extend(verdict.renamed_tables)
-    return combined._replace(parts=tuple(codes), renamed_tables=tuple(renamed_tables))
+    return combined._replace(
+        extra_codes=tuple(codes), renamed_tables=tuple(renamed_tables)
+    )
 
 
 def _get_rule(operation: Operation) -> Rule:

@@ -26,7 +26,7 @@ class Verdict(NamedTuple):
     # False if a release breaks in both stages.
     safe: bool = True
     # The codes of all rules that apply, if there are several.
-    parts: tuple[str, ...] = ()
+    extra_codes: tuple[str, ...] = ()
     # The tables of the old release that the operation renames, or in which it renames
     # a column. In either stage, one of the releases fails on these tables.
     renamed_tables: tuple[str, ...] = ()
@@ -41,7 +41,7 @@ class Verdict(NamedTuple):
     @property
     def codes(self) -> set[str]:
         """The codes of all rules that apply."""
-        return {self.code, *self.parts}
+        return {self.code, *self.extra_codes}
 
     @property
     def is_declared(self) -> bool:
@@ -145,12 +145,12 @@ IMPLIED_UNIQUE = either(
     "implied-unique",
     Stage.PRE_DEPLOY,
     "A unique constraint of the old release already excludes these duplicates.",
-)._replace(parts=(ADD_UNIQUE.code,))
+)._replace(extra_codes=(ADD_UNIQUE.code,))
 CHECK_OF_NULL = either(
     "check-of-null",
     Stage.PRE_DEPLOY,
     "The old release leaves the new columns NULL, which the check accepts.",
-)._replace(parts=("add-constraint",))
+)._replace(extra_codes=("add-constraint",))
 # The codes of the rules for constraints that the old release can't violate.
 OBEYED_CODES = {IMPLIED_UNIQUE.code, CHECK_OF_NULL.code}
 UNIQUE_BY_SQL = post("unique-by-sql", "The old release may still write duplicates.")

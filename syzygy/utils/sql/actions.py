@@ -106,11 +106,11 @@ _DESTRUCTIVE_KEYWORD = re.compile(r"\b(?:DROP|RENAME|TRUNCATE)\b", re.IGNORECASE
 
 def find_ddl_actions(sql: SQL) -> list[DDLAction]:
     """Return the changes that a ``RunSQL`` makes to tables that it doesn't create."""
-    changes: list[DDLAction] = []
+    actions: list[DDLAction] = []
     for statement in parse(sql):
-        changes.extend(_find_changes(statement))
+        actions.extend(_find_actions(statement))
     created_tables = find_created_tables(sql)
-    return [change for change in changes if change.table not in created_tables]
+    return [action for action in actions if action.table not in created_tables]
 
 
 def find_created_tables(sql: SQL) -> set[str]:
@@ -133,11 +133,11 @@ def find_reserved_names(sql: SQL) -> set[str] | None:
     for statement in parse(sql):
         actions = statement.get_actions()
         pattern = _POSTPONABLE_ACTION if actions else _POSTPONABLE_STATEMENT
-        for part in actions or [statement]:
-            match = part.search(pattern)
+        for clause in actions or [statement]:
+            match = clause.search(pattern)
             if match:
-                names |= _read_names(part, _KEYWORD_OF_DROP.sub("", match["names"]))
-            elif _read_unique_index(part, statement.table):
+                names |= _read_names(clause, _KEYWORD_OF_DROP.sub("", match["names"]))
+            elif _read_unique_index(clause, statement.table):
                 continue
             elif actions or locks_table(statement.sql):
                 return None
@@ -148,8 +148,8 @@ def find_unique_indexes(sql: SQL) -> list[UniqueIndex]:
     """Return the unique indexes and constraints that a ``RunSQL`` adds to tables."""
     indexes = []
     for statement in parse(sql):
-        for part in statement.get_actions() or [statement]:
-            index = _read_unique_index(part, statement.table)
+        for clause in statement.get_actions() or [statement]:
+            index = _read_unique_index(clause, statement.table)
             if index:
                 indexes.append(index)
     return indexes
@@ -169,30 +169,30 @@ def only_adds_unique_indexes(sql: SQL, *, may_change_rows: bool) -> bool:
             continue
         if may_change_rows and statement.search(_QUERY):
             continue
-        parts = statement.get_actions() or [statement]
-        if not all(_read_unique_index(part, statement.table) for part in parts):
+        clauses = statement.get_actions() or [statement]
+        if not all(_read_unique_index(clause, statement.table) for clause in clauses):
             return False
     return True
 
 
-def _read_unique_index(part: ParsedStatement, table: str) -> UniqueIndex | None:
+def _read_unique_index(clause: ParsedStatement, table: str) -> UniqueIndex | None:
     """Return the unique index that a statement or an action creates, if any."""
-    match = part.search(_CREATE_UNIQUE_INDEX) or part.search(_ADD_UNIQUE)
+    match = clause.search(_CREATE_UNIQUE_INDEX) or clause.search(_ADD_UNIQUE)
     if match is None:
         return None
     definition = match["definition"]
     keys = _get_first_parentheses(definition)
     columns = set()
     is_strict = _STRICTER_OPTION.search(definition) is not None
-    for key in part.split_list(keys):
+    for key in clause.split_list(keys):
         plain_key = key.search(_PLAIN_KEY)
         if plain_key and not is_strict:
-            columns |= _read_names(part, plain_key[1])
+            columns |= _read_names(clause, plain_key[1])
     return UniqueIndex(
         table=get_plain_name(table).lower(),
-        name=get_plain_name(part.unmask(match["name"] or "")).lower(),
+        name=get_plain_name(clause.unmask(match["name"] or "")).lower(),
         columns=frozenset(columns),
-        words=frozenset(_read_names(part, keys)),
+        words=frozenset(_read_names(clause, keys)),
         takes_over_index=definition.upper().startswith("USING INDEX ")
         and not is_strict,
     )
@@ -259,7 +259,7 @@ def get_plain_name(table: str) -> str:
     return name.strip('"`[]')
 
 
-def _find_changes(statement: ParsedStatement) -> Iterator[DDLAction]:
+def _find_actions(statement: ParsedStatement) -> Iterator[DDLAction]:
     drop = statement.search(
         r"^DROP TABLE (?:IF EXISTS )?(?P<tables>.+?)(?: CASCADE| RESTRICT)?$"
     )
@@ -282,9 +282,9 @@ def _find_changes(statement: ParsedStatement) -> Iterator[DDLAction]:
 def _recognize(action: ParsedStatement) -> DDLKind | None:
     """Return the kind of change of one action of an ALTER TABLE."""
     # MySQL's CHANGE only renames a column if the second name differs from the first.
-    change = action.search(rf"^CHANGE (?:COLUMN )?({NAME}) ({NAME})")
-    if change:
-        names = {unquote(action.unmask(name)).lower() for name in change.groups()}
+    match = action.search(rf"^CHANGE (?:COLUMN )?({NAME}) ({NAME})")
+    if match:
+        names = {unquote(action.unmask(name)).lower() for name in match.groups()}
         return DDLKind.RENAME_COLUMN if len(names) > 1 else None
 
     # An expression in parentheses may contain any keyword.

@@ -132,15 +132,15 @@ def get_locking(sql: SQL, vendor: str = "") -> Locking:
 
     A statement that no rule recognizes is assumed to take the strongest lock.
     """
-    parts = [_UNLOCKED]
+    lockings = [_UNLOCKED]
     for statement in parse(sql, vendor):
-        parts += _apply_rules(statement)
+        lockings += _apply_rules(statement)
     return Locking(
-        lock=max(part.lock for part in parts),
-        work=max(part.work for part in parts),
-        has_timeout=any(part.has_timeout for part in parts),
-        may_rewrite=any(part.may_rewrite for part in parts),
-        runs_query=any(part.runs_query for part in parts),
+        lock=max(locking.lock for locking in lockings),
+        work=max(locking.work for locking in lockings),
+        has_timeout=any(locking.has_timeout for locking in lockings),
+        may_rewrite=any(locking.may_rewrite for locking in lockings),
+        runs_query=any(locking.runs_query for locking in lockings),
     )
 
 

@@ -217,10 +217,10 @@ def _parse_script(script: str, vendor: str) -> Sequence[ParsedStatement]:
         if not body.startswith(("$", "'")):
             statements.append(statement)
             continue
-        for part in _split(_read_string(body), vendor):
-            match = _SQL_IN_DO_BLOCK.search(part.masked)
+        for inner in _split(_read_string(body), vendor):
+            match = _SQL_IN_DO_BLOCK.search(inner.masked)
             if match:
-                statements += _parse_script(part.unmask(match["sql"]), vendor)
+                statements += _parse_script(inner.unmask(match["sql"]), vendor)
     return statements
 
 
@@ -237,8 +237,8 @@ def _split(script: str, vendor: str) -> Iterator[ParsedStatement]:
             pieces.append(text)
     # sqlparse's own splitter takes a column named "begin" for the start of a block, and
     # would hide the statements that follow.
-    for part in "".join(pieces).split(";"):
-        masked = " ".join(part.split())
+    for statement in "".join(pieces).split(";"):
+        masked = " ".join(statement.split())
         if masked:
             yield ParsedStatement(masked, quoted)
 
