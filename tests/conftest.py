@@ -35,7 +35,7 @@ if VENDOR != "sqlite":  # The database makes no difference to these.
         "stages/test_rules.py",
         "test_checks.py",
         "test_conf.py",
-        "test_sql.py",
+        "utils/test_sql.py",
     ]
 if VENDOR != "postgresql":  # django-tenants and others know no other one.
     collect_ignore += ["integration/test_packages.py", "tenants/test_tenants.py"]

@@ -42,7 +42,7 @@ _STAGED_OPERATIONS: dict[str, type[Operation]] = {
     "RenameModel": operations.RenameModel,
     "AlterField": operations.AlterField,
 }
-# The keys of the questioner's defaults that hold the answer for a rename, as in Syzygy
+# The keys of the questioner's defaults that have the answer for a rename, as in Syzygy
 # 1.x.
 _RENAME_QUESTIONS = {
     "RenameField": "ask_rename_field_stage",
@@ -231,7 +231,7 @@ class MigrationAutodetector(internals.AutodetectorHooks):
     def _get_dependencies(
         self, migration: Migration, stage: Stage | None, detected: Migration
     ) -> list[Key]:
-        """Return the dependencies of the next part of a detected migration."""
+        """Return the dependencies of the next file for a detected migration."""
         app_label = detected.app_label
         app_migrations = self.migrations[app_label]
         is_first_file = not self._replacements[app_label, detected.name]
@@ -244,7 +244,7 @@ class MigrationAutodetector(internals.AutodetectorHooks):
             dependency_label, _ = dependency
             is_on_disk = dependency not in self._replacements
             if is_on_disk:
-                # The second part has this dependency through the first part.
+                # The second file has this dependency through the first.
                 if is_first_file:
                     dependencies.append(dependency)
             elif dependency_label != app_label:
@@ -256,9 +256,9 @@ class MigrationAutodetector(internals.AutodetectorHooks):
     def _find_last_needed(
         self, migration: Migration, stage: Stage | None, dependency: Key
     ) -> Migration | None:
-        """Return the last part of a detected dependency that ``migration`` has to follow."""
+        """Return the last file of a dependency that ``migration`` has to follow."""
         for other in reversed(self._replacements[dependency]):
-            # A pre-deploy part needn't depend on the parts that it may overtake.
+            # A pre-deploy migration needn't depend on those that it may overtake.
             if stage is Stage.POST_DEPLOY or not may_overtake(migration, other):
                 return other
         return None
@@ -330,7 +330,7 @@ def _with_stage(operation: Operation, stage: Stage) -> Operation:
 def _allow_postponing(judged: JudgedOperation) -> JudgedOperation:
     """Keep a constraint that the old release obeys apart from pre-deploy operations.
 
-    Another migration of the same rollout may yet require the constraint to wait.
+    Another migration of the same rollout may yet postpone the constraint.
     """
     operation, verdict = judged
     if verdict.stage is not Stage.PRE_DEPLOY or verdict.required:

@@ -1,6 +1,8 @@
 """The API of Syzygy 1.x, in one package, so that 3.0 can delete it.
 
-The modules that had these names import :func:`find` as their ``__getattr__``.
+The modules that had these names import :func:`find` as their ``__getattr__``. Begin
+with ``_NAMES``, which says whether ``plan.py``, ``operations.py`` or ``quorum.py`` has
+a name.
 """
 
 import warnings

@@ -22,7 +22,7 @@ STAGE_SPLIT = "__stage__"  # Unused since 2.0.
 
 
 def hash_plan(plan: MigrationPlan) -> str:
-    """Return the hexadecimal SHA-1 of the names and directions in a plan."""
+    """Return the hexadecimal SHA-1 of the names and directions in ``plan``."""
     entries = [f"{migration}:{backward}" for migration, backward in plan]
     text = ";".join(entries)
     return sha1(text.encode(), usedforsecurity=False).hexdigest()
@@ -59,7 +59,7 @@ def must_post_deploy_migration(
 
 
 def get_pre_deploy_plan(plan: MigrationPlan) -> MigrationPlan:
-    """Return the part of a plan that runs before the rollout."""
+    """Return the entries of a migration plan that run before the rollout."""
     is_backward = any(backward for _, backward in plan)
     migrations = [migration for migration, _ in plan]
     if is_backward:
@@ -67,8 +67,8 @@ def get_pre_deploy_plan(plan: MigrationPlan) -> MigrationPlan:
 
     judged_migrations = []
     for judged in judge_migrations(migrations, None):
-        # Keep two behaviors of 1.x. Clearing "first" prevents a migration from being
-        # split across the stages. Clearing the rule's identifier, "code", hides data
+        # Keep two behaviors of 1.x. Clearing "first_part" prevents a migration from
+        # being split across the stages. Clearing the verdict's code hides data
         # migrations from make_schedule(), which would otherwise revert them before the
         # rollout.
         verdict = judged.verdict._replace(code="")

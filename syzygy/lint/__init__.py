@@ -1,6 +1,7 @@
 """The checks of ``check_migrations``: find what breaks a release or locks a table.
 
-Begin with ``catalog.py``, which has the checks. ``review.py`` selects the migrations,
-with the help of ``git.py``, ``linter.py`` runs the checks on them, and ``reporters.py``
-formats the findings.
+Begin with ``checks.py``, which has the checks on an operation. ``edited.py`` and
+``missing.py`` are the two checks on files. ``review.py`` selects the migrations, with
+the help of ``git.py``, ``linter.py`` runs the checks on them, and ``formats.py`` prints
+the findings. Django's system checks are in ``syzygy/checks.py``.
 """

@@ -88,7 +88,7 @@ def find_lost_copies(subject: Subject) -> Iterator[LostCopy]:
 
 
 def describe_missed_rows(subject: Subject) -> str | None:
-    """Return a warning if a field is filled before the rollout, and required after."""
+    """Return a warning if a field is backfilled in pre-deploy, and required later."""
     operation = subject.operation
     if not isinstance(operation, AlterField) or subject.model is None:
         return None
@@ -103,9 +103,9 @@ def describe_missed_rows(subject: Subject) -> str | None:
     if backfill is None:
         return None
     return (
-        f"{backfill.migration} fills {field} before the rollout, so it misses the rows "
-        'that the old release writes afterwards. "migrate" fails on these rows.\n'
-        'Before you run "migrate", fill only the rows in which the column is NULL.'
+        f"{backfill.migration} backfills {field} before the rollout, so it misses the "
+        'rows that the old release writes afterwards. "migrate" fails on these rows.\n'
+        'Before you run "migrate", backfill only the rows in which the column is NULL.'
     )
 
 

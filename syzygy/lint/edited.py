@@ -238,7 +238,7 @@ def _find_first_difference(old_source: str, new_source: str) -> int:
 
 
 def _excerpt(source: str, start: int) -> str:
-    """Return a part of the source as a single line."""
+    """Return an excerpt of the source as a single line."""
     end = start + EXCERPT_LENGTH
     words = source[start:end].split()
     excerpt = " ".join(words)

@@ -17,10 +17,10 @@ class Finding:
     # small.
     locked_table: str = ""
     # The identifier for "--explain" and for ignore comments, such as "long-lock". The
-    # linter fills in the check's identifier, unless the check has set another one.
+    # linter sets the check's identifier, unless the check has set another one.
     code: str = ""
 
-    # source.locate() fills in the remaining fields.
+    # source.locate() sets the remaining fields.
     operation: str = ""  # The result of Operation.describe().
     migration: str = ""
     path: str = ""  # An absolute path.

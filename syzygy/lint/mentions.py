@@ -1,7 +1,7 @@
 """Which models and fields the Python code or SQL of a data migration mentions.
 
 Nothing is run. Python code is read as it is compiled, so comments and the names of
-local variables don't count. Neither do the code and the SQL that revert the operation.
+local variables don't count. Neither do ``reverse_code`` and ``reverse_sql``.
 """
 
 import re
@@ -202,7 +202,7 @@ class _Reader:
 
 
 def _get_code_objects(code: CodeType) -> Iterator[CodeType]:
-    """Yield the code of a function, and of the functions that are nested in it."""
+    """Yield the code object of a function, and those of its nested functions."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):

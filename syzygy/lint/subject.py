@@ -58,7 +58,7 @@ class Subject:
 
     @property
     def ddl_actions(self) -> list[DDLAction]:
-        """The schema changes of a ``RunSQL``, except to this rollout's new tables."""
+        """The actions of a ``RunSQL``, except on this rollout's new tables."""
         if not isinstance(self.operation, RunSQL):
             return []
         actions = find_ddl_actions(self.operation.sql)

@@ -20,7 +20,7 @@ ROUND_TIMEOUT = 3600
 # A cache can't list its keys, so each party writes its heartbeat to one of these
 # numbered slots.
 SLOTS = range(100)
-# The names of the entries that hold the ID of the current round, and the number of
+# The names of the entries that store the ID of the current round, and the number of
 # slots that were handed out.
 _ROUND_ENTRY = "call"
 _SLOT_COUNTER_ENTRY = "seats"
@@ -33,7 +33,7 @@ class QuorumFailed(CommandError, QuorumDissolved):
     """
 
 
-# The cache holds these two as plain tuples, so that its entries don't depend on
+# The cache stores these two as plain tuples, so that its entries don't depend on
 # Syzygy's classes.
 
 
@@ -54,20 +54,20 @@ class _Notification(NamedTuple):
 
 
 class Party:
-    """A process that takes part in ``migrate --quorum``.
+    """A process that participates in ``migrate --quorum``.
 
     A party that joins starts a new round, and the quorum is complete when enough
     parties have sent a heartbeat in the current round. So a process that was killed and
     the process that replaces it never count as two, although the cache still has the
     heartbeat of the first.
 
-    ``database`` identifies the database, and ``fingerprint`` the migrations and options.
-    ``size`` is the number of parties that complete the quorum.
+    ``database`` identifies the database, and ``fingerprint`` the migrations and
+    options. ``size`` is the number of parties that complete the quorum.
 
     Each call of :meth:`check_in` updates three attributes:
 
     - ``has_quorum``: whether the quorum is complete;
-    - ``present``: the names of the parties with the same plan;
+    - ``present``: the names of the parties with the same fingerprint;
     - ``status``: a description of all parties, for the user.
     """
 

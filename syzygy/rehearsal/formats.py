@@ -7,7 +7,7 @@ from syzygy.rehearsal.run import Rehearsal, count_problems
 
 
 def as_text(rehearsal: Rehearsal) -> str:
-    """Return the steps, the findings, the notes and the number of problems."""
+    """Return the log, the findings, the notes and the number of problems."""
     if not rehearsal.log and not rehearsal.findings:
         return "There is nothing to rehearse: no migration is pending."
     lines = []

@@ -40,7 +40,7 @@ _COLUMN_METHODS = {"db_check", "db_parameters", "db_type_suffix"}
 
 
 class _Capacity(NamedTuple):
-    """The values that a column can hold.
+    """The values that a column can store.
 
     The meaning of ``limits`` depends on ``kind``, and a greater limit always allows
     more values:
@@ -116,7 +116,7 @@ def _describe_geometry(field: Field) -> str:
 
 
 def get_kind(field: Field) -> str:
-    """Return the kind of values that a column holds, regardless of their size.
+    """Return the kind of values that a column stores, regardless of their size.
 
     That is "integer", "text" or "decimal", and the internal type for other fields.
     """
@@ -124,7 +124,7 @@ def get_kind(field: Field) -> str:
 
 
 def can_store(field: Field, other: Field) -> bool:
-    """Return whether the column of ``field`` can hold all values of ``other``."""
+    """Return whether the column of ``field`` can store all values of ``other``."""
     capacity = _get_capacity(field)
     other_capacity = _get_capacity(other)
     if capacity.kind != other_capacity.kind:
@@ -136,7 +136,7 @@ def can_store(field: Field, other: Field) -> bool:
 
 
 def find_common(old: Field, new: Field) -> Field | None:
-    """Return a field whose column can hold all values of both fields, or ``None``."""
+    """Return a field whose column can store all values of both fields, or ``None``."""
     kind = get_kind(old)
     if kind != get_kind(new) or not _has_same_storage(old, new):
         return None

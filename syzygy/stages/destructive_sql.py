@@ -13,7 +13,7 @@ from syzygy.utils.sql.actions import find_destructive_keyword
 
 
 def find_destructive_sql(schedule: Schedule) -> Iterator[Problem]:
-    """Yield a problem for each migration whose SQL may destroy data too early.
+    """Yield a problem for each migration whose SQL may destroy data that is in use.
 
     That is a ``RunSQL`` of the project's own apps that has DROP, RENAME or TRUNCATE in
     its text, and runs before the rollout although nothing declares that stage.

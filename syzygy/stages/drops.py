@@ -66,7 +66,7 @@ def _find_all(
 
 
 def _get_removed_fields(operation: ops.SeparateDatabaseAndState) -> list[Operation]:
-    """Return the removals of fields from the state, which prepare a later drop."""
+    """Return the operations that remove a field from the state, for a later drop."""
     nested = operation.state_operations
     if any(isinstance(other, ops.AddField) for other in nested):
         return []  # The new field takes over the column.

@@ -31,7 +31,7 @@ def is_noop(operation: Operation) -> bool:
 
 
 def get_effect(operation: Operation, app_label: str) -> Effect:
-    """Return whether an operation runs custom code, and what that code may change."""
+    """Return whether an operation runs custom Python or SQL, and what that may do."""
     if isinstance(operation, ops.RunSQL):
         return _get_sql_effect(operation)
     if isinstance(operation, ops.RunPython):

@@ -52,7 +52,7 @@ class NewRelease:
     old_release: OldRelease = dataclasses.field(default_factory=OldRelease)
 
     def add(self, operation: Operation, app_label: str, state: ProjectState) -> None:
-        """Record the changes of an operation. ``state`` is the state before it."""
+        """Record an operation. ``state`` is the state before it."""
         model = model_key(operation, app_label)
         if isinstance(operation, ops.CreateModel):
             self.models.add((app_label, operation.name_lower))

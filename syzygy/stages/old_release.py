@@ -146,7 +146,7 @@ class OldRelease:
     def find_null_fields(self, model: ModelKey) -> dict[str, Field]:
         """Return the new fields that are NULL in each row of the old release, by name.
 
-        That has to hold until the rollout is over, so all its operations count.
+        That has to be true until the rollout is over, so all its operations count.
         """
         added = {}
         for migration in self._migrations:
@@ -164,7 +164,7 @@ class OldRelease:
         }
 
     def _may_set(self, model: ModelKey, name: str, field: Field) -> bool:
-        """Return whether the rollout may fill a new field in old-release rows."""
+        """Return whether the rollout may set a new field in old-release rows."""
         column = get_column(name, field)
         for app_label, operation in self._operations:
             if isinstance(operation, ops.RunSQL) and _may_set_column(operation, column):

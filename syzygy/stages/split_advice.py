@@ -1,4 +1,4 @@
-"""Describe how to divide a migration into several files."""
+"""The advice on how to divide a migration into several files by hand."""
 
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
@@ -7,7 +7,7 @@ from django.db.migrations import Migration
 
 
 class SuggestedFile(NamedTuple):
-    """The positions of the operations that go into one file, and a remark about it."""
+    """The positions of the operations that go into one file, and advice on it."""
 
     positions: Sequence[int]
     advice: str

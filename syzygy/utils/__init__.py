@@ -1,4 +1,4 @@
-"""What all other packages build on. Nothing here knows about stages or the journal.
+"""What all other folders build on. Nothing here knows about stages or the journal.
 
 ``internals.py`` has every use of Django's private API, ``states.py`` decides which
 models an operation sees, and ``sql/`` reads SQL. ``output.py`` and ``diagnosis.py`` are

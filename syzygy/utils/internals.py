@@ -30,7 +30,7 @@ from django.db.models import Field, Model
 from django.db.models.signals import ModelSignal
 from django.db.models.sql import Query
 
-# A part of a statement, and its parameters.
+# A clause of a statement, and its parameters.
 Fragment: TypeAlias = tuple[str, list[Any]]
 # What introspection.get_constraints() returns: the properties of each constraint, by
 # its name.

@@ -1,4 +1,4 @@
-"""Prints messages from deep inside a step to the output of the running command."""
+"""Prints messages from deep inside a step, and formats the values in messages."""
 
 import shlex
 import shutil

@@ -12,8 +12,8 @@ gets a *reduced state* with:
 - if the operation changes a key or the model's name, the models that refer to it.
 
 That is all that Django's operations and schema editors read, which
-``tests/django_suite/`` confirms for Django 5.2 and 6.1. Anything else
-gets the whole state. Nothing is cached.
+``tests/django_suite/`` confirms for Django 5.2 and 6.1. Anything else gets the whole
+state. Nothing is cached.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -257,7 +257,7 @@ def get_state_before(operation: Operation) -> ProjectState | None:
 
 
 def with_own_state(operation: ops.RunPython, state: ProjectState) -> ops.RunPython:
-    """Return a copy of a ``RunPython`` whose code gets the models of this state."""
+    """Return a copy of a ``RunPython`` whose function gets the models of this state."""
     replacement = copy(operation)
     replacement.code = _FunctionWithState(operation.code, copy_models(state))
     return replacement
@@ -265,11 +265,11 @@ def with_own_state(operation: ops.RunPython, state: ProjectState) -> ops.RunPyth
 
 @dataclass(frozen=True)
 class _FunctionWithState:
-    code: Callable[..., object]
+    function: Callable[..., object]
     state: ProjectState
 
     def __call__(self, apps: StateApps, editor: BaseDatabaseSchemaEditor) -> None:
-        self.code(self.state.apps, editor)
+        self.function(self.state.apps, editor)
 
 
 class _Binder:
@@ -315,13 +315,13 @@ class _Binder:
     def _get_states_for_python(self, operation: Any) -> _States:
         no_models = _States(ProjectState(), ProjectState())
         functions = [operation.code, operation.reverse_code]
-        if all(code in (ops.RunPython.noop, None) for code in functions):
+        if all(function in (ops.RunPython.noop, None) for function in functions):
             return no_models
         if isinstance(operation.code, _FunctionWithState):
             if self.renders_for_python:
                 _render(operation.code.state)
             return no_models
-        # The code gets classes of its own, because it may modify them.
+        # The function gets classes of its own, because it may modify them.
         state = copy_models(self.state)
         if self.renders_for_python:
             _render(state)

@@ -172,7 +172,8 @@ def test_third_party_app_gets_a_warning_of_the_required_field(
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
     require = 'm.AlterField("book", "total", models.IntegerField())'
     write(shop, 2, f"{ADD}, {COPY}, {require}")
-    assert "fill only the rows in which the column is NULL" in migrate("--pre-deploy")
+    output = migrate("--pre-deploy")
+    assert "backfill only the rows in which the column is NULL" in output
     execute("INSERT INTO shop_book (title, pages) VALUES ('b', 2)")
     execute("UPDATE shop_book SET total = pages WHERE total IS NULL")
     migrate()

@@ -145,7 +145,7 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
         assert finding.count("\n") in {2, 3, 4}
 
 
-def test_each_unsafe_code_of_the_rules_is_in_the_catalog() -> None:
+def test_each_unsafe_code_of_the_rules_is_explained() -> None:
     """All that rules call unsafe can be explained and ignored."""
     folder = Path(syzygy.__file__).parent / "stages"
     paths = [*folder.glob("rules/*.py"), folder / "decision.py"]

@@ -91,7 +91,7 @@ def _judge_unique_indexes(operation: ops.RunSQL, context: Context) -> Verdict | 
 
 
 def _judge_unique_index(index: UniqueIndex, context: Context) -> Verdict | None:
-    """Return the verdict on an index, or ``None`` if only the new release fills it."""
+    """Return the verdict on an index, or ``None`` if it has no old-release rows."""
     state = context.state
     model = find_model(index.table, state.models)
     if model is None or model in context.new.models:

@@ -33,7 +33,7 @@ class Context(NamedTuple):
     model: ModelKey
     # The state before the operation.
     state: ProjectState
-    # What the earlier operations of the same rollout have changed.
+    # How the earlier operations of the same rollout make the new release differ.
     new: NewRelease
 
     @property
@@ -82,7 +82,7 @@ def judge(
 ) -> Verdict:
     """Return the verdict on an operation.
 
-    ``state`` is the state before the operation, and ``new`` has the changes of the
+    ``state`` is the state before the operation, and ``new`` has recorded the
     earlier operations of the same rollout. Neither is modified.
 
     Raises ``ValueError`` if the operation declares a stage that doesn't exist.

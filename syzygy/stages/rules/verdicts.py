@@ -25,7 +25,7 @@ class Verdict(NamedTuple):
     required: bool = True
     # False if a release breaks in both stages.
     safe: bool = True
-    # The codes of all rules that apply, if there are several.
+    # The codes of the other rules that apply. It may repeat ``code``.
     extra_codes: tuple[str, ...] = ()
     # The tables of the old release that the operation renames, or in which it renames
     # a column. In either stage, one of the releases fails on these tables.

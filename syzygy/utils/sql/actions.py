@@ -1,6 +1,6 @@
-"""Which changes a ``RunSQL`` makes to tables.
+"""The actions of a ``RunSQL``: what it does to tables.
 
-A statement that isn't recognized, such as dynamic SQL, is reported as no change.
+A statement that isn't recognized, such as dynamic SQL, has no actions.
 """
 
 import re
@@ -21,7 +21,7 @@ from syzygy.utils.sql.text import (
 
 
 class DDLKind(StrEnum):
-    """The changes to a table that affect the clients which use it."""
+    """The actions on a table that affect the clients which use it."""
 
     DROP_TABLE = "drop_table"
     RENAME_TABLE = "rename_table"
@@ -35,7 +35,7 @@ class DDLKind(StrEnum):
 
 
 class DDLAction(NamedTuple):
-    """A change that a statement makes to a table."""
+    """What a statement does to a table."""
 
     kind: DDLKind
     # The name as it is written, without quotes and schema.
@@ -105,7 +105,7 @@ _DESTRUCTIVE_KEYWORD = re.compile(r"\b(?:DROP|RENAME|TRUNCATE)\b", re.IGNORECASE
 
 
 def find_ddl_actions(sql: SQL) -> list[DDLAction]:
-    """Return the changes that a ``RunSQL`` makes to tables that it doesn't create."""
+    """Return the actions of a ``RunSQL`` on the tables that it doesn't create."""
     actions: list[DDLAction] = []
     for statement in parse(sql):
         actions.extend(_find_actions(statement))
@@ -210,7 +210,7 @@ def _get_first_parentheses(text: str) -> str:
 
 
 def _read_names(statement: ParsedStatement, text: str) -> set[str]:
-    """Return the words in a part of ``masked``, without quotes and in lower case."""
+    """Return the words in a slice of ``masked``, without quotes and in lower case."""
     words = re.findall(NAME, text)
     return {get_plain_name(statement.unmask(word)).lower() for word in words}
 
@@ -280,7 +280,7 @@ def _find_actions(statement: ParsedStatement) -> Iterator[DDLAction]:
 
 
 def _recognize(action: ParsedStatement) -> DDLKind | None:
-    """Return the kind of change of one action of an ALTER TABLE."""
+    """Return the kind of one action of an ALTER TABLE."""
     # MySQL's CHANGE only renames a column if the second name differs from the first.
     match = action.search(rf"^CHANGE (?:COLUMN )?({NAME}) ({NAME})")
     if match:

@@ -67,7 +67,7 @@ _SQL_IN_DO_BLOCK = re.compile(
 
 @dataclass(frozen=True)
 class ParsedStatement:
-    """A statement, or a part of one, in a form for regular expressions.
+    """A statement, or a clause of one, in a form for regular expressions.
 
     ``masked`` has no comments, and one space for each run of whitespace. Each string
     and each quoted name is a placeholder such as "?3?". ``quoted`` has the original
@@ -111,12 +111,12 @@ class ParsedStatement:
         return re.search(pattern, self.masked, re.IGNORECASE)
 
     def unmask(self, text: str) -> str:
-        """Return a part of ``masked`` with its original strings and quoted names."""
+        """Return a slice of ``masked`` with its original strings and quoted names."""
         quoted = self.quoted
         return re.sub(PLACEHOLDER, lambda match: quoted.get(match[0], match[0]), text)
 
     def split_list(self, text: str) -> "list[ParsedStatement]":
-        """Split a part of ``masked`` at the commas outside of parentheses."""
+        """Split a slice of ``masked`` at the commas outside of parentheses."""
         items = [""]
         depth = 0
         for piece in re.split(r"([,()\[\]])", text):
