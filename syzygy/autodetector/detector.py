@@ -31,6 +31,7 @@ from syzygy.stages.ordering import may_overtake
 from syzygy.stages.rules.verdicts import (
     DECLARED,
     OBEYED_CODES,
+    SafeIn,
     Verdict,
     describe_failure,
 )
@@ -337,7 +338,7 @@ def _allow_postponing(judged: JudgedOperation) -> JudgedOperation:
         return judged
     if verdict.codes.isdisjoint(OBEYED_CODES):
         return judged
-    postponed = verdict._replace(stage=Stage.POST_DEPLOY, required=True)
+    postponed = verdict._replace(stage=Stage.POST_DEPLOY, safe_in=SafeIn.ONE_STAGE)
     return JudgedOperation(operation, postponed)
 
 

@@ -15,6 +15,7 @@ from syzygy.stages.rules.verdicts import (
     DECLARED,
     IMPLIED_UNIQUE,
     NO_EFFECT,
+    SafeIn,
     Verdict,
     combine,
     disregard_old_release,
@@ -122,9 +123,13 @@ def _judge_by_rule(
     combined = combine(verdicts)
     if combined is None:
         combined = _judge_both_stages(operation, verdicts)
-    elif IMPLIED_UNIQUE in verdicts and combined.needs is Stage.PRE_DEPLOY:
+    elif (
+        IMPLIED_UNIQUE in verdicts
+        and combined.needs is Stage.PRE_DEPLOY
+        and _can_lift_temporarily(operation)
+    ):
         # As with any other unique constraint, the operation may also be postponed.
-        combined = combined._replace(required=not _can_lift_temporarily(operation))
+        combined = combined._replace(safe_in=SafeIn.EITHER_STAGE)
     codes: list[str] = []
     renamed_tables: list[str] = []
     for verdict in verdicts:

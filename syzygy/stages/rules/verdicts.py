@@ -1,9 +1,18 @@
 """Verdicts: the stage in which an operation or a migration may run, and why."""
 
 from collections.abc import Iterable
+from enum import Enum, auto
 from typing import NamedTuple
 
 from syzygy.constants import Stage
+
+
+class SafeIn(Enum):
+    """In how many of the two stages an operation breaks neither release."""
+
+    EITHER_STAGE = auto()
+    ONE_STAGE = auto()
+    NO_STAGE = auto()
 
 
 class Verdict(NamedTuple):
@@ -20,16 +29,22 @@ class Verdict(NamedTuple):
     reason: str
     # What to write instead, if ``safe`` is false.
     fix: str = ""
-    # Whether a release breaks in the other stage. Otherwise ``stage`` is only a
-    # preference.
-    required: bool = True
-    # False if a release breaks in both stages.
-    safe: bool = True
+    safe_in: SafeIn = SafeIn.ONE_STAGE
     # The codes of the other rules that apply. It may repeat ``code``.
     extra_codes: tuple[str, ...] = ()
     # The tables of the old release that the operation renames, or in which it renames
     # a column. In either stage, one of the releases fails on these tables.
     renamed_tables: tuple[str, ...] = ()
+
+    @property
+    def safe(self) -> bool:
+        """Whether there is a stage in which neither release breaks."""
+        return self.safe_in is not SafeIn.NO_STAGE
+
+    @property
+    def required(self) -> bool:
+        """Whether a release breaks in some stage, so ``stage`` is no preference."""
+        return self.safe_in is not SafeIn.EITHER_STAGE
 
     @property
     def needs(self) -> Stage | None:
@@ -68,12 +83,12 @@ def post(code: str, reason: str) -> Verdict:
 
 def either(code: str, stage: Stage, reason: str) -> Verdict:
     """Return the verdict that both stages are safe, and that ``stage`` is preferred."""
-    return Verdict(code, stage, reason, required=False)
+    return Verdict(code, stage, reason, safe_in=SafeIn.EITHER_STAGE)
 
 
 def unsafe(code: str, reason: str, fix: str) -> Verdict:
     """Return the verdict that no stage is safe. ``fix`` says what to write instead."""
-    return Verdict(code, None, reason, fix, safe=False)
+    return Verdict(code, None, reason, fix, safe_in=SafeIn.NO_STAGE)
 
 
 def with_renamed_tables(verdict: Verdict, *tables: str) -> Verdict:
@@ -117,7 +132,9 @@ def disregard_old_release(verdict: Verdict, reason: str) -> Verdict:
     if not verdict.safe:
         return Verdict(verdict.code, Stage.PRE_DEPLOY, reason)
     if verdict.stage is Stage.POST_DEPLOY:
-        return Verdict(verdict.code, Stage.PRE_DEPLOY, reason, required=False)
+        return Verdict(
+            verdict.code, Stage.PRE_DEPLOY, reason, safe_in=SafeIn.EITHER_STAGE
+        )
     return verdict
 
 
@@ -131,7 +148,7 @@ NO_EFFECT = Verdict(
     code="no-effect",
     stage=None,
     reason="It changes nothing in the database.",
-    required=False,
+    safe_in=SafeIn.EITHER_STAGE,
 )
 UNKNOWN = either("unknown", Stage.PRE_DEPLOY, "Syzygy has no rule for this operation.")
 DELETE_MODEL = post("delete-model", "The old release uses the table.")
