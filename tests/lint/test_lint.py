@@ -437,7 +437,9 @@ def test_required_field_is_accepted_after_a_backfill(shop: Project) -> None:
 
 
 def test_codes_that_are_compared_belong_to_a_rule() -> None:
-    known = {*re.findall(r'"([a-z-]+)"', inspect.getsource(rules)), CONVERT.code}
+    paths = Path(rules.__file__).parent.glob("*.py")
+    source = "".join(path.read_text() for path in paths)
+    known = {*re.findall(r'"([a-z-]+)"', source), CONVERT.code}
     own = {"code", "compute", "exclude", "set-not-null"}  # Those of the checks.
     blocking = PostgreSQLBackend.blocking_kinds | MySQLBackend.blocking_kinds
     assert known | own >= checks.ALWAYS_BREAKING_RULES | blocking | RESTRICTION_CODES
