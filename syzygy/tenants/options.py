@@ -57,7 +57,7 @@ def as_arguments(options: Mapping[str, Any]) -> list[str]:
         arguments += _format_option(option, options[option.dest])
     if options["waited_for"]:
         waited_for = json.dumps(options["waited_for"])
-        arguments.append(f"--awaited={waited_for}")
+        arguments.append(f"--waited-for={waited_for}")
     if options["progress_file"]:
         arguments.append(f"--progress-file={options['progress_file']}")
     return arguments

@@ -76,7 +76,7 @@ class Command(Interruptible, DropIn, migrate_schemas.Command):  # type: ignore[m
         # This command sets these for its schemas. --executor=subprocess needs them as
         # arguments.
         parser.add_argument("--progress-file", help=SUPPRESS)
-        parser.add_argument("--awaited", type=json.loads, help=SUPPRESS)
+        parser.add_argument("--waited-for", type=json.loads, help=SUPPRESS)
         parser.set_defaults(is_command_line=is_command_line)
 
     def get_check_kwargs(self, options: Any) -> Any:
