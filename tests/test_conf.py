@@ -15,7 +15,7 @@ import tests.settings
 from syzygy import Stage, conf
 from syzygy.backends.mysql.backend import MySQLBackend
 from syzygy.backends.postgresql.backend import PostgreSQLBackend
-from syzygy.backends.sqlite import SQLiteBackend
+from syzygy.backends.sqlite.backend import SQLiteBackend
 
 PRE, POST = Stage.PRE_DEPLOY, Stage.POST_DEPLOY
 

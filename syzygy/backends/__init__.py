@@ -14,7 +14,7 @@ from syzygy.backends.base import Backend
 _BACKENDS = {
     "mysql": "syzygy.backends.mysql.backend.MySQLBackend",
     "postgresql": "syzygy.backends.postgresql.backend.PostgreSQLBackend",
-    "sqlite": "syzygy.backends.sqlite.SQLiteBackend",
+    "sqlite": "syzygy.backends.sqlite.backend.SQLiteBackend",
 }
 
 

@@ -22,7 +22,7 @@ from django.db.migrations.state import ProjectState
 from syzygy.backends import replicas
 from syzygy.backends.base import Backend
 from syzygy.backends.errors import ACCESS_DENIED, get_code, get_reason
-from syzygy.backends.queries import parse_query
+from syzygy.backends.query_statistics import parse_query
 from syzygy.changes.elements import Elements
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.planning.columns import Name, Names, find_columns, format_names

@@ -11,7 +11,7 @@ from django_tenants import utils
 
 from syzygy.backends import get_backend
 from syzygy.backends.errors import get_reason
-from syzygy.backends.postgresql import schemas
+from syzygy.backends.postgresql import tenant_schemas
 from syzygy.journal.loader import Loader
 from syzygy.journal.records import MigrationKey, Status
 from syzygy.journal.tables import describe_unknown_format
@@ -113,14 +113,14 @@ def make_survey(connection: BaseDatabaseWrapper, selected: Iterable[Schema]) -> 
     backend = get_backend(connection)
     loader = Loader(None)
     known = loader.get_known()
-    tables = schemas.find_record_tables(backend)
+    tables = tenant_schemas.find_record_tables(backend)
     survey = Survey({}, {})
     for schema in selected:
         if schema.name not in tables:
             survey.unreadable[schema] = "The schema doesn't exist."
             continue
         try:
-            rows = schemas.read_rows(backend, schema.name, tables[schema.name])
+            rows = tenant_schemas.read_rows(backend, schema.name, tables[schema.name])
         except DatabaseError as error:
             if not connection.is_usable():  # That isn't the fault of this schema.
                 raise
@@ -136,7 +136,7 @@ def make_survey(connection: BaseDatabaseWrapper, selected: Iterable[Schema]) -> 
 
 
 def _make_record(
-    rows: schemas.Rows, known: set[MigrationKey], app_labels: set[str]
+    rows: tenant_schemas.Rows, known: set[MigrationKey], app_labels: set[str]
 ) -> SchemaRecord:
     applied = [(app_label, name) for app_label, name in rows.migrations]
     rollouts = [_summarize(row) for row in rows.rollouts]
@@ -149,7 +149,7 @@ def _make_record(
     return SchemaRecord(state, rollouts, fingerprint)
 
 
-def _summarize(row: schemas.StoredRollout) -> RolloutSummary:
+def _summarize(row: tenant_schemas.StoredRollout) -> RolloutSummary:
     migrations = [(entry["app"], entry["name"]) for entry in row.migrations]
     return RolloutSummary(
         status=Status(row.status),

@@ -1,1 +1,7 @@
-"""postgresql."""
+"""PostgreSQL, on which Syzygy prebuilds the objects of large tables.
+
+Begin with ``backend.py``. ``online.py`` has the SQL that prebuilds an index or a
+constraint, and ``partitions.py`` applies it to partitioned tables. A type change has
+``shadow_columns.py``, ``allowlist.py`` and ``snapshots.py``. ``locks.py`` tells what a
+statement locks, for which ``probe.py`` tries the statement on an empty table.
+"""

@@ -7,10 +7,7 @@ from contextlib import AbstractContextManager, closing, contextmanager, nullcont
 from typing import Any
 
 from django.db import DatabaseError, NotSupportedError, transaction
-from django.db.backends import ddl_references
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.backends.utils import split_identifier
-from django.db.models import Field, Model
 
 from syzygy.backends import errors
 from syzygy.backends.base import (
@@ -22,13 +19,16 @@ from syzygy.backends.base import (
     Progress,
     SyncedSide,
 )
-from syzygy.backends.editor import Editor
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.postgresql import locks, partitions, privileges, schemas, triggers
+from syzygy.backends.postgresql import (
+    locks,
+    privileges,
+    tenant_schemas,
+    triggers,
+)
+from syzygy.backends.postgresql.editor import PostgreSQLEditor
 from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
 from syzygy.utils.internals import Constraints
-
-_MAX_NAME_LENGTH = 63
 
 # The catalog.
 
@@ -37,11 +37,6 @@ _FIND_COLUMN = """
     FROM pg_attribute
     LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
     WHERE attrelid = to_regclass(%s) AND attname = (parse_ident(%s))[1]::name
-"""
-# The parameters are the name of a constraint, and a table of its schema.
-_FIND_CONSTRAINT_IN_SCHEMA = """
-    SELECT 1 FROM pg_constraint JOIN pg_class c ON relnamespace = connamespace
-    WHERE conname = %s AND c.oid = to_regclass(%s)
 """
 _FIND_KEY_COLUMNS = """
     SELECT attname
@@ -238,90 +233,6 @@ def _parse_seconds(setting: str) -> float:
     return int(number) * _SECONDS_PER_UNIT[unit]
 
 
-class PostgreSQLEditor(Editor):
-    """Can add each constraint of a new column by a statement of its own."""
-
-    def omits_inline_unique(self) -> bool:
-        """Return whether ADD COLUMN leaves out the keyword UNIQUE."""
-        return self.syzygy_options.separates_constraints
-
-    def add_field(self, model: type[Model], field: Field) -> None:
-        """Add a column, and then its check and its unique constraint."""
-        check = self._get_separate_check(field)
-        if check:
-            self._add_field_without_check(model, field)
-            self._add_check(model, field, check)
-        else:
-            super().add_field(model, field)
-        if self.omits_inline_unique() and field.unique and field.column:
-            self._add_unique_constraint(model, field)
-
-    def _get_separate_check(self, field: Field) -> str | None:
-        """Return the check of a new column, if ADD COLUMN has to leave it out."""
-        if not (self.syzygy_options.separates_constraints and field.column):
-            return None
-        parameters = field.db_parameters(self.connection)
-        check: str | None = parameters["check"]
-        # What "%%" means in ADD COLUMN depends on whether the column has a default.
-        if not parameters["type"] or not check or "%%" in check:
-            return None
-        return check
-
-    def _add_field_without_check(self, model: type[Model], field: Field) -> None:
-        template = self.sql_check_constraint
-        self.sql_check_constraint = ""
-        try:
-            super().add_field(model, field)
-        finally:
-            self.sql_check_constraint = template
-
-    def _add_check(self, model: type[Model], field: Field, check: str) -> None:
-        table = model._meta.db_table
-        name = self._choose_check_name(table, str(field.column))
-        statement = ddl_references.Statement(
-            self.sql_create_check,
-            table=ddl_references.Table(table, self.quote_name),
-            name=self.quote_name(name),
-            check=check,
-        )
-        self.execute(statement, None)
-
-    def _choose_check_name(self, table: str, column: str) -> str:
-        """Return the name that PostgreSQL would give to the check of a new column."""
-        backend = PostgreSQLBackend(self.connection)
-        forecast = self.syzygy_options.forecast
-        _, unqualified_table = split_identifier(table)
-        quoted_table = self.quote_name(forecast.get_current_name(table))
-        suffix = "check"
-        number = 0
-        while True:
-            name = partitions.make_name(unqualified_table, column, suffix)
-            exists = backend.query_rows(_FIND_CONSTRAINT_IN_SCHEMA, name, quoted_table)
-            if exists and forecast.changes(table):
-                forecast.add_caveat(f"the name {name} may be free by then")
-            if not exists and not forecast.mentions(table, self.quote_name(name)):
-                return name
-            number += 1
-            suffix = f"check{number}"
-
-    def _add_unique_constraint(self, model: type[Model], field: Field) -> None:
-        table = model._meta.db_table
-        # PostgreSQL gives this name to the constraint of a new column, if it is free.
-        _, unqualified_table = split_identifier(table)
-        name = f"{unqualified_table}_{field.column}_key"
-        backend = PostgreSQLBackend(self.connection)
-        quoted_name = self.quote_name(name)
-        is_taken = backend.query_value("SELECT to_regclass(%s)", quoted_name)
-        forecast = self.syzygy_options.forecast
-        if is_taken and forecast.changes(table):
-            forecast.add_caveat(f"the name {name} may be free by then")
-        if is_taken or len(name) > _MAX_NAME_LENGTH:
-            statement = self.get_unique_statement(field)  # Django chooses a name.
-        else:
-            statement = self.get_unique_statement(field, name=name)
-        self.execute(statement, None)
-
-
 class PostgreSQLBackend(Backend):
     """See :class:`~syzygy.backends.base.Backend` for what each method does."""
 
@@ -370,7 +281,7 @@ class PostgreSQLBackend(Backend):
         return transaction.atomic(self.connection.alias)
 
     def find_beside_history(self, tables: Sequence[str]) -> FoundTables:
-        tenant = schemas.get_tenant_schema(self)
+        tenant = tenant_schemas.get_tenant_schema(self)
         rows = self.query_rows(_FIND_BESIDE_HISTORY, list(tables), tenant)
         if not rows:
             return FoundTables(prefix="", names=[])
@@ -417,9 +328,9 @@ class PostgreSQLBackend(Backend):
         return constraints
 
     def has_table(self, table: str) -> bool:
-        schema = schemas.get_tenant_schema(self)
+        schema = tenant_schemas.get_tenant_schema(self)
         if schema:
-            return schemas.has_table(self, schema, table)
+            return tenant_schemas.has_table(self, schema, table)
         return super().has_table(table)
 
     def read_size(self, table: str) -> TableSize | None:
@@ -430,8 +341,8 @@ class PostgreSQLBackend(Backend):
         return TableSize(rows, data_bytes, total_bytes)
 
     def read_largest_size(self) -> int:
-        if schemas.is_tenant(self):
-            return schemas.read_largest_size(self)
+        if tenant_schemas.is_tenant(self):
+            return tenant_schemas.read_largest_size(self)
         return int(self.query_value(_FIND_LARGEST_SIZE) or 0)
 
     def find_key_columns(self, table: str) -> list[str]:
@@ -673,7 +584,7 @@ class PostgreSQLBackend(Backend):
 
         Locks belong to that schema, because logins may differ in their search paths.
         """
-        tenant = schemas.get_tenant_schema(self)
+        tenant = tenant_schemas.get_tenant_schema(self)
         return str(self.query_value(_FIND_BESIDE_HISTORY, [], tenant) or "")
 
     def describe_migration_lock_holder(self) -> str | None:

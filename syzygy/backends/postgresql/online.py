@@ -18,7 +18,7 @@ from django.db.backends.utils import split_identifier
 
 from syzygy.backends.base import PREBUILT_PREFIX, Backend
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.postgresql import schemas
+from syzygy.backends.postgresql import tenant_schemas
 from syzygy.backends.statements import Statement
 from syzygy.utils.sql.text import replace_name, unquote
 
@@ -154,9 +154,9 @@ def find_objects(
     """Return the objects with a temporary name, in the order in which to drop them."""
     schema = None
     explicit_schema, _ = split_identifier(table)
-    if schemas.is_tenant(backend) and not explicit_schema:
+    if tenant_schemas.is_tenant(backend) and not explicit_schema:
         # The public schema is on the search path, and may have the same names.
-        schema = schemas.get_tenant_schema(backend)
+        schema = tenant_schemas.get_tenant_schema(backend)
     rows = backend.query_rows(_FIND_OBJECTS, temporary_name, table, schema)
     return [CatalogObject(drop_sql, is_valid) for drop_sql, is_valid in rows]
 

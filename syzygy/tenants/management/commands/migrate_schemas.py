@@ -21,7 +21,7 @@ from django_tenants.management.commands import SyncCommon, migrate_schemas
 from django_tenants.migration_executors.base import MigrationExecutor
 
 from syzygy.backends import get_backend, replicas
-from syzygy.backends.postgresql.schemas import try_migration_lock
+from syzygy.backends.postgresql.tenant_schemas import try_migration_lock
 from syzygy.constants import Stage
 from syzygy.journal.loader import Loader
 from syzygy.journal.rollouts import RolloutTracker

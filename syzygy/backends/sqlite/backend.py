@@ -1,0 +1,217 @@
+"""The backend for SQLite."""
+
+import os
+import re
+import sqlite3
+import tempfile
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+from django.core.files import locks
+from django.db import OperationalError, transaction
+from django.db.models import Field
+
+from syzygy.backends.base import Backend, Column
+from syzygy.backends.forecast import Forecast
+from syzygy.backends.sqlite.editor import SQLiteEditor
+from syzygy.backends.sqlite.file_locks import lock_all, read_file_ids
+from syzygy.backends.sqlite.objects import read_objects
+from syzygy.backends.statements import Access, Statement, TableSize
+from syzygy.utils.sql.locks import Blocks, Lock, Work
+
+DATABASE_LOCK = Lock(Blocks.WRITES, "database lock")
+
+# The migration lock is a work lock with this name.
+_MIGRATION_LOCK = "migrate"
+
+_FIND_COLUMN = (
+    'SELECT NOT "notnull", dflt_value FROM pragma_table_xinfo(%s) WHERE name = %s'
+)
+_FIND_VIEWS = "SELECT name FROM sqlite_master WHERE type = 'view'"
+_FIND_SYNC_TRIGGERS = (
+    "SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND name LIKE %s || '%%'"
+)
+_FIND_BYTES = """
+    SELECT sum(pgsize) FROM dbstat JOIN sqlite_master USING (name) WHERE tbl_name = %s
+"""
+# A trigger can't change the row that is being written, only write it again. ``old`` and
+# ``new`` are each a SyncedSide.
+_CREATE_INSERT_TRIGGER = (
+    "CREATE TRIGGER {name} AFTER INSERT ON {table} BEGIN "
+    "UPDATE {table} SET {new.assignments} "
+    "WHERE rowid = NEW.rowid AND {new.is_missing}; "
+    "UPDATE {table} SET {old.assignments} "
+    "WHERE rowid = NEW.rowid AND NOT ({new.is_missing}) AND {old.is_missing}; "
+    "END"
+)
+_CREATE_UPDATE_TRIGGER = (
+    "CREATE TRIGGER {name} AFTER UPDATE ON {table} BEGIN "
+    "UPDATE {table} SET {new.assignments} "
+    "WHERE rowid = NEW.rowid AND {old.was_written}; "
+    "UPDATE {table} SET {old.assignments} "
+    "WHERE rowid = NEW.rowid AND NOT {old.was_written} AND {new.was_written}; "
+    "END"
+)
+# An integer or a string.
+_LITERAL = re.compile(r"-?\d+|'(?:[^']|'')*'")
+
+
+class SQLiteBackend(Backend):
+    """See :class:`~syzygy.backends.base.Backend` for what each method does."""
+
+    editor_class = SQLiteEditor
+    sql_create_triggers = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
+    has_sized_types = False
+    sql_is_same = "{} IS {}"
+    sql_assign = "{} = {}"
+    sql_random_uuid = {"char(32)": "lower(hex(randomblob(16)))"}
+    conversion_warning = (
+        "No client can write to the database while SQLite copies {table}."
+    )
+    scratch_database = "file:syzygy_rehearsal_{}?mode=memory&cache=shared"
+
+    @contextmanager
+    def migration_transaction(self, *, sees_commits: bool) -> Iterator[None]:
+        if self.connection.in_atomic_block:
+            yield
+            return
+        # The schema editor needs the foreign key checks disabled before any transaction
+        # begins.
+        with (
+            self.connection.constraint_checks_disabled(),
+            transaction.atomic(self.connection.alias),
+        ):
+            yield
+
+    def read_column(self, table: str, name: str) -> Column | None:
+        rows = self.query_rows(_FIND_COLUMN, table, name)
+        if not rows:
+            return None
+        is_nullable, default = rows[0]
+        if default == "NULL":
+            default = None
+        return Column(is_nullable=bool(is_nullable), default=default, is_sql=True)
+
+    def read_default(self, table: str, name: str, field: Field) -> Column | None:
+        column = self.read_column(table, name)
+        if column is None or column.default is None:
+            return column
+        if not _LITERAL.fullmatch(column.default):
+            return column
+        # If a literal were set again as an expression, it would get parentheses.
+        value = self.query_value(f"SELECT {column.default}")
+        return replace(column, default=value, is_sql=False)
+
+    def read_size(self, table: str) -> TableSize | None:
+        if table not in self.connection.introspection.table_names():
+            return None
+        quoted_table = self.quote(table)
+        row_count = self.query_value(f"SELECT COUNT(*) FROM {quoted_table}")
+        try:
+            total_bytes = self.query_value(_FIND_BYTES, table)
+        except OperationalError as error:  # SQLite can be compiled without dbstat.
+            if "dbstat" not in str(error):
+                raise
+            total_bytes = None
+        return TableSize(
+            row_count, data_bytes=total_bytes or 0, total_bytes=total_bytes
+        )
+
+    def is_large(self, table: str) -> bool:
+        return False  # SQLite has no online DDL, so the size decides nothing.
+
+    def find_views(self, table: str, column: str | None) -> list[str]:
+        views = []
+        for view in self.query_values(_FIND_VIEWS):
+            read_columns = self._find_read_columns(view, table)
+            if not read_columns:
+                continue
+            if column is None or column in read_columns:
+                views.append(view)
+        return sorted(views)
+
+    def _find_read_columns(self, view: str, table: str) -> set[str]:
+        """Return the columns of a table that a view reads.
+
+        SQLite asks the authorizer about each column while it prepares a query.
+        """
+        columns = set()
+
+        def authorize(action: int, owner: str, column: str, *context: object) -> int:
+            if action == sqlite3.SQLITE_READ and owner == table:
+                columns.add(column)
+            return sqlite3.SQLITE_OK
+
+        session = self.connection.connection
+        session.set_authorizer(authorize)
+        try:
+            session.execute(f"SELECT * FROM {self.quote(view)} LIMIT 0")
+        except sqlite3.OperationalError as error:
+            # A view that is already broken can't be broken by this migration.
+            if not str(error).startswith("no such "):
+                raise
+        finally:
+            session.set_authorizer(None)
+        return columns
+
+    def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
+        table = statement.table
+        if table.startswith("new__"):  # Django's name for the copy of a table.
+            table = table.removeprefix("new__")
+            work = Work.REWRITE
+        elif statement.matches(r"^ALTER TABLE .* DROP COLUMN\b"):
+            work = Work.REWRITE
+        elif statement.matches(r"^(UPDATE|DELETE|CREATE (UNIQUE )?INDEX)\b"):
+            work = Work.SCAN
+        else:
+            work = Work.NONE
+        return [Access(table, DATABASE_LOCK, work)]
+
+    def get_is_stored_sql(
+        self, column: str, value: str, cast: str, *, is_text: bool
+    ) -> str:
+        # A cast doesn't always give what an assignment stores.
+        return f"({column} IS ({value}) OR {column} IS ({cast}))"
+
+    def find_triggers(self, table: str) -> list[str]:
+        objects = read_objects(self, table)
+        return [name for kind, name, _ in objects if kind == "trigger"]
+
+    def has_sync_triggers(self, name: str) -> bool:
+        return bool(self.query_rows(_FIND_SYNC_TRIGGERS, name))
+
+    def attempt_migration_lock(self) -> Generator[bool, None, None]:
+        return self.attempt_work_locks([_MIGRATION_LOCK])
+
+    def attempt_work_locks(self, names: Sequence[str]) -> Generator[bool, None, None]:
+        # Each lock is a lock on a file beside the database.
+        paths = [self._get_lock_path(name) for name in names]
+        while True:
+            with ExitStack() as held_locks:
+                if lock_all(paths, held_locks):
+                    # Another process can lock a new file if one of these is removed.
+                    file_ids = read_file_ids(paths)
+                    while True:
+                        yield read_file_ids(paths) == file_ids
+            yield False
+
+    def describe_migration_lock_holder(self) -> str | None:
+        path = self._get_lock_path(_MIGRATION_LOCK)
+        if not path.exists():
+            return None
+        with path.open() as file:
+            is_free = locks.lock(file, locks.LOCK_SH | locks.LOCK_NB)
+        if is_free:
+            return None
+        return f"held by the process that has {path} open"
+
+    def _get_lock_path(self, name: str) -> Path:
+        databases = self.query_rows("PRAGMA database_list")
+        _, _, database_path = databases[0]
+        if not database_path:
+            # The database is in memory, so only this process's threads can use it.
+            file_name = f"{os.getpid()}-{self.connection.alias}"
+            database_path = f"{tempfile.gettempdir()}/{file_name}"
+        return Path(f"{database_path}-{name}-lock")

@@ -1,0 +1,48 @@
+"""Locks on files, which serve as the migration lock and the work locks."""
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import TextIO
+
+from django.core.files import locks
+
+
+def lock_all(paths: Sequence[Path], held_locks: ExitStack) -> bool:
+    """Lock the files in order. Stop and return ``False`` if one isn't free."""
+    for path in paths:
+        is_locked = held_locks.enter_context(_try_to_lock(path))
+        if not is_locked:
+            return False
+    return True
+
+
+@contextmanager
+def _try_to_lock(path: Path) -> Iterator[bool]:
+    """Try to lock a file, and provide whether that succeeded.
+
+    After a success, the file is removed at the end of the block.
+    """
+    with path.open("w") as file:
+        is_locked = locks.lock(file, locks.LOCK_EX | locks.LOCK_NB)
+        # The previous holder may have removed the file since it was opened.
+        if not is_locked or _is_removed(file):
+            yield False
+            return
+        try:
+            yield True
+        finally:
+            if not _is_removed(file):
+                with suppress(PermissionError):  # Windows keeps a file that is open.
+                    path.unlink()
+
+
+def read_file_ids(paths: Sequence[Path]) -> list[int]:
+    """Return the inode numbers of those files that exist."""
+    return [path.stat().st_ino for path in paths if path.exists()]
+
+
+def _is_removed(file: TextIO) -> bool:
+    status = os.fstat(file.fileno())
+    return status.st_nlink == 0
