@@ -10,34 +10,33 @@ objects, and :mod:`~syzygy.online.prebuilt` keeps them in the journal.
 The names of tables and columns are quoted here, as they come from Django's statements.
 """
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias
 
-from django.core.management import CommandError
 from django.db import DatabaseError, DataError, ProgrammingError
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
 from syzygy.backends import errors
-from syzygy.backends.postgresql import online, partitions, shadow_columns, snapshots
+from syzygy.backends.postgresql import online, partitions, shadow_columns
 from syzygy.backends.postgresql.online import Build, Recipe
-from syzygy.backends.postgresql.shadow_columns import ColumnSwap, ShadowColumn
+from syzygy.backends.postgresql.shadow_columns import ColumnSwap
 from syzygy.backends.statements import QuotedColumn, Statement
 from syzygy.constants import Stage
 from syzygy.journal.records import MigrationKey
 from syzygy.online.building import Builder
+from syzygy.online.null_backfills import NullBackfills
 from syzygy.online.obstacles import ACCEPT_LOCK
 from syzygy.online.prebuilt import PrebuiltObjects, drop_prebuilt
+from syzygy.online.swaps import SwapSteps
 from syzygy.rows import nulls
-from syzygy.rows.backfills import backfill_table
-from syzygy.rows.verification import find_unverified_row
 from syzygy.rows.violations import CannotCheck
 from syzygy.steps.collecting import CollectedSQL
 from syzygy.steps.database import Database
-from syzygy.steps.step import Step, StepKind, Steps, make_backfill_step, make_check_step
+from syzygy.steps.step import Steps, make_check_step
 from syzygy.utils.sql.text import unquote
 
 _REMOVE_OR_CONVERT = (
@@ -95,6 +94,8 @@ class OnlinePlanner:
         self.caveats: list[str] = []
         self.prebuilt = PrebuiltObjects(database, owner, prebuilt_for)
         self.builder = Builder(self.prebuilt, self.caveats)
+        self._swap_steps = SwapSteps(database, owner)
+        self._nulls = NullBackfills(database, owner)
         # The statements that Django has built from its templates.
         self._statements: list[Statement] = []
         # By the key of Django's statement.
@@ -109,7 +110,6 @@ class OnlinePlanner:
         self._new_columns: dict[QuotedColumn, Statement] = {}
         # Django's statements that replace NULLs, if they are selected to run ahead.
         self._backfills: dict[QuotedColumn, Statement] = {}
-        self._backfilled_rows: Counter[QuotedColumn] = Counter()
 
     def steps(self, collected: CollectedSQL, state: ProjectState) -> Steps:
         """Yield the steps for a migration's SQL. ``state`` is the state after it."""
@@ -124,16 +124,16 @@ class OnlinePlanner:
             self.obstacle = "its migration also renames a table or a column"
             return
         self._block_replaced_tables()
-        type_changes = list(self._plan_type_changes())
+        swaps = list(self._find_swaps())
         yield from self._select_backfills(state)
-        for type_change in type_changes:
-            yield from self._change_types(type_change)
+        for swap in swaps:
+            yield from self._prebuild_shadow_columns(swap)
         # All other work that can fail is done before the first NULL is overwritten.
         for statement in sorted(self._statements, key=self._follows_backfill):
-            yield from self._prepare(statement)
-        for type_change in type_changes:
-            for shadow in type_change.columns:
-                yield self._make_verification_step(shadow)
+            yield from self._do_slow_work(statement)
+        for swap in swaps:
+            for shadow in swap.columns:
+                yield self._swap_steps.make_verification_step(shadow)
 
     def _renames_table_or_column(self) -> bool:
         renames = {self.editor.sql_rename_column, self.editor.sql_rename_table}
@@ -141,12 +141,7 @@ class OnlinePlanner:
 
     def abort(self, error: BaseException) -> Steps:
         """Clean up after a failure, and add notes about what remains to ``error``."""
-        for (table, column), count in self._backfilled_rows.items():
-            if count > 0:
-                error.add_note(
-                    f"Before that, NULL was replaced with the default in {count:,} "
-                    f"rows of {table}.{column}. These rows keep the default."
-                )
+        self._nulls.add_notes(error)
         yield from self.prebuilt.drop_after_failure(error)
 
     # The statements that the migration itself still runs.
@@ -237,7 +232,7 @@ class OnlinePlanner:
 
     # New types.
 
-    def _plan_type_changes(self) -> Iterator[ColumnSwap]:
+    def _find_swaps(self) -> Iterator[ColumnSwap]:
         """Yield the type changes that get shadow columns, and note any obstacles."""
         if not self.backend.builds_online:
             return
@@ -251,7 +246,7 @@ class OnlinePlanner:
                 self._block(table, "its migration also renames an index")
                 continue
             try:
-                change = shadow_columns.plan_column_swap(
+                swap = shadow_columns.plan_column_swap(
                     self.backend, self._statements, table, self.forecast
                 )
             except shadow_columns.CannotReplace as error:
@@ -264,13 +259,13 @@ class OnlinePlanner:
                 )
                 self.remedy = "Let the role that migrates create temporary tables."
                 continue
-            if not change.columns:
+            if not swap.columns:
                 continue
-            if self._follows_planned_change(change):
+            if self._depends_on_earlier_step(swap):
                 name = unquote(table)
                 caveat = f"what depends on the columns of {name} is looked up later"
                 self.caveats.append(caveat)
-            yield change
+            yield swap
 
     def _find_retyped_tables(self) -> list[str]:
         tables = []
@@ -280,128 +275,57 @@ class OnlinePlanner:
                 tables.append(table)
         return tables
 
-    def _follows_planned_change(self, change: ColumnSwap) -> bool:
+    def _depends_on_earlier_step(self, swap: ColumnSwap) -> bool:
         """Return whether an earlier step of a preview alters what a change copies."""
-        table = unquote(change.table)
-        for shadow in change.columns:
+        table = unquote(swap.table)
+        for shadow in swap.columns:
             if self.forecast.mentions(table, shadow.column):
                 return True
         return self.forecast.changes_constraints(table)
 
-    def _change_types(self, change: ColumnSwap) -> Steps:
+    def _prebuild_shadow_columns(self, swap: ColumnSwap) -> Steps:
         """Create a table's shadow columns, with their indexes and constraints."""
-        for shadow in change.columns:
+        for shadow in swap.columns:
             yield from self.builder.add_shadow_column(shadow)
-        yield self._make_shadow_backfill_step(change)
+        yield self._swap_steps.make_backfill_step(swap)
         # "backfill" swaps no columns, so it leaves the wait to "migrate".
         if not self.prebuilt.prebuilt_for:
-            yield self._make_snapshot_step(change)
-        yield self._make_analyze_step(change)
+            yield self._swap_steps.make_snapshot_step(swap)
+        yield self._swap_steps.make_analyze_step(swap)
         # The SQL that adopts the indexes and constraints of each shadow column. A
         # shadow's ``key`` is that of Django's statement that changes the type.
-        finish_sql: dict[str, list[str]] = {shadow.key: [] for shadow in change.columns}
+        finish_sql: dict[str, list[str]] = {shadow.key: [] for shadow in swap.columns}
         recipes = shadow_columns.get_recipes(
-            self.backend, self.editor, change, self._shadow_columns
+            self.backend, self.editor, swap, self._shadow_columns
         )
         # The recipes read the catalog, so get all of them before the first build.
         for shadow, recipe in list(recipes):
             for build in recipe.builds:
                 yield from self.builder.build(build)
             finish_sql[shadow.key] += recipe.finish
-        self._replace_type_change(change, finish_sql)
+        self._replace_type_change(swap, finish_sql)
 
     def _replace_type_change(
-        self, change: ColumnSwap, finish_sql: dict[str, list[str]]
+        self, swap: ColumnSwap, finish_sql: dict[str, list[str]]
     ) -> None:
         """Let the migration swap in the shadow columns instead of changing types."""
-        for shadow in change.columns:
+        for shadow in swap.columns:
             finish = finish_sql[shadow.key]
-            self._shadow_columns[change.table, shadow.column] = shadow.name
+            self._shadow_columns[swap.table, shadow.column] = shadow.name
             self._replacements[shadow.key] = _Replacement(
                 planned=shadow_columns.get_swap_sql(self.backend, shadow, finish),
-                confirm=partial(self._confirm_swap, shadow, finish),
+                confirm=partial(self._swap_steps.confirm, shadow, finish),
             )
-        for statement in change.late_drops:
+        for statement in swap.late_drops:
             drop_sql = shadow_columns.get_late_drop_sql(statement)
             self._replacements[statement.key] = _Replacement.fixed([drop_sql])
-
-    def _make_shadow_backfill_step(self, change: ColumnSwap) -> Step:
-        table = unquote(change.table)
-        values, where = shadow_columns.get_backfill_sql(change)
-        return make_backfill_step(
-            description=f"Backfill the shadow columns of {table}",
-            run=partial(backfill_table, self.connection, table, values, where),
-            owner=self.owner,
-            table=table,
-            sql=f"UPDATE {change.table} SET {values} WHERE {where}",
-        )
-
-    def _make_snapshot_step(self, change: ColumnSwap) -> Step:
-        table = unquote(change.table)
-        return Step(
-            kind=StepKind.CHECK,
-            description=f"Wait for transactions older than the backfill of {table}",
-            run=partial(snapshots.wait_for_older_transactions, self.backend, table),
-            owner=self.owner,
-            table=table,
-        )
-
-    def _make_analyze_step(self, change: ColumnSwap) -> Step:
-        table = unquote(change.table)
-        columns = [shadow.name for shadow in change.columns]
-        sql = online.get_analyze_sql(change.table, columns)
-        return self.database.make_sql_step(
-            description=f"Analyze {table}",
-            statements=[sql],
-            owner=self.owner,
-            table=table,
-        )
-
-    def _make_verification_step(self, shadow: ShadowColumn) -> Step:
-        table = unquote(shadow.table)
-        column = unquote(shadow.column)
-        return make_check_step(
-            description=f"Verify the shadow column of {table}.{column}",
-            run=partial(self._verify, shadow),
-            owner=self.owner,
-            table=table,
-        )
-
-    def _verify(self, shadow: ShadowColumn) -> None:
-        """Raise ``CommandError`` if a shadow column differs from its column."""
-        table = unquote(shadow.table)
-        key_columns = self.backend.find_key_columns(table)
-        condition = shadow.is_equal_sql
-        row_key = find_unverified_row(self.connection, table, key_columns, condition)
-        if row_key is not None:
-            raise CommandError(
-                f"In row {row_key} of {shadow.table}, the shadow column of "
-                f"{shadow.column} doesn't hold its value. The column wasn't changed.\n"
-                "Run the command again to start over."
-            )
-
-    def _confirm_swap(self, shadow: ShadowColumn, finish: list[str]) -> list[str]:
-        """Return the SQL by which a shadow column replaces its column.
-
-        Raise ``CommandError`` if the sync trigger no longer works.
-        """
-        if not shadow_columns.is_in_sync(self.backend, shadow):
-            raise CommandError(
-                f"The sync trigger of {shadow.table}.{shadow.column} was disabled or "
-                "dropped, so its shadow column may be out of date. The column wasn't "
-                "changed.\n"
-                "Run the command again to start over."
-            )
-        # The planned SQL has an outdated value of the column's sequence. The table is
-        # locked now, so the sequence no longer advances.
-        return shadow_columns.get_swap_sql(self.backend, shadow, finish)
 
     # Replacing NULLs. A ``backfill`` is Django's UPDATE that sets them to the default.
 
     def _select_backfills(self, state: ProjectState) -> Steps:
         """Select the backfills that run ahead, after checking the constraints."""
         for table, backfills in self._find_backfills_by_table().items():
-            values = self._find_backfill_values(table, backfills, state)
+            values = self._nulls.find_values(table, backfills, self._statements, state)
             if not self._has_primary_key(table):
                 reason = "it has no primary key, by which a backfill finds its batches"
                 self._block(table, reason, "Give the table a primary key first.")
@@ -428,65 +352,6 @@ class OnlinePlanner:
         current_name = self._get_current_name(table)
         key_columns = self.backend.find_key_columns(unquote(current_name))
         return bool(key_columns)
-
-    def _find_backfill_values(
-        self, table: str, backfills: list[Statement], state: ProjectState
-    ) -> dict[Field, str] | None:
-        """Return the SQL of the value that replaces the NULLs of each field.
-
-        Return ``None`` if a backfill depends on another statement of the migration.
-        """
-        fields = self._get_fields_by_column(table, state)
-        values = {}
-        for backfill in backfills:
-            field = fields.get(backfill.quoted_column)
-            if field is None or field in values:
-                return None
-            if self._needs_earlier_statement(backfill, field):
-                return None
-            values[field] = _get_backfill_value(backfill)
-        return values
-
-    def _get_fields_by_column(
-        self, table: str, state: ProjectState
-    ) -> dict[str, Field]:
-        quote = self.backend.quote
-        fields = {}
-        for model in state.apps.get_models():
-            if quote(model._meta.db_table) == table:
-                for field in model._meta.local_concrete_fields:
-                    column = quote(str(field.column))
-                    fields[column] = field
-        return fields
-
-    def _needs_earlier_statement(self, backfill: Statement, field: Field) -> bool:
-        """Return whether a backfill depends on an earlier statement.
-
-        It may need a new column, a new type, or fewer constraints.
-        """
-        table, column = backfill.column_key
-        constraint_drops = {self.editor.sql_delete_check, self.editor.sql_delete_unique}
-        position = self._statements.index(backfill)
-        for earlier in self._statements[:position]:
-            if earlier.quoted_table != table:
-                continue
-            if earlier.template in constraint_drops:
-                return True
-            adds_column = earlier.template == self.editor.sql_create_column
-            if adds_column and earlier.quoted_column == column:
-                return True
-            # MySQL and MariaDB redefine a column with MODIFY.
-            if f"MODIFY {column} " in earlier.get_placeholder("changes"):
-                return True
-            changes_type = shadow_columns.find_retyped_column(earlier) == column
-            if changes_type and not self._fits_current_type(backfill, field):
-                return True
-        return False
-
-    def _fits_current_type(self, backfill: Statement, field: Field) -> bool:
-        value = _get_backfill_value(backfill)
-        new_type = str(field.db_type(self.connection))
-        return shadow_columns.fits_current_type(self.backend, backfill, value, new_type)
 
     def _check_constraints(self, table: str, values: dict[Field, str]) -> Steps:
         """Check that the constraints accept the values that replace the NULLs.
@@ -528,49 +393,16 @@ class OnlinePlanner:
             return False
         return any(_names_column(statement, key) for key in self._backfills)
 
-    def _make_backfill_step(self, backfill: Statement) -> Step:
-        table = unquote(backfill.quoted_table)
-        column = unquote(backfill.quoted_column)
-        value = _get_backfill_value(backfill)
-        run = partial(
-            backfill_table,
-            self.connection,
-            table,
-            values=f"{backfill.quoted_column} = {value}",
-            where=f"{backfill.quoted_column} IS NULL",
-            on_commit=partial(self._add_to_count, backfill),
-        )
-        return make_backfill_step(
-            description=f"Replace the NULLs in {table}.{column}",
-            run=run,
-            owner=self.owner,
-            table=table,
-            sql=backfill.sql,
-        )
-
-    def _make_last_backfill_step(self, backfill: Statement) -> Step:
-        """Return the step that replaces the few NULLs written since the backfill.
-
-        Clients can write NULLs until the NOT NULL check is added.
-        """
-        step = self._make_backfill_step(backfill)
-        name = f"{step.table}.{unquote(backfill.quoted_column)}"
-        description = f"Replace the NULLs written to {name} since the backfill"
-        return replace(step, description=description)
-
-    def _add_to_count(self, backfill: Statement, count: int) -> None:
-        self._backfilled_rows[backfill.column_key] += count
-
     # Indexes and constraints.
 
-    def _prepare(self, statement: Statement) -> Steps:
+    def _do_slow_work(self, statement: Statement) -> Steps:
         """Do the slow work of one statement, if it has any that can be done ahead."""
         key = statement.column_key
         if statement.template == self.editor.sql_create_column:
             self._new_columns[key] = statement
             return
         if self._backfills.get(key) is statement:
-            yield self._make_backfill_step(statement)
+            yield self._nulls.make_step(statement)
             return
         if statement.key in self._replacements:
             return
@@ -609,7 +441,7 @@ class OnlinePlanner:
             backfill = self._find_backfill(build)
             last_backfill = None
             if backfill:
-                last_backfill = self._make_last_backfill_step(backfill)
+                last_backfill = self._nulls.make_last_step(backfill)
             yield from self.builder.build(build, last_backfill)
         self._replace_with_recipe(statement, recipe)
         if backfill:
@@ -747,13 +579,3 @@ def _may_need_migration(error: DatabaseError) -> bool:
     if errors.get_code(error) in undefined_codes:
         return True
     return isinstance(error, (DataError, ProgrammingError))
-
-
-def _get_backfill_value(backfill: Statement) -> str:
-    """Return the value in Django's ``UPDATE table SET column = value WHERE ...``."""
-    column = backfill.quoted_column
-    before_value = f" SET {column} = "
-    after_value = f" WHERE {column} IS NULL"
-    _, _, remainder = backfill.sql.partition(before_value)
-    value, _, _ = remainder.rpartition(after_value)
-    return value
