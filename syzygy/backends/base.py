@@ -53,7 +53,7 @@ class Column:
 class Progress:
     """The progress of a running statement, as far as the server reports it.
 
-    ``fraction`` is the completed part of the current ``phase``, from 0 to 1.
+    ``fraction`` is the completed share of the current ``phase``, from 0 to 1.
     ``blocker`` describes the session that the statement waits for, and ``blocker_id``
     is the server's ID of that session.
     """
@@ -134,7 +134,7 @@ class Backend:
     default_lock_timeout: float | None = None
     # Whether the NULLs in a large table are backfilled before NOT NULL is set.
     backfills_online = False
-    # Whether indexes, constraints and type changes are built ahead of their migration.
+    # Whether indexes, constraints and shadow columns are prebuilt.
     builds_online = False
     # Whether a statement can demand to run online, so that the server refuses it
     # otherwise.
@@ -160,7 +160,7 @@ class Backend:
     # has no plan. A kind is the code of a rule, or "code" for a RunPython in a
     # transaction. For a RunSQL, see estimate().
     blocking_kinds: frozenset[str] = frozenset()
-    # The blocking changes for which migrate has online DDL.
+    # The blocking kinds for which migrate has online DDL.
     online_kinds: frozenset[str] = frozenset()
 
     # The condition with which a trigger compares two values.
@@ -421,7 +421,7 @@ class Backend:
     def find_views(self, table: str, column: str | None) -> list[str]:
         """Return the names of the views that use a column.
 
-        If ``column`` is ``None``, return the views that use any part of the table.
+        If ``column`` is ``None``, return the views that use the table in any way.
         """
         return []
 
@@ -528,10 +528,10 @@ class Backend:
     def get_is_stored_sql(
         self, column: str, value: str, cast: str, *, is_text: bool
     ) -> str:
-        """Return the SQL condition that a column holds a value.
+        """Return the SQL condition that a column contains a value.
 
         ``column``, ``value`` and ``cast`` are SQL. ``cast`` is the value, cast to the
-        type of the column. ``is_text`` tells whether the column holds text.
+        type of the column. ``is_text`` tells whether the column stores text.
         """
         return self.sql_is_same.format(column, f"({cast})")
 

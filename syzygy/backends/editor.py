@@ -18,7 +18,7 @@ EditorSQL: TypeAlias = ddl_references.Statement | str
 Params: TypeAlias = Sequence[object] | None
 
 # Django formats these templates with "%", so the resulting statements are plain strings
-# that have lost their parts.
+# that have lost their placeholders.
 PLAIN_TEMPLATES = (
     "sql_alter_column",
     "sql_create_column",
@@ -34,17 +34,17 @@ class _FilledTemplate(str):
     """The text of a statement, with the attributes of Django's ``Statement``."""
 
     template: str
-    parts: Mapping[str, object]
+    parts: Mapping[str, object]  # Django's name for the placeholders.
 
 
 class Template(str):
-    """A template of Django's SQL whose statements remember their parts."""
+    """A template of Django's SQL whose statements remember their placeholders."""
 
-    def __mod__(self, parts: Mapping[str, object]) -> str:
+    def __mod__(self, placeholders: Mapping[str, object]) -> str:
         """Fill the template."""
-        statement = _FilledTemplate(super().__mod__(parts))
+        statement = _FilledTemplate(super().__mod__(placeholders))
         statement.template = str(self)
-        statement.parts = parts
+        statement.parts = placeholders
         return statement
 
 

@@ -233,7 +233,7 @@ def _wait_while(
             raise CommandError(
                 f"Gave up waiting for {format_aliases(lagging)} after {limit:g} "
                 "seconds. The changes are complete on the primary, but queries of the "
-                "next release may fail on a replica until it has replayed them.\n"
+                "new release may fail on a replica until it has replayed them.\n"
                 "Let replication catch up, and run the command again before the "
                 'rollout. To continue anyway, add "--wait 0".'
             )
@@ -275,7 +275,7 @@ class _Throttle:
         return PAUSE_SECONDS
 
 
-# The throttle of each primary's alias. A throttle holds no connection, so a forked
+# The throttle of each primary's alias. A throttle keeps no connection, so a forked
 # process can also use it.
 _throttles: dict[str, _Throttle] = {}
 

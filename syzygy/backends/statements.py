@@ -23,8 +23,8 @@ class Statement:
     sql: str
     # The text without parameters, which is the same each time that Django builds it.
     key: str = ""
-    # Django's template for the statement, if it has one, and the SQL that fills each
-    # placeholder of the template. A part has "%s" where ``sql`` has a parameter.
+    # Django's template for the statement, if it has one, and the SQL for each of its
+    # placeholders, by name. That SQL has "%s" where ``sql`` has a parameter.
     template: str = ""
     placeholders: Mapping[str, str] = field(default_factory=dict)
     # Whether earlier steps have read the rows, so that the statement takes no time.
@@ -36,28 +36,28 @@ class Statement:
     def from_template(
         cls, template: str, placeholders: Mapping[str, str]
     ) -> "Statement":
-        """Return the statement ``template % parts``, which has no parameters."""
+        """Return ``template % placeholders`` as a statement without parameters."""
         return cls(
             template % placeholders, template=template, placeholders=placeholders
         )
 
     def get_placeholder(self, name: str) -> str:
-        """Return the SQL of a part, such as "table", or "" if there is no such part."""
+        """Return the SQL for a placeholder, such as "table", or "" if there is none."""
         return str(self.placeholders.get(name, ""))
 
     @property
     def quoted_table(self) -> str:
-        """The template's part "table", or "" if it has none."""
+        """The SQL for the placeholder "table", or "" if there is none."""
         return self.get_placeholder("table")
 
     @property
     def quoted_column(self) -> str:
-        """The template's part "column", or "" if it has none."""
+        """The SQL for the placeholder "column", or "" if there is none."""
         return self.get_placeholder("column")
 
     @property
     def column_key(self) -> QuotedColumn:
-        """The template's parts "table" and "column"."""
+        """The SQL for the placeholders "table" and "column"."""
         return QuotedColumn(self.quoted_table, self.quoted_column)
 
     @property

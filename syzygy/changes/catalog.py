@@ -23,13 +23,13 @@ from syzygy.rows.fields import get_field
 from syzygy.stages.column_types import can_store, get_kind
 
 
-def read_default(backend: Backend, temporary: Entry, field: Field) -> TemporaryDefault:
+def read_default(backend: Backend, entry: Entry, field: Field) -> TemporaryDefault:
     """Read the temporary default of a field from the catalog.
 
     SQLite and MySQL have to repeat the default whenever they alter the column.
     """
-    key = temporary.key
-    definition = temporary.definition
+    key = entry.key
+    definition = entry.definition
     purpose = Purpose(definition["purpose"])
     column = backend.read_default(key.table, key.column, field)
     if column is None or column.default is None or definition["is_null"]:
@@ -42,14 +42,14 @@ def read_default(backend: Backend, temporary: Entry, field: Field) -> TemporaryD
 
 
 def find_discrepancy(
-    backend: Backend, temporary: Entry, model: type[Model], element: ElementName
+    backend: Backend, entry: Entry, model: type[Model], element: ElementName
 ) -> str | None:
     """Return how the catalog contradicts a temporary change, or ``None`` if it doesn't.
 
-    ``model`` is the declared model, and ``part`` names its changed field, constraint or
-    entry of ``unique_together``. The result is a clause for an error message.
+    ``model`` is the declared model, and ``element`` names its relaxed field, constraint
+    or item of ``unique_together``. The result is a clause for an error message.
     """
-    key = temporary.key
+    key = entry.key
     if isinstance(element, tuple):
         if _has_constraint(backend, key, model, element):
             return "the constraint exists"
@@ -63,13 +63,13 @@ def find_discrepancy(
     column = backend.read_column(key.table, key.column)
     if column is None:
         return "the column doesn't exist"
-    return _compare_column(backend, temporary, field, column)
+    return _compare_column(backend, entry, field, column)
 
 
 def _has_constraint(
     backend: Backend, key: EntryKey, model: type[Model], names: Iterable[str]
 ) -> bool:
-    """Return whether a dropped constraint, or entry of ``unique_together``, exists."""
+    """Return whether a dropped constraint, or item of ``unique_together``, exists."""
     if key.kind is Kind.DROPPED_CONSTRAINT:
         table = _read_table(backend, model)
         return key.column in table.constraints
@@ -77,10 +77,10 @@ def _has_constraint(
 
 
 def _compare_column(
-    backend: Backend, temporary: Entry, field: Field, column: Column
+    backend: Backend, entry: Entry, field: Field, column: Column
 ) -> str | None:
-    kind = temporary.key.kind
-    definition = temporary.definition
+    kind = entry.key.kind
+    definition = entry.definition
     if kind is Kind.TEMPORARY_DEFAULT:
         if column.default is None and not definition["is_null"]:
             return "the column has no default"

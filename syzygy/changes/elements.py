@@ -1,4 +1,4 @@
-"""The parts of a model that can have temporary changes: fields and constraints."""
+"""Elements: the fields and constraints of a model, which can have temporary changes."""
 
 from typing import NamedTuple, TypeAlias
 
@@ -12,17 +12,17 @@ from syzygy.stages.fields import has_constraint
 from syzygy.stages.restrictions import UniqueSets, get_unique_sets
 from syzygy.utils.states import ModelKey
 
-# Identifies a part within its model. It is one of:
+# Identifies an element within its model. It is one of:
 # - the name of a field;
 # - a tuple that only has the name of a constraint;
-# - a tuple of field names, for an entry of unique_together.
+# - a tuple of field names, for an item of unique_together.
 ElementName: TypeAlias = str | tuple[str, ...]
-# A field, a constraint, or the field names in an entry of unique_together.
+# A field, a constraint, or the field names in an item of unique_together.
 Element: TypeAlias = Field | BaseConstraint | tuple[str, ...]
 
 
 class ElementKey(NamedTuple):
-    """Identifies a field, a constraint or an entry of ``unique_together``."""
+    """Identifies a field, a constraint or an item of ``unique_together``."""
 
     app_label: str
     # In lower case.
@@ -31,23 +31,23 @@ class ElementKey(NamedTuple):
 
     @property
     def model(self) -> ModelKey:
-        """The key of the part's model."""
+        """The key of the element's model."""
         return self.app_label, self.model_name
 
     @property
     def is_field(self) -> bool:
-        """Whether the part is a field."""
+        """Whether the element is a field."""
         return isinstance(self.name, str)
 
     @property
     def field_name(self) -> str:
-        """The name of the field. Raises ``TypeError`` for any other part."""
+        """The name of the field. Raises ``TypeError`` for any other element."""
         if not isinstance(self.name, str):
             raise TypeError(f"{self} isn't the key of a field.")
         return self.name
 
 
-# The value is None for a constraint or an entry of unique_together that is dropped.
+# The value is None for a constraint or an item of unique_together that is dropped.
 Elements: TypeAlias = dict[ElementKey, Element | None]
 
 # The options of a field that affect its column, apart from the column's type.
@@ -77,7 +77,7 @@ def constraint_key(model: ModelKey, name: str) -> ElementKey:
 
 
 def unique_together_key(model: ModelKey, names: tuple[str, ...]) -> ElementKey:
-    """Return the key of an entry in a model's ``Meta.unique_together``."""
+    """Return the key of an item in a model's ``Meta.unique_together``."""
     app_label, model_name = model
     return ElementKey(app_label, model_name, names)
 
@@ -117,10 +117,10 @@ def with_type(field: Field, other: Field) -> Field:
 
 
 def get_element(state: ProjectState, key: ElementKey) -> Element | None:
-    """Return a field, a constraint or an entry of ``unique_together``.
+    """Return a field, a constraint or an item of ``unique_together``.
 
-    Return ``None`` if the model has no such part. Raise ``KeyError`` if the state has
-    no such model.
+    Return ``None`` if the model has no such element. Raise ``KeyError`` if the state
+    has no such model.
     """
     model_state: ModelState = state.models[key.model]
     name = key.name
@@ -142,7 +142,7 @@ def get_state_field(state: ProjectState, key: ElementKey) -> Field:
 
 
 def get_relaxed_field(elements: Elements, key: ElementKey, declared: Field) -> Field:
-    """Return a field as ``parts`` has it, or ``declared`` if it isn't among them."""
+    """Return a field as ``elements`` has it, or ``declared`` if it isn't among them."""
     relaxed = elements.get(key)
     if isinstance(relaxed, Field):
         return relaxed

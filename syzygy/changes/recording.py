@@ -1,6 +1,6 @@
 """Writes the temporary changes of a step to the journal, together with the step itself.
 
-If the step is one transaction, the rows commit with the change. Otherwise they are
+If the step is one transaction, the entries commit with the step. Otherwise they are
 first written as *intended* or *ending*, and after an interruption the catalog shows
 whether the statements have run.
 """
@@ -26,13 +26,13 @@ from syzygy.utils.states import ModelKey, advance, get_model
 
 
 def select_local(
-    connection: BaseDatabaseWrapper, differences: TemporaryChanges, state: ProjectState
+    connection: BaseDatabaseWrapper, changes: TemporaryChanges, state: ProjectState
 ) -> TemporaryChanges:
-    """Return the differences of those models whose tables are in this database."""
+    """Return the temporary changes of the models whose tables are in this database."""
     return {
-        key: difference
-        for key, difference in differences.items()
-        if _is_local(connection, difference.model, state)
+        key: change
+        for key, change in changes.items()
+        if _is_local(connection, change.model, state)
     }
 
 
@@ -46,20 +46,14 @@ def _is_local(
     return Operation().allow_migrate_model(connection.alias, model_class)
 
 
-def select_staying(
-    differences: TemporaryChanges, migration: Migration
-) -> TemporaryChanges:
-    """Return the differences, except for models that a migration moves to another app.
+def select_staying(changes: TemporaryChanges, migration: Migration) -> TemporaryChanges:
+    """Return the temporary changes, except those of models that move to another app.
 
-    Such a migration deletes the model from the state alone. The table keeps its
-    temporary changes meanwhile, so the journal must keep their rows.
+    The migration deletes such a model from the state alone. The table keeps its
+    temporary changes meanwhile, so the journal must keep their entries.
     """
     moved = _find_moved_models(migration)
-    return {
-        key: difference
-        for key, difference in differences.items()
-        if difference.model not in moved
-    }
+    return {key: change for key, change in changes.items() if change.model not in moved}
 
 
 def _find_moved_models(migration: Migration) -> set[ModelKey]:
@@ -82,7 +76,7 @@ def with_origins(
     *,
     is_backward: bool,
 ) -> TemporaryChanges:
-    """Return the differences ``after`` a step, with an ``origin`` for renamed ones.
+    """Return the temporary changes ``after`` a step, with an ``origin`` if renamed.
 
     When a table or a column is renamed, each of its temporary changes ends under one
     name, and begins under the other. The step applies or reverts ``migration``, and
@@ -94,7 +88,7 @@ def with_origins(
         return after
     later_models = advance(models, migration)
     later_keys = ending_keys if is_backward else new_keys
-    differences = dict(after)
+    changes = dict(after)
     for later_key in later_keys:
         element = locate(later_models, later_key)
         if element is None:
@@ -105,8 +99,8 @@ def with_origins(
         else:
             origin, key = earlier_key, later_key
         if key in new_keys:
-            differences[key] = replace(after[key], origin=origin)
-    return differences
+            changes[key] = replace(after[key], origin=origin)
+    return changes
 
 
 @contextmanager
@@ -117,81 +111,81 @@ def recorded(
     owner: MigrationKey | None,
     outcome: EntryStatus = EntryStatus.DONE,
 ) -> Iterator[None]:
-    """Record a step that turns the differences ``before`` into those ``after``.
+    """Record a step that turns the temporary changes ``before`` into those ``after``.
 
     The step runs in the ``with`` block. ``owner`` is the migration that needs the new
-    temporary changes. Without an owner, no row is added. ``outcome`` is the status of
-    the new and updated rows once the step has succeeded.
+    temporary changes. Without an owner, no entry is added. ``outcome`` is the status of
+    the new and updated entries once the step has succeeded.
     """
     if before == after:
         yield
         return
 
-    rows = {row.key: row for row in journal.get_entries()}
+    entries = {entry.key: entry for entry in journal.get_entries()}
     ending_keys = before.keys() - after.keys()
-    ending = [rows[key] for key in ending_keys if key in rows]
-    updated = _find_updated(rows, after, owner)
+    ending = [entries[key] for key in ending_keys if key in entries]
+    updated = _find_updated(entries, after, owner)
     new = []
-    for key, difference in after.items():
-        if owner and key not in rows and key not in before:
-            row = Entry(key, owner, difference.definition, outcome)
-            new.append(_inherit(row, difference, ending))
+    for key, change in after.items():
+        if owner and key not in entries and key not in before:
+            entry = Entry(key, owner, change.definition, outcome)
+            new.append(_inherit(entry, change, ending))
 
     connection = journal.connection
     if connection.in_atomic_block and connection.features.can_rollback_ddl:
-        # The rows commit with the step, so their status is never in doubt.
-        for row in new:
-            journal.add_entry(row)
+        # The entries commit with the step, so their status is never in doubt.
+        for entry in new:
+            journal.add_entry(entry)
     else:
         updated += _record_intent(journal, new, ending)
 
     yield
 
-    for row in updated:
-        journal.save_entry(replace(row, status=outcome))
-    for row in ending:
-        journal.delete_entry(row)
+    for entry in updated:
+        journal.save_entry(replace(entry, status=outcome))
+    for entry in ending:
+        journal.delete_entry(entry)
 
 
 def _find_updated(
-    rows: Mapping[EntryKey, Entry],
+    entries: Mapping[EntryKey, Entry],
     after: TemporaryChanges,
     owner: MigrationKey | None,
 ) -> list[Entry]:
-    """Return the existing rows that a step changes, with their new definitions."""
+    """Return the existing entries that a step changes, with their new definitions."""
     updated = []
-    for key, difference in after.items():
-        row = rows.get(key)
-        if row is None or _is_up_to_date(row, difference):
+    for key, change in after.items():
+        entry = entries.get(key)
+        if entry is None or _is_up_to_date(entry, change):
             continue
-        new_owner = owner or row.owner
-        updated.append(replace(row, definition=difference.definition, owner=new_owner))
+        new_owner = owner or entry.owner
+        updated.append(replace(entry, definition=change.definition, owner=new_owner))
     return updated
 
 
 def _record_intent(
     journal: Journal, new: Sequence[Entry], ending: Sequence[Entry]
 ) -> list[Entry]:
-    """Record what a step is about to do. Return the new rows with their ids."""
+    """Record what a step is about to do. Return the new entries with their ids."""
     added = []
-    for row in new:
-        intended = replace(row, status=EntryStatus.INTENDED)
+    for entry in new:
+        intended = replace(entry, status=EntryStatus.INTENDED)
         added.append(journal.add_entry(intended))
-    for row in ending:
-        journal.save_entry(replace(row, status=EntryStatus.ENDING))
+    for entry in ending:
+        journal.save_entry(replace(entry, status=EntryStatus.ENDING))
     return added
 
 
-def _is_up_to_date(row: Entry, difference: TemporaryChange) -> bool:
-    """Return whether a row of the journal already records a difference as done."""
-    if row.status is not EntryStatus.DONE:
+def _is_up_to_date(entry: Entry, change: TemporaryChange) -> bool:
+    """Return whether an entry already records a temporary change as done."""
+    if entry.status is not EntryStatus.DONE:
         return False
-    return row.definition == difference.definition
+    return entry.definition == change.definition
 
 
-def _inherit(row: Entry, difference: TemporaryChange, ending: Sequence[Entry]) -> Entry:
-    """Return a new row, with the owner and the age of the row that it continues."""
+def _inherit(entry: Entry, change: TemporaryChange, ending: Sequence[Entry]) -> Entry:
+    """Return a new entry, with the owner and the age of the entry that it continues."""
     for earlier in ending:
-        if earlier.key == difference.origin and earlier.definition == row.definition:
-            return replace(row, owner=earlier.owner, since=earlier.since)
-    return row
+        if earlier.key == change.origin and earlier.definition == entry.definition:
+            return replace(entry, owner=earlier.owner, since=earlier.since)
+    return entry

@@ -1,4 +1,4 @@
-"""The schema of a database: the declared models, plus the changes in the journal."""
+"""The schema of a database: the declared models, and its temporary changes."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -33,7 +33,7 @@ from syzygy.rows.defaults import get_purpose, is_null_default
 from syzygy.stages.field_copies import with_options
 from syzygy.utils.states import copy_models, get_model
 
-# With these statuses, the statement of a change may or may not have run.
+# With these statuses, the statement of an entry may or may not have run.
 _UNCERTAIN = {EntryStatus.INTENDED, EntryStatus.ENDING}
 # The temporary changes with which a migration can add a column.
 _OF_NEW_COLUMNS = {Kind.TEMPORARY_DEFAULT, Kind.DROPPED_NOT_NULL, Kind.DROPPED_UNIQUE}
@@ -53,7 +53,7 @@ class TransitionalSchema:
 
     - ``models`` is the state as the applied migrations declare it.
     - ``state`` is the state as the database has it.
-    - ``changes`` has each temporary change with the key of its field or constraint.
+    - ``entries`` has each temporary change's journal entry, with its element's key.
     - ``known_defaults`` has the temporary defaults that the running command has set, by
       table and column. The other defaults are read from the catalog.
     """
@@ -76,9 +76,9 @@ class TransitionalSchema:
 
     def read_journal(self) -> Self:
         """Add the temporary changes in effect to ``state``, and return the schema."""
-        for row in self._read_rows():
-            if self._is_in_effect(row):
-                self._include(row, place=row.key)
+        for entry in self._read_entries():
+            if self._is_in_effect(entry):
+                self._include(entry, place=entry.key)
         self._build_state()
         return self
 
@@ -89,137 +89,138 @@ class TransitionalSchema:
         """
         schema_class = type(self)
         earlier = schema_class(self.journal, models, self.known_defaults)
-        for key, row in self.entries:
-            place = find_earlier_place(row.key, key, migration, before=models)
-            earlier._include(row, place)  # noqa: SLF001
+        for key, entry in self.entries:
+            place = find_earlier_place(entry.key, key, migration, before=models)
+            earlier._include(entry, place)  # noqa: SLF001
         earlier._build_state()  # noqa: SLF001
         return earlier
 
-    def _read_rows(self) -> list[Entry]:
-        """Return the journal's rows about the schema that both releases share."""
-        rows = self.journal.get_entries()
-        return [row for row in rows if row.key.kind.is_transitional]
+    def _read_entries(self) -> list[Entry]:
+        """Return the journal's entries about the schema that both releases share."""
+        entries = self.journal.get_entries()
+        return [entry for entry in entries if entry.key.kind.is_transitional]
 
-    def _include(self, row: Entry, place: EntryKey) -> None:
-        """Add a row to ``changes``, unless no model has a part for it.
+    def _include(self, entry: Entry, place: EntryKey) -> None:
+        """Add an entry to ``entries``, unless no model has an element for it.
 
-        ``place`` is the row's key with the names that ``models`` has for the table and
-        the column. It differs from the row's key if a rename is about to be reverted.
+        ``place`` is the entry's key with the names that ``models`` has for the table
+        and the column. It differs from the entry's key if a rename is about to be
+        reverted.
         """
         if place.kind is Kind.SYNC_TRIGGER:
             return
         key = self._locate(place)
         if key is not None:
-            self.entries.append((key, row))
+            self.entries.append((key, entry))
 
     def _build_state(self) -> None:
         elements = self._build_elements(self.entries)
         self.assume(elements)
 
     def _locate(self, place: EntryKey) -> ElementKey | None:
-        """Return the part that a change affects, if the models declare that part."""
+        """Return the element of a temporary change, if the models declare it."""
         return locate(self.models, place)
 
-    def _is_declared(self, row: Entry) -> bool:
-        """Return whether the models have the part that a change affects."""
-        return self._locate(row.key) is not None
+    def _is_declared(self, entry: Entry) -> bool:
+        """Return whether the models have the element of an entry."""
+        return self._locate(entry.key) is not None
 
-    def _build_elements(self, changes: Iterable[tuple[ElementKey, Entry]]) -> Elements:
-        return build_elements(self.models, changes, self._get_default)
+    def _build_elements(self, entries: Iterable[tuple[ElementKey, Entry]]) -> Elements:
+        return build_elements(self.models, entries, self._get_default)
 
-    def _get_default(self, row: Entry, field: Field) -> object:
-        column = (row.key.table, row.key.column)
+    def _get_default(self, entry: Entry, field: Field) -> object:
+        column = (entry.key.table, entry.key.column)
         known_default = self.known_defaults.get(column)
         if known_default:
             return known_default
-        return catalog.read_default(self.backend, row, field)
+        return catalog.read_default(self.backend, entry, field)
 
     # Comparing the journal with the catalog.
 
-    def _is_in_effect(self, row: Entry) -> bool:
-        """Return whether the database has a change.
+    def _is_in_effect(self, entry: Entry) -> bool:
+        """Return whether the database has the temporary change of an entry.
 
         After an interruption, only the catalog can tell.
         """
-        if row.status in _UNCERTAIN:
-            return self._find_discrepancy(row) is None
+        if entry.status in _UNCERTAIN:
+            return self._find_discrepancy(entry) is None
         return True
 
-    def _find_discrepancy(self, row: Entry) -> str | None:
-        """Return how the catalog contradicts a row, or ``None`` if it doesn't."""
-        if row.key.kind is Kind.SYNC_TRIGGER:
+    def _find_discrepancy(self, entry: Entry) -> str | None:
+        """Return how the catalog contradicts an entry, or ``None`` if it doesn't."""
+        if entry.key.kind is Kind.SYNC_TRIGGER:
             # If a trigger is missing, the verification finds the rows that it missed.
             return None
-        key = self._locate(row.key)
+        key = self._locate(entry.key)
         if key is None:
             return None
         model = get_model(self.models, key.model)
-        return catalog.find_discrepancy(self.backend, row, model, key.name)
+        return catalog.find_discrepancy(self.backend, entry, model, key.name)
 
     def _has_column(self, key: EntryKey) -> bool:
-        """Return whether the catalog has the column of a change."""
+        """Return whether the catalog has the column of an entry."""
         column = self.backend.read_column(key.table, key.column)
         return column is not None
 
     def find_discrepancies(
         self, pending: Collection[MigrationKey]
     ) -> list[tuple[Entry, str]]:
-        """Return the rows that the catalog contradicts, each with a clause on how.
+        """Return the entries that the catalog contradicts, each with a clause on how.
 
         ``pending`` has the migrations that aren't applied.
         """
         discrepancies = []
-        for row in self._read_rows():
-            if row.status is not EntryStatus.DONE:
+        for entry in self._read_entries():
+            if entry.status is not EntryStatus.DONE:
                 continue
-            discrepancy = self._find_discrepancy(row)
+            discrepancy = self._find_discrepancy(entry)
             # No model has the column yet, if its migration was lost in a restore.
-            may_be_lost = row.owner in pending and row.key.kind in _OF_NEW_COLUMNS
-            if may_be_lost and not self._has_column(row.key):
+            may_be_lost = entry.owner in pending and entry.key.kind in _OF_NEW_COLUMNS
+            if may_be_lost and not self._has_column(entry.key):
                 discrepancy = "the column doesn't exist"
             if discrepancy:
-                discrepancies.append((row, discrepancy))
+                discrepancies.append((entry, discrepancy))
         return discrepancies
 
     def settle_journal(self) -> None:
         """Record which temporary changes of an interrupted step are in effect."""
-        for row in self._read_rows():
-            if row.status not in _UNCERTAIN:
+        for entry in self._read_entries():
+            if entry.status not in _UNCERTAIN:
                 continue
-            if not self._is_in_effect(row):
-                self.journal.delete_entry(row)
-            elif self._is_declared(row):
-                confirmed = replace(row, status=EntryStatus.DONE)
+            if not self._is_in_effect(entry):
+                self.journal.delete_entry(entry)
+            elif self._is_declared(entry):
+                confirmed = replace(entry, status=EntryStatus.DONE)
                 self.journal.save_entry(confirmed)
 
     def forget_ended(self, is_own: Callable[[Entry], bool]) -> None:
-        """Delete the journal's rows whose changes have ended without a step for that.
+        """Delete the entries of temporary changes that have ended without a step.
 
         That happens with ``--fake``, and when a table or a sync trigger is dropped.
-        ``is_own`` returns whether the running command is responsible for a row. Other
-        rows are kept, except for those of sync triggers.
+        ``is_own`` returns whether the running command is responsible for an entry.
+        Other entries are kept, except for those of sync triggers.
         """
-        differences = self.changes
-        for row in self._read_rows():
-            if self._has_ended(row, differences, is_own):
-                self.journal.delete_entry(row)
+        changes = self.changes
+        for entry in self._read_entries():
+            if self._has_ended(entry, changes, is_own):
+                self.journal.delete_entry(entry)
 
     def _has_ended(
         self,
-        row: Entry,
-        differences: TemporaryChanges,
+        entry: Entry,
+        changes: TemporaryChanges,
         is_own: Callable[[Entry], bool],
     ) -> bool:
-        key = row.key
+        key = entry.key
         if key.kind is Kind.SYNC_TRIGGER:
             trigger_name = key.column
             return not self.backend.has_sync_triggers(trigger_name)
-        if key in differences or not is_own(row):
+        if key in changes or not is_own(entry):
             return False
         if not self._has_column(key):
             return True
-        # If the models have the part, and it doesn't differ, the change is gone.
-        return self._is_declared(row)
+        # If the models have the element, and it doesn't differ, the entry is stale.
+        return self._is_declared(entry)
 
     # Inspecting and changing the state.
 
@@ -235,14 +236,14 @@ class TransitionalSchema:
         return list(dict.fromkeys(keys))
 
     def get_restored_elements(self, is_ending: Callable[[Entry], bool]) -> Elements:
-        """Return the parts that have ending changes, as they are after those end."""
+        """Return the elements whose temporary changes end, as they are afterwards."""
         ending_keys = set()
         staying = []
-        for key, row in self.entries:
-            if is_ending(row):
+        for key, entry in self.entries:
+            if is_ending(entry):
                 ending_keys.add(key)
             else:
-                staying.append((key, row))
+                staying.append((key, entry))
         still_relaxed = self._build_elements(staying)
         elements: Elements = {}
         # The keys are sorted as text, because a str and a tuple can't be compared.
@@ -252,17 +253,17 @@ class TransitionalSchema:
         return elements
 
     def assume(self, elements: Elements) -> None:
-        """Update ``state`` as if the database had these parts."""
+        """Update ``state`` as if the database had these elements."""
         if any(self.compare(elements)):
             self.state = copy_models(self.state)
         for app_label, operation in self.compare(elements):
             operation.state_forwards(app_label, self.state)
 
     def compare(self, elements: Elements) -> Iterator[AppOperation]:
-        """Yield the operations that make the database match these parts.
+        """Yield the operations that make the database match these elements.
 
-        A part is compared with ``state`` only when its turn comes, so the caller may
-        apply the operations meanwhile.
+        An element is compared with ``state`` only when its turn comes, so the caller
+        may apply the operations meanwhile.
         """
         for key, target in elements.items():
             for operation in self._compare_element(key, target):
@@ -271,7 +272,7 @@ class TransitionalSchema:
     def _compare_element(
         self, key: ElementKey, target: Element | None
     ) -> Iterator[Operation]:
-        """Yield the operations that turn a part of ``state`` into ``target``."""
+        """Yield the operations that turn an element of ``state`` into ``target``."""
         if isinstance(target, Field):
             field = get_state_field(self.state, key)
             yield from _get_alterations(key, field, target)
@@ -280,16 +281,16 @@ class TransitionalSchema:
         element = current or target
         if isinstance(element, tuple):
             if current != target:
-                yield self._get_unique_together_change(key, element)
+                yield self._toggle_unique_together(key, element)
         elif isinstance(target, BaseConstraint) and current is None:
             yield ops.AddConstraint(key.model_name, target)
         elif isinstance(current, BaseConstraint) and target is None:
             yield ops.RemoveConstraint(key.model_name, current.name)
 
-    def _get_unique_together_change(
+    def _toggle_unique_together(
         self, key: ElementKey, names: tuple[str, ...]
     ) -> Operation:
-        """Return the operation that removes an entry if it exists, or adds it."""
+        """Return the operation that removes a set of fields, or else adds it."""
         unique_sets = get_unique_together(self.state, key.model)
         if names in unique_sets:
             unique_sets.remove(names)

@@ -1,4 +1,4 @@
-"""Translates between the transitional ``ProjectState`` and the rows of the journal.
+"""Translates between the transitional ``ProjectState`` and the journal's entries.
 
 :func:`find_temporary_changes` returns how the state of the database differs from
 the declared models. :func:`build_elements` does the reverse, from the journal's
@@ -49,13 +49,14 @@ class TemporaryChange:
     """One way in which the table of a model differs from the declared model.
 
     ``definition`` has the parameters that the journal stores as JSON. Only these kinds
-    of changes have any:
+    have any:
 
     - a temporary default: its ``purpose``, and ``is_null`` if its value is NULL;
     - a widened column: the internal ``type`` of the field, its sizes, and for an array
       the same about its ``base_field``.
 
-    ``origin`` is the key that the change had before its table or column was renamed.
+    ``origin`` is the key that the temporary change had before its table or column was
+    renamed.
     """
 
     model: ModelKey
@@ -66,8 +67,8 @@ class TemporaryChange:
 TemporaryChanges = dict[EntryKey, TemporaryChange]
 
 
-class _TableChange(NamedTuple):
-    """A difference within one table. ``column`` is as in ``EntryKey``."""
+class _ChangeInTable(NamedTuple):
+    """A temporary change within one table. ``column`` is as in ``EntryKey``."""
 
     kind: Kind
     column: str
@@ -90,7 +91,7 @@ def find_temporary_changes(
     declared: ProjectState, actual: ProjectState
 ) -> TemporaryChanges:
     """Return the temporary changes that turn the state ``declared`` into ``actual``."""
-    differences = {}
+    changes = {}
     for model, declared_model in declared.models.items():
         actual_model = actual.models.get(model)
         if actual_model is None:
@@ -98,11 +99,13 @@ def find_temporary_changes(
         for kind, column, definition in _compare_models(declared_model, actual_model):
             table = get_table_name(declared_model)
             key = EntryKey(kind, table, column)
-            differences[key] = TemporaryChange(model, definition)
-    return differences
+            changes[key] = TemporaryChange(model, definition)
+    return changes
 
 
-def _compare_models(declared: ModelState, actual: ModelState) -> Iterator[_TableChange]:
+def _compare_models(
+    declared: ModelState, actual: ModelState
+) -> Iterator[_ChangeInTable]:
     for name, field in actual.fields.items():
         declared_field = declared.fields.get(name)
         if declared_field is not None and field is not declared_field:
@@ -111,32 +114,32 @@ def _compare_models(declared: ModelState, actual: ModelState) -> Iterator[_Table
     enforced = {constraint.name for constraint in actual.options["constraints"]}
     for constraint in declared.options["constraints"]:
         if constraint.name not in enforced:
-            yield _TableChange(Kind.DROPPED_CONSTRAINT, constraint.name, {})
+            yield _ChangeInTable(Kind.DROPPED_CONSTRAINT, constraint.name, {})
 
     dropped_sets = _get_unique_sets(declared) - _get_unique_sets(actual)
     for names in dropped_sets:
         columns = _join_columns(declared, names)
-        yield _TableChange(Kind.DROPPED_UNIQUE_TOGETHER, columns, {})
+        yield _ChangeInTable(Kind.DROPPED_UNIQUE_TOGETHER, columns, {})
 
 
 def _compare_fields(
     name: str, declared: Field, actual: Field
-) -> Iterator[_TableChange]:
-    """Yield a difference for each declared restriction that a column doesn't have."""
+) -> Iterator[_ChangeInTable]:
+    """Yield a temporary change for each declared restriction that a column lacks."""
     column = get_column(name, actual)
     lifted = find_restrictions(old=actual, new=declared)
     if Restriction.NO_DEFAULT in lifted:
         definition = _describe_default(actual)
-        yield _TableChange(Kind.TEMPORARY_DEFAULT, column, definition)
+        yield _ChangeInTable(Kind.TEMPORARY_DEFAULT, column, definition)
     if Restriction.NOT_NULL in lifted:
-        yield _TableChange(Kind.DROPPED_NOT_NULL, column, {})
+        yield _ChangeInTable(Kind.DROPPED_NOT_NULL, column, {})
     if Restriction.UNIQUE in lifted:
-        yield _TableChange(Kind.DROPPED_UNIQUE, column, {})
+        yield _ChangeInTable(Kind.DROPPED_UNIQUE, column, {})
     if Restriction.FOREIGN_KEY in lifted:
-        yield _TableChange(Kind.DROPPED_FOREIGN_KEY, column, {})
+        yield _ChangeInTable(Kind.DROPPED_FOREIGN_KEY, column, {})
     if Restriction.SMALLER_TYPE in lifted:
         definition = _describe_type(actual)
-        yield _TableChange(Kind.WIDENED_COLUMN, column, definition)
+        yield _ChangeInTable(Kind.WIDENED_COLUMN, column, definition)
 
 
 def _describe_default(field: Field) -> Definition:
@@ -161,7 +164,7 @@ def _get_unique_sets(model: ModelState) -> UniqueSets:
 
 
 def _join_columns(model: ModelState, names: Iterable[str]) -> str:
-    """Return the columns of a ``unique_together`` entry, as the journal has them."""
+    """Return the columns of a ``unique_together`` item, as the journal has them."""
     columns = []
     distinct_names = dict.fromkeys(names)
     for name in distinct_names:
@@ -178,7 +181,7 @@ def _join_columns(model: ModelState, names: Iterable[str]) -> str:
 
 
 def locate(declared: ProjectState, key: EntryKey) -> ElementKey | None:
-    """Return the part that a change affects, or ``None`` if no model declares it."""
+    """Return the element of a temporary change, or ``None`` if no model declares it."""
     for model, model_state in declared.models.items():
         if not _manages_table(model_state, key.table):
             continue
@@ -199,7 +202,7 @@ def _manages_table(model: ModelState, table: str) -> bool:
 
 
 def _locate_in_model(model: ModelState, key: EntryKey) -> ElementName | None:
-    # What the journal stores as the "column" depends on the kind of change.
+    # What the journal stores as the "column" depends on the kind of entry.
     names_by_column: dict[str, ElementName] = {}
     if key.kind is Kind.DROPPED_CONSTRAINT:
         for constraint in model.options["constraints"]:
@@ -218,10 +221,10 @@ def _locate_in_model(model: ModelState, key: EntryKey) -> ElementName | None:
 def find_earlier_place(
     key: EntryKey, element: ElementKey, migration: Migration, before: ProjectState
 ) -> EntryKey:
-    """Return the key of a change with its table and column from before a migration.
+    """Return the key of an entry with its table and column from before a migration.
 
-    ``key`` and its ``part`` have the names after the migration, and ``before`` is the
-    state before it. The key is returned unchanged if the model or the field is new.
+    ``key`` and its ``element`` have the names after the migration, and ``before`` is
+    the state before it. The key is returned unchanged if the model or the field is new.
     """
     if element.app_label != migration.app_label:
         return key
@@ -242,9 +245,9 @@ def find_earlier_place(
 def _get_earlier_key(
     element: ElementKey, kind: Kind, migration: Migration
 ) -> ElementKey | None:
-    """Return the key that a part has before a migration renames its model or fields.
+    """Return the key of an element before a migration renames its model or fields.
 
-    Return ``None`` if the part is a field that the migration adds.
+    Return ``None`` if the element is a field that the migration adds.
     """
     app_label, model_name, name = element
     operations = list(flatten(migration.operations))
@@ -263,7 +266,7 @@ def _get_earlier_key(
 
 
 def _revert_rename(name: ElementName, rename: RenameField) -> ElementName:
-    """Return the name of a field, or an entry of ``unique_together``, as it was."""
+    """Return the name of a field, or an item of ``unique_together``, as it was."""
     old_names = {rename.new_name: rename.old_name}
     if isinstance(name, str):
         return old_names.get(name, name)
@@ -272,35 +275,35 @@ def _revert_rename(name: ElementName, rename: RenameField) -> ElementName:
 
 def build_elements(
     declared: ProjectState,
-    changes: Iterable[tuple[ElementKey, Entry]],
+    entries: Iterable[tuple[ElementKey, Entry]],
     get_default: Callable[[Entry, Field], object],
 ) -> Elements:
     """Return the declared fields and constraints with temporary changes applied.
 
-    ``changes`` has each change with the key of its part. ``get_default`` returns the
-    expression of a temporary default, which the journal doesn't store.
+    ``entries`` has each journal entry with the key of its element. ``get_default``
+    returns the expression of a temporary default, which the journal doesn't store.
     """
     elements: Elements = {}
-    for key, row in changes:
+    for key, entry in entries:
         if not key.is_field:
             # The only temporary change of a constraint is that it is dropped.
             elements[key] = None
             continue
         declared_field = get_state_field(declared, key)
         field = get_relaxed_field(elements, key, declared_field)
-        elements[key] = _apply_change(field, row, get_default)
+        elements[key] = _apply_entry(field, entry, get_default)
     return elements
 
 
-def _apply_change(
+def _apply_entry(
     field: Field,
-    row: Entry,
+    entry: Entry,
     get_default: Callable[[Entry, Field], object],
 ) -> Field:
     """Return a field with one temporary change applied."""
-    kind = row.key.kind
+    kind = entry.key.kind
     if kind is Kind.TEMPORARY_DEFAULT and not field.has_db_default():
-        default = get_default(row, field)
+        default = get_default(entry, field)
         return with_options(field, db_default=default)
     if kind is Kind.DROPPED_NOT_NULL:
         return with_options(field, null=True)
@@ -309,7 +312,7 @@ def _apply_change(
     if kind is Kind.DROPPED_FOREIGN_KEY:
         return with_options(field, db_constraint=False)
     if kind is Kind.WIDENED_COLUMN:
-        return build_type(field, row.definition)
+        return build_type(field, entry.definition)
     return field
 
 

@@ -24,7 +24,7 @@ from syzygy.operations import Backfill
 from syzygy.planning.post_deploy import PostDeployPlanner
 from syzygy.planning.request import Request
 from syzygy.preview.plan import PlannedStep, make_plan
-from syzygy.rows.ranges import find_entry
+from syzygy.rows.ranges import find_enqueued_backfill
 from syzygy.stages.effects import Effect, flatten, get_effect
 from syzygy.stages.ordering import find_blockers
 from syzygy.stages.split import get_key
@@ -278,9 +278,9 @@ class BackfillPlanner:
             accesses=[Access(table, ROW_LOCKS, Work.SCAN)],
         )
         journal = self.database.journal
-        entry = find_entry(journal, job.key, position)
-        if entry:
-            delete_entry = partial(journal.delete_entry, entry.row)
+        enqueued = find_enqueued_backfill(journal, job.key, position)
+        if enqueued:
+            delete_entry = partial(journal.delete_entry, enqueued.entry)
             yield JournalUpdate(delete_entry)
 
 

@@ -228,9 +228,9 @@ def _describe_entry(entry: Entry) -> str:
 
 
 def _describe_enqueued_backfill(backfill: EnqueuedBackfill) -> str:
-    key = backfill.row.key
+    key = backfill.entry.key
     name = f"{key.table}.{key.column}"
-    migration = ".".join(backfill.row.owner)
+    migration = ".".join(backfill.entry.owner)
     progress = backfill.describe()
     return f"{name}, for {migration}: {progress}"
 
@@ -305,8 +305,8 @@ def _serialize_held_drop(drop: Entry) -> dict[str, object]:
 
 def _serialize_backfill(backfill: EnqueuedBackfill) -> dict[str, object]:
     return {
-        "table": backfill.row.key.table,
-        "column": backfill.row.key.column,
-        "migration": ".".join(backfill.row.owner),
+        "table": backfill.entry.key.table,
+        "column": backfill.entry.key.column,
+        "migration": ".".join(backfill.entry.owner),
         "ranges": backfill.count(),
     }

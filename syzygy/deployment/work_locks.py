@@ -98,15 +98,15 @@ def _find_backfilling(planner: Planner) -> set[MigrationKey]:
 
 def _forget_obsolete_enqueued(planner: Planner) -> None:
     journal = planner.database.journal
-    entries = find_enqueued(journal)
-    if not entries:
+    backfills = find_enqueued(journal)
+    if not backfills:
         return
     applied = planner.loader.applied_migrations
     pending = journal.get_postponed_by_deployed() - applied.keys()
-    for entry in entries:
-        if entry.row.owner not in pending:
+    for enqueued in backfills:
+        if enqueued.entry.owner not in pending:
             # Without the entry, the tasks that are still in the queue do nothing.
-            journal.delete_entry(entry.row)
+            journal.delete_entry(enqueued.entry)
 
 
 @contextmanager
@@ -135,10 +135,10 @@ def _find_range_locks(
     if not backfilling:
         return set()
     names = set()
-    for entry in find_enqueued(journal):
-        if entry.row.owner in backfilling:
-            for index in entry.unfinished:
-                names.add(entry.get_lock_name(index))
+    for enqueued in find_enqueued(journal):
+        if enqueued.entry.owner in backfilling:
+            for index in enqueued.unfinished:
+                names.add(enqueued.get_lock_name(index))
     return names
 
 

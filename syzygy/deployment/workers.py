@@ -25,7 +25,7 @@ from syzygy.journal.lock import try_work_locks
 from syzygy.journal.tables import Journal
 from syzygy.operations import Backfill
 from syzygy.rows.batches import KeyRange
-from syzygy.rows.ranges import EnqueuedBackfill, RangeStatus, find_entry
+from syzygy.rows.ranges import EnqueuedBackfill, RangeStatus, find_enqueued_backfill
 from syzygy.stages.split import get_key
 
 if TYPE_CHECKING or django.VERSION >= (6, 0):
@@ -81,17 +81,17 @@ def enqueue(
     operation = cast("Backfill", migration.operations[position])
     owner = get_key(migration)
     digest = get_source_digest(migration, operation)
-    entry = find_entry(journal, owner, position)
+    enqueued = find_enqueued_backfill(journal, owner, position)
     # If the source has changed, start again: the new version may backfill rows that the
     # earlier version skipped.
-    if entry is not None and entry.digest != digest:
-        journal.delete_entry(entry.row)
-        entry = None
-    if entry is None:
+    if enqueued is not None and enqueued.digest != digest:
+        journal.delete_entry(enqueued.entry)
+        enqueued = None
+    if enqueued is None:
         rows = operation.find_rows(journal.connection, migration.app_label, state)
         if rows is None or not rows.exists():
             return 0
-        entry = EnqueuedBackfill.create(
+        enqueued = EnqueuedBackfill.create(
             journal,
             owner=owner,
             position=position,
@@ -99,22 +99,22 @@ def enqueue(
             rows=rows,
             field_name=operation.name,
         )
-    _enqueue_unfinished_ranges(journal, entry, queue)
-    return len(entry.unfinished)
+    _enqueue_unfinished_ranges(journal, enqueued, queue)
+    return len(enqueued.unfinished)
 
 
 def _enqueue_unfinished_ranges(
-    journal: Journal, entry: EnqueuedBackfill, queue: str
+    journal: Journal, enqueued: EnqueuedBackfill, queue: str
 ) -> None:
-    for index in entry.unfinished:
-        if entry.statuses[index] is RangeStatus.FAILED:
-            entry.set_status(journal, index, RangeStatus.QUEUED)
+    for index in enqueued.unfinished:
+        if enqueued.statuses[index] is RangeStatus.FAILED:
+            enqueued.set_status(journal, index, RangeStatus.QUEUED)
         backfill_range.using(queue_name=queue).enqueue(
             database=journal.connection.alias,
-            migration=".".join(entry.row.owner),
-            position=entry.position,
-            digest=entry.digest,
-            keys=list(entry.ranges[index]),
+            migration=".".join(enqueued.entry.owner),
+            position=enqueued.position,
+            digest=enqueued.digest,
+            keys=list(enqueued.ranges[index]),
         )
 
 
@@ -144,12 +144,12 @@ def backfill_range(
     :func:`get_source_digest`.
     """
     worker = _Worker(database, migration, position, digest)
-    entry = worker.read_entry()
+    enqueued = worker.read_enqueued()
     key_range = KeyRange(*keys)
-    if entry is None or key_range not in entry.ranges:
+    if enqueued is None or key_range not in enqueued.ranges:
         return "Nothing to do: the migration was applied, withdrawn or enqueued again."
-    index = entry.ranges.index(key_range)
-    is_backfilled = worker.try_backfill(entry, index, timeout=LOCK_SECONDS)
+    index = enqueued.ranges.index(key_range)
+    is_backfilled = worker.try_backfill(enqueued, index, timeout=LOCK_SECONDS)
     worker.backfill_abandoned_ranges()
     if not is_backfilled:
         return "Nothing to do: this range is taken, or no longer needed."
@@ -171,68 +171,72 @@ class _Worker:
         self.position = position
         self.digest = digest
 
-    def read_entry(self) -> EnqueuedBackfill | None:
-        """Return the entry in the journal, or ``None`` if this task is out of date."""
+    def read_enqueued(self) -> EnqueuedBackfill | None:
+        """Return the enqueued backfill, or ``None`` if this task is out of date."""
         if self._is_migration_applied():
             return None
         if self.migration_key not in self.journal.get_postponed_by_deployed():
             return None
-        entry = find_entry(self.journal, self.migration_key, self.position)
-        if entry is None or entry.digest != self.digest:
+        enqueued = find_enqueued_backfill(
+            self.journal, self.migration_key, self.position
+        )
+        if enqueued is None or enqueued.digest != self.digest:
             return None
-        return entry
+        return enqueued
 
     def _is_migration_applied(self) -> bool:
         app_label, name = self.migration_key
         records = MigrationRecorder(self.connection).migration_qs
         return records.filter(app=app_label, name=name).exists()
 
-    def try_backfill(self, entry: EnqueuedBackfill, index: int, timeout: float) -> bool:
+    def try_backfill(
+        self, enqueued: EnqueuedBackfill, index: int, timeout: float
+    ) -> bool:
         """Backfill a range while holding its lock, and return ``True``.
 
         Return ``False`` if the lock isn't free within ``timeout`` seconds, if the range
         is already done, or if this task is out of date.
         """
         deadline = time.monotonic() + timeout
-        lock_name = entry.get_lock_name(index)
+        lock_name = enqueued.get_lock_name(index)
         with try_work_locks(self.connection, [lock_name]) as try_lock:
             while not try_lock():
                 if time.monotonic() >= deadline:
                     return False
                 time.sleep(POLL_SECONDS)
-            if not self._is_still_needed(entry, index):
+            if not self._is_still_needed(enqueued, index):
                 return False
-            self._backfill(entry, index)
+            self._backfill(enqueued, index)
         return True
 
-    def _backfill(self, entry: EnqueuedBackfill, index: int) -> None:
+    def _backfill(self, enqueued: EnqueuedBackfill, index: int) -> None:
         """Backfill a range, and record its status before and afterwards."""
         journal = self.journal
-        entry.set_status(journal, index, RangeStatus.STARTED)
+        enqueued.set_status(journal, index, RangeStatus.STARTED)
         try:
-            self._run_operation(entry.ranges[index])
+            self._run_operation(enqueued.ranges[index])
         except Exception:
-            entry.set_status(journal, index, RangeStatus.FAILED)
+            enqueued.set_status(journal, index, RangeStatus.FAILED)
             raise
-        entry.set_status(journal, index, RangeStatus.DONE)
+        enqueued.set_status(journal, index, RangeStatus.DONE)
 
     def backfill_abandoned_ranges(self) -> None:
         """Backfill the ranges of killed workers, whose tasks few backends retry."""
-        entry = self.read_entry()
-        if entry is None:
+        enqueued = self.read_enqueued()
+        if enqueued is None:
             return
-        for index, status in enumerate(entry.statuses):
+        for index, status in enumerate(enqueued.statuses):
             # If the range's worker is still alive, it holds the lock, and
             # try_backfill() skips the range.
             if status is RangeStatus.STARTED:
-                self.try_backfill(entry, index, timeout=0)
+                self.try_backfill(enqueued, index, timeout=0)
 
-    def _is_still_needed(self, entry: EnqueuedBackfill, index: int) -> bool:
+    def _is_still_needed(self, enqueued: EnqueuedBackfill, index: int) -> bool:
         """Return whether the journal still has the entry, with the range unfinished."""
-        current = self.read_entry()
+        current = self.read_enqueued()
         if current is None:
             return False
-        was_enqueued_again = current.row.id != entry.row.id
+        was_enqueued_again = current.entry.id != enqueued.entry.id
         return not was_enqueued_again and index in current.unfinished
 
     def _run_operation(self, key_range: KeyRange) -> None:

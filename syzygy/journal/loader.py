@@ -1,4 +1,4 @@
-"""Django's loader, which allows for migrations that ran early, or in part."""
+"""Django's loader, which allows for migrations that ran out of order, or in part."""
 
 from collections.abc import Container, Iterable, Sequence
 from copy import copy
@@ -73,15 +73,15 @@ class Loader(MigrationLoader):
             restore_skipped(self.graph, self.applied_migrations)
 
     def _restore_first_parts(self) -> None:
-        for key, entry in self.journal.get_first_parts().items():
+        for key, recorded in self.journal.get_first_parts().items():
             if key not in self.graph.nodes:
                 continue
-            found = self.name_operations(key, entry.first_part)
-            if list(found.values()) != entry.operations:
+            found = self.name_operations(key, recorded.first_part)
+            if list(found.values()) != recorded.operations:
                 if key in self.applied_migrations:
                     continue
-                raise _make_edited_error(key, entry)
-            first_key = split(self.graph, key, entry.first_part)
+                raise _make_edited_error(key, recorded)
+            first_key = split(self.graph, key, recorded.first_part)
             first_part = self.get_node(first_key)
             self.applied_migrations[first_key] = first_part
             # "migrate --prune" forgets each applied migration that isn't on disk.
@@ -97,7 +97,7 @@ class Loader(MigrationLoader):
         }
 
     def get_node(self, key: Key) -> Migration:
-        """Return a migration as the graph has it: maybe split, or with skipped parts.
+        """Return a migration as in the graph: maybe split, or with skipped operations.
 
         Raises ``KeyError`` if the graph doesn't have the migration.
         """
@@ -185,10 +185,10 @@ class Loader(MigrationLoader):
         return False
 
 
-def _make_edited_error(key: Key, entry: RolloutMigration) -> CommandError:
+def _make_edited_error(key: Key, recorded: RolloutMigration) -> CommandError:
     operations = ", ".join(
         f"{name} (number {position + 1})"
-        for position, name in zip(entry.first_part, entry.operations, strict=True)
+        for position, name in zip(recorded.first_part, recorded.operations, strict=True)
     )
     return CommandError(
         f"{format_migration(key)} is partially applied, and its file has changed "
@@ -273,7 +273,7 @@ class History(MigrationExecutor):
         self.progress_callback = None
 
     def get_full_migration_plan(self) -> list[tuple[Migration, bool]]:
-        """Return the plan that applies all migrations to an empty database."""
+        """Return the migration plan that applies everything to an empty database."""
         leaves = self.loader.graph.leaf_nodes()
         return self.migration_plan(leaves, clean_start=True)
 

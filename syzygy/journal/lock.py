@@ -1,7 +1,7 @@
 """Ensure that one process at a time migrates a database, and each migration runs once.
 
-The work locks do the same for a piece of slow work, which ``backfill`` may do in place
-of ``migrate``.
+The work locks do the same for a piece of slow work, which the ``backfill`` command may
+do in place of ``migrate``.
 
 A process that has lost a lock changes nothing more, because another process may have
 taken over. It never takes the lock again: its plan would be out of date.
@@ -53,17 +53,17 @@ class _Holder(NamedTuple):
 class _Lock:
     """One or more locks of the server, which a connection needs to change anything.
 
-    ``attempts`` is from :meth:`Backend.attempt_work_locks`. ``loss`` is the first
-    sentence of the error if the lock is lost.
+    ``attempts`` is from :meth:`Backend.attempt_work_locks`. ``lost_message`` is the
+    first sentence of the error if the lock is lost.
     """
 
     def __init__(
-        self, backend: Backend, attempts: Generator[bool, None, None], loss: str
+        self, backend: Backend, attempts: Generator[bool, None, None], lost_message: str
     ) -> None:
         self.backend = backend
         self.connection = backend.connection
         self.attempts = attempts
-        self.loss = loss
+        self.lost_message = lost_message
         self.was_taken = False
 
     def try_to_take(self) -> bool:
@@ -76,7 +76,7 @@ class _Lock:
         if not self.was_taken:
             return
         advice = self.backend.lost_lock_advice
-        message = f"{self.loss} The command changes nothing more. {advice}"
+        message = f"{self.lost_message} The command changes nothing more. {advice}"
         # The check may be part of the cleanup after an error, which mustn't get lost.
         cause = sys.exception()
         if isinstance(cause, Error):
@@ -84,10 +84,10 @@ class _Lock:
         else:
             cause = None
         try:
-            is_held = next(self.attempts, False)
+            is_kept = next(self.attempts, False)
         except Error as error:
             raise CommandError(f"{message}\n{error}".strip()) from error
-        if not is_held:
+        if not is_kept:
             self.attempts.close()
             raise CommandError(message) from cause
 
@@ -115,10 +115,10 @@ class _Lock:
             return execute(sql, *args)
 
 
-# The migration locks that are held.
-_held: dict[_Holder, _Lock] = {}
-# The names of the work locks that are held.
-_held_work: dict[_Holder, frozenset[str]] = {}
+# The migration locks that are taken.
+_migration_locks: dict[_Holder, _Lock] = {}
+# The names of the work locks that are taken.
+_work_lock_names: dict[_Holder, frozenset[str]] = {}
 
 
 def _get_holder(connection: BaseDatabaseWrapper) -> _Holder:
@@ -129,7 +129,7 @@ def _get_holder(connection: BaseDatabaseWrapper) -> _Holder:
 def migration_lock(
     connection: BaseDatabaseWrapper, say: Callable[[str], None]
 ) -> Iterator[None]:
-    """Wait until no other process migrates this database, and hold the lock.
+    """Wait until no other process migrates this database, and take the lock.
 
     ``say`` prints a line of progress. The lock is released at the end of the block, or
     if the process dies. ``MIGRATION_LOCK = False`` turns it off.
@@ -138,7 +138,7 @@ def migration_lock(
     """
     holder = _get_holder(connection)
     # A migration that calls "migrate" runs under the lock of the outer command.
-    if holder in _held or not conf.get("MIGRATION_LOCK"):
+    if holder in _migration_locks or not conf.get("MIGRATION_LOCK"):
         yield
         return
     backend = get_backend(connection)
@@ -150,18 +150,18 @@ def migration_lock(
             connection.close()
             while not lock.try_to_take():
                 time.sleep(_RETRY_INTERVAL)
-        _held[holder] = lock
+        _migration_locks[holder] = lock
         try:
             yield
         finally:
-            del _held[holder]
+            del _migration_locks[holder]
 
 
 @contextmanager
 def work_locks(
     connection: BaseDatabaseWrapper, names: Collection[str]
 ) -> Iterator[None]:
-    """Wait until no other process has any of these locks, and hold them all.
+    """Wait until no other process has any of these locks, and take them all.
 
     The locks are released at the end of the block, or if the process dies.
     ``MIGRATION_LOCK = False`` turns them off.
@@ -178,15 +178,15 @@ def work_locks(
 
 
 def _announce_wait(connection: BaseDatabaseWrapper, names: Collection[str]) -> None:
-    busy = [name for name in sorted(names) if not _probe_lock(connection, name)]
+    busy = [name for name in sorted(names) if not _is_free(connection, name)]
     subject = ", ".join(busy[:_NAMES_SHOWN]) or "the same table"
     output.say(
         f'"backfill" or "migrate" is working on {subject}. '
-        "Waiting for it to finish. It is safe to stop a backfill instead."
+        'Waiting for it to finish. It is safe to stop "backfill" instead.'
     )
 
 
-def _probe_lock(connection: BaseDatabaseWrapper, name: str) -> bool:
+def _is_free(connection: BaseDatabaseWrapper, name: str) -> bool:
     """Try to take a lock, release it, and return whether it was free."""
     with try_work_locks(connection, [name]) as attempt:
         return attempt()
@@ -198,14 +198,14 @@ def try_work_locks(
 ) -> Iterator[Callable[[], bool]]:
     """Provide a function that takes all of these locks, or none of them.
 
-    The function doesn't wait, and returns whether it has succeeded. The locks are held
+    The function doesn't wait, and returns whether it has succeeded. The locks are kept
     until the end of the block. If they are lost, the connection's next change or commit
     raises ``CommandError``.
     """
     holder = _get_holder(connection)
     # A migration may call "migrate", and then the thread has some locks already.
-    held_before = _held_work.get(holder, frozenset())
-    missing = set(names) - held_before
+    taken_before = _work_lock_names.get(holder, frozenset())
+    missing = set(names) - taken_before
     if not missing or not conf.get("MIGRATION_LOCK"):
         yield lambda: True
         return
@@ -213,7 +213,7 @@ def try_work_locks(
     def attempt() -> bool:
         is_taken = lock.try_to_take()
         if is_taken:
-            _held_work[holder] = held_before | missing
+            _work_lock_names[holder] = taken_before | missing
         return is_taken
 
     digests = sorted(_get_digest(name) for name in missing)
@@ -223,7 +223,7 @@ def try_work_locks(
         with lock.guarding():
             yield attempt
     finally:
-        _held_work[holder] = held_before
+        _work_lock_names[holder] = taken_before
 
 
 def _get_digest(name: str) -> str:
@@ -241,7 +241,7 @@ def claim(recorder: Recorder, migration: Migration, *, is_applied: bool) -> None
     Raises ``CommandError`` if the lock is lost, or the migration is in another state.
     """
     connection = recorder.connection
-    lock = _held.get(_get_holder(connection))
+    lock = _migration_locks.get(_get_holder(connection))
     if lock:
         # Python code may have effects that the check of the commit can't prevent.
         lock.check()

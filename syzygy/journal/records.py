@@ -14,7 +14,7 @@ from syzygy.constants import Stage
 
 # The app label and the name.
 MigrationKey: TypeAlias = tuple[str, str]
-# The parameters of a temporary change, as JSON. Each kind of change has its own.
+# The parameters of an entry, as JSON. Each kind of entry has its own.
 Definition: TypeAlias = dict[str, Any]
 
 
@@ -70,7 +70,7 @@ class Rollout:
 
 
 class Kind(Enum):
-    """A way in which the database temporarily differs from the applied migrations."""
+    """What an entry records: a temporary change, or the progress of some work."""
 
     TEMPORARY_DEFAULT = "temporary default"
     DROPPED_NOT_NULL = "dropped NOT NULL"
@@ -82,8 +82,8 @@ class Kind(Enum):
     SYNC_TRIGGER = "sync trigger"
     # Of a column, or of a table if the name of the column is "".
     HELD_DROP = "held drop"
-    # These exist only while a migration runs, after it was interrupted, and after
-    # "backfill".
+    # These exist only while a migration runs, after it was interrupted, and after the
+    # "backfill" command.
     PREBUILT_INDEX = "prebuilt index"
     PREBUILT_CONSTRAINT = "prebuilt constraint"
     PREBUILT_COLUMN = "prebuilt column"
@@ -94,12 +94,12 @@ class Kind(Enum):
 
     @property
     def is_prebuilt(self) -> bool:
-        """Whether it is an object that is built ahead of its migration."""
+        """Whether it is an object that is built before its migration runs."""
         return self.name.startswith("PREBUILT_") or self is Kind.SHADOW_COLUMN
 
     @property
     def is_transitional(self) -> bool:
-        """Whether it is a part of the schema that the two releases share."""
+        """Whether it belongs to the schema that the two releases share."""
         if self.is_prebuilt:
             return False
         return self not in {
@@ -110,7 +110,7 @@ class Kind(Enum):
 
 
 class EntryStatus(Enum):
-    """How far a temporary change has come."""
+    """How far the temporary change of an entry has come."""
 
     INTENDED = "intended"  # The statement that makes it may or may not have run.
     DONE = "done"
@@ -120,7 +120,7 @@ class EntryStatus(Enum):
 
 
 class EntryKey(NamedTuple):
-    """What identifies a temporary change.
+    """What identifies an entry.
 
     ``column`` is the name of a column, a many-to-many field, a constraint or a trigger.
     For ``unique_together`` it has the names of the columns, separated by commas.
@@ -133,7 +133,7 @@ class EntryKey(NamedTuple):
 
 @dataclass(frozen=True)
 class Entry:
-    """A temporary change. ``owner`` is the migration that the change is made for."""
+    """A row of the journal, such as a temporary change, for the migration ``owner``."""
 
     key: EntryKey
     owner: MigrationKey
@@ -145,12 +145,13 @@ class Entry:
     @property
     def prebuilt_for(self) -> Stage | None:
         """The stage for which ``backfill`` has built this object, if it has."""
+        # The journal stores the stage under this key.
         if "ahead" not in self.definition:
             return None
         return Stage(self.definition["ahead"])
 
     def describe(self) -> str:
-        """Name the change, such as "shop_book.code: temporary default"."""
+        """Name the entry, such as "shop_book.code: temporary default"."""
         kind, table, column = self.key
         place = ".".join(name for name in (table, column) if name)
         return f"{place}: {kind.value}"

@@ -37,15 +37,15 @@ class RolloutTracker:
         self._forget_deleted(known, has_pending=has_pending)
         last = self.journal.get_last()
         unclaimed = self._find_unclaimed(pending)
-        entries = {key: RolloutMigration(stages[key]) for key in unclaimed}
+        migrations = {key: RolloutMigration(stages[key]) for key in unclaimed}
         if last and _is_retry(last, known, has_pending=has_pending):
             # No release has gone out since the failure, so this is the same rollout.
-            last.migrations.update(entries)
+            last.migrations.update(migrations)
             last.began = timezone.now()
             self.journal.save(last)
             self.current = last
-        elif entries:
-            self.current = self.journal.add(Status.EXPANDING, entries)
+        elif migrations:
+            self.current = self.journal.add(Status.EXPANDING, migrations)
         elif pending:
             self.current = self._find_owner(pending)
         else:
@@ -111,13 +111,13 @@ class RolloutTracker:
         ``known`` has all migrations of this release.
         """
         self._forget_deleted(known, has_pending=False)
-        entries = {}
+        migrations = {}
         for key in self._find_unclaimed(running):
-            entries[key] = RolloutMigration()
+            migrations[key] = RolloutMigration()
         for key in self._find_unclaimed(held):
-            entries[key] = RolloutMigration(Stage.POST_DEPLOY)
-        if entries:
-            self.current = self.journal.add(Status.APPLYING, entries)
+            migrations[key] = RolloutMigration(Stage.POST_DEPLOY)
+        if migrations:
+            self.current = self.journal.add(Status.APPLYING, migrations)
         else:
             self.current = self._find_owner(running)
 
@@ -176,15 +176,15 @@ class RolloutTracker:
     def _is_last_app(self, rollout: Rollout, app_label: str) -> bool:
         """Return whether migrating an app leaves nothing to do for a rollout.
 
-        The app has to be part of the rollout, and the rollout's other apps must have no
+        The app has to be in the rollout, and the rollout's other apps must have no
         temporary changes.
         """
         apps = {label for label, _ in rollout.migrations}
         if app_label not in apps:
             return False
-        for change in self.journal.get_entries():
-            owner_app, _ = change.owner
-            if owner_app != app_label and change.owner in rollout.migrations:
+        for entry in self.journal.get_entries():
+            owner_app, _ = entry.owner
+            if owner_app != app_label and entry.owner in rollout.migrations:
                 return False
         return True
 
@@ -193,9 +193,9 @@ class RolloutTracker:
     def set_faked(self, key: MigrationKey, *, is_faked: bool) -> None:
         """Record whether a migration that is about to be applied is only faked."""
         for rollout in self.journal.get_open():
-            entry = rollout.migrations.get(key)
-            if entry and entry.is_faked != is_faked:
-                entry.is_faked = is_faked
+            recorded = rollout.migrations.get(key)
+            if recorded and recorded.is_faked != is_faked:
+                recorded.is_faked = is_faked
                 self.journal.save(rollout)
 
     def record_faked_revert(self, key: MigrationKey) -> None:
@@ -204,9 +204,9 @@ class RolloutTracker:
         Otherwise the next command would take that for a restored backup.
         """
         for rollout in reversed(self.journal.get_since(0)):
-            entry = rollout.migrations.get(key)
-            if entry:
-                entry.is_faked = True
+            recorded = rollout.migrations.get(key)
+            if recorded:
+                recorded.is_faked = True
                 self.journal.save_migrations(rollout)
                 return
 
@@ -279,13 +279,13 @@ def _get_migrations_without(
     A partially applied migration remains, because nothing else records its first part.
     """
     return {
-        key: entry
-        for key, entry in rollout.migrations.items()
-        if entry.first_part or key not in removed
+        key: recorded
+        for key, recorded in rollout.migrations.items()
+        if recorded.first_part or key not in removed
     }
 
 
 def _has_first_parts(rollout: Rollout) -> bool:
     """Return whether a migration of a rollout is partially applied."""
-    entries = rollout.migrations.values()
-    return any(entry.first_part for entry in entries)
+    migrations = rollout.migrations.values()
+    return any(recorded.first_part for recorded in migrations)

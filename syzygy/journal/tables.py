@@ -1,8 +1,8 @@
-"""The journal: the record of each rollout, and of the temporary changes that it makes.
+"""The tables of the journal, which store the rollouts and the entries.
 
 Its two tables are created on demand, beside ``django_migrations``: in each database,
 and in each tenant's schema. A new database has no rollouts, and gets no tables. The
-journal holds names and parameters. The only SQL in it is what an interrupted operation
+journal stores names and parameters. The only SQL in it is what an interrupted operation
 on MySQL has left to run.
 """
 
@@ -129,7 +129,7 @@ class Journal:
         return [f"DROP TABLE {self.qualify(table)}" for table in self.tables]
 
     def drop_tables_if_empty(self) -> None:
-        """Drop the tables, unless they hold a record."""
+        """Drop the tables, unless they have a row."""
         if not self.exists():
             return
         if self._rollouts().exists() or self._entries().exists():
@@ -263,7 +263,7 @@ class Journal:
         )
 
     def save_migrations(self, rollout: Rollout) -> None:
-        """Write only the entries of a rollout, so that it keeps its end."""
+        """Write only the migrations of a rollout, so that it keeps its end."""
         rows = self._rollouts().filter(id=rollout.id)
         rows.update(migrations=_to_json(rollout.migrations), version=VERSION)
 
@@ -339,22 +339,22 @@ class Journal:
         applied = MigrationRecorder(self.connection).applied_migrations()
         return _collect_migrations(rollouts).difference(applied)
 
-    # Temporary changes.
+    # Entries.
 
     def get_entries(self) -> list[Entry]:
-        """Return the temporary changes, the oldest first."""
+        """Return the entries, the oldest first."""
         rows = self._read(self._entries())
         return [_to_entry(row) for row in rows]
 
     def find_entry(self, key: EntryKey) -> Entry | None:
-        """Return the temporary change with this key, if there is one."""
+        """Return the entry with this key, if there is one."""
         for entry in self.get_entries():
             if entry.key == key:
                 return entry
         return None
 
     def add_entry(self, entry: Entry) -> Entry:
-        """Record a temporary change, and return it with its id."""
+        """Record an entry, and return it with its id."""
         self.ensure_tables()
         row = self._entries().create(
             kind=entry.key.kind.value,
@@ -366,14 +366,14 @@ class Journal:
         return replace(entry, id=row.pk)
 
     def save_entry(self, entry: Entry) -> None:
-        """Write the owner, the definition and the status of a recorded change."""
+        """Write the owner, the definition and the status of a recorded entry."""
         details = self._get_details(entry)
         self._entries().filter(id=entry.id).update(**details)
 
     def update_definition(
         self, entry: Entry, update: Callable[[Definition], None]
     ) -> None:
-        """Let ``update`` modify the stored definition of a change, if it still exists.
+        """Let ``update`` modify the stored definition of an entry, if it still exists.
 
         Several processes may do this at once.
         """
@@ -386,7 +386,7 @@ class Journal:
                 rows.update(definition=definition)
 
     def put_entry(self, entry: Entry) -> None:
-        """Record a temporary change, in place of any change with the same key."""
+        """Record an entry, in place of any entry with the same key."""
         existing = self.find_entry(entry.key)
         if existing is None:
             self.add_entry(entry)
@@ -395,16 +395,16 @@ class Journal:
         self.save_entry(replacement)
 
     def delete_entry(self, entry: Entry) -> None:
-        """Forget a temporary change that has ended."""
+        """Delete an entry."""
         self._entries().filter(id=entry.id).delete()
 
     def get_delete_sql(self, entries: Collection[Entry]) -> str:
-        """Return the statement that forgets temporary changes."""
+        """Return the statement that deletes entries."""
         ids = ", ".join(str(entry.id) for entry in entries)
         return f"DELETE FROM {self.qualify(ENTRIES_TABLE)} WHERE id IN ({ids})"
 
     def _get_details(self, entry: Entry) -> dict[str, object]:
-        """Return the columns of a change that may be updated."""
+        """Return the columns of an entry that may be updated."""
         rollout_id = None
         for rollout in self.get_open():
             if entry.owner in rollout.migrations:
@@ -423,7 +423,7 @@ class Journal:
 class DraftJournal(Journal):
     """The journal as it is going to be, for a preview.
 
-    Its temporary changes are read once, and from then on are kept in memory.
+    Its entries are read once, and from then on are kept in memory.
     """
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
@@ -432,11 +432,11 @@ class DraftJournal(Journal):
         self._drafts = {entry.id: entry for entry in entries}
 
     def get_entries(self) -> list[Entry]:
-        """Return the temporary changes, the oldest first."""
+        """Return the entries, the oldest first."""
         return list(self._drafts.values())
 
     def add_entry(self, entry: Entry) -> Entry:
-        """Add a temporary change, and return it with an unused id."""
+        """Add an entry, and return it with an unused id."""
         used_ids = [draft_id for draft_id in self._drafts if draft_id]
         last_id = max(used_ids, default=0)
         entry = replace(entry, id=last_id + 1)
@@ -444,11 +444,11 @@ class DraftJournal(Journal):
         return entry
 
     def save_entry(self, entry: Entry) -> None:
-        """Replace a temporary change."""
+        """Replace an entry."""
         self._drafts[entry.id] = entry
 
     def delete_entry(self, entry: Entry) -> None:
-        """Forget a temporary change."""
+        """Delete an entry."""
         self._drafts.pop(entry.id, None)
 
 

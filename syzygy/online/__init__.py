@@ -1,7 +1,8 @@
 """How a step avoids a long lock on a large table.
 
-Begin with ``planner.py``, which takes the slow statements out of a migration.
-``building.py`` has the steps that prebuild an index, a constraint or a shadow column,
-``prebuilt.py`` records and drops these objects, and ``conflicts.py`` tells when one has
-become useless. ``obstacles.py`` explains why a migration can't run online.
+Begin with ``planner.py``, which takes the slow statements out of a migration. The steps
+that replace them are in ``building.py`` (indexes, constraints and shadow columns),
+``swaps.py`` (type changes) and ``null_backfills.py`` (NOT NULL). ``prebuilt.py``
+records and drops the prebuilt objects, and ``conflicts.py`` tells when one has become
+useless. ``obstacles.py`` explains why a migration can't run online.
 """

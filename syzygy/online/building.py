@@ -54,19 +54,19 @@ class Builder:
         """
         entry = self._make_build_entry(build)
         self.prebuilt.add(entry.key, can_reject_writes=build.can_reject_writes)
-        yield self.prebuilt.make_record(entry, EntryStatus.INTENDED)
+        yield self.prebuilt.make_update(entry, EntryStatus.INTENDED)
         existing = self._find_objects(build)
         if not _is_complete(existing):
             # An interrupted run may have added the constraint without validating it.
-            if build.preparation and not existing:
-                yield self._make_constraint_step(build, build.preparation)
+            if build.addition and not existing:
+                yield self._make_constraint_step(build, build.addition)
             if last_backfill:
                 yield last_backfill
             for partition in build.partitions:
                 yield self._make_partition_step(build, partition)
             yield self._make_scan_step(build, existing)
         self._completed_builds.append(build)
-        yield self.prebuilt.make_record(entry, EntryStatus.DONE)
+        yield self.prebuilt.make_update(entry, EntryStatus.DONE)
 
     def exists(self, build: Build) -> bool:
         """Return whether an index or a constraint exists under its temporary name."""
@@ -170,10 +170,10 @@ class Builder:
             definition={"name": unquote(shadow.column)},
         )
         self.prebuilt.add(entry.key, can_reject_writes=shadow.can_reject_writes)
-        yield self.prebuilt.make_record(entry, EntryStatus.INTENDED)
+        yield self.prebuilt.make_update(entry, EntryStatus.INTENDED)
         if not shadow_columns.is_in_sync(self.backend, shadow):
             yield self._make_shadow_column_step(shadow)
-        yield self.prebuilt.make_record(entry, EntryStatus.DONE)
+        yield self.prebuilt.make_update(entry, EntryStatus.DONE)
 
     def _make_shadow_column_step(self, shadow: ShadowColumn) -> Step:
         table = unquote(shadow.table)
@@ -229,7 +229,7 @@ class Builder:
         _, table, column = entry.key
 
         def attempt() -> None:
-            # Only the entry distinguishes this column from a column that holds data, so
+            # Only the entry distinguishes this column from a column that has data, so
             # both are created in one transaction.
             with transaction.atomic(self.connection.alias):
                 self.backend.execute_ddl(addition.sql)
@@ -254,5 +254,5 @@ def _is_complete(objects: list[CatalogObject]) -> bool:
 
 
 def _strip_quotes(name: str) -> str:
-    """Return a name for a message: without any quotes, even between its parts."""
+    """Return a name for a message: without any quotes, even after its schema."""
     return name.replace('"', "")

@@ -1,7 +1,7 @@
 """Tells which statements invalidate a prebuilt index, constraint or shadow column.
 
-``backfill`` doesn't build an object that a pending statement invalidates, and
-``migrate`` drops an object that one of its own statements invalidates. The argument
+The ``backfill`` command doesn't build an object that a pending statement invalidates,
+and ``migrate`` drops an object that one of its own statements invalidates. The argument
 ``editor`` is the class of the schema editor, which has Django's SQL templates.
 """
 
@@ -97,7 +97,7 @@ def invalidates_object(
     if kind is Kind.PREBUILT_COLUMN:
         return _conflicts_with_column(editor, statement, entry)
     if redefines_table(editor, statement, table):
-        # An index would be adopted on the wrong column, and a trigger would fail.
+        # An index would be taken over on the wrong column, and a trigger would fail.
         return True
     if kind is Kind.SHADOW_COLUMN:
         if statement.table != table:

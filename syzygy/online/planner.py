@@ -1,11 +1,11 @@
-"""The steps that do the slow work of a migration ahead, without a long lock.
+"""The steps that do the slow work of a migration before it runs, without a long lock.
 
 On a large table, these steps replace NULLs in batches. On PostgreSQL, they also build
 indexes, validate constraints, and backfill shadow columns for new types. The SQL that
 remains to be run then replaces Django's statements.
 
-This module decides what is done ahead. :mod:`~syzygy.online.building` creates the
-objects, and :mod:`~syzygy.online.prebuilt` keeps them in the journal.
+This module decides what is done before the migration. The other modules of the
+package make the steps.
 
 The names of tables and columns are quoted here, as they come from Django's statements.
 """
@@ -69,10 +69,10 @@ class _Replacement:
 class OnlinePlanner:
     """Does the slow work of the migration ``owner`` before the migration runs.
 
-    ``ahead`` is set by ``backfill``. It is the first stage in which the prebuilt
-    objects may exist.
+    ``prebuilt_for`` is set by the ``backfill`` command. It is the first stage in which
+    the prebuilt objects may exist.
 
-    After :meth:`steps`, ``obstacle`` says why a part of the work can't be done ahead,
+    After :meth:`steps`, ``obstacle`` says why some of the work can't be done online,
     or is "". ``remedy`` is "" if the cause is another operation of the same migration.
     ``caveats`` says why the SQL may differ from the plan.
     """
@@ -108,7 +108,7 @@ class OnlinePlanner:
         self._shadow_columns: dict[tuple[str, str], str] = {}
         # Django's statements that add a column.
         self._new_columns: dict[QuotedColumn, Statement] = {}
-        # Django's statements that replace NULLs, if they are selected to run ahead.
+        # Django's statements that replace NULLs, if they are selected to run online.
         self._backfills: dict[QuotedColumn, Statement] = {}
 
     def steps(self, collected: CollectedSQL, state: ProjectState) -> Steps:
@@ -199,7 +199,7 @@ class OnlinePlanner:
             self.remedy = remedy
 
     def _is_online(self, table: str) -> bool:
-        """Return whether the slow work on a table is done ahead."""
+        """Return whether the slow work on a table is done online."""
         if not table or table in self._blocked:
             return False
         return self.database.is_large(unquote(table))
@@ -233,7 +233,7 @@ class OnlinePlanner:
     # New types.
 
     def _find_swaps(self) -> Iterator[ColumnSwap]:
-        """Yield the type changes that get shadow columns, and note any obstacles."""
+        """Yield a swap for each table that gets shadow columns, and note obstacles."""
         if not self.backend.builds_online:
             return
         renames_index = any(
@@ -246,11 +246,11 @@ class OnlinePlanner:
                 self._block(table, "its migration also renames an index")
                 continue
             try:
-                swap = shadow_columns.plan_column_swap(
+                swap = shadow_columns.find_column_swap(
                     self.backend, self._statements, table, self.forecast
                 )
             except shadow_columns.CannotReplace as error:
-                # The new type may change the values, so nothing else is done ahead.
+                # The new type may change the values, so nothing else is done online.
                 self._block(table, str(error), _REMOVE_OR_CONVERT)
                 continue
             except errors.CannotProbe as error:
@@ -276,7 +276,7 @@ class OnlinePlanner:
         return tables
 
     def _depends_on_earlier_step(self, swap: ColumnSwap) -> bool:
-        """Return whether an earlier step of a preview alters what a change copies."""
+        """Return whether an earlier step of a preview alters what a swap copies."""
         table = unquote(swap.table)
         for shadow in swap.columns:
             if self.forecast.mentions(table, shadow.column):
@@ -288,11 +288,11 @@ class OnlinePlanner:
         for shadow in swap.columns:
             yield from self.builder.add_shadow_column(shadow)
         yield self._swap_steps.make_backfill_step(swap)
-        # "backfill" swaps no columns, so it leaves the wait to "migrate".
+        # The "backfill" command swaps no columns, and leaves the wait to "migrate".
         if not self.prebuilt.prebuilt_for:
             yield self._swap_steps.make_snapshot_step(swap)
         yield self._swap_steps.make_analyze_step(swap)
-        # The SQL that adopts the indexes and constraints of each shadow column. A
+        # The SQL that takes over the indexes and constraints of each shadow column. A
         # shadow's ``key`` is that of Django's statement that changes the type.
         finish_sql: dict[str, list[str]] = {shadow.key: [] for shadow in swap.columns}
         recipes = shadow_columns.get_recipes(
@@ -323,7 +323,7 @@ class OnlinePlanner:
     # Replacing NULLs. A ``backfill`` is Django's UPDATE that sets them to the default.
 
     def _select_backfills(self, state: ProjectState) -> Steps:
-        """Select the backfills that run ahead, after checking the constraints."""
+        """Select the backfills that run online, after checking the constraints."""
         for table, backfills in self._find_backfills_by_table().items():
             values = self._nulls.find_values(table, backfills, self._statements, state)
             if not self._has_primary_key(table):
@@ -396,7 +396,7 @@ class OnlinePlanner:
     # Indexes and constraints.
 
     def _do_slow_work(self, statement: Statement) -> Steps:
-        """Do the slow work of one statement, if it has any that can be done ahead."""
+        """Do the slow work of one statement, if it has any that can be done online."""
         key = statement.column_key
         if statement.template == self.editor.sql_create_column:
             self._new_columns[key] = statement
@@ -420,7 +420,7 @@ class OnlinePlanner:
         except ProgrammingError as error:
             # The statement needs an object that another statement creates.
             reason = errors.get_reason(error)
-            self.obstacle = f"it can't be built ahead: {reason}"
+            self.obstacle = f"it can't be prebuilt: {reason}"
 
     def _prebuild(self, statement: Statement) -> Steps:
         """Build the index or the constraint that a statement creates, if any."""
@@ -448,7 +448,7 @@ class OnlinePlanner:
             self._skip_backfill(backfill, recipe)
 
     def _replace_with_recipe(self, statement: Statement, recipe: Recipe) -> None:
-        """Let the migration adopt a recipe's objects instead of running a statement."""
+        """Let the migration take over a recipe's objects in place of a statement."""
         confirm = partial(self._finish, recipe)
         referenced = statement.get_placeholder("to_table")
         if referenced and self._is_partitioned(referenced):
@@ -477,10 +477,10 @@ class OnlinePlanner:
         return self._backfills.get(key)
 
     def _finish(self, recipe: Recipe) -> list[str] | None:
-        """Return the SQL that adopts a recipe's objects, or ``None`` if any is missing.
+        """Return the SQL that takes over a recipe's objects, if all of them exist.
 
         The objects existed when the migration began: see ``Builder.find_lost_build()``.
-        An earlier statement of the migration may have dropped or adopted them since.
+        An earlier statement of the migration may have dropped or taken them over since.
         """
         for build in recipe.builds:
             if not self.builder.exists(build):
@@ -547,7 +547,7 @@ class OnlinePlanner:
                 yield from self._add_column(addition)
 
     def _add_column(self, addition: Statement) -> Steps:
-        """Run a statement that adds a column ahead, unless an earlier run has."""
+        """Add a column before its migration, unless an earlier run has added it."""
         entry = self.builder.make_column_entry(addition)
         self.prebuilt.add(entry.key, can_reject_writes=False)
         self._replacements[addition.key] = _Replacement.fixed([])
@@ -559,7 +559,7 @@ class OnlinePlanner:
                 yield from drop_prebuilt(self.database, [earlier])
             yield self.builder.make_column_step(addition, entry)
         except ProgrammingError:
-            # Django's statement runs after all, so it can't adopt a stale column.
+            # Django's statement runs after all, so it can't take over a stale column.
             del self._replacements[addition.key]
             raise
 

@@ -1,8 +1,8 @@
 """The journal entries of prebuilt objects, and the steps that drop these objects.
 
 A prebuilt object is an index, a constraint, a column or a shadow column that is created
-before its migration runs. It has an entry in the journal until the migration adopts it,
-so that the next run can reuse it or drop it after an interruption.
+before its migration runs. It has an entry in the journal until the migration takes it
+over, so that the next run can reuse it or drop it after an interruption.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -32,8 +32,9 @@ CLEANUP_SECONDS = 20
 class PrebuiltObjects:
     """The objects that this run builds or reuses for the migration ``owner``.
 
-    ``ahead`` is set by ``backfill``. It is the first stage in which the objects may
-    exist. ``partitions`` has the unquoted names of the partitions that get an object.
+    ``prebuilt_for`` is set by the ``backfill`` command. It is the first stage in which
+    the objects may exist. ``partitions`` has the unquoted names of the partitions that
+    get an object.
     """
 
     def __init__(
@@ -67,7 +68,7 @@ class PrebuiltObjects:
         if not can_reject_writes:
             self._harmless_keys.add(key)
 
-    def make_record(self, entry: Entry, status: EntryStatus) -> JournalUpdate:
+    def make_update(self, entry: Entry, status: EntryStatus) -> JournalUpdate:
         """Return the ``JournalUpdate`` that writes an entry with the given status."""
         updated_entry = replace(entry, status=status)
         write = partial(self.journal.put_entry, updated_entry)
@@ -80,24 +81,24 @@ class PrebuiltObjects:
         return [entry for entry in entries if entry.key in self._keys]
 
     def forget_taken_over(self) -> None:
-        """Delete the entries of the objects that the migration has just adopted."""
+        """Delete the entries of the objects that the migration has just taken over."""
         for entry in self._read_entries():
             if entry.key.table in self.partitions:
                 # There may be hundreds of partitions, and the table is locked.
                 # drop_unused() deletes their entries after the transaction.
                 continue
-            # An adopted column keeps its name. Other objects lose their temporary name.
+            # When it is taken over, any object but a column loses its temporary name.
             is_column = entry.key.kind is Kind.PREBUILT_COLUMN
             if is_column or not _get_drop_sql(self.database, entry):
                 self.journal.delete_entry(entry)
 
     def forget_all(self) -> None:
-        """Delete all entries. A preview expects the migration to adopt every object."""
+        """Delete all entries. In a preview, the migration takes over every object."""
         for entry in self._read_entries():
             self.journal.delete_entry(entry)
 
     def drop_unused(self) -> Steps:
-        """Drop the objects that the migration hasn't adopted."""
+        """Drop the objects that the migration hasn't taken over."""
         yield from drop_prebuilt(self.database, self._read_entries())
 
     def drop_after_failure(self, error: BaseException) -> Steps:

@@ -81,7 +81,7 @@ class SwapSteps:
         if row_key is not None:
             raise CommandError(
                 f"In row {row_key} of {shadow.table}, the shadow column of "
-                f"{shadow.column} doesn't hold its value. The column wasn't changed.\n"
+                f"{shadow.column} doesn't have its value. The column wasn't changed.\n"
                 "Run the command again to start over."
             )
 

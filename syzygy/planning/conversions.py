@@ -72,7 +72,7 @@ def synchronize(  # noqa: PLR0913 - the last one is optional
     journal = database.journal
     table = conversion.table
     source_side = conversion.get_other_side(side)
-    entry = conversion.find_record(journal)
+    entry = conversion.find_entry(journal)
     # An interrupted run in the other direction may have left the source incomplete.
     is_source_unfilled = False
     if entry is None or is_new:
@@ -140,8 +140,8 @@ def make_verification(
 ) -> Step:
     """Return the step that verifies that dropping one side loses no data.
 
-    The other side has to hold the data of the ``dropped`` side. For ``required``, see
-    ``Conversion.verify``.
+    The other side has to contain the data of the ``dropped`` side. For ``required``,
+    see ``Conversion.verify``.
     """
     table = conversion.table
     kept = conversion.get_other_side(dropped)

@@ -1,6 +1,7 @@
 """Reads and writes the rows of tables: backfills, conversions and verifications.
 
-Begin with ``batches.py``, on which every backfill is built. ``conversions.py`` keeps
-two sets of columns in sync, and ``verification.py`` confirms a copy before its original
-is dropped. ``violations.py`` finds the rows that a new constraint would reject.
+Begin with ``backfills.py``, and ``batches.py``, on which every backfill is built.
+``ranges.py`` divides a backfill among workers. ``conversions.py`` keeps two sets of
+columns in sync, and ``verification.py`` confirms a copy before its original is dropped.
+``violations.py``, ``nulls.py`` and ``orphans.py`` find rows that violate a constraint.
 """

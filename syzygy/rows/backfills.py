@@ -57,8 +57,8 @@ def backfill(rows: Rows, name: str, value: object, within: KeyRange = ALL_KEYS) 
     rejects a row or leaves it unchanged.
     """
     _require_visible_rows(rows, name)
-    change = partial(_set_value, rows, name=name, value=value)
-    run_in_batches(rows, change, within=within)
+    set_field = partial(_set_value, rows, name=name, value=value)
+    run_in_batches(rows, set_field, within=within)
 
 
 def backfill_each(
@@ -72,8 +72,8 @@ def backfill_each(
     Raises the same errors as :func:`backfill`.
     """
     _require_visible_rows(rows, name)
-    change = partial(_set_computed_values, rows, name=name, compute=compute)
-    run_in_batches(rows, change, within=within)
+    set_field = partial(_set_computed_values, rows, name=name, compute=compute)
+    run_in_batches(rows, set_field, within=within)
 
 
 def backfill_defaults(
@@ -128,8 +128,8 @@ def _read_assignments(rows: Rows, name: str, value: Any) -> list[_Assignment]:
 
 
 def _is_random(expression: Expression) -> bool:
-    parts = expression.flatten()
-    return any(isinstance(part, Random) for part in parts)
+    nodes = expression.flatten()
+    return any(isinstance(node, Random) for node in nodes)
 
 
 def _set_computed_values(

@@ -111,19 +111,19 @@ class _RowIsLocked(Exception):
 
 def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
     rows: Rows,
-    change: Callable[[Rows], object],
+    process: Callable[[Rows], object],
     *,
     minimum_size: int | None = None,
     on_commit: Callable[[int], None] = lambda count: None,
     within: KeyRange = ALL_KEYS,
     locks_rows: bool = True,
 ) -> None:
-    """Call ``change`` with each batch of ``rows``, in the order of their primary keys.
+    """Call ``process`` with each batch of ``rows``, in the order of their primary keys.
 
-    A batch has as many rows as change in ``BATCH_SECONDS``, but at least
+    A batch has as many rows as are processed in ``BATCH_SECONDS``, but at least
     ``minimum_size``, which defaults to ``SMALLEST_BATCH``. ``on_commit`` is called with
     the number of rows in each batch. Only the rows with keys ``within`` the range are
-    used. Clear ``locks_rows`` if ``change`` only reads.
+    used. Clear ``locks_rows`` if ``process`` only reads.
 
     Raises ``CommandError`` with the first row that the database rejects, or if a client
     keeps a row locked for too long.
@@ -167,7 +167,7 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
         batch_started = time.perf_counter()
         batch = _between(rows, position, batch_end)
         try:
-            _change_batch(change, batch, keys, locks_rows=locks_rows)
+            _process_batch(process, batch, keys, locks_rows=locks_rows)
         except _RowIsLocked:
             size.halve(len(keys))
             continue
@@ -238,25 +238,25 @@ def _find_stretch_end(all_rows: Rows, position: object, last_key: object) -> obj
     return key
 
 
-def _change_batch(
-    change: Callable[[Rows], object],
+def _process_batch(
+    process: Callable[[Rows], object],
     batch: Rows,
     keys: Sequence[object],
     *,
     locks_rows: bool,
 ) -> None:
-    """Change the batch that has these keys, or raise :class:`_RowIsLocked`."""
+    """Process the batch that has these keys, or raise :class:`_RowIsLocked`."""
     # An enclosing transaction keeps its locks, so a smaller batch wouldn't help.
     if not locks_rows or connections[batch.db].in_atomic_block:
-        _run_with_lock_timeout(batch, partial(change, batch))
+        _run_with_lock_timeout(batch, partial(process, batch))
     elif len(keys) == 1:
-        _run_with_lock_timeout(batch, partial(_change_row, change, batch, keys[0]))
+        _run_with_lock_timeout(batch, partial(_process_row, process, batch, keys[0]))
     else:
-        _change_without_waiting(change, batch)
+        _process_without_waiting(process, batch)
 
 
-def _change_without_waiting(change: Callable[[Rows], object], batch: Rows) -> None:
-    """Change a batch in a transaction, or raise :class:`_RowIsLocked`."""
+def _process_without_waiting(process: Callable[[Rows], object], batch: Rows) -> None:
+    """Process a batch in a transaction, or raise :class:`_RowIsLocked`."""
     backend = get_backend(connections[batch.db])
     try:
         with backend.refusing_row_waits():
@@ -267,18 +267,18 @@ def _change_without_waiting(change: Callable[[Rows], object], batch: Rows) -> No
                 if not keys:
                     return
                 batch = _get_all_rows(batch).filter(pk__in=keys)
-            change(batch)
+            process(batch)
     except DatabaseError as error:
         if errors.get_code(error) in errors.LOCK_NOT_GRANTED:
             raise _RowIsLocked from error
         raise
 
 
-def _change_row(change: Callable[[Rows], object], rows: Rows, key: object) -> None:
-    """Wait for the lock of a row, and change the row if it is still one of ``rows``."""
+def _process_row(process: Callable[[Rows], object], rows: Rows, key: object) -> None:
+    """Wait for the lock of a row, and process it if it is still one of ``rows``."""
     row = _get_all_rows(rows).filter(pk=key)
     _lock_keys(select_for_update(row, waits=True))
-    change(rows.filter(pk=key))
+    process(rows.filter(pk=key))
 
 
 def _lock_keys(locking_rows: Rows) -> list[object]:

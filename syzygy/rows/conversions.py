@@ -92,13 +92,13 @@ class Conversion:
         return prefix + names_digest(self.table, length=_DIGEST_LENGTH)
 
     def _get_trigger_prefix(self) -> str:
-        """Return the part of the triggers' name that depends only on the columns."""
+        """Return the triggers' prefix, which depends only on the columns."""
         field_names = [*self.forwards, *self.backwards]
         columns = sorted(self.get_columns(field_names))
         digest = names_digest(*columns, length=_DIGEST_LENGTH)
         return f"syzygy_convert_{digest}_"
 
-    def find_record(self, journal: Journal) -> Entry | None:
+    def find_entry(self, journal: Journal) -> Entry | None:
         """Return the journal's entry for the sync triggers, or ``None``."""
         name = self.find_trigger_name()
         for entry in journal.get_entries():
@@ -109,10 +109,10 @@ class Conversion:
 
     def is_backfilled(self, journal: Journal) -> bool:
         """Return whether the rows from before the sync triggers were converted."""
-        record = self.find_record(journal)
-        if record is None:
+        entry = self.find_entry(journal)
+        if entry is None:
             return False
-        return record.status is EntryStatus.BACKFILLED
+        return entry.status is EntryStatus.BACKFILLED
 
     def may_need_backfill(self, side: Side, journal: Journal) -> bool:
         """Return whether NULL in a side may mean that a row was never converted.
@@ -121,18 +121,18 @@ class Conversion:
         side may take its place. The entry of the sync triggers lists the columns that
         no backfill has completed as "unfilled". Without an entry, nothing is known.
         """
-        record = self.find_record(journal)
-        if record is None or self._has_required_field(side):
+        entry = self.find_entry(journal)
+        if entry is None or self._has_required_field(side):
             return True
-        unfilled = record.definition["unfilled"]
-        return any(column in unfilled for column in self.get_columns(side))
+        incomplete = entry.definition["unfilled"]
+        return any(column in incomplete for column in self.get_columns(side))
 
     def record_dropping(self, side: Side, journal: Journal) -> None:
         """Record that new rows may lack a side, because its triggers are dropped."""
-        record = self.find_record(journal)
-        if record is not None:
+        entry = self.find_entry(journal)
+        if entry is not None:
             definition = {"unfilled": self.get_columns(side)}
-            journal.put_entry(replace(record, definition=definition))
+            journal.put_entry(replace(entry, definition=definition))
 
     def has_triggers(self) -> bool:
         """Return whether all of the sync triggers exist."""
@@ -260,17 +260,21 @@ class Conversion:
     # The verification.
 
     def verify(
-        self, dropped: Side, required: Collection[str] = (), *, is_filled: bool = False
+        self,
+        dropped: Side,
+        required: Collection[str] = (),
+        *,
+        is_complete: bool = False,
     ) -> None:
         """Verify on the server that, in each row, one side follows from the other.
 
         ``dropped`` is the side that is going to be dropped, and ``required`` has the
-        fields that must not be NULL. ``is_filled`` tells that the dropped side is
+        fields that must not be NULL. ``is_complete`` tells that the dropped side is
         complete, whatever the journal says. Raises ``CommandError`` with the key of a
-        row in which the other side doesn't hold the data.
+        row in which the other side doesn't contain the data.
         """
         accepts_empty = False
-        if not is_filled and not self.is_in_sync():
+        if not is_complete and not self.is_in_sync():
             accepts_empty = self.may_need_backfill(dropped, Journal(self.connection))
         self._verify_sides_match(dropped, accepts_empty=accepts_empty)
         # A required column allows NULL until the conversion ends. Then its default
@@ -287,7 +291,7 @@ class Conversion:
         kept_columns = self._list_columns(kept)
         dropped_columns = self._list_columns(dropped)
         raise CommandError(
-            f"In row {key} of {self.table}, {kept_columns} doesn't hold the data of "
+            f"In row {key} of {self.table}, {kept_columns} doesn't contain the data of "
             f"{dropped_columns}. Nothing was dropped.\n"
             "A rule or a trigger may have prevented an UPDATE, or the sync triggers "
             "were disabled. Correct each such row so that one side follows from the "
@@ -305,7 +309,7 @@ class Conversion:
             self._get_is_computed_sql(self.backwards),
         ]
         if accepts_empty:
-            # A side that was never filled has no data to lose.
+            # A side that was never backfilled has no data to lose.
             is_empty = self._get_all_null_sql(dropped)
             conditions.insert(0, is_empty)
         # Unlike OR, CASE skips the expressions that it doesn't need, which might fail.
@@ -326,7 +330,7 @@ class Conversion:
         key_columns = get_key_columns(self.model)
         return find_unverified_row(self.connection, self.table, key_columns, condition)
 
-    # Parts of statements.
+    # Fragments of statements.
 
     def _quote_column(self, field: Field) -> str:
         return self.backend.quote(get_column(field))
@@ -353,7 +357,7 @@ class Conversion:
         return " AND ".join(conditions)
 
     def _get_is_computed_sql(self, side: Side) -> str:
-        """Return the condition that a side holds the results of its expressions."""
+        """Return the condition that a side contains the results of its expressions."""
         fields = self.get_fields(side)
         values = self._compile(side, alias=self.table)
         casts = self._compile_as_stored(side, alias=self.table)
@@ -392,7 +396,7 @@ class Conversion:
         return self._compile(stored_side, alias)
 
     def _compile_node(self, query: Query, node: BaseExpression | WhereNode) -> str:
-        """Return the SQL of a part of a query, with its parameters in place."""
+        """Return the SQL of a node of a query, with its parameters in place."""
         compiler = query.get_compiler(connection=self.connection)
         sql, params = compiler.compile(node)
         return self.backend.interpolate(sql, params)

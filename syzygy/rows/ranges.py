@@ -34,7 +34,7 @@ class RangeStatus(Enum):
 class EnqueuedBackfill:
     """A snapshot of the journal's entry for an enqueued ``Backfill``."""
 
-    row: Entry
+    entry: Entry
 
     @classmethod
     def create(  # noqa: PLR0913
@@ -71,24 +71,24 @@ class EnqueuedBackfill:
     @property
     def position(self) -> int:
         """The index of the operation in its migration."""
-        return int(self.row.definition["position"])
+        return int(self.entry.definition["position"])
 
     @property
     def digest(self) -> str:
         """The digest of the code with which the backfill was enqueued."""
-        return str(self.row.definition["code"])
+        return str(self.entry.definition["code"])
 
     @property
     def ranges(self) -> list[KeyRange]:
         """The ranges in order. The first and the last are open, to cover every key."""
-        bounds = self.row.definition["bounds"]
+        bounds = self.entry.definition["bounds"]
         limits = [None, *bounds, None]
         return [KeyRange(after, last) for after, last in pairwise(limits)]
 
     @property
     def statuses(self) -> list[RangeStatus]:
         """The status of each range."""
-        return [RangeStatus(value) for value in self.row.definition["ranges"]]
+        return [RangeStatus(value) for value in self.entry.definition["ranges"]]
 
     @property
     def unfinished(self) -> list[int]:
@@ -117,7 +117,7 @@ class EnqueuedBackfill:
 
     def get_lock_name(self, index: int) -> str:
         """Return the name of the work lock of a range."""
-        key = self.row.key
+        key = self.entry.key
         return f"range {index + 1} of {key.table}.{key.column}"
 
     def set_status(self, journal: Journal, index: int, status: RangeStatus) -> None:
@@ -126,14 +126,14 @@ class EnqueuedBackfill:
         Other workers may record the status of their ranges at the same time.
         """
 
-        def entry(definition: dict[str, Any]) -> None:
+        def update(definition: dict[str, Any]) -> None:
             definition["ranges"][index] = status.value
 
-        journal.update_definition(self.row, entry)
+        journal.update_definition(self.entry, update)
 
 
 def find_enqueued(journal: Journal) -> list[EnqueuedBackfill]:
-    """Return the entries of all enqueued backfills."""
+    """Return all enqueued backfills."""
     return [
         EnqueuedBackfill(entry)
         for entry in journal.get_entries()
@@ -141,16 +141,16 @@ def find_enqueued(journal: Journal) -> list[EnqueuedBackfill]:
     ]
 
 
-def find_entry(
+def find_enqueued_backfill(
     journal: Journal, owner: MigrationKey, position: int
 ) -> EnqueuedBackfill | None:
-    """Return the entry of a migration's operation, or ``None`` if it isn't enqueued.
+    """Return a migration's backfill, or ``None`` if it isn't enqueued.
 
     ``position`` is the index of the operation in the migration ``owner``.
     """
-    for entry in find_enqueued(journal):
-        if entry.row.owner == owner and entry.position == position:
-            return entry
+    for enqueued in find_enqueued(journal):
+        if enqueued.entry.owner == owner and enqueued.position == position:
+            return enqueued
     return None
 
 

@@ -237,7 +237,7 @@ def get_expressions(constraint: BaseConstraint) -> list[Expression | F]:
     """Return what a constraint compares between rows, without ordering or operators."""
     fields = getattr(constraint, "fields", ())
     expressions = getattr(constraint, "expressions", ())
-    return [_unwrap(part) for part in (*fields, *expressions)]
+    return [_unwrap(expression) for expression in (*fields, *expressions)]
 
 
 def _unwrap(expression: Any) -> Any:

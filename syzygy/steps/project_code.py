@@ -35,7 +35,7 @@ def may_be_slow(migration: Migration) -> bool:
         return True
     if any(has_project_code(operation) for operation in migration.operations):
         return True
-    return any(_computes_values(part) for part in flatten(migration.operations))
+    return any(_computes_values(inner) for inner in flatten(migration.operations))
 
 
 def watch(migration: Migration, on_start: Callable[[str], None]) -> Migration:

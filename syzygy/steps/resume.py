@@ -211,8 +211,8 @@ class _Progress:
         call_method: Callable[[BaseDatabaseSchemaEditor], None],
     ) -> list[str] | None:
         """Return an operation's statements, or ``None`` if they can't be collected."""
-        for part in flatten([operation]):
-            if not _is_only_sql(part):
+        for inner in flatten([operation]):
+            if not _is_only_sql(inner):
                 return None
         try:
             with (
@@ -295,14 +295,14 @@ def _is_expected(error: DatabaseError) -> bool:
 
 
 def _drops_data(statements: Sequence[str]) -> bool:
-    kinds = {change.kind for change in find_ddl_actions(statements)}
+    kinds = {action.kind for action in find_ddl_actions(statements)}
     return DDLKind.DROP_COLUMN in kinds or DDLKind.DROP_TABLE in kinds
 
 
 def _ends_conversion(operation: Operation, statements: Sequence[str]) -> bool:
     """Return whether an operation drops sync triggers, so that a column goes stale."""
     is_conversion = any(
-        isinstance(part, ConvertFields) for part in flatten([operation])
+        isinstance(inner, ConvertFields) for inner in flatten([operation])
     )
     return is_conversion and bool(statements)
 

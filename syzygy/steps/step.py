@@ -18,7 +18,7 @@ class StepKind(Enum):
     """What a step does to the database."""
 
     MIGRATION = "migration"  # Applies or reverts a migration.
-    SCHEMA = "schema"  # Creates or ends a temporary change, or builds an object ahead.
+    SCHEMA = "schema"  # Creates or ends a temporary change, or prebuilds an object.
     BACKFILL = "backfill"  # Updates rows, with a transaction for each batch.
     HOLD = "hold"  # Records that the delay of a drop begins.
     CHECK = "check"  # Only reads.
@@ -39,7 +39,7 @@ class MigrationRun:
 class Source:
     """Django's own statements for a step, and the project state after them.
 
-    ``backfill`` selects its work from these statements.
+    The ``backfill`` command selects its work from these statements.
     """
 
     statements: Sequence[Statement]

@@ -120,7 +120,9 @@ def make_survey(connection: BaseDatabaseWrapper, selected: Iterable[Schema]) -> 
             survey.unreadable[schema] = "The schema doesn't exist."
             continue
         try:
-            rows = tenant_schemas.read_rows(backend, schema.name, tables[schema.name])
+            rows = tenant_schemas.read_records(
+                backend, schema.name, tables[schema.name]
+            )
         except DatabaseError as error:
             if not connection.is_usable():  # That isn't the fault of this schema.
                 raise
@@ -136,21 +138,21 @@ def make_survey(connection: BaseDatabaseWrapper, selected: Iterable[Schema]) -> 
 
 
 def _make_record(
-    rows: tenant_schemas.Rows, known: set[MigrationKey], app_labels: set[str]
+    rows: tenant_schemas.StoredRecords, known: set[MigrationKey], app_labels: set[str]
 ) -> SchemaRecord:
     applied = [(app_label, name) for app_label, name in rows.migrations]
     rollouts = [_summarize(row) for row in rows.rollouts]
-    changes = frozenset(tuple(change) for change in rows.changes)
-    state = _get_state_of_work(rollouts, known.difference(applied), bool(changes))
+    entries = frozenset(tuple(entry) for entry in rows.entries)
+    state = _get_state_of_work(rollouts, known.difference(applied), bool(entries))
     if state is SchemaState.CURRENT and _is_newer(applied, known, app_labels):
         state = SchemaState.NEWER
     progress = tuple((rollout.status, rollout.migrations) for rollout in rollouts)
-    fingerprint = hash((frozenset(applied), progress, changes))
+    fingerprint = hash((frozenset(applied), progress, entries))
     return SchemaRecord(state, rollouts, fingerprint)
 
 
 def _summarize(row: tenant_schemas.StoredRollout) -> RolloutSummary:
-    migrations = [(entry["app"], entry["name"]) for entry in row.migrations]
+    migrations = [(stored["app"], stored["name"]) for stored in row.migrations]
     return RolloutSummary(
         status=Status(row.status),
         began=datetime.fromisoformat(row.began),
@@ -159,7 +161,7 @@ def _summarize(row: tenant_schemas.StoredRollout) -> RolloutSummary:
 
 
 def _get_state_of_work(
-    rollouts: list[RolloutSummary], pending: set[MigrationKey], has_changes: bool
+    rollouts: list[RolloutSummary], pending: set[MigrationKey], has_entries: bool
 ) -> SchemaState:
     """Return the state that the rollouts and the pending migrations amount to."""
     held: set[MigrationKey] = set()
@@ -174,7 +176,7 @@ def _get_state_of_work(
         return SchemaState.PENDING
     if is_holding:
         return SchemaState.HOLDING
-    if has_changes:
+    if has_entries:
         return SchemaState.RELAXED
     return SchemaState.CURRENT
 

@@ -107,7 +107,7 @@ class Site:
         return self.replication.execute(self.replication.replica_port, sql, self.name)
 
     def add_backfill(self) -> None:
-        """Write a migration that fills the codes, in several batches."""
+        """Write a migration that backfills the codes, in several batches."""
         rows = ", ".join(["(NULL)"] * 500)
         self.on_primary(f"INSERT INTO shop_book (code) VALUES {rows}")
         self.project.add(

@@ -215,7 +215,7 @@ def test_older_snapshot_keeps_a_shadow_column_from_replacing_its_column(
 
 
 @only_postgresql
-def test_only_older_snapshots_are_awaited_and_without_a_lock(large: Books) -> None:
+def test_only_older_snapshots_are_waited_for_and_without_a_lock(large: Books) -> None:
     large.add(WIDEN)
     with other_session() as older, other_session() as newer:
         older("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")

@@ -150,7 +150,7 @@ CHANGES: dict[str, list[Any]] = {
     ],
 }
 
-# On MariaDB, only a new column is filled ahead. It refuses some names.
+# On MariaDB, only a new column is backfilled online. It refuses some names.
 NAMES = [
     name for name in CHANGES if VENDOR == "postgresql" or name.startswith("field-")
 ]

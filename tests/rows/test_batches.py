@@ -59,13 +59,13 @@ def use_isolation_level(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     connection.close()
 
 
-def is_filled(key: int) -> bool:
+def is_backfilled(key: int) -> bool:
     """Return whether the last column of a book has a value that is committed."""
     [row] = query(f"SELECT * FROM shop_book WHERE id = {key}")
     return row[-1] is not None
 
 
-# The value of "n" in all rows, and operations that fill the last column.
+# The value of "n" in all rows, and operations that backfill the last column.
 BACKFILLS: dict[str, tuple[str, list[Any]]] = {
     "constant": ("NULL", [Backfill("Book", "n", 7)]),
     "function": ("NULL", [Backfill("Book", "n", from_row=seven)]),
@@ -125,7 +125,7 @@ def test_batch_holds_no_row_while_it_waits_for_a_client(
         def finish() -> None:
             try:
                 with closing(connection):
-                    wait_until(lambda: is_filled(3), seconds=20)
+                    wait_until(lambda: is_backfilled(3), seconds=20)
                 for key in (3, 1, 5, 2, 6):
                     client(f"UPDATE shop_book SET title = 'b' WHERE id = {key}")
             finally:
@@ -136,18 +136,18 @@ def test_batch_holds_no_row_while_it_waits_for_a_client(
             migrate()
         clients[0].result()
     assert column("title") == ["b"] * 6
-    assert all(is_filled(key) for key in range(1, 7))
+    assert all(is_backfilled(key) for key in range(1, 7))
 
 
 def migrate_while_locked(settings: Any, key: int) -> None:
-    """Run the command, while a client locks a book until book 3 is filled."""
+    """Run the command, while a client locks a book until book 3 is backfilled."""
     settings.MIGRATION_LOCK_TIMEOUT = 60
     with other_session() as client, ThreadPoolExecutor() as pool:
 
         def commit_later() -> None:
             try:
                 with closing(connection):
-                    wait_until(lambda: is_filled(3), seconds=20)
+                    wait_until(lambda: is_backfilled(3), seconds=20)
             finally:
                 client("COMMIT")
 

@@ -1,4 +1,4 @@
-"""A column is dropped only after its replacement is verified to hold the data."""
+"""A column is dropped only after its replacement is verified to contain the data."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_conversion_that_changes_no_row_drops_nothing(
         books.add(CONVERT, REMOVE)
         first_step = []
     with pytest.raises(
-        CommandError, match="In row 1 of shop_book, n doesn't hold the data of code"
+        CommandError, match="In row 1 of shop_book, n doesn't contain the data of code"
     ):
         migrate(*first_step)
     execute("INSERT INTO shop_book (title, code) VALUES ('old', '13')")
@@ -133,7 +133,7 @@ def test_write_that_the_sync_triggers_have_missed_is_named(books: Books) -> None
     drop_sync_triggers()
     execute("UPDATE shop_book SET code = '14' WHERE id = 2")
     with pytest.raises(
-        CommandError, match="In row 2 of shop_book, n doesn't hold the data of code"
+        CommandError, match="In row 2 of shop_book, n doesn't contain the data of code"
     ):
         migrate()
     assert column("code") == ["12", "14"]
@@ -165,7 +165,7 @@ def test_rollback_verifies_the_old_field_before_it_drops_the_new_one(
     drop_sync_triggers()
     execute("UPDATE shop_book SET n = 14")
     with pytest.raises(
-        CommandError, match="In row 1 of shop_book, code doesn't hold the data of n"
+        CommandError, match="In row 1 of shop_book, code doesn't contain the data of n"
     ):
         migrate("--undo", start)
     assert column("n") == [14]
@@ -212,7 +212,7 @@ def test_conversion_in_three_migrations_is_reverted_with_its_data(
     assert column("code") == ["12"]
 
 
-def test_reverted_conversion_fills_the_old_field_although_the_new_one_stays(
+def test_reverted_conversion_backfills_the_old_field_although_the_new_one_stays(
     books: Books,
 ) -> None:
     books.deploy("'a', '12'", code=char())

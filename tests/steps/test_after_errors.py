@@ -232,7 +232,7 @@ def test_cleanup_does_not_wait_for_ever(
     ids=["probe", "sql"],
 )
 @pytest.mark.parametrize("failing_call", [1, 2, 3])
-def test_interrupted_preparation_does_not_lead_to_a_rewrite(
+def test_interrupted_prebuilding_does_not_lead_to_a_rewrite(
     books: Books, statement: str, failing_call: int
 ) -> None:
     books.deploy("'a', 1", n=PositiveIntegerField())

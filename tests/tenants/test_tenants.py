@@ -396,7 +396,7 @@ def test_tenants_get_the_same_schema_from_the_shared_migrations(shop: Shop) -> N
         assert rows == [(1, "a", price * 100), (2, "a", 500)]
 
 
-def test_quorum_is_awaited_before_any_schema_is_changed(shop: Shop) -> None:
+def test_quorum_is_waited_for_before_any_schema_is_changed(shop: Shop) -> None:
     succeed(shop, "migrate --shared")  # Only the tenants have something to do.
     backend = 'MIGRATION_QUORUM_BACKEND = "syzygy.quorum.backends.cache.CacheQuorum"'
     shop.write("config/settings.py", backend)

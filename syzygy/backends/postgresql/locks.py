@@ -36,12 +36,12 @@ _OBSTACLES = {
     ),
     r"\bADD\b.*\bGENERATED\b.*\bSTORED\b": Obstacle(
         "PostgreSQL computes a stored generated column for each row",
-        "Add an ordinary field with null=True instead, and fill it with a Backfill.",
+        "Add an ordinary field with null=True instead, and run a Backfill on it.",
     ),
     r"\bADD COLUMN\b.*\b(DEFAULT .*\w\(|IDENTITY\b)": Obstacle(
         "PostgreSQL computes the default of the new column for each row",
         "Add the field with null=True and no db_default. Set db_default in a second "
-        "migration, and fill the existing rows with a Backfill in a third.",
+        "migration, and run a Backfill on the existing rows in a third.",
     ),
 }
 # These are only for the project's SQL, which is never changed to its online form.

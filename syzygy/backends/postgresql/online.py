@@ -78,7 +78,7 @@ class Build:
     """An index or a constraint to build. ``name`` is its final name.
 
     ``validation`` is the statement that reads the rows. A constraint is first added as
-    NOT VALID, by the statement ``preparation``. If the constraint is a check that
+    NOT VALID, by the statement ``addition``. If the constraint is a check that
     stands in for NOT NULL, ``not_null_column`` is the column. The ``partitions``
     inherit the constraint, and are validated first.
     """
@@ -87,14 +87,14 @@ class Build:
     temporary_name: str
     name: str
     validation: str
-    preparation: str | None = None
+    addition: str | None = None
     not_null_column: str | None = None
     partitions: Sequence[str] = ()
 
     @property
     def is_index(self) -> bool:
         """Whether the object is an index."""
-        return self.preparation is None
+        return self.addition is None
 
     @property
     def can_reject_writes(self) -> bool:
@@ -138,7 +138,7 @@ class _Original:
 
     @property
     def temporary_placeholders(self) -> dict[str, str]:
-        """The parts that create the same object under its temporary name."""
+        """The placeholders that create the same object under its temporary name."""
         return {**self.placeholders, "name": self.temporary_name}
 
 
@@ -280,7 +280,7 @@ def _get_constraint_recipe(original: _Original) -> Recipe:
         table=table,
         temporary_name=temporary_name,
         name=original.name,
-        preparation=f"{add_constraint} NOT VALID",
+        addition=f"{add_constraint} NOT VALID",
         validation=get_validation_sql(table, temporary_name),
     )
     rename = f"ALTER TABLE {table} RENAME CONSTRAINT {temporary_name} TO {build.name}"
@@ -302,7 +302,7 @@ def _get_not_null_recipe(
         table=table,
         temporary_name=temporary_name,
         name=check,
-        preparation=f"{add_check} NOT VALID",
+        addition=f"{add_check} NOT VALID",
         validation=get_validation_sql(table, temporary_name),
         not_null_column=column,
     )
@@ -325,7 +325,7 @@ def _qualify(table: str, index: str) -> str:
 def _use_shadow_columns(
     placeholders: Mapping[str, str], shadow_columns: ShadowColumns
 ) -> dict[str, str]:
-    """Return the parts of a statement, with shadow columns instead of the originals."""
+    """Return placeholders with shadow columns instead of their originals."""
     new_placeholders = dict(placeholders)
     for key in placeholders:
         if key in {"table", "to_table", "name"}:
@@ -335,8 +335,8 @@ def _use_shadow_columns(
         owner = placeholders.get(owner_key)
         for (table, column), shadow in shadow_columns.items():
             if table == owner:
-                part = new_placeholders[key]
-                new_placeholders[key] = replace_name(part, column, shadow)
+                sql = new_placeholders[key]
+                new_placeholders[key] = replace_name(sql, column, shadow)
     return new_placeholders
 
 

@@ -76,7 +76,7 @@ def is_partitioned(backend: Backend, table: str) -> bool:
 
 
 def find_partitions(backend: Backend, table: str) -> list[str]:
-    """Return the partitions that hold the rows of a table, at any depth."""
+    """Return the partitions that store the rows of a table, at any depth."""
     return backend.query_values(_FIND_PARTITIONS, table)
 
 
@@ -115,7 +115,7 @@ def get_recipe(
         return recipe
     if statement.template != editor.sql_create_unique:
         return Recipe([build], finish=[])
-    # A unique constraint adopts only an index that belongs to a constraint.
+    # A unique constraint takes over only an index that belongs to a constraint.
     name = build.temporary_name
     deferrable = statement.get_placeholder("deferrable")
     add_constraint = (
@@ -165,13 +165,13 @@ def get_rename_derived_sql(backend: Backend, build: online.Build) -> Iterator[st
 
 
 def make_name(first: str, second: str, suffix: str) -> str:
-    """Join the parts of a name as PostgreSQL does.
+    """Join the words of a name as PostgreSQL does.
 
     The longer of ``first`` and ``second`` is shortened until the name fits.
     """
     while True:
-        parts = [part for part in (first, second, suffix) if part]
-        name = "_".join(parts)
+        words = [word for word in (first, second, suffix) if word]
+        name = "_".join(words)
         if _count_bytes(name) <= MAX_NAME_BYTES:
             return name
         if _count_bytes(first) > _count_bytes(second):

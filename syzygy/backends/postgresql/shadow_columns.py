@@ -160,7 +160,7 @@ class ShadowColumn:
 
     @property
     def is_equal_sql(self) -> str:
-        """The condition that the shadow column holds the value of its original."""
+        """The condition that the shadow column has the value of its original."""
         # The values are compared as text, because not every type has an "=" operator.
         stored = f'{self.name}::text COLLATE "C"'
         in_new_type = f"{self.column}::{self.new.type}"
@@ -194,7 +194,7 @@ def find_retyped_column(statement: Statement) -> str | None:
 
 
 def is_lossless(backend: Backend, statement: Statement) -> bool:
-    """Return whether a statement gives a column a type that holds any of its values."""
+    """Return whether a statement gives a column a type that can store its values."""
     changes = statement.get_placeholder("changes")
     match = re.match(r"ALTER COLUMN (.+?) TYPE (\w+)", changes)
     if match is None:
@@ -205,7 +205,7 @@ def is_lossless(backend: Backend, statement: Statement) -> bool:
     return (old.type, new_type) in _LOSSLESS
 
 
-def plan_column_swap(
+def find_column_swap(
     backend: Backend, statements: Sequence[Statement], table: str, forecast: Forecast
 ) -> ColumnSwap:
     """Return the shadow columns with which a migration doesn't rewrite a table.
@@ -217,15 +217,15 @@ def plan_column_swap(
     trial = _Trial(backend, table, forecast)
     with probe.empty_copy(backend, unquote(table), forecast):
         trial.run(statements)
-    return trial.change
+    return trial.swap
 
 
 class _Trial:
-    """Tries a migration on the copy of a table, and notes the result in ``change``."""
+    """Tries a migration on the copy of a table, and notes the result in ``swap``."""
 
     def __init__(self, backend: Backend, table: str, forecast: Forecast) -> None:
         self.backend = backend
-        self.change = ColumnSwap(table)
+        self.swap = ColumnSwap(table)
         # The table as the catalog still calls it.
         current_name = forecast.get_current_name(unquote(table))
         self.current_table = backend.quote(current_name)
@@ -237,7 +237,7 @@ class _Trial:
     def run(self, statements: Sequence[Statement]) -> None:
         """Try the statements of a migration. The copy has to exist."""
         backend = self.backend
-        change = self.change
+        swap = self.swap
         for name in self.dropped_names:
             _drop_from_copy(backend, name)
         for statement in statements:
@@ -247,12 +247,12 @@ class _Trial:
                 self._try_type_change(statement)
         # After the renaming, the catalog defines each index and check in terms of the
         # shadow columns.
-        for shadow in change.columns:
+        for shadow in swap.columns:
             _rename_in_copy(backend, shadow)
-        change.indexes_and_checks = probe.find_indexes_and_checks(backend, probe.COPY)
+        swap.indexes_and_checks = probe.find_indexes_and_checks(backend, probe.COPY)
 
     def _is_on_table(self, statement: Statement) -> bool:
-        return statement.get_placeholder("table") == self.change.table
+        return statement.get_placeholder("table") == self.swap.table
 
     def _try_drop(self, statement: Statement) -> None:
         """Drop an index or a constraint from the copy, and note a late drop."""
@@ -261,10 +261,10 @@ class _Trial:
         if not self._is_on_table(statement):
             return
         _drop_from_copy(self.backend, name)
-        follows_type_change = bool(self.change.columns)
+        follows_type_change = bool(self.swap.columns)
         is_constraint = "DROP CONSTRAINT" in statement.template
         if follows_type_change and is_constraint and name in self.existing_names:
-            self.change.late_drops.append(statement)
+            self.swap.late_drops.append(statement)
 
     def _try_type_change(self, statement: Statement) -> None:
         """Change a type on the copy. Note a shadow column if that causes a rewrite."""
@@ -284,7 +284,7 @@ class _Trial:
         name = online.get_temporary_name(statement.key)
         shadow = ShadowColumn(
             key=statement.key,
-            table=self.change.table,
+            table=self.swap.table,
             column=column,
             name=name,
             function=triggers.get_function(backend, name),
@@ -292,7 +292,7 @@ class _Trial:
             new=new,
             cast=_get_cast(statement, column, new.type),
         )
-        self.change.columns.append(shadow)
+        self.swap.columns.append(shadow)
 
 
 def _get_cast(statement: Statement, column: str, new_type: str) -> str:
@@ -374,29 +374,29 @@ def is_in_sync(backend: Backend, shadow: ShadowColumn) -> bool:
     trigger_and_column = online.find_objects(backend, shadow.table, shadow.name)
     if len(trigger_and_column) != 2:
         return False
-    return all(part.is_valid for part in trigger_and_column)
+    return all(found.is_valid for found in trigger_and_column)
 
 
-def get_backfill_sql(change: ColumnSwap) -> tuple[str, str]:
+def get_backfill_sql(swap: ColumnSwap) -> tuple[str, str]:
     """Return the SET and WHERE clauses that backfill the shadow columns."""
-    assignments = [shadow.assignment_sql for shadow in change.columns]
-    conditions = [shadow.needs_backfill_sql for shadow in change.columns]
+    assignments = [shadow.assignment_sql for shadow in swap.columns]
+    conditions = [shadow.needs_backfill_sql for shadow in swap.columns]
     return ", ".join(assignments), " OR ".join(conditions)
 
 
 def get_recipes(
     backend: Backend,
     editor: type[BaseDatabaseSchemaEditor],
-    change: ColumnSwap,
+    swap: ColumnSwap,
     shadow_columns: online.ShadowColumns,
 ) -> Iterator[tuple[ShadowColumn, Recipe]]:
     """Yield a recipe for each NOT NULL, index and check that a shadow column needs.
 
     An index or a check on several shadow columns is finished with the first of them.
     """
-    table = change.table
-    remaining = list(change.indexes_and_checks)
-    for shadow in change.columns:
+    table = swap.table
+    remaining = list(swap.indexes_and_checks)
+    for shadow in swap.columns:
         if shadow.new.is_required:
             recipe = _get_not_null_recipe(editor, table, shadow, shadow_columns)
             if recipe is not None:

@@ -1,7 +1,8 @@
 """Queries for django-tenants that stay fast with a thousand schemas.
 
 None of them reads the catalog of all tenants, as Django's introspection does to find
-one table. The names of the journal's tables and columns are those of ``journal.py``.
+one table. The names of the journal's tables and columns are those of
+``journal/tables.py``.
 """
 
 from typing import NamedTuple
@@ -12,7 +13,7 @@ from syzygy.backends.base import Backend
 
 _HISTORY = "django_migrations"
 _ROLLOUTS = "syzygy_rollout"
-_CHANGES = "syzygy_temporary_change"
+_ENTRIES = "syzygy_temporary_change"
 
 _FIND_TABLES = """
     SELECT nspname, relname FROM pg_namespace
@@ -27,7 +28,7 @@ _SUBQUERIES = {
         FROM {table}
         WHERE ended IS NULL OR id = (SELECT max(id) FROM {table})
     """,
-    _CHANGES: """
+    _ENTRIES: """
         SELECT json_agg(ARRAY[kind, table_name, column_name, app, migration])
         FROM {table}
     """,
@@ -65,7 +66,7 @@ class StoredRollout(NamedTuple):
     version: int
 
 
-class Rows(NamedTuple):
+class StoredRecords(NamedTuple):
     """The records of a schema, the oldest first.
 
     ``rollouts`` has only the open rollouts and the last rollout.
@@ -73,7 +74,7 @@ class Rows(NamedTuple):
 
     migrations: list[list[str]]
     rollouts: list[StoredRollout]
-    changes: list[list[str]]
+    entries: list[list[str]]
 
 
 def get_tenant_schema(backend: Backend) -> str | None:
@@ -100,7 +101,7 @@ def read_largest_size(backend: Backend) -> int:
 def find_record_tables(backend: Backend) -> dict[str, set[str]]:
     """Return all schemas, each with its tables of migration history and journal."""
     tables: dict[str, set[str]] = {}
-    rows = backend.query_rows(_FIND_TABLES, _HISTORY, _ROLLOUTS, _CHANGES)
+    rows = backend.query_rows(_FIND_TABLES, _HISTORY, _ROLLOUTS, _ENTRIES)
     for schema, table in rows:
         schema_tables = tables.setdefault(schema, set())
         if table:
@@ -108,7 +109,7 @@ def find_record_tables(backend: Backend) -> dict[str, set[str]]:
     return tables
 
 
-def read_rows(backend: Backend, schema: str, tables: set[str]) -> Rows:
+def read_records(backend: Backend, schema: str, tables: set[str]) -> StoredRecords:
     """Return the records of a schema. ``tables`` is from :func:`find_record_tables`.
 
     A single query reads all tables, so that the records are consistent.
@@ -121,11 +122,11 @@ def read_rows(backend: Backend, schema: str, tables: set[str]) -> Rows:
         else:
             columns.append("NULL")
     [row] = backend.query_rows(f"SELECT {', '.join(columns)}")
-    migrations, rollouts, changes = row
-    return Rows(
+    migrations, rollouts, entries = row
+    return StoredRecords(
         migrations=migrations or [],
         rollouts=[StoredRollout(*rollout) for rollout in rollouts or []],
-        changes=changes or [],
+        entries=entries or [],
     )
 
 

@@ -189,8 +189,8 @@ class SQLiteBackend(Backend):
         # Each lock is a lock on a file beside the database.
         paths = [self._get_lock_path(name) for name in names]
         while True:
-            with ExitStack() as held_locks:
-                if lock_all(paths, held_locks):
+            with ExitStack() as taken_locks:
+                if lock_all(paths, taken_locks):
                     # Another process can lock a new file if one of these is removed.
                     file_ids = read_file_ids(paths)
                     while True:

@@ -9,10 +9,10 @@ from typing import TextIO
 from django.core.files import locks
 
 
-def lock_all(paths: Sequence[Path], held_locks: ExitStack) -> bool:
+def lock_all(paths: Sequence[Path], taken_locks: ExitStack) -> bool:
     """Lock the files in order. Stop and return ``False`` if one isn't free."""
     for path in paths:
-        is_locked = held_locks.enter_context(_try_to_lock(path))
+        is_locked = taken_locks.enter_context(_try_to_lock(path))
         if not is_locked:
             return False
     return True

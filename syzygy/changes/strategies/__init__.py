@@ -71,7 +71,7 @@ _STRATEGIES: dict[type[Operation], type[Strategy]] = {
 def get_strategy(
     operation: Operation, app_label: str, model: ModelKey | None = None
 ) -> Strategy:
-    """Return the change for an operation.
+    """Return the strategy for an operation.
 
     ``model`` defaults to the model that the operation names. An operation without a
     class of its own here runs unchanged. :mod:`syzygy.stages` has decided when that is
@@ -108,7 +108,7 @@ def relax(
 ) -> Elements:
     """Return the fields and constraints that migrations change, for both releases.
 
-    Each part is relaxed so that it accepts the writes of both releases while the
+    Each element is relaxed so that it accepts the writes of both releases while the
     migrations are postponed. ``models`` is the state after the applied migrations.
     Models that a router excludes from the connection's database are skipped.
     """

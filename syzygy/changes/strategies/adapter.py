@@ -72,7 +72,7 @@ class Adapter:
     def _get_replacements(
         self, strategy: Strategy, context: StrategyContext
     ) -> list[Operation]:
-        """Return the operations that run in place of the operation of a change."""
+        """Return the operations that run in place of the operation of a strategy."""
         model = model_key(strategy.operation, strategy.app_label)
         if model is not None and model not in context.actual.models:
             return [strategy.operation]
@@ -90,14 +90,14 @@ class Adapter:
             return operation
         # As in Django, the database operations have a state of their own.
         inner = Adapter(self.context, is_backward=self.is_backward)
-        differences_before = inner.changes
+        changes_before = inner.changes
         adapted = copy(operation)
         adapted.database_operations = inner.adapt_operations(
             operation.database_operations, app_label
         )
-        for key, difference in inner.changes.items():
-            if key not in differences_before:
-                self._database_only[key] = difference
+        for key, change in inner.changes.items():
+            if key not in changes_before:
+                self._database_only[key] = change
         if inner.destroys_data:
             self.destroys_data = True
         return adapted

@@ -161,7 +161,7 @@ class AddFieldStrategy(Strategy):
         # which NULLs a release has written.
         if self._precedes_custom_code(context) or not is_required:
             # Otherwise MySQL would run all batches in one transaction.
-            operations.append(RunPython(self._fill, atomic=False))
+            operations.append(RunPython(self._backfill, atomic=False))
         return operations
 
     def _precedes_custom_code(self, context: StrategyContext) -> bool:
@@ -172,7 +172,7 @@ class AddFieldStrategy(Strategy):
                 return True
         return False
 
-    def _fill(self, apps: StateApps, editor: BaseDatabaseSchemaEditor) -> None:
+    def _backfill(self, apps: StateApps, editor: BaseDatabaseSchemaEditor) -> None:
         """Give each existing row its own default value."""
         model = apps.get_model(*self.model)
         name = self.operation.name

@@ -77,13 +77,13 @@ class AlterFieldStrategy(Strategy):
 
         field = keep_temporary_changes(declared, actual, operation.field)
         # When a column becomes NOT NULL, Django replaces its NULLs with the default.
-        fills_nulls = actual.null and not field.null
+        replaces_nulls = actual.null and not field.null
         keeps_default = _can_keep_temporary_default(declared, actual, field)
-        if keeps_default and not fills_nulls:
+        if keeps_default and not replaces_nulls:
             field = with_options(field, db_default=actual.db_default)
             return [with_field(operation, field)]
 
-        was_optional = fills_nulls or actual.has_db_default()
+        was_optional = replaces_nulls or actual.has_db_default()
         if may_be_omitted and was_optional:
             # This default also replaces the existing NULLs.
             purpose = get_purpose(actual) or Purpose.NEW

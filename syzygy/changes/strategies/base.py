@@ -1,4 +1,4 @@
-"""The base class of all changes, and the arguments of its methods."""
+"""The base class of all strategies, and the arguments of its methods."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from copy import copy
@@ -42,7 +42,7 @@ class PlannedRollout:
 
 @dataclass(frozen=True)
 class RelaxContext:
-    """The progress of relaxing the models for the postponed operations."""
+    """The models, and how far the postponed operations have relaxed them."""
 
     connection: BaseDatabaseWrapper
     # The models as the applied migrations declare them.
@@ -51,7 +51,7 @@ class RelaxContext:
     elements: Elements = field(default_factory=dict)
 
     def get_declared_fields(self, model: ModelKey) -> dict[str, Field]:
-        """Return the fields of a model by name, without any relaxation."""
+        """Return the fields of a model by name, without temporary changes."""
         model_state: ModelState = self.models.models[model]
         return model_state.fields
 
@@ -87,7 +87,7 @@ class StrategyContext:
 
 
 class Strategy:
-    """An operation on a model. This base class lets the operation run unchanged.
+    """How to run one kind of operation. This base class lets it run unchanged.
 
     Django computes the SQL of an operation from the difference between two states.
     During a rollout the database is less strict than the models declare, so an
@@ -110,7 +110,7 @@ class Strategy:
         """Raise ``CommandError`` if the operation can't run during the rollout."""
 
     def relax(self, context: RelaxContext) -> Elements:
-        """Return the parts that both releases need while the operation is postponed."""
+        """Return the relaxed elements for as long as the operation is postponed."""
         return {}
 
     def expand(self, context: StrategyContext) -> list[Operation]:

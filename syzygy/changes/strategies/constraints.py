@@ -1,4 +1,4 @@
-"""Changes to constraints.
+"""``AddConstraint``, ``RemoveConstraint`` and ``AlterUniqueTogether``.
 
 The transitional schema only has the constraints that both releases declare.
 """

@@ -2,9 +2,9 @@
 
 ``migrate --pre-deploy`` tries to convert all rows, adds the new fields, creates the
 sync triggers, and backfills. ``migrate`` lets the server confirm that the new fields
-hold the data, and drops the triggers and the old fields. A rollback adds and backfills
-the old fields, and drops the new fields. :mod:`syzygy.planning.conversions` has the
-surrounding steps.
+contain the data, and drops the triggers and the old fields. A rollback adds and
+backfills the old fields, and drops the new fields. :mod:`syzygy.planning.conversions`
+has the surrounding steps.
 """
 
 from collections.abc import Container, Iterable
@@ -75,7 +75,7 @@ class ConvertFieldsStrategy(Strategy):
         return purposes
 
     def contract(self, context: StrategyContext) -> list[Operation]:
-        """End the conversion, once the new fields hold the data."""
+        """End the conversion, once the new fields contain the data."""
         conversion = copy(self.operation)
         # Until a step has verified the conversion, the operation may backfill rows that
         # later statements depend on.
@@ -105,7 +105,7 @@ class ConvertFieldsStrategy(Strategy):
 
         The triggers tell the releases apart by the fields that they write. An old
         release that has both sides would overwrite the old fields with whatever it
-        holds in the new fields.
+        has in the new fields.
         """
         if rollout.is_backward:
             return not self.are_new_fields_added_by(rollout.migrations)
@@ -135,10 +135,10 @@ class ConvertFieldsStrategy(Strategy):
 def _read_older_columns(schema: TransitionalSchema, table: str) -> set[str]:
     """Return the columns of a table, except for those added for a conversion."""
     added_for_conversion = set()
-    for row in schema.journal.get_entries():
-        if row.key.table != table:
+    for entry in schema.journal.get_entries():
+        if entry.key.table != table:
             continue
-        if row.definition.get("is_null"):  # The temporary default is NULL.
-            added_for_conversion.add(row.key.column)
+        if entry.definition.get("is_null"):  # The temporary default is NULL.
+            added_for_conversion.add(entry.key.column)
     columns = schema.backend.read_table(table).columns
     return set(columns) - added_for_conversion

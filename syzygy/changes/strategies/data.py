@@ -45,8 +45,8 @@ class RunSQLStrategy(Strategy):
         sql = operation.reverse_sql if is_backward else operation.sql
         if not sql:
             return False
-        for schema_change in find_ddl_actions(sql):
-            if schema_change.kind in {DDLKind.DROP_TABLE, DDLKind.DROP_COLUMN}:
+        for action in find_ddl_actions(sql):
+            if action.kind in {DDLKind.DROP_TABLE, DDLKind.DROP_COLUMN}:
                 return True
         return any(statement.search("^(DELETE|TRUNCATE)") for statement in parse(sql))
 
@@ -54,16 +54,16 @@ class RunSQLStrategy(Strategy):
         """Return an ``AlterField`` for each temporary default that the SQL replaces."""
         altered = find_altered_defaults(self.operation.sql)
         columns = {_to_lower_case(table, column) for table, column in altered}
-        differences = find_temporary_changes(context.declared, context.actual)
+        changes = find_temporary_changes(context.declared, context.actual)
         removals: list[Operation] = []
-        for key, difference in differences.items():
+        for key, temporary_change in changes.items():
             if key.kind is not Kind.TEMPORARY_DEFAULT:
                 continue
-            app_label, model_name = difference.model
+            app_label, model_name = temporary_change.model
             column = _to_lower_case(key.table, key.column)
             if app_label != self.app_label or column not in columns:
                 continue
-            model_state = context.actual.models[difference.model]
+            model_state = context.actual.models[temporary_change.model]
             for name, field in model_state.fields.items():
                 if get_column(name, field) == key.column:
                     without_default = with_options(field, db_default=NOT_PROVIDED)

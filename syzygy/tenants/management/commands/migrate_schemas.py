@@ -301,7 +301,7 @@ class Command(Interruptible, DropIn, migrate_schemas.Command):  # type: ignore[m
         quorum = Quorum(options["quorum"], options["quorum_timeout"], goal)
 
         def is_done() -> bool:
-            return not self._has_pending_changes(self._survey())
+            return not self._has_pending_work(self._survey())
 
         with waiting_for_turn(self.connection, quorum, is_done, self._say):
             options["quorum"] = 1
@@ -382,7 +382,7 @@ class Command(Interruptible, DropIn, migrate_schemas.Command):  # type: ignore[m
         survey = self._survey()
         if self.options["plan"]:
             self._show_plans(survey)
-        if self.options["check_unapplied"] and self._has_pending_changes(survey):
+        if self.options["check_unapplied"] and self._has_pending_work(survey):
             sys.exit(1)
 
     def _show_plans(self, survey: Survey) -> None:
@@ -411,7 +411,7 @@ class Command(Interruptible, DropIn, migrate_schemas.Command):  # type: ignore[m
             self.stdout.write("All schemas are up to date.")
         _raise_for(errors, "Nothing was applied.")
 
-    def _has_pending_changes(self, survey: Survey) -> bool:
+    def _has_pending_work(self, survey: Survey) -> bool:
         """Return whether ``--check`` fails in any schema."""
         for schema in self._select(survey):
             try:
