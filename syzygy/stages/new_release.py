@@ -62,6 +62,16 @@ class NewRelease:
         for nested_operation in _get_nested_operations(operation):
             self.add(nested_operation, app_label, state)
 
+    def forget_removed_constraints(self, state: ProjectState) -> None:
+        """Stop assuming that the old release obeys the constraints removed so far.
+
+        Call this with the state after each migration that may be postponed. If that
+        migration is still pending from an earlier rollout, the old release has it, and
+        a temporary change has dropped the constraints.
+        """
+        self.removed_constraints.clear()
+        self.old_release.forget_removed_constraints(state)
+
     def _record_on_model(
         self, operation: Operation, model: ModelKey, state: ProjectState
     ) -> None:

@@ -96,12 +96,7 @@ class OldRelease:
                         yield model
 
     def forget_removed_constraints(self, state: ProjectState) -> None:
-        """Stop relying on the unique constraints that a state no longer has.
-
-        Call this after each migration that may be postponed. If it is still pending
-        from an earlier rollout, the old release has it, and a temporary change has
-        dropped the constraint.
-        """
+        """Stop relying on the unique constraints that a state no longer has."""
         for model, unique_sets in self._unique_sets.items():
             if model in state.models:
                 remaining = _find_unique_sets(state.models[model])

@@ -274,8 +274,9 @@ def test_unique_constraint_that_the_old_release_may_violate_is_postponed(
     assert is_postponed(books)
 
 
+@pytest.mark.parametrize("names", [("title", "note"), ("title",)])
 def test_constraint_that_a_held_migration_has_lifted_implies_nothing(
-    books: Books, settings: Any
+    books: Books, settings: Any, names: tuple[str, ...]
 ) -> None:
     settings.MIGRATION_DROP_DELAY = timedelta(days=7)
     options = {"unique_together": {("title",)}}
@@ -284,7 +285,7 @@ def test_constraint_that_a_held_migration_has_lifted_implies_nothing(
     books.add(m.AlterUniqueTogether("Book", {("n",)}), m.RemoveField("Book", "code"))
     migrate(PRE)
     migrate()
-    books.add(m.AddConstraint("Book", unique("title", "note")))
+    books.add(m.AddConstraint("Book", unique(*names)))
     assert is_postponed(books)
     execute("INSERT INTO shop_book (title, note) VALUES ('a', 'b'), ('a', 'b')")
 
