@@ -600,6 +600,10 @@ class RenameModel(Change):
         model = self.get_model(design)
         # Django's RenameModel leaves the old name in the bases of other models.
         require(not design.is_parent(model))
+        if model.name in PROXIES:
+            # For a proxy, it doesn't rename the columns of join tables either.
+            relations = design.get_relations_to(model)
+            require(all(field.kind is not Kind.MANY_TO_MANY for field in relations))
         model.renames += 1
 
 
