@@ -153,7 +153,7 @@ def backfill_range(
     worker.backfill_abandoned_ranges()
     if not is_backfilled:
         return "Nothing to do: this range is taken, or no longer needed."
-    return "Filled."
+    return "Backfilled."
 
 
 class _Worker:

@@ -50,7 +50,7 @@ class _Holder(NamedTuple):
     alias: str
 
 
-class _Lock:
+class _SessionLock:
     """One or more locks of the server, which a connection needs to change anything.
 
     ``attempts`` is from :meth:`Backend.attempt_work_locks`. ``lost_message`` is the
@@ -116,7 +116,7 @@ class _Lock:
 
 
 # The migration locks that are taken.
-_migration_locks: dict[_Holder, _Lock] = {}
+_migration_locks: dict[_Holder, _SessionLock] = {}
 # The names of the work locks that are taken.
 _work_lock_names: dict[_Holder, frozenset[str]] = {}
 
@@ -142,7 +142,7 @@ def migration_lock(
         yield
         return
     backend = get_backend(connection)
-    lock = _Lock(backend, backend.attempt_migration_lock(), _LOST)
+    lock = _SessionLock(backend, backend.attempt_migration_lock(), _LOST)
     with lock.guarding():
         if not lock.try_to_take():
             say("Another process is migrating this database. Waiting for it to finish.")
@@ -218,7 +218,7 @@ def try_work_locks(
 
     digests = sorted(_get_digest(name) for name in missing)
     backend = get_backend(connection)
-    lock = _Lock(backend, backend.attempt_work_locks(digests), _LOST_WORK)
+    lock = _SessionLock(backend, backend.attempt_work_locks(digests), _LOST_WORK)
     try:
         with lock.guarding():
             yield attempt

@@ -102,7 +102,7 @@ class PreDeployPlanner(Planner):
         yield from self.synchronizer.check_rows()
 
     def find_obsolete_prebuilt(self) -> list[Entry]:
-        """Return the prebuilt objects that the next release may violate.
+        """Return the prebuilt objects that the new release may violate.
 
         ``backfill --post-deploy`` has built these. The objects of one migration are
         obsolete together.
@@ -127,7 +127,7 @@ class PreDeployPlanner(Planner):
         return [entry for entry in built if entry.owner in owners]
 
     def _find_altered_tables(self) -> set[str]:
-        """Return the tables in which the next release does more than add something."""
+        """Return the tables in which the new release does more than add something."""
         postponed = self.database.journal.get_postponed_by_deployed()
         models = self.history.get_state().models
         tables = set()

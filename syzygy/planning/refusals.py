@@ -261,9 +261,11 @@ def refuse_abandoned_drop(
 ) -> None:
     """Refuse to turn back from an interrupted drop, which would lose the column."""
     withdraws = selection.request.is_last_release
-    resume.refuse_abandoned_drop(
+    message = resume.describe_abandoned_drop(
         journal, loader, selection.schedule, withdraws=withdraws
     )
+    if message:
+        raise CommandError(message)
 
 
 # A database that releases use, in either stage.

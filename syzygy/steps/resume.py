@@ -22,7 +22,6 @@ from hashlib import sha256
 from typing import TypeAlias
 
 import django
-from django.core.management import CommandError
 from django.db import DatabaseError, ProgrammingError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
@@ -104,7 +103,7 @@ def _get_operation_key(position: int, operation: Operation) -> str:
     return f"{position} {operation.describe()}"
 
 
-class _Progress:
+class _ResumePoint:
     """The journal entry ``name``, which records how far a migration has run.
 
     ``started`` has the keys of the operations that were started. ``remaining`` has the
@@ -357,7 +356,7 @@ def resumed(
     if is_atomic or not get_backend(connection).resumes_operations:
         yield operations
         return
-    progress = _Progress(journal, _make_entry_name(migration_run), owner)
+    progress = _ResumePoint(journal, _make_entry_name(migration_run), owner)
     progress.allows_long_locks = bool(migration_run and migration_run.allows_long_locks)
     progress.finish()
     if migration_run is None:
@@ -389,10 +388,10 @@ def find_unfinished(journal: Journal) -> list[Entry]:
     return [entry for entry in entries if entry.key.kind is Kind.UNFINISHED_STATEMENT]
 
 
-def refuse_abandoned_drop(
+def describe_abandoned_drop(
     journal: Journal, loader: Loader, schedule: Schedule, *, withdraws: bool
-) -> None:
-    """Raise ``CommandError`` if a command turns back from an interrupted drop.
+) -> str | None:
+    """Return a message with the fix if a command turns back from an interrupted drop.
 
     The command would complete the drop, or go on with a release that needs the column.
     ``withdraws`` tells that the command abandons the migrations that it doesn't apply.
@@ -412,11 +411,12 @@ def refuse_abandoned_drop(
         is_still_wanted = entry.owner in loader.get_known() and not withdraws
         if name.startswith(_APPLY) and is_still_wanted:
             continue
-        progress = _Progress(journal, name, entry.owner)
-        raise CommandError(_describe_abandoned_drop(progress))
+        progress = _ResumePoint(journal, name, entry.owner)
+        return _advise_on_drop(progress)
+    return None
 
 
-def _describe_abandoned_drop(progress: _Progress) -> str:
+def _advise_on_drop(progress: _ResumePoint) -> str:
     migration = format_migration(progress.entry.owner)
     if progress.name.startswith(_APPLY):
         subject = f"Applying {migration}"
@@ -443,7 +443,7 @@ def _describe_abandoned_drop(progress: _Progress) -> str:
     return "\n".join(lines)
 
 
-def _get_delete_sql(progress: _Progress) -> str:
+def _get_delete_sql(progress: _ResumePoint) -> str:
     return f"DELETE FROM {ENTRIES_TABLE} WHERE id = {progress.entry.id};"
 
 
@@ -457,7 +457,7 @@ def complete_interrupted(database: Database, applied: Container[MigrationKey]) -
         return
     for entry in find_unfinished(database.journal):
         name = get_entry_name(entry)
-        progress = _Progress(database.journal, name, entry.owner)
+        progress = _ResumePoint(database.journal, name, entry.owner)
         if _is_recorded(name, applied):
             yield JournalUpdate(progress.forget)
             continue
@@ -467,7 +467,7 @@ def complete_interrupted(database: Database, applied: Container[MigrationKey]) -
             yield JournalUpdate(progress.forget)
 
 
-def _complete(database: Database, progress: _Progress) -> Steps:
+def _complete(database: Database, progress: _ResumePoint) -> Steps:
     if not progress.remaining:
         yield JournalUpdate(progress.save)
         return
