@@ -195,7 +195,7 @@ class BackfillPlanner:
 
     def _plan_backfills(self, migration: Migration, backfilled: list[Migration]) -> Job:
         """Return the job with the leading backfills that can run now."""
-        lock = work_locks.name_migration_lock(get_key(migration))
+        lock = work_locks.name_backfills_lock(get_key(migration))
         job = Job(migration, locks={lock})
         obstacle = self._find_obstacle_to_backfills(migration, backfilled)
         for operation in migration.operations:

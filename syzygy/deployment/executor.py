@@ -4,23 +4,18 @@ from collections.abc import Callable
 from contextlib import closing
 from typing import Any
 
-from django.core.management import CommandError
 from django.core.management.base import OutputWrapper
-from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.migrations.exceptions import InconsistentMigrationHistory
 from django.db.migrations.state import ProjectState
 
-from syzygy.deployment.problems import refuse_all_problems
+from syzygy.deployment.problems import select_or_refuse
 from syzygy.deployment.recording import RolloutRecorder
 from syzygy.deployment.reporting import Reporter
 from syzygy.deployment.work_locks import excluding_backfill
-from syzygy.exceptions import StageError
 from syzygy.journal.loader import Loader, Recorder
 from syzygy.planning.planner import Planner
 from syzygy.planning.pre_deploy import PreDeployPlanner
-from syzygy.planning.request import Request
 from syzygy.preview.long_locks import LongLockGuard
-from syzygy.preview.plan import assess, make_plan
+from syzygy.preview.plan import assess
 from syzygy.stages.schedule import MigrationPlan
 from syzygy.steps import resume
 from syzygy.steps.step import Begin, JournalUpdate, Step, Steps
@@ -66,15 +61,9 @@ class Executor(ExecutorHooks):
         if clean_start:
             return self.planner.history.migration_plan(targets, clean_start)
         planner = self.planner
-        if not self.lints or not isinstance(planner, PreDeployPlanner):
-            return planner.select(targets)
-        try:
-            migration_plan = planner.select(targets)
-        except StageError:
-            refuse_all_problems(planner)
-            raise
-        refuse_all_problems(planner)
-        return migration_plan
+        if self.lints and isinstance(planner, PreDeployPlanner):
+            return select_or_refuse(planner, targets)
+        return planner.select(targets)
 
     def get_applied_state(self) -> ProjectState:
         """Return the state after the applied migrations."""
@@ -162,20 +151,3 @@ def _throw(steps: Steps, error: BaseException) -> Step | JournalUpdate | Begin |
         return steps.throw(error)
     except StopIteration:
         return None
-
-
-def find_refusal(connection: BaseDatabaseWrapper) -> str | None:
-    """Return why ``migrate --pre-deploy`` would refuse to migrate, if it would.
-
-    This makes the plan, and runs no step. So it doesn't try to convert any row.
-    """
-    planner = PreDeployPlanner(connection, Request())
-    executor = Executor(planner)
-    try:
-        planner.loader.check_consistent_history(connection)
-        executor.migration_plan(planner.loader.graph.leaf_nodes())
-        if planner.database.is_in_use:
-            make_plan(planner)
-    except (CommandError, InconsistentMigrationHistory, StageError) as error:
-        return str(error)
-    return None

@@ -4,21 +4,56 @@ These are the errors of ``check_migrations``, and whatever ``planning/refusals.p
 ``preview/long_locks.py`` would refuse after those are corrected.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
+from typing import Any
 
 from django.core.management import CommandError
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations.exceptions import InconsistentMigrationHistory
 
+from syzygy.exceptions import StageError
 from syzygy.lint.accepting import describe_acceptance
 from syzygy.lint.problems import describe_errors, find_errors, report_problems
 from syzygy.planning import refusals
 from syzygy.planning.pre_deploy import PreDeployPlanner
+from syzygy.planning.request import Request
 from syzygy.preview.long_locks import describe_refused_locks
 from syzygy.preview.plan import make_plan
+from syzygy.stages.schedule import MigrationPlan
 from syzygy.utils import memo
 
 
-def refuse_all_problems(planner: PreDeployPlanner) -> None:
+def select_or_refuse(
+    planner: PreDeployPlanner, targets: Iterable[Any]
+) -> MigrationPlan:
+    """Call ``planner.select()``, and raise ``CommandError`` if there are problems."""
+    try:
+        migration_plan = planner.select(targets)
+    except StageError:
+        _refuse_all_problems(planner)
+        raise
+    _refuse_all_problems(planner)
+    return migration_plan
+
+
+def find_refusal(connection: BaseDatabaseWrapper) -> str | None:
+    """Return why ``migrate --pre-deploy`` would refuse to migrate, if it would.
+
+    This makes the plan, and runs no step. So it doesn't try to convert any row.
+    """
+    planner = PreDeployPlanner(connection, Request())
+    try:
+        planner.loader.check_consistent_history(connection)
+        select_or_refuse(planner, planner.loader.graph.leaf_nodes())
+        if planner.database.is_in_use:
+            make_plan(planner)
+    except (CommandError, InconsistentMigrationHistory, StageError) as error:
+        return str(error)
+    return None
+
+
+def _refuse_all_problems(planner: PreDeployPlanner) -> None:
     """Raise one ``CommandError`` with all problems, if the migrations have any."""
     schedule = planner.schedule
     if planner.request.is_fake or schedule.is_backward:

@@ -84,7 +84,10 @@ class RolloutRecorder:
         for entry in rewritten_history.find_stranded(planner.history):
             if entry.key.kind is Kind.HELD_DROP:
                 held.add(entry.owner)
-        if planner.request.is_last_release and not planner.selection.moves_forward:
+        if (
+            planner.request.abandons_later_migrations
+            and not planner.selection.moves_forward
+        ):
             self.rollouts.withdraw(self._find_left_out(held))
         known = self.loader.get_known()
         applied = known.intersection(self.loader.applied_migrations)

@@ -33,7 +33,7 @@ def name_table_lock(table: str) -> str:
     return f"the table {table}"
 
 
-def name_migration_lock(key: MigrationKey) -> str:
+def name_backfills_lock(key: MigrationKey) -> str:
     """Return the name of the lock for the ``Backfill`` operations of a migration."""
     return format_migration(key)
 
@@ -76,7 +76,7 @@ def excluding_backfill(planner: Planner, state: ProjectState) -> Iterator[None]:
         yield
         return
     backfilling = _find_backfilling(planner)
-    names = {name_migration_lock(key) for key in backfilling}
+    names = {name_backfills_lock(key) for key in backfilling}
     names.update(_find_all_table_locks(planner, state))
     with taking(database.journal, names, backfilling):
         if names:

@@ -140,8 +140,10 @@ class RolloutTracker:
             is_rest_held = held_back == pending
             if app_label is None:
                 # If a later rollout is complete, this one's release was withdrawn.
-                is_withdrawn = has_later_completed and not _has_first_parts(rollout)
-                has_ended = is_rest_held or is_withdrawn
+                accepts_missing_file = has_later_completed and not _has_first_parts(
+                    rollout
+                )
+                has_ended = is_rest_held or accepts_missing_file
             elif pending:
                 has_ended = is_rest_held
             else:

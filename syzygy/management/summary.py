@@ -279,7 +279,7 @@ class Summary:
         return foreign
 
     def _print_orphaned_migrations(self) -> None:
-        if not self.planner.request.is_last_release:
+        if not self.planner.request.abandons_later_migrations:
             return
         orphans = self.executor.rollout_recorder.find_orphans()
         if not orphans:

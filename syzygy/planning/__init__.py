@@ -7,11 +7,16 @@ runs none. ``pre_deploy.py`` and ``post_deploy.py`` have what the stages do diff
 Which migrations run
     ``request.py``, ``selection.py``, ``undo.py`` and ``drop_delay.py``.
 What is refused
-    ``refusals.py``. It asks ``restores.py``, ``rewritten_history.py``,
-    ``newer_release.py`` and ``taken_over_tables.py``.
+    ``refusals.py``, and what is only pointed out: ``warnings.py``. They ask
+    ``restores.py``, ``rewritten_history.py``, ``newer_release.py`` and
+    ``taken_over_tables.py``.
 The steps of the migrations
-    ``applying.py`` and ``rollback.py``. Both end in ``alteration.py``.
+    ``applying.py`` and ``rollback.py``. Both use ``migration_steps.py``, and end in
+    ``alteration.py``.
 The steps around the migrations
     ``waiting.py``, ``journal_steps.py``, ``conversions.py`` and ``temporary.py``.
-    ``ownership.py`` decides which temporary changes end.
+    ``ownership.py`` decides which temporary changes end, and ``obsolete_prebuilt.py``
+    which prebuilt objects are dropped.
+
+``columns.py`` names the columns and tables of a state for all of these.
 """

@@ -19,8 +19,8 @@ from syzygy.operations import find_conversions
 from syzygy.planning import temporary
 from syzygy.planning.alteration import Alteration
 from syzygy.planning.conversions import Synchronizer
+from syzygy.planning.migration_steps import make_alteration, make_fake_step
 from syzygy.planning.request import Faking
-from syzygy.planning.running import make_alteration, make_fake_step
 from syzygy.planning.selection import Selection
 from syzygy.stages.effects import flatten
 from syzygy.stages.fields import find_field
@@ -172,7 +172,7 @@ class Applier:
     def _set_early_defaults(
         self, migration: Migration, state: ProjectState
     ) -> StepsToState:
-        """In large tables, give a default to each column that becomes required."""
+        """If any table is large, give defaults to the columns that become required."""
         database = self.database
         if not database.backend.builds_online:
             return state
@@ -182,9 +182,9 @@ class Applier:
         schema = TransitionalSchema(database.journal, self._declared, known_defaults={})
         schema.state = state
         owner = get_key(migration)
-        alterations = list(schema.compare(elements))
-        for alteration in alterations:
-            yield from temporary.alter(database, schema, alteration, owner)
+        app_operations = list(schema.compare(elements))
+        for app_operation in app_operations:
+            yield from temporary.alter(database, schema, app_operation, owner)
         return schema.state
 
     def _backfill_unique_fields(

@@ -13,13 +13,18 @@ from syzygy.constants import Stage
 from syzygy.journal.loader import History, Loader
 from syzygy.journal.records import Entry
 from syzygy.journal.tables import Journal
-from syzygy.planning import journal_steps, refusals, rewritten_history
+from syzygy.planning import (
+    journal_steps,
+    obsolete_prebuilt,
+    refusals,
+)
 from syzygy.planning.applying import Applier
 from syzygy.planning.conversions import Synchronizer
 from syzygy.planning.request import Goal, Request
-from syzygy.planning.rollback import Reverter, describe_orphaned_rows
+from syzygy.planning.rollback import Reverter
 from syzygy.planning.selection import Selection, select
 from syzygy.planning.undo import select_rollouts
+from syzygy.planning.warnings import find_warnings
 from syzygy.stages.schedule import MigrationPlan, Schedule
 from syzygy.steps import resume
 from syzygy.steps.database import Database, DatabaseUse
@@ -94,27 +99,28 @@ class Planner(ABC):
 
     def find_warnings(self) -> Iterator[str]:
         """Yield what the user has to know before the first step."""
-        if not self.journal.exists():
-            return
-        stranded = rewritten_history.find_stranded(self.history)
-        if stranded:
-            yield rewritten_history.advise_on_stranded(self.loader, stranded)
-        yield from rewritten_history.describe_unrecorded_changes(self.loader)
-        if self.request.is_last_release:
-            schema = self.database.read_schema(self.history.get_state())
-            yield from describe_orphaned_rows(schema, self.selection)
+        return find_warnings(self.database, self.history, self.selection)
+
+    def find_obsolete_prebuilt(self) -> list[Entry]:
+        """Return the objects that ``backfill`` has built, and this command drops."""
+        if self.stage is Stage.PRE_DEPLOY:
+            find = obsolete_prebuilt.find_before_rollout
+        else:
+            find = obsolete_prebuilt.find_after_rollout
+        return find(self.journal, self.history, self.selection)
 
     def steps(self, state: ProjectState, *, validates: bool = True) -> Steps:
         """Yield the steps of the command.
 
         ``state`` has the models of the applied migrations. Without ``validates``, the
-        checks that precede the first step are left out.
+        schedule isn't compared with the tables, and most refusals are left out.
 
         Raises ``CommandError`` and ``IrreversibleError`` if the command is refused.
         """
         database = self.database
         had_journal = database.journal.exists()
         self.synchronizer = Synchronizer(database, self.history, self.schedule)
+        # With --undo, --fake skips only the irreversible migrations.
         only_records = self.request.is_fake and not self.selection.undo
         if validates and not only_records:
             refusals.refuse_resuming_without_column(self.loader)
@@ -135,7 +141,7 @@ class Planner(ABC):
         schema = self.database.read_schema(state)
         if validates:
             self._validate(schema)
-        yield from self._check(schema)
+        yield from self._check_steps(schema)
         yield from self._begin()
         yield JournalUpdate(schema.settle_journal)
         yield from self._precede_migrations(schema)
@@ -172,7 +178,7 @@ class Planner(ABC):
         """Decide which of the selected migrations are postponed."""
 
     @abstractmethod
-    def _check(self, schema: TransitionalSchema) -> Steps:
+    def _check_steps(self, schema: TransitionalSchema) -> Steps:
         """Yield the steps that only read, and that come before the first change."""
 
     @abstractmethod
@@ -182,10 +188,6 @@ class Planner(ABC):
     @abstractmethod
     def _follow_migrations(self, schema: TransitionalSchema) -> Steps:
         """Yield the steps that come after the migrations."""
-
-    @abstractmethod
-    def find_obsolete_prebuilt(self) -> list[Entry]:
-        """Return the objects that ``backfill`` has built, and this command drops."""
 
 
 def _describe_database(loader: Loader, request: Request) -> Database:

@@ -27,14 +27,14 @@ class PostDeployPlanner(Planner):
         request = self.request
         if request.goal is Goal.DROP_NOW or request.ignores_drop_delay:
             return
-        if not self.selection.runs_forward:
+        if not self.selection.applies_migrations:
             return
         migrations = self.selection.migrations
         holds = drop_delay.select_holds(self.database, self.history, migrations)
         self.selection = self.selection.with_holds(holds)
         refusals.check_holds(self.database, self.history, self.selection)
 
-    def _check(self, schema: TransitionalSchema) -> Steps:
+    def _check_steps(self, schema: TransitionalSchema) -> Steps:
         yield from self.synchronizer.check_rows()
         request = self.request
         if request.wait:
@@ -92,26 +92,12 @@ class PostDeployPlanner(Planner):
         def is_abandoned(entry: Entry) -> bool:
             if entry.prebuilt_for:
                 return entry in obsolete
-            if not self.request.is_last_release:
+            if not self.request.abandons_later_migrations:
                 return False
             has_owner = all(entry.owner)  # Without an owner, the key has empty names.
             return owned.owns(entry) or not has_owner
 
         yield from prebuilt.clean_up(self.database, schema.models, is_abandoned)
-
-    def find_obsolete_prebuilt(self) -> list[Entry]:
-        """Return the objects that ``backfill`` has built, and this command drops."""
-        known = self.loader.get_known()
-        applied = known.intersection(self.loader.applied_migrations)
-        obsolete = []
-        for entry in self.journal.get_entries():
-            if not entry.prebuilt_for:
-                continue
-            # If the owner had really run, it would have taken over the object.
-            is_owner_faked = entry.owner in applied
-            if is_owner_faked or self.selection.withdraws(entry.owner):
-                obsolete.append(entry)
-        return obsolete
 
     def _drop_withdrawn_triggers(self, owned: Ownership) -> Steps:
         """Drop the sync triggers of abandoned conversions.

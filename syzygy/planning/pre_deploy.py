@@ -10,18 +10,13 @@ from syzygy.backends import replicas
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.changes.strategies.base import PlannedRollout
 from syzygy.constants import Stage
-from syzygy.journal.records import Entry, Kind
 from syzygy.online import prebuilt
 from syzygy.planning import refusals, temporary
 from syzygy.planning.planner import Planner
 from syzygy.planning.selection import divide_by_stage
 from syzygy.stages.destructive_sql import find_destructive_sql
-from syzygy.stages.effects import flatten
-from syzygy.stages.fields import get_table
-from syzygy.stages.ordering import ADDITIONS
-from syzygy.stages.split import get_key, is_applied
+from syzygy.stages.split import is_applied
 from syzygy.steps.step import Step, StepKind, Steps
-from syzygy.utils.states import model_key
 
 
 class PreDeployPlanner(Planner):
@@ -36,7 +31,7 @@ class PreDeployPlanner(Planner):
             return
         refusals.refuse_reuse_of_held_names(database, self.history, self.selection)
         schedule = divide_by_stage(self.history, self.selection)
-        if self.selection.runs_forward:
+        if self.selection.applies_migrations:
             problems = [*schedule.problems, *find_destructive_sql(schedule)]
             schedule = schedule._replace(problems=problems)
         self.selection = replace(self.selection, schedule=schedule)
@@ -95,52 +90,11 @@ class PreDeployPlanner(Planner):
             is_backward=schedule.is_backward,
         )
 
-    def _check(self, schema: TransitionalSchema) -> Steps:
+    def _check_steps(self, schema: TransitionalSchema) -> Steps:
         if self._has_rollout():
             rollout = self._get_rollout(schema)
             self.synchronizer.select(rollout)
         yield from self.synchronizer.check_rows()
-
-    def find_obsolete_prebuilt(self) -> list[Entry]:
-        """Return the prebuilt objects that the new release may violate.
-
-        ``backfill --post-deploy`` has built these. The objects of one migration are
-        obsolete together.
-        """
-        built = [
-            entry
-            for entry in self.database.journal.get_entries()
-            if entry.prebuilt_for is Stage.POST_DEPLOY
-            and entry.key.kind is not Kind.PREBUILT_COLUMN
-        ]
-        if not built:
-            return []
-        known = self.loader.get_known()
-        altered_tables = self._find_altered_tables()
-        owners = set()
-        for entry in built:
-            is_abandoned = entry.owner not in known or self.selection.withdraws(
-                entry.owner
-            )
-            if is_abandoned or entry.key.table in altered_tables:
-                owners.add(entry.owner)
-        return [entry for entry in built if entry.owner in owners]
-
-    def _find_altered_tables(self) -> set[str]:
-        """Return the tables in which the new release does more than add something."""
-        postponed = self.database.journal.get_postponed_by_deployed()
-        models = self.history.get_state().models
-        tables = set()
-        for migration in self.selection.migrations:
-            if get_key(migration) in postponed:
-                continue
-            for operation in flatten(migration.operations):
-                if isinstance(operation, ADDITIONS):
-                    continue
-                model = model_key(operation, migration.app_label)
-                if model:
-                    tables.add(get_table(model, models))
-        return tables
 
     def _precede_migrations(self, schema: TransitionalSchema) -> Steps:
         schedule = self.schedule

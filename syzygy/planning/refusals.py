@@ -1,10 +1,13 @@
 """The reasons for which ``migrate`` refuses to begin.
 
 Each ``refuse_`` function raises ``CommandError``, unless it names another error. The
-``check_`` functions call them in groups, in the order of this module. Two kinds of
-refusals need more than a planner, and are made further up:
+planners call them in the order of this module, most of them through a ``check_``
+function.
+
+Two kinds of refusals need more than a planner, and are made further up:
 ``deployment/problems.py`` refuses the errors of ``check_migrations``, and
-``preview/long_locks.py`` refuses long locks.
+``preview/long_locks.py`` refuses long locks. Wrong options are rejected where they are
+read: in the command, and in ``undo.py``.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -83,7 +86,7 @@ def refuse_undo_without_files(loader: Loader, undo: Undo) -> None:
             if squashed_key in loader.graph.nodes:
                 break
         else:
-            if not undo.is_withdrawn(key):
+            if not undo.accepts_missing_file(key):
                 name = format_migration(key)
                 raise CommandError(
                     f"This release doesn't have the migration {name}. Nothing was "
@@ -240,7 +243,7 @@ def refuse_early_drop(journal: Journal, loader: Loader, selection: Selection) ->
 
 def _find_held_drops(journal: Journal, selection: Selection) -> set[Key]:
     """Return the selected migrations whose drops are held."""
-    if not selection.runs_forward:
+    if not selection.applies_migrations:
         return set()
     owners = {entry.owner for entry in journal.get_held_drops()}
     return owners & selection.keys
@@ -260,7 +263,7 @@ def refuse_abandoned_drop(
     journal: Journal, loader: Loader, selection: Selection
 ) -> None:
     """Refuse to turn back from an interrupted drop, which would lose the column."""
-    withdraws = selection.request.is_last_release
+    withdraws = selection.request.abandons_later_migrations
     message = resume.describe_abandoned_drop(
         journal, loader, selection.schedule, withdraws=withdraws
     )

@@ -55,6 +55,6 @@ class Request:
         return self.faking is Faking.ALL
 
     @property
-    def is_last_release(self) -> bool:
-        """Whether the command says that no newer release is coming."""
+    def abandons_later_migrations(self) -> bool:
+        """Whether no newer release is coming: ``--undo``, or ``migrate APP NAME``."""
         return self.goal in {Goal.MIGRATION, Goal.UNDO}

@@ -1,11 +1,9 @@
 """The steps that revert migrations while a release uses their tables.
 
-A reverted migration leaves the same transitional schema as a postponed one needs, so a
-rollback passes through the same window as a rollout. ``undo.py`` selects the migrations
-of ``--undo``.
+Reverting a migration leaves the same transitional schema as postponing it, so both
+releases work during a rollback. ``undo.py`` selects the migrations of ``--undo``.
 """
 
-from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
@@ -20,12 +18,10 @@ from syzygy.changes.strategies.adapter import Adapter
 from syzygy.changes.strategies.base import StrategyContext
 from syzygy.constants import Stage
 from syzygy.journal.loader import History
-from syzygy.journal.records import Kind
 from syzygy.operations import find_conversions
 from syzygy.planning.conversions import Synchronizer
-from syzygy.planning.running import make_alteration, make_fake_step
+from syzygy.planning.migration_steps import make_alteration, make_fake_step
 from syzygy.planning.selection import Selection
-from syzygy.rows.orphans import describe_orphans
 from syzygy.stages.split import get_first_part_key, get_graph_key
 from syzygy.steps.database import Database
 from syzygy.steps.step import JournalUpdate, Steps
@@ -144,8 +140,8 @@ class Reverter:
         """
         removed = _find_removed_fields(migration)
         position = self.selection.migrations.index(migration)
-        earlier = self.selection.migrations[:position]
-        converting = [other for other in earlier if find_conversions([other])]
+        predecessors = self.selection.migrations[:position]
+        converting = [other for other in predecessors if find_conversions([other])]
         relaxed = strategies.relax(converting, state, self.connection)
         return {key: field for key, field in relaxed.items() if key in removed}
 
@@ -168,16 +164,3 @@ def _find_removed_fields(migration: Migration) -> set[ElementKey]:
             model = (migration.app_label, operation.model_name_lower)
             removed.add(field_key(model, operation.name))
     return removed
-
-
-def describe_orphaned_rows(
-    schema: TransitionalSchema, selection: Selection
-) -> Iterator[str]:
-    """Yield a warning for each dropped foreign key that fails the old release."""
-    for key, entry in schema.entries:
-        is_foreign_key = entry.key.kind is Kind.DROPPED_FOREIGN_KEY
-        if not is_foreign_key or not selection.withdraws(entry.owner):
-            continue
-        model = schema.models.apps.get_model(*key.model)
-        for line in describe_orphans(model, key.field_name, schema.connection):
-            yield f"The old release may fail to read these rows. {line}"

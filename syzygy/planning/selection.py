@@ -42,7 +42,7 @@ class Selection:
         return {get_key(migration) for migration in self.migrations}
 
     @property
-    def runs_forward(self) -> bool:
+    def applies_migrations(self) -> bool:
         """Whether the command neither reverts nor fakes its migrations."""
         return not (self.schedule.is_backward or self.request.is_fake)
 
@@ -59,7 +59,7 @@ class Selection:
         """Return whether the command reverts a migration, or abandons a pending one."""
         if self.undo:
             return key in self.undo.migrations
-        if not self.request.is_last_release:
+        if not self.request.abandons_later_migrations:
             return False
         selected = self.schedule.selected
         if selected and not self.schedule.is_backward:
@@ -110,7 +110,7 @@ def select(
 
 
 def _plan_drop(history: History, key: Key) -> MigrationPlan:
-    """Return the migration plan of ``--drop-now``. It is empty if that has run."""
+    """Return the migration plan of ``--drop-now``, if the migration is pending."""
     loader = history.loader
     if key not in loader.graph.nodes or key in loader.applied_migrations:
         return []

@@ -89,9 +89,9 @@ _WORDINGS = {
 class _TemporaryMigration(Migration):
     """Runs one operation that is in no file. Errors call it by the ``owner``'s name."""
 
-    def __init__(self, alteration: AppOperation, owner: MigrationKey | None) -> None:
-        super().__init__("temporary change", alteration.app_label)
-        self.operations = [alteration.operation]
+    def __init__(self, app_operation: AppOperation, owner: MigrationKey | None) -> None:
+        super().__init__("temporary change", app_operation.app_label)
+        self.operations = [app_operation.operation]
         self.owner = owner
 
     def __str__(self) -> str:
@@ -103,7 +103,7 @@ class _TemporaryMigration(Migration):
 def alter(
     database: Database,
     schema: TransitionalSchema,
-    alteration: AppOperation,
+    app_operation: AppOperation,
     owner: MigrationKey | None,
     *,
     only_ends_changes: bool = False,
@@ -114,8 +114,8 @@ def alter(
     change, unless ``only_ends_changes`` is true. The step's description names the
     temporary changes that the operation creates and removes.
     """
-    operation = alteration.operation
-    migration = _TemporaryMigration(alteration, owner)
+    operation = app_operation.operation
+    migration = _TemporaryMigration(app_operation, owner)
     before = schema.changes
     new_state = advance(schema.state, migration)
     after = find_temporary_changes(schema.models, new_state)
@@ -157,11 +157,11 @@ def relax(
     needed_elements = strategies.relax(postponed, models, database.connection)
     target_elements = _with_existing_changes(schema, needed_elements)
     for key, element in target_elements.items():
-        for alteration in schema.compare({key: element}):
+        for app_operation in schema.compare({key: element}):
             owner = _find_owner(
                 database, postponed, models, key=key, needed=needed_elements[key]
             )
-            yield from alter(database, schema, alteration, owner)
+            yield from alter(database, schema, app_operation, owner)
 
 
 def _find_owner(
@@ -186,8 +186,8 @@ def _find_owner(
         if key not in elements:
             continue
         element_so_far = elements[key]
-        alterations = final_schema.compare({key: element_so_far})
-        if not any(alterations):
+        app_operations = final_schema.compare({key: element_so_far})
+        if not any(app_operations):
             return get_key(migration)
     return get_key(app_migrations[-1])
 
@@ -258,24 +258,24 @@ class _Restorer:
         database = self.database
         features = database.connection.features
         rejected = []
-        for alteration in self.schema.compare({self.key: element}):
+        for app_operation in self.schema.compare({self.key: element}):
             if not self._has_only_temporary_default():
                 database.forecast.add_caveat(
                     "constraints that existing rows violate are not restored"
                 )
             try:
-                yield from self._check_rounding(alteration)
+                yield from self._check_rounding(app_operation)
                 yield from alter(
                     database=database,
                     schema=self.schema,
-                    alteration=alteration,
+                    app_operation=app_operation,
                     owner=self.owner,
                     only_ends_changes=True,
                 )
             except DatabaseError as error:
                 if not is_caused_by_rows(error):
                     raise
-                rejected.append(alteration)
+                rejected.append(app_operation)
                 if not features.can_rollback_ddl:
                     # The statements before the failed one are still in effect.
                     yield from self._reload_schema()
@@ -308,9 +308,9 @@ class _Restorer:
         yield JournalUpdate(current.settle_journal)
         self.schema.state = current.state
 
-    def _check_rounding(self, alteration: AppOperation) -> Iterator[Step]:
+    def _check_rounding(self, app_operation: AppOperation) -> Iterator[Step]:
         """Yield a step that fails if the server would silently round any value."""
-        app_label, operation = alteration
+        app_label, operation = app_operation
         if not isinstance(operation, AlterField):
             return
         if not loses_decimal_places(self._get_current_field(), operation.field):

@@ -21,7 +21,12 @@ from syzygy.utils.output import format_time
 LAST = "last"
 
 # The statuses of a rollout that is only pre-deployed, or whose undo has begun.
-_WITHDRAWN_STATUSES = {Status.EXPANDING, Status.EXPANDED, Status.UNDOING, Status.UNDONE}
+_UNCOMPLETED_STATUSES = {
+    Status.EXPANDING,
+    Status.EXPANDED,
+    Status.UNDOING,
+    Status.UNDONE,
+}
 
 
 @dataclass(frozen=True)
@@ -51,14 +56,13 @@ class Undo:
                 return True
         return False
 
-    def is_withdrawn(self, key: Key) -> bool:
-        """Return whether the rollouts of a migration are all withdrawn.
+    def accepts_missing_file(self, key: Key) -> bool:
+        """Return whether a release without a migration's file may undo its rollouts.
 
-        A rollout counts as withdrawn if it is only pre-deployed, or if its undo has
-        begun.
+        It may if these rollouts are only pre-deployed, or if their undo has begun.
         """
         return all(
-            rollout.status in _WITHDRAWN_STATUSES
+            rollout.status in _UNCOMPLETED_STATUSES
             for rollout in self.rollouts
             if key in rollout.migrations
         )

@@ -2,6 +2,8 @@
 
 from collections.abc import Iterator, Sequence
 
+from django.db.migrations import Migration
+
 from syzygy.backends.statements import TableSize
 from syzygy.preview.plan import PlannedStep, TableEffect
 from syzygy.steps.step import Step, StepKind
@@ -104,9 +106,17 @@ def _describe_size(size: TableSize | None) -> str:
     return f"{rows}, {disk_space}"
 
 
-def as_json(plan: Sequence[PlannedStep]) -> list[dict[str, object]]:
-    """Return the steps of a plan. Each also has the keys of its most affected table."""
-    return [_step_as_json(planned) for planned in plan]
+def as_json(
+    plan: Sequence[PlannedStep], postponed: Sequence[Migration]
+) -> dict[str, object]:
+    """Return the steps of a plan, and the postponed migrations, for ``json.dumps()``.
+
+    Each step also has the keys of its most affected table.
+    """
+    return {
+        "steps": [_step_as_json(planned) for planned in plan],
+        "postponed": [str(migration) for migration in postponed],
+    }
 
 
 def _step_as_json(planned: PlannedStep) -> dict[str, object]:

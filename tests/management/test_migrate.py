@@ -92,7 +92,7 @@ def insert(**values: Any) -> None:
 
 
 def without_steps(plan: str) -> list[str]:
-    """Return a plan's lines about migrations. test_planning.py tests the others."""
+    """Return a plan's lines about migrations. preview/test_plan.py tests the others."""
     return re.sub(r"Steps:\n(  .*\n)+", "", plan).splitlines()
 
 

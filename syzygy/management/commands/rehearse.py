@@ -7,7 +7,7 @@ from typing import Any
 from django.core.management.base import CommandParser, OutputWrapper
 from django.db import connections
 
-from syzygy.deployment.executor import find_refusal
+from syzygy.deployment.problems import find_refusal
 from syzygy.lint.missing import find_missing_migrations
 from syzygy.management.base import Interruptible
 from syzygy.rehearsal.formats import FORMATS
