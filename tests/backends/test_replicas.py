@@ -37,7 +37,7 @@ pytestmark = only_servers
 ADD_PAGES = m.AddField("Book", "pages", IntegerField(null=True))
 WAITING = 'Wait for the replica "replica" to catch up'
 SETTINGS = """
-from syzygy import replicas
+from syzygy.backends import replicas
 from tests.settings import *
 
 INSTALLED_APPS = ["syzygy", "tests.shop"]
