@@ -15,6 +15,7 @@ from __future__ import annotations
 import doctest
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -97,3 +98,13 @@ def test_settings_and_files_that_a_page_names_exist(page: Path) -> None:
     assert names <= {*conf.SETTINGS, "SYZYGY_TEST_DB", "SYZYGY_TEST_SAMPLE"}
     for link in re.findall(r"<([\w./-]+)>`__", text):
         assert (page.parent / link).exists()
+
+
+def test_generated_text_is_up_to_date() -> None:
+    result = subprocess.run(
+        [sys.executable, ROOT / "docs" / "generate.py", "--check"],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert result.returncode == 0, result.stderr
