@@ -95,7 +95,7 @@ SETTINGS = {
         text=(
             "The stage of all migrations of an app, or of one migration. It overrides "
             "the stage that the migration declares. An entry that names a migration "
-            "also :doc:`accepts that it breaks a release <downtime>`."
+            "also :ref:`accepts that it breaks a release <downtime>`."
         ),
     ),
     "MIGRATION_STAGES_FALLBACK": _Setting(

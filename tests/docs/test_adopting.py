@@ -1,0 +1,104 @@
+"""The recipes in ``docs/adopting.rst`` work."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.db import connection, migrations
+from django.db.migrations.executor import MigrationExecutor
+from django.db.models import IntegerField
+
+from syzygy.operations import Backfill
+from tests.settings import VENDOR
+from tests.support import ROOT
+from tests.support.books import (
+    Books,
+    applied,
+    execute,
+    find_sync_triggers,
+    migrate,
+    read_status,
+    rename_by_conversion,
+)
+from tests.support.example_shop import Shop, find_blocks, succeed
+from tests.support.fields import char
+from tests.support.processes import ForkServer
+
+NEW_MODELS = """\
+class Product(models.Model):
+    name = models.CharField(max_length=100)
+    sku = models.CharField(max_length=20, default="none")
+"""
+OLD_TESTS = """\
+from django.db import connection
+from django.test import TestCase
+
+from shop.models import Product
+
+
+class ProductTests(TestCase):
+    def test_create(self):
+        Product.objects.create(name="Lamp", price=5)
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT price, sku FROM shop_product")
+            self.assertEqual(cursor.fetchall(), [(5, "none")])
+"""
+
+
+@pytest.mark.skipif(VENDOR != "sqlite", reason="The shop uses SQLite.")
+def test_old_release_passes_its_tests_with_the_transitional_schema(
+    tmp_path: Path, processes: ForkServer
+) -> None:
+    old = Shop(ROOT / "docs" / "examples" / "shop", tmp_path / "old", processes)
+    name = str(tmp_path / "test_shop")
+    old.write(
+        "config/settings.py",
+        f"DATABASES['default'].update(NAME={name!r}, TEST={{'NAME': {name!r}}})",
+    )
+    old.write("shop/tests.py", OLD_TESTS)
+    new = Shop(old.folder, tmp_path / "new", processes)
+    new.write("shop/models.py", NEW_MODELS)
+    succeed(new, "makemigrations")
+
+    succeed(old, "migrate")
+    succeed(new, "migrate --pre-deploy")
+    assert "Ran 1 test" in succeed(old, "test --keepdb")
+
+    # Only one of the start-up gates lets the new release start.
+    assert new.run("python manage.py migrate --check") == ("", 1)
+    assert "[ ] 0003" in succeed(new, "showmigrations")
+    succeed(new, "migrate --check --pre-deploy")
+
+
+def test_removing_syzygy_leaves_the_database_of_plain_django(
+    books: Books, settings: Any
+) -> None:
+    settings.MIGRATION_DROP_DELAY = timedelta(days=7)
+    books.deploy("'Emma', 'x'", shelf=char())
+    books.add(migrations.RemoveField("Book", "shelf"))
+    books.add(*rename_by_conversion("title", "name", char(default="")))
+    books.add(migrations.AddField("Book", "pages", IntegerField(null=True)))
+    books.add(Backfill("Book", "pages", 1), atomic=False)
+    migrate("--pre-deploy")
+    migrate()
+    assert "0002" not in applied()
+    assert read_status()["next"] != "Nothing."
+
+    settings.MIGRATION_DROP_DELAY = None
+    migrate()
+    assert read_status()["next"] == "Nothing."
+    page = (ROOT / "docs" / "adopting.rst").read_text()
+    [script] = [text for language, _, text in find_blocks(page) if language == "sql"]
+    for statement in script.splitlines():
+        execute(statement)
+
+    tables = connection.introspection.table_names()
+    assert sorted(tables) == ["django_migrations", "shop_book"]
+    assert find_sync_triggers() == []
+    executor = MigrationExecutor(connection)
+    executor.loader.check_consistent_history(connection)
+    assert executor.migration_plan(executor.loader.graph.leaf_nodes()) == []
+    books.assert_same_as_django()
