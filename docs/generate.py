@@ -177,9 +177,9 @@ class Rule(NamedTuple):
 
 def describe_rules() -> Iterator[str]:
     """Yield a definition for each code, with the verdicts that have this code."""
-    modules = [operations]
-    for found in pkgutil.walk_packages(rules.__path__, f"{rules.__name__}."):
-        modules.append(import_module(found.name))
+    found = pkgutil.walk_packages(rules.__path__, f"{rules.__name__}.")
+    modules = [import_module(module.name) for module in found]
+    modules.append(operations)  # It has the rules of Syzygy's own operations.
     all_rules = {rule for module in modules for rule in find_rules(module)}
     for code, group in groupby(sorted(all_rules), key=lambda rule: rule.code):
         items = [wrap(f"*{rule.result}:* {rule.text}", INDENT, "- ") for rule in group]
