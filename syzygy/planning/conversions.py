@@ -148,7 +148,7 @@ def make_verification(
     kept_columns = _format_columns(conversion, kept)
     dropped_columns = _format_columns(conversion, dropped)
     description = (
-        f"Verify that {table}.{kept_columns} holds the data of {dropped_columns}"
+        f"Verify that {table}.{kept_columns} contains the data of {dropped_columns}"
     )
     run = partial(conversion.verify, dropped, required)
     return make_check_step(description, run, owner, table)
