@@ -1,6 +1,7 @@
 """Warns of long locks on large tables, and refuses those above the size limit."""
 
 from collections.abc import Iterator, Sequence
+from copy import copy
 from dataclasses import replace
 from textwrap import indent
 
@@ -32,8 +33,11 @@ class LongLockGuard:
 
         Call this before the first step runs.
         """
+        # Waiting takes no lock, and it is slow to find out what to wait for.
+        without_waiting = copy(planner)
+        without_waiting.request = replace(planner.request, wait=0)
         try:
-            plan = make_plan(planner)
+            plan = make_plan(without_waiting)
         except (CommandError, IrreversibleError):
             # The command is about to fail with this error, if the preview is right.
             return
@@ -117,8 +121,8 @@ def describe_postponed_locks(pre_deploy: Planner, *, has_run: bool) -> Iterator[
 
 
 def _plan_post_deploy(pre_deploy: Planner) -> list[PlannedStep]:
-    # A held migration also takes its lock, only later.
-    request = replace(pre_deploy.request, ignores_drop_delay=True)
+    # A held migration also takes its lock, only later. Waiting takes no lock.
+    request = replace(pre_deploy.request, ignores_drop_delay=True, wait=0)
     post_deploy = PostDeployPlanner(pre_deploy.connection, request)
     post_deploy.select(pre_deploy.selection.targets)
     return make_plan(post_deploy, validates=False)
