@@ -59,7 +59,8 @@ class Alteration:
     claim: Callable[[], None] | None = None
     # The method of Django's executor that applies or reverts the migration.
     run_and_record: Callable[[ProjectState, Migration], ProjectState] | None = None
-    _result: ProjectState | None = None
+    # The state of the database with the migration, once it is known.
+    known_result: ProjectState | None = None
 
     @property
     def is_backward(self) -> bool:
@@ -70,9 +71,9 @@ class Alteration:
         """Return the state of the database afterwards."""
         if self.is_backward:
             return self.state
-        if self._result is None:
-            self._result = states.advance(self.state, self.migration)
-        return self._result
+        if self.known_result is None:
+            self.known_result = states.advance(self.state, self.migration)
+        return self.known_result
 
     def steps(self) -> Steps:
         """Yield the steps that do the slow work, and then the migration's own step."""
@@ -358,7 +359,7 @@ class Alteration:
                     backend.execute_ddl(statement)
                 returned_state = self._run_operations(bound, running.note_code)
                 online_planner.prebuilt.forget_taken_over()
-            self._result = bound.result or returned_state
+            self.known_result = bound.result or returned_state
 
         if self._new_changes:
             self.database.journal.ensure_tables()

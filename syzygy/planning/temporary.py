@@ -129,6 +129,7 @@ def alter(
         before=before,
         after=after,
         only_ends_changes=only_ends_changes,
+        known_result=new_state,
     ).steps()
     schema.state = new_state
 
