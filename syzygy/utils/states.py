@@ -114,6 +114,8 @@ class State(ProjectState):
         return apps
 
     def _find_deleted_targets(self) -> dict[ModelKey, ModelState]:
+        if not self.deleted_models:
+            return {}
         deleted = {}
         pending = [key for model in self.models.values() for key in _get_targets(model)]
         while pending:
@@ -149,7 +151,8 @@ class State(ProjectState):
         """
         for model in self.models.values():
             for name, field in model.fields.items():
-                if _get_referenced_names(field):
+                may_name_fields = field.is_relation or field.primary_key
+                if may_name_fields and _get_referenced_names(field):
                     model.fields[name] = deepcopy(field)
         super().rename_field(*args, **options)
 
