@@ -123,8 +123,8 @@ _MAY_REWRITE = (
 _REFUSES_TRANSACTION = (
     rf"^({_VACUUM_FULL}|CLUSTER( VERBOSE)?$|{_REINDEX}(SCHEMA|DATABASE|SYSTEM)\b)"
 )
-# The queries of the ORM and of django-tenants, which are too many to parse each.
-_SINGLE_QUERY = re.compile(r"(SELECT|INSERT|UPDATE|DELETE|SET search_path) [^;]*")
+# The queries of Django and of django-tenants, which are too many to parse each.
+_SINGLE_QUERY = re.compile(r"\s*(SELECT|INSERT|UPDATE|DELETE|SET search_path)\s[^;]*")
 
 
 def get_locking(sql: SQL, vendor: str = "") -> Locking:
