@@ -7,7 +7,6 @@ from typing import Any
 from django.core.management.base import OutputWrapper
 from django.db.migrations.state import ProjectState
 
-from syzygy.deployment.problems import select_or_refuse
 from syzygy.deployment.recording import RolloutRecorder
 from syzygy.deployment.reporting import Reporter
 from syzygy.deployment.work_locks import excluding_backfill
@@ -62,6 +61,9 @@ class Executor(ExecutorHooks):
             return self.planner.history.migration_plan(targets, clean_start)
         planner = self.planner
         if self.lints and isinstance(planner, PreDeployPlanner):
+            # Imported here, because only --pre-deploy needs the linter.
+            from syzygy.deployment.problems import select_or_refuse
+
             return select_or_refuse(planner, targets)
         return planner.select(targets)
 

@@ -15,7 +15,6 @@ from syzygy.constants import Stage
 from syzygy.deployment.executor import Executor
 from syzygy.journal.records import Entry, Kind
 from syzygy.journal.tables import Journal
-from syzygy.lint.linter import find_warnings
 from syzygy.planning.planner import Planner
 from syzygy.planning.undo import LAST, Undo
 from syzygy.preview.long_locks import describe_postponed_locks
@@ -95,6 +94,9 @@ class Summary:
         schedule = self._schedule
         if not self._is_pre_deploy or schedule.is_backward or self.options["fake"]:
             return
+        # Imported here, because only --pre-deploy needs the linter.
+        from syzygy.lint.linter import find_warnings
+
         for warning in find_warnings(schedule, self.planner.connection):
             text = warning.replace("\n", "\n  ")
             self._print_warning(f"WARNING: {text}")
