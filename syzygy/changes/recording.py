@@ -29,11 +29,9 @@ def select_local(
     connection: BaseDatabaseWrapper, changes: TemporaryChanges, state: ProjectState
 ) -> TemporaryChanges:
     """Return the temporary changes of the models whose tables are in this database."""
-    return {
-        key: change
-        for key, change in changes.items()
-        if _is_local(connection, change.model, state)
-    }
+    models = {change.model for change in changes.values()}
+    local = {model for model in models if _is_local(connection, model, state)}
+    return {key: change for key, change in changes.items() if change.model in local}
 
 
 def _is_local(
