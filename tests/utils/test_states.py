@@ -88,7 +88,7 @@ HISTORIES: dict[str, tuple[list[Any], list[Any]]] = {
     "hidden-relations": (
         [
             create("Head"),
-            create("Left", head=link_to("Head", related_name="+", null=True)),
+            create("Left", head=link_to("Head", related_name="+")),
             create("Right", other=link_to("Head", related_name="+")),
             create("Owner", heads=models.ManyToManyField("shop.Head")),
         ],
@@ -162,6 +162,24 @@ def test_related_tables_end_as_with_django(
     migrate()
     migrate_with_django()
     assert schema() == schema("other")
+
+
+def test_hidden_relations_keep_their_nullability_when_their_key_is_widened(
+    books: Books,
+) -> None:
+    # On MySQL, plain Django mixes the two up for some values of PYTHONHASHSEED.
+    books.add(
+        create("Head"),
+        create("Left", head=link_to("Head", related_name="+", null=True)),
+        create("Right", head=link_to("Head", related_name="+")),
+    )
+    books.add(WIDEN_KEY)
+    migrate()
+    with connection.cursor() as cursor:
+        for table, is_nullable in [("shop_left", True), ("shop_right", False)]:
+            columns = connection.introspection.get_table_description(cursor, table)
+            [head] = [column for column in columns if column.name == "head_id"]
+            assert head.null_ok == is_nullable
 
 
 INVALID_HISTORIES = {
