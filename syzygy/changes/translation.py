@@ -125,7 +125,7 @@ def _compare_models(
 def _compare_fields(
     name: str, declared: Field, actual: Field
 ) -> Iterator[_ChangeInTable]:
-    """Yield a temporary change for each declared restriction that a column lacks."""
+    """Yield a temporary change for each restriction that a column has lost."""
     column = get_column(name, actual)
     lifted = find_restrictions(old=actual, new=declared)
     if Restriction.NO_DEFAULT in lifted:

@@ -76,8 +76,8 @@ class Loader(MigrationLoader):
         for key, recorded in self.journal.get_first_parts().items():
             if key not in self.graph.nodes:
                 continue
-            found = self.name_operations(key, recorded.first_part)
-            if list(found.values()) != recorded.operations:
+            names = self.name_operations(key, recorded.first_part)
+            if list(names.values()) != recorded.operations:
                 if key in self.applied_migrations:
                     continue
                 raise _make_edited_error(key, recorded)

@@ -69,15 +69,15 @@ class Journal:
         return self._has_tables
 
     def _find_tables(self) -> list[str]:
-        found = get_backend(self.connection).find_beside_history(self.tables)
-        self._prefix = found.prefix
-        if found.names == [ROLLOUTS_TABLE]:
+        existing = get_backend(self.connection).find_beside_history(self.tables)
+        self._prefix = existing.prefix
+        if existing.names == [ROLLOUTS_TABLE]:
             raise CommandError(
                 f"The journal's table {ENTRIES_TABLE} is missing. Nothing was changed. "
                 "Restore it. If you can't, drop the other table, which discards the "
                 f"record of all rollouts:\n{self.format_sql(self.get_drop_sql()[:1])}"
             )
-        return found.names
+        return existing.names
 
     def qualify(self, table: str) -> str:
         """Return the SQL name of a table in the journal's schema."""

@@ -115,7 +115,7 @@ def _find_unrepeated(subject: Subject, drop: Drop) -> Subject | None:
     Return ``None`` if a post-deploy operation takes care of the remaining rows.
     """
     models = subject.judged.models
-    found = None
+    last_copy = None
     for other in subject.earlier:
         operation = other.operation
         if isinstance(operation, ConvertFields):
@@ -128,5 +128,5 @@ def _find_unrepeated(subject: Subject, drop: Drop) -> Subject | None:
                 if has_drop or mentions.has_model(drop.model, models):
                     return None
             elif has_drop:
-                found = other
-    return found
+                last_copy = other
+    return last_copy

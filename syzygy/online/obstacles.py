@@ -26,7 +26,9 @@ def find_obstacle(migration: Migration) -> Obstacle | None:
     files = _separate_schema_changes(migration)
     if len(files) > 1:
         remedy = f"{describe_files(migration, files)}\n{_SAME_STAGE}"
-    elif any(_runs_as_written(each, migration) for each in migration.operations):
+    elif any(
+        _runs_as_written(operation, migration) for operation in migration.operations
+    ):
         remedy = "Move the change to the schema to a migration of its own."
     else:
         remedy = "Remove atomic = False from the migration."

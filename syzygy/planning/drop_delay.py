@@ -143,7 +143,8 @@ def find_staying(
     held.update(get_key(hold.migration) for hold in holds)
     staying = {key for key in held if not ends(key)}
     pending = history.loader.get_unapplied()
-    return history.sort([each for each in pending if get_key(each) in staying])
+    migrations = [migration for migration in pending if get_key(migration) in staying]
+    return history.sort(migrations)
 
 
 def advise_drop_now(loader: Loader, held: Key) -> str:

@@ -104,7 +104,8 @@ class _Catalog:
     def has(self, name: Name, *, is_expected: bool = True) -> bool:
         backend = get_backend(self.connection)
         # db_table and db_column may be in quotes.
-        table, column = (unquote(backend.quote(each)) for each in name)
+        table = unquote(backend.quote(name.table))
+        column = unquote(backend.quote(name.column))
         if backend.read_column(table, column) is None:
             return False
         # A tenant's search path also leads to the tables of the public schema. The
@@ -245,7 +246,9 @@ class _Comparison:
             if self.catalog.has(name, is_expected=is_applied) == is_applied
         }
         disagreeing = self.catalog.select_migrated(names - agreeing)
-        creations = [each for each in operations if isinstance(each, CreateModel)]
+        creations = [
+            operation for operation in operations if isinstance(operation, CreateModel)
+        ]
         first_columns = _find_added(app_label, creations, self.catalog.models)
         new_tables = {name.table for name in first_columns}
         return _Observation(key, is_applied, agreeing, disagreeing, new_tables)
@@ -392,10 +395,18 @@ def _advise(
     loader: Loader, affected: Collection[_Observation], statements: list[str]
 ) -> str:
     conditions = ["the tables are right"]
-    lost = [format_migration(found.key) for found in affected if found.is_applied]
+    lost = [
+        format_migration(observation.key)
+        for observation in affected
+        if observation.is_applied
+    ]
     if lost:
         conditions.append(f"have none of the changes of {', '.join(lost)}")
-    kept = [format_migration(found.key) for found in affected if not found.is_applied]
+    kept = [
+        format_migration(observation.key)
+        for observation in affected
+        if not observation.is_applied
+    ]
     if kept:
         conditions.append(f"have all changes of {', '.join(kept)}")
     condition = ", and ".join(conditions)

@@ -87,7 +87,8 @@ def _will_end(history: History, entry: Entry) -> bool:
     """Return whether ``migrate`` deletes an entry, although no model has its column."""
     loader = history.loader
     pending = set(loader.get_unapplied())
-    applied = [each for each in history.get_all_in_order() if each not in pending]
+    migrations = history.get_all_in_order()
+    applied = [migration for migration in migrations if migration not in pending]
     if locate(loader.replay(applied), entry.key):
         return True  # A pending migration removes or renames the field.
     is_own = entry.owner in loader.get_known()

@@ -387,7 +387,7 @@ def _split(script: Statement) -> list[Statement]:
     if is_generated or script.matches(r"^CREATE TRIGGER [^;]*\b(BEGIN|THEN)\b"):
         return [script]
     statements = parse(script.sql, script.vendor)
-    return [Statement(each.sql, vendor=script.vendor) for each in statements]
+    return [Statement(parsed.sql, vendor=script.vendor) for parsed in statements]
 
 
 def _get_importance(effect: TableEffect, step: Step) -> tuple[bool, bool, Work]:

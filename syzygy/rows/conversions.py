@@ -128,7 +128,7 @@ class Conversion:
         return any(column in incomplete for column in self.get_columns(side))
 
     def record_dropping(self, side: Side, journal: Journal) -> None:
-        """Record that new rows may lack a side, because its triggers are dropped."""
+        """Record that new rows may miss a side, because its triggers are dropped."""
         entry = self.find_entry(journal)
         if entry is not None:
             definition = {"unfilled": self.get_columns(side)}

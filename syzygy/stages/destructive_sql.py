@@ -1,4 +1,4 @@
-"""Find the SQL that may destroy data before the rollout, for lack of a stage."""
+"""Find the SQL that may destroy data before the rollout, and declares no stage."""
 
 from collections.abc import Iterator
 

@@ -77,7 +77,9 @@ def select_finished(entry: Entry, operations: Sequence[Operation]) -> list[Opera
         keys = keys[:-1]
     # The positions in the keys are those of the adapted migration.
     descriptions = {key.partition(" ")[2] for key in keys}
-    return [each for each in operations if each.describe() in descriptions]
+    return [
+        operation for operation in operations if operation.describe() in descriptions
+    ]
 
 
 def _make_entry_name(migration_run: MigrationRun | None) -> str:

@@ -362,7 +362,9 @@ def reading_from(alias: str) -> Iterator[None]:
         yield
     finally:
         with _changing_routers:
-            router.routers = [each for each in router.routers if each is not own_router]
+            router.routers = [
+                other for other in router.routers if other is not own_router
+            ]
 
 
 def assuming_applied(keys: Collection[tuple[str, str]]) -> AbstractContextManager[None]:

@@ -183,7 +183,7 @@ def advance(state: ProjectState, migration: Migration) -> ProjectState:
 def get_model(state: ProjectState, key: ModelKey) -> type[Model]:
     """Return the class of a model, for a router or to read its fields and options.
 
-    The class may lack reverse relations, and its related models are outlines. So use
+    The class may miss reverse relations, and its related models are outlines. So use
     ``state.apps`` for queries, whose ordering or manager may follow any relation.
     Raises ``LookupError`` if the state has no such model.
     """
@@ -379,7 +379,7 @@ class _Binder:
         for options in all_options:
             objects += options.get("indexes", [])
             objects += options.get("constraints", [])
-        return any(each and not _is_djangos(type(each)) for each in objects)
+        return any(item and not _is_djangos(type(item)) for item in objects)
 
 
 def _with_states(operation: Operation, states: _States) -> Operation:
@@ -405,7 +405,7 @@ def _with_states(operation: Operation, states: _States) -> Operation:
 
 
 def _render(state: ProjectState) -> None:
-    # A relation may lack its model between two operations. The error is raised again in
+    # A relation may miss its model between two operations. The error is raised again in
     # an operation that uses the models.
     with suppress(ValueError):
         state.apps  # noqa: B018
@@ -483,15 +483,15 @@ def _find_referrers(state: ProjectState, key: ModelKey) -> set[ModelKey]:
     referrers: set[ModelKey] = set()
     targets = {key}
     while targets:
-        found = {
+        new_referrers = {
             other_key: model
             for other_key, model in state.models.items()
             if other_key not in referrers and targets.intersection(_get_targets(model))
         }
-        referrers.update(found)
+        referrers.update(new_referrers)
         targets = {
             other_key
-            for other_key, model in found.items()
+            for other_key, model in new_referrers.items()
             if _passes_on_key(model, referenced_names)
         }
     return referrers

@@ -374,7 +374,7 @@ def is_in_sync(backend: Backend, shadow: ShadowColumn) -> bool:
     trigger_and_column = online.find_objects(backend, shadow.table, shadow.name)
     if len(trigger_and_column) != 2:
         return False
-    return all(found.is_valid for found in trigger_and_column)
+    return all(catalog_object.is_valid for catalog_object in trigger_and_column)
 
 
 def get_backfill_sql(swap: ColumnSwap) -> tuple[str, str]:
