@@ -5,6 +5,10 @@
 As in a real application, the models form one connected graph. The figures are seconds
 of CPU, except for the time that a reader of the first altered table has to wait. The
 exit code is 1 if a figure exceeds its limit.
+
+The deployment misses its limit, at about 1.3. A quarter of its time is the previews
+that find long locks before the first step. They plan each step once more. To reuse
+their result would be to run SQL that was written for an earlier state of the database.
 """
 
 import argparse
