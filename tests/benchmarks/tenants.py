@@ -6,7 +6,7 @@ Syzygy's two commands are compared with one plain ``migrate_schemas``, on copies
 database. The exit code is 1 if a deployment exceeds its limit. Elapsed time includes
 the server's work. CPU time doesn't, but a busy machine has less effect on it.
 
-The deployment with a change misses its limit, at about 3. Two plain commands already
+The deployment with a change misses its limit, at 2.7 to 3.5. Two plain commands already
 take almost twice as long as one, and a tenant's journal is read anew after each step.
 """
 

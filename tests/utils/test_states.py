@@ -150,6 +150,7 @@ HISTORIES: dict[str, tuple[list[Any], list[Any]]] = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("first", "second"), HISTORIES.values(), ids=HISTORIES)
 @pytest.mark.parametrize("is_new", [True, False], ids=["new", "in-use"])
 def test_related_tables_end_as_with_django(
