@@ -32,7 +32,13 @@ from syzygy.planning.request import Faking, Goal
 from syzygy.planning.rewritten_history import find_foreign_records
 from syzygy.planning.rollback import is_only_recorded
 from syzygy.planning.selection import Selection
-from syzygy.planning.undo import LAST, Undo, find_missing, find_squashes
+from syzygy.planning.undo import (
+    LAST,
+    Undo,
+    find_missing,
+    find_replacement,
+    find_squashes,
+)
 from syzygy.stages.decision import judge_migrations
 from syzygy.stages.effects import flatten
 from syzygy.stages.graph import Key
@@ -81,18 +87,17 @@ def refuse_undo_without_files(loader: Loader, undo: Undo) -> None:
     begun.
     """
     for key in find_missing(undo, loader):
+        replacement = find_replacement(loader, key)
         for squashed_key in find_squashes(loader, key):
             _refuse_squash_of_earlier(loader, undo, loader.replacements[squashed_key])
-            if squashed_key in loader.graph.nodes:
+            if squashed_key == replacement:
                 break
-        else:
-            if not undo.accepts_missing_file(key):
-                name = format_migration(key)
-                raise CommandError(
-                    f"This release doesn't have the migration {name}. Nothing was "
-                    "undone. Run the command with the release that applied the "
-                    "migration."
-                )
+        if replacement is None and not undo.accepts_missing_file(key):
+            name = format_migration(key)
+            raise CommandError(
+                f"This release doesn't have the migration {name}. Nothing was undone. "
+                "Run the command with the release that applied the migration."
+            )
 
 
 def _refuse_squash_of_earlier(loader: Loader, undo: Undo, squashed: Migration) -> None:

@@ -27,7 +27,10 @@ from syzygy.utils.states import ModelKey
 def find_relaxed(
     schema: TransitionalSchema, schedule: Schedule, history: History
 ) -> Iterator[tuple[Migration, str]]:
-    """Yield the reverted migrations that have taken over relaxed tables, with these."""
+    """Yield each migration whose reversal would lose a table's temporary changes.
+
+    Each item is the migration, and the name of the table that it has taken over.
+    """
     if not schedule.is_backward:
         return
     migration_plan = schedule.migration_plan

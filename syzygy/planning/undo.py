@@ -131,10 +131,9 @@ def plan_undo(undo: Undo, history: History) -> MigrationPlan:
     applied = {key for key in loader.graph.nodes if key in loader.applied_migrations}
     reverted = {key for key in applied if get_whole_key(key) in migrations}
     for key in find_missing(undo, loader):
-        for squashed_key in find_squashes(loader, key):
-            if squashed_key in loader.graph.nodes:
-                reverted.add(squashed_key)
-                break
+        replacement = find_replacement(loader, key)
+        if replacement:
+            reverted.add(replacement)
     return [
         (migration, True)
         for migration in reversed(history.get_all_in_order())
@@ -154,6 +153,14 @@ def find_missing(undo: Undo, loader: Loader) -> list[Key]:
         if has_run and key not in loader.graph.nodes:
             missing.append(key)
     return missing
+
+
+def find_replacement(loader: Loader, key: Key) -> Key | None:
+    """Return the squashed migration that the graph has in place of a migration."""
+    for squashed_key in find_squashes(loader, key):
+        if squashed_key in loader.graph.nodes:
+            return squashed_key
+    return None
 
 
 def find_squashes(loader: Loader, key: Key) -> list[Key]:
