@@ -26,7 +26,7 @@ from syzygy.stages.decision import (
     has_conversion,
     judge_migrations,
 )
-from syzygy.stages.graph import Key
+from syzygy.stages.graph import MigrationKey
 from syzygy.stages.ordering import may_overtake
 from syzygy.stages.rules.verdicts import (
     DECLARED,
@@ -109,7 +109,7 @@ class MigrationAutodetector(internals.AutodetectorHooks):
         }
         self.refusals: list[str] = []
         # The migrations that are written in place of each detected one.
-        self._replacements: dict[Key, list[Migration]] = {}
+        self._replacements: dict[MigrationKey, list[Migration]] = {}
 
         detected = _sort_by_dependencies(found)
         for migration in detected:
@@ -231,7 +231,7 @@ class MigrationAutodetector(internals.AutodetectorHooks):
 
     def _get_dependencies(
         self, migration: Migration, stage: Stage | None, detected: Migration
-    ) -> list[Key]:
+    ) -> list[MigrationKey]:
         """Return the dependencies of the next file for a detected migration."""
         app_label = detected.app_label
         app_migrations = self.migrations[app_label]
@@ -255,7 +255,7 @@ class MigrationAutodetector(internals.AutodetectorHooks):
         return dependencies
 
     def _find_last_needed(
-        self, migration: Migration, stage: Stage | None, dependency: Key
+        self, migration: Migration, stage: Stage | None, dependency: MigrationKey
     ) -> Migration | None:
         """Return the last file of a dependency that ``migration`` has to follow."""
         for other in reversed(self._replacements[dependency]):
@@ -279,7 +279,7 @@ def _sort_by_dependencies(
             key = (migration.app_label, migration.name)
             migrations[key] = migration
 
-    sorter: TopologicalSorter[Key] = TopologicalSorter()
+    sorter: TopologicalSorter[MigrationKey] = TopologicalSorter()
     for key, migration in migrations.items():
         # The other dependencies are on disk.
         detected_dependencies = migrations.keys() & migration.dependencies

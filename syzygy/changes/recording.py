@@ -20,8 +20,9 @@ from syzygy.changes.translation import (
     find_earlier_place,
     locate,
 )
-from syzygy.journal.records import Entry, EntryKey, EntryStatus, MigrationKey
+from syzygy.journal.records import Entry, EntryKey, EntryStatus
 from syzygy.journal.tables import Journal
+from syzygy.stages.graph import MigrationKey
 from syzygy.utils.states import ModelKey, advance, get_model
 
 

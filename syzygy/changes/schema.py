@@ -27,10 +27,11 @@ from syzygy.changes.translation import (
     find_temporary_changes,
     locate,
 )
-from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind, MigrationKey
+from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
 from syzygy.journal.tables import Journal
 from syzygy.rows.defaults import get_purpose, is_null_default
 from syzygy.stages.field_copies import with_options
+from syzygy.stages.graph import MigrationKey
 from syzygy.utils.states import copy_models, get_model
 
 # With these statuses, the statement of an entry may or may not have run.

@@ -17,7 +17,6 @@ from syzygy.backends.postgresql import shadow_columns
 from syzygy.backends.statements import Access, QuotedColumn, Statement
 from syzygy.constants import Stage
 from syzygy.deployment import work_locks
-from syzygy.journal.records import MigrationKey
 from syzygy.online import conflicts
 from syzygy.online.planner import OnlinePlanner
 from syzygy.operations import Backfill
@@ -26,6 +25,7 @@ from syzygy.planning.request import Request
 from syzygy.preview.plan import PlannedStep, make_plan
 from syzygy.rows.ranges import find_enqueued_backfill
 from syzygy.stages.effects import Effect, flatten, get_effect
+from syzygy.stages.graph import MigrationKey
 from syzygy.stages.ordering import find_blockers
 from syzygy.stages.split import get_key
 from syzygy.steps.collecting import CollectedSQL

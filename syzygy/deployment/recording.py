@@ -7,7 +7,7 @@ from syzygy.planning import rewritten_history
 from syzygy.planning.planner import Planner
 from syzygy.planning.post_deploy import PostDeployPlanner
 from syzygy.planning.request import Goal
-from syzygy.stages.graph import Key
+from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_key
 from syzygy.steps.step import Step
 
@@ -93,7 +93,7 @@ class RolloutRecorder:
         applied = known.intersection(self.loader.applied_migrations)
         self.rollouts.end_post_deploy(applied, held, planner.request.app_label)
 
-    def _find_left_out(self, held: set[Key]) -> set[Key]:
+    def _find_left_out(self, held: set[MigrationKey]) -> set[MigrationKey]:
         """Return the pending migrations of open rollouts that come after the target.
 
         This release may not have their files.
@@ -107,7 +107,7 @@ class RolloutRecorder:
             (app_label, name) for app_label, name in pending if app_label in app_labels
         }
 
-    def find_orphans(self) -> list[Key]:
+    def find_orphans(self) -> list[MigrationKey]:
         """Return the applied migrations of open rollouts that have no file here."""
         known = self.loader.get_known()
         applied = self.loader.applied_migrations

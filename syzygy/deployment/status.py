@@ -17,11 +17,12 @@ from syzygy.backends import get_backend
 from syzygy.backends.replicas import find_replicas
 from syzygy.constants import Stage
 from syzygy.journal.loader import History
-from syzygy.journal.records import Entry, Kind, MigrationKey, Rollout, Status
+from syzygy.journal.records import Entry, Kind, Rollout, Status
 from syzygy.journal.tables import TolerantJournal
 from syzygy.planning import drop_delay, rewritten_history
 from syzygy.planning.columns import Name
 from syzygy.rows.ranges import EnqueuedBackfill, find_enqueued
+from syzygy.stages.graph import MigrationKey
 from syzygy.utils.output import format_database_options, format_time
 
 _DESCRIPTIONS = {

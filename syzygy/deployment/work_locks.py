@@ -15,13 +15,13 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.constants import Stage
 from syzygy.journal.lock import work_locks
-from syzygy.journal.records import MigrationKey
 from syzygy.journal.tables import Journal
 from syzygy.operations import Backfill
 from syzygy.planning.planner import Planner
 from syzygy.rows.ranges import find_enqueued
 from syzygy.stages.effects import flatten
 from syzygy.stages.fields import get_table
+from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_key
 from syzygy.steps.database import DatabaseUse
 from syzygy.utils.output import format_migration

@@ -16,7 +16,7 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.journal.records import RolloutMigration
 from syzygy.journal.tables import Journal
-from syzygy.stages.graph import Key, get_ancestry
+from syzygy.stages.graph import MigrationKey, get_ancestry
 from syzygy.stages.ordering import may_overtake
 from syzygy.stages.skipping import has_overtaken, restore_skipped
 from syzygy.stages.split import (
@@ -34,7 +34,7 @@ from syzygy.utils.states import State, copy_models
 class _Files(NamedTuple):
     """What Django's loader reads from the disk."""
 
-    migrations: dict[Key, Migration]
+    migrations: dict[MigrationKey, Migration]
     migrated_apps: set[str]
     unmigrated_apps: set[str]
 
@@ -43,7 +43,7 @@ class Loader(MigrationLoader):
     """Loads the migrations, some of which may be applied out of order, or in part."""
 
     # Django's stubs have the wrong type for the records.
-    applied_migrations: dict[Key, Any]
+    applied_migrations: dict[MigrationKey, Any]
 
     @cached_property
     def journal(self) -> Journal:
@@ -87,7 +87,9 @@ class Loader(MigrationLoader):
             # "migrate --prune" forgets each applied migration that isn't on disk.
             self.disk_migrations[first_key] = first_part
 
-    def name_operations(self, key: Key, positions: Container[int]) -> dict[int, str]:
+    def name_operations(
+        self, key: MigrationKey, positions: Container[int]
+    ) -> dict[int, str]:
         """Return the class name of each operation at these positions in a file."""
         operations = self.disk_migrations[key].operations
         return {
@@ -96,7 +98,7 @@ class Loader(MigrationLoader):
             if position in positions
         }
 
-    def get_node(self, key: Key) -> Migration:
+    def get_node(self, key: MigrationKey) -> Migration:
         """Return a migration as in the graph: maybe split, or with skipped operations.
 
         Raises ``KeyError`` if the graph doesn't have the migration.
@@ -120,7 +122,7 @@ class Loader(MigrationLoader):
             if not is_applied(key, applied)
         ]
 
-    def get_known(self) -> set[Key]:
+    def get_known(self) -> set[MigrationKey]:
         """Return the migrations of this release, including those it has squashed."""
         known = set(self.disk_migrations)
         for migration in self.replacements.values():
@@ -185,7 +187,7 @@ class Loader(MigrationLoader):
         return False
 
 
-def _make_edited_error(key: Key, recorded: RolloutMigration) -> CommandError:
+def _make_edited_error(key: MigrationKey, recorded: RolloutMigration) -> CommandError:
     operations = ", ".join(
         f"{name} (number {position + 1})"
         for position, name in zip(recorded.first_part, recorded.operations, strict=True)
@@ -205,10 +207,10 @@ class Recorder(MigrationRecorder):
         self.loader = loader
         self.journal = loader.journal
 
-    def applied_migrations(self) -> dict[Key, Any]:
+    def applied_migrations(self) -> dict[MigrationKey, Any]:
         """Return the keys of the applied migrations and first parts, but no records."""
         first_parts = self.journal.get_first_parts()
-        applied: dict[Key, None] = {}
+        applied: dict[MigrationKey, None] = {}
         if self.has_table():
             applied = dict.fromkeys(self.migration_qs.values_list("app", "name"))
         for key in first_parts:

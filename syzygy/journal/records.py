@@ -11,9 +11,8 @@ from typing import Any, NamedTuple, TypeAlias
 from django.utils import timezone
 
 from syzygy.constants import Stage
+from syzygy.stages.graph import MigrationKey
 
-# The app label and the name.
-MigrationKey: TypeAlias = tuple[str, str]
 # The parameters of an entry, as JSON. Each kind of entry has its own.
 Definition: TypeAlias = dict[str, Any]
 

@@ -6,8 +6,9 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.utils import timezone
 
 from syzygy.constants import Stage
-from syzygy.journal.records import MigrationKey, Rollout, RolloutMigration, Status
+from syzygy.journal.records import Rollout, RolloutMigration, Status
 from syzygy.journal.tables import Journal
+from syzygy.stages.graph import MigrationKey
 
 
 class RolloutTracker:

@@ -29,11 +29,11 @@ from syzygy.journal.records import (
     EntryKey,
     EntryStatus,
     Kind,
-    MigrationKey,
     Rollout,
     RolloutMigration,
     Status,
 )
+from syzygy.stages.graph import MigrationKey
 
 ROLLOUTS_TABLE = "syzygy_rollout"
 ENTRIES_TABLE = "syzygy_temporary_change"

@@ -12,7 +12,7 @@ from syzygy.lint.copies import COPY_THEN_DROP
 from syzygy.lint.findings import group_by_migration, shorten
 from syzygy.lint.linter import lint, select_own
 from syzygy.lint.source import get_path
-from syzygy.stages.graph import Key
+from syzygy.stages.graph import MigrationKey
 from syzygy.stages.ordering import find_blockers
 from syzygy.stages.rules.verdicts import DECLARED, Verdict
 from syzygy.stages.schedule import Schedule
@@ -62,7 +62,9 @@ def describe_acceptance(
     return "\n".join(lines)
 
 
-def _find_migrations_to_declare(graph: MigrationGraph, schedule: Schedule) -> set[Key]:
+def _find_migrations_to_declare(
+    graph: MigrationGraph, schedule: Schedule
+) -> set[MigrationKey]:
     """Return the migrations that solve all problems if they are pre-deploy."""
     verdicts = schedule.verdicts
     pre_deploy = set()

@@ -15,7 +15,7 @@ from django.db.migrations import Migration
 from syzygy.lint.findings import Finding
 from syzygy.lint.git import ChangedFile, find_changed
 from syzygy.lint.source import locate
-from syzygy.stages.graph import Key
+from syzygy.stages.graph import MigrationKey
 
 FINDING_CODE = "edited-migration"
 EXPLANATION = """\
@@ -36,7 +36,7 @@ EXCERPT_CONTEXT = 40
 
 
 def find_edited_migrations(
-    migrations: Mapping[Key, Migration], ref: str
+    migrations: Mapping[MigrationKey, Migration], ref: str
 ) -> Iterator[Finding]:
     """Yield a warning for each migration edited or deleted since the commit ``ref``.
 
@@ -44,7 +44,7 @@ def find_edited_migrations(
     """
     changed_files = find_changed(migrations, ref)
     old_versions = _parse_old_versions(changed_files)
-    replaced: set[Key] = set()
+    replaced: set[MigrationKey] = set()
     for migration in migrations.values():
         # Old migrations may have lists instead of tuples.
         for app_label, name in migration.replaces:
@@ -108,9 +108,9 @@ def _report_deletion(file: ChangedFile) -> Finding:
     )
 
 
-def _read_replaces(tree: ast.Module) -> set[Key]:
+def _read_replaces(tree: ast.Module) -> set[MigrationKey]:
     """Return the migrations that a file lists literally in ``replaces``."""
-    keys: set[Key] = set()
+    keys: set[MigrationKey] = set()
     for statement in _get_statements(tree):
         if not isinstance(statement, ast.Assign):
             continue
@@ -119,7 +119,7 @@ def _read_replaces(tree: ast.Module) -> set[Key]:
     return keys
 
 
-def _find_string_pairs(expression: ast.expr) -> Iterator[Key]:
+def _find_string_pairs(expression: ast.expr) -> Iterator[MigrationKey]:
     """Yield each tuple of two string literals in an expression."""
     for node in ast.walk(expression):
         match node:

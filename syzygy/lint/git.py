@@ -11,7 +11,7 @@ from pathlib import Path
 from django.core.management import CommandError
 from django.db.migrations.loader import MigrationLoader
 
-from syzygy.stages.graph import Key
+from syzygy.stages.graph import MigrationKey
 
 logger = logging.getLogger("syzygy")
 
@@ -20,12 +20,12 @@ logger = logging.getLogger("syzygy")
 class ChangedFile:
     """A migration file that was modified or deleted, with its previous content."""
 
-    key: Key
+    key: MigrationKey
     path: Path
     old_source: str
 
 
-def find_new(migrations: Collection[Key], ref: str) -> set[Key]:
+def find_new(migrations: Collection[MigrationKey], ref: str) -> set[MigrationKey]:
     """Return those of ``migrations`` whose files aren't in the commit ``ref``.
 
     Uncommitted files count as new. Ignored files don't, because a virtual environment
@@ -42,7 +42,7 @@ def find_new(migrations: Collection[Key], ref: str) -> set[Key]:
     return added_files.keys() & migrations
 
 
-def find_committed(migrations: Collection[Key], ref: str) -> set[Key]:
+def find_committed(migrations: Collection[MigrationKey], ref: str) -> set[MigrationKey]:
     """Return the migrations in the commit ``ref``, including those deleted since.
 
     Only the apps of the given migrations are examined. Raises ``CommandError`` like
@@ -52,7 +52,7 @@ def find_committed(migrations: Collection[Key], ref: str) -> set[Key]:
     return set(_select_migration_files(migrations, names))
 
 
-def find_changed(migrations: Collection[Key], ref: str) -> list[ChangedFile]:
+def find_changed(migrations: Collection[MigrationKey], ref: str) -> list[ChangedFile]:
     """Return the migration files that this branch has modified or deleted.
 
     Only the apps of the given migrations are examined. The comparison starts at the
@@ -146,8 +146,8 @@ def _list_files(subcommand: str, *arguments: str) -> set[str]:
 
 
 def _select_migration_files(
-    migrations: Iterable[Key], names: Iterable[str]
-) -> dict[Key, str]:
+    migrations: Iterable[MigrationKey], names: Iterable[str]
+) -> dict[MigrationKey, str]:
     """Return those of ``names`` that are migration files in the apps of ``migrations``.
 
     The names are relative to the root of the repository. The files don't have to exist.

@@ -19,16 +19,18 @@ from syzygy.preview.reports import describe_effect
 from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.effects import flatten
 from syzygy.stages.fields import get_table
-from syzygy.stages.graph import Key
+from syzygy.stages.graph import MigrationKey
 from syzygy.stages.rules.verdicts import NO_EFFECT
 from syzygy.utils.states import model_key
 
 UNKNOWN_LOCKS = "depends on its Python code or SQL"
 
 
-def read_steps(connection: BaseDatabaseWrapper) -> dict[Key, list[PlannedStep]]:
+def read_steps(
+    connection: BaseDatabaseWrapper,
+) -> dict[MigrationKey, list[PlannedStep]]:
     """Return the steps that the two stages would run for each pending migration."""
-    steps: dict[Key, list[PlannedStep]] = defaultdict(list)
+    steps: dict[MigrationKey, list[PlannedStep]] = defaultdict(list)
     for planned in _plan_both_stages(connection):
         if planned.step.owner:
             steps[planned.step.owner].append(planned)

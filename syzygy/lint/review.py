@@ -20,7 +20,7 @@ from syzygy.lint.problems import report_problems
 from syzygy.preview.plan import PlannedStep
 from syzygy.stages.decision import JudgedMigration, judge_rollouts
 from syzygy.stages.destructive_sql import find_destructive_sql
-from syzygy.stages.graph import Key, find_exempt_migrations
+from syzygy.stages.graph import MigrationKey, find_exempt_migrations
 from syzygy.stages.rules.verdicts import SPLIT, Verdict
 from syzygy.stages.schedule import make_schedule
 
@@ -68,7 +68,7 @@ def review_all(connection: BaseDatabaseWrapper) -> Report:
     return review.run(checked, each_alone=True)
 
 
-def _get_own_migrations(loader: MigrationLoader) -> dict[Key, Migration]:
+def _get_own_migrations(loader: MigrationLoader) -> dict[MigrationKey, Migration]:
     return {
         key: migration
         for key, migration in loader.disk_migrations.items()
@@ -76,7 +76,7 @@ def _get_own_migrations(loader: MigrationLoader) -> dict[Key, Migration]:
     }
 
 
-def _select_migrations(loader: MigrationLoader) -> set[Key]:
+def _select_migrations(loader: MigrationLoader) -> set[MigrationKey]:
     """Return the project's own migrations that come after the baseline."""
     graph = loader.graph
     own_keys = {key for key in _get_own_migrations(loader) if key in graph.nodes}
@@ -101,10 +101,10 @@ class _Review:
         # These stay empty without a database. Locks are then estimated from the
         # operations.
         self.existing_tables: Collection[str] = ()
-        self.planned_steps: Mapping[Key, list[PlannedStep]] = {}
+        self.planned_steps: Mapping[MigrationKey, list[PlannedStep]] = {}
         self.report = Report(findings=[], summaries=[])
 
-    def run(self, checked: Collection[Key], *, each_alone: bool) -> Report:
+    def run(self, checked: Collection[MigrationKey], *, each_alone: bool) -> Report:
         rollouts = judge_rollouts(self.graph, checked, each_alone=each_alone)
         for rollout in rollouts:
             self._add_rollout(rollout)
@@ -130,7 +130,7 @@ class _Review:
     def _add_migrations(
         self,
         rollout: Sequence[JudgedMigration],
-        scheduled_verdicts: Mapping[Key, Verdict],
+        scheduled_verdicts: Mapping[MigrationKey, Verdict],
         findings: Sequence[Finding],
     ) -> None:
         """Add the migrations of a rollout to the report, each with its findings."""

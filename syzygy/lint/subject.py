@@ -12,7 +12,7 @@ from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.drops import Drop
 from syzygy.stages.effects import Effect, get_effect
 from syzygy.stages.fields import get_table
-from syzygy.stages.graph import Key
+from syzygy.stages.graph import MigrationKey
 from syzygy.stages.rules.verdicts import NO_EFFECT, Verdict
 from syzygy.utils.sql.actions import DDLAction, find_ddl_actions
 from syzygy.utils.states import ModelKey, model_key
@@ -100,7 +100,7 @@ class Subject:
 
 def get_subjects(
     rollout: Iterable[JudgedMigration],
-    scheduled: Mapping[Key, Verdict],
+    scheduled: Mapping[MigrationKey, Verdict],
     backend: Backend,
 ) -> list[Subject]:
     """Return the operations of migrations that are deployed together, in order.
@@ -129,7 +129,7 @@ def get_subjects(
 
 
 def _get_stage(
-    judged: JudgedMigration, position: int, scheduled: Mapping[Key, Verdict]
+    judged: JudgedMigration, position: int, scheduled: Mapping[MigrationKey, Verdict]
 ) -> Stage:
     if judged.first_part:
         is_first = position in judged.first_part

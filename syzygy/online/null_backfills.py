@@ -14,8 +14,8 @@ from django.db.models import Field
 
 from syzygy.backends.postgresql import shadow_columns
 from syzygy.backends.statements import QuotedColumn, Statement
-from syzygy.journal.records import MigrationKey
 from syzygy.rows.backfills import backfill_table
+from syzygy.stages.graph import MigrationKey
 from syzygy.steps.database import Database
 from syzygy.steps.step import Step, make_backfill_step
 from syzygy.utils.sql.text import unquote

@@ -26,7 +26,6 @@ from syzygy.backends.postgresql.online import Build, Recipe
 from syzygy.backends.postgresql.shadow_columns import ColumnSwap
 from syzygy.backends.statements import QuotedColumn, Statement
 from syzygy.constants import Stage
-from syzygy.journal.records import MigrationKey
 from syzygy.online.building import Builder
 from syzygy.online.null_backfills import NullBackfills
 from syzygy.online.obstacles import ACCEPT_LOCK
@@ -34,6 +33,7 @@ from syzygy.online.prebuilt import PrebuiltObjects, drop_prebuilt
 from syzygy.online.swaps import SwapSteps
 from syzygy.rows import nulls
 from syzygy.rows.violations import CannotCheck
+from syzygy.stages.graph import MigrationKey
 from syzygy.steps.collecting import CollectedSQL
 from syzygy.steps.database import Database
 from syzygy.steps.step import Steps, make_check_step

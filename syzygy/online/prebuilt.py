@@ -18,8 +18,9 @@ from syzygy.backends.postgresql import online
 from syzygy.backends.statements import Statement
 from syzygy.changes.translation import locate
 from syzygy.constants import Stage
-from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind, MigrationKey
+from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
 from syzygy.online import conflicts
+from syzygy.stages.graph import MigrationKey
 from syzygy.steps.database import Database
 from syzygy.steps.step import JournalUpdate, Steps
 from syzygy.utils.output import format_database_options, say

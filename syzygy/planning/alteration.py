@@ -17,7 +17,7 @@ from syzygy.backends.statements import Obstacle, Statement
 from syzygy.changes.elements import get_state_field
 from syzygy.changes.recording import recorded
 from syzygy.changes.translation import TemporaryChanges, locate
-from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind, MigrationKey
+from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
 from syzygy.online.obstacles import find_obstacle, suggest_separate_files
 from syzygy.online.planner import OnlinePlanner
 from syzygy.online.prebuilt import forget_taken_over_columns, has_leftovers
@@ -25,6 +25,7 @@ from syzygy.operations import find_conversions
 from syzygy.rows.defaults import get_purpose
 from syzygy.stages.effects import flatten
 from syzygy.stages.fields import get_table
+from syzygy.stages.graph import MigrationKey
 from syzygy.steps import project_code
 from syzygy.steps.collecting import CollectedSQL, Collector
 from syzygy.steps.database import Database
@@ -120,7 +121,7 @@ class Alteration:
             precedes_dropped_column=self.precedes_dropped_column,
             separates_constraints=is_online and database.backend.builds_online,
             is_guarded=partial(
-                database.is_guarded, allows_long_locks=self._allows_long_locks
+                database.is_guarded, allow_long_locks=self._allow_long_locks
             ),
         )
 
@@ -158,8 +159,8 @@ class Alteration:
         return tables
 
     @property
-    def _allows_long_locks(self) -> bool:
-        return self.owner in self.database.accepting_migrations
+    def _allow_long_locks(self) -> bool:
+        return self.owner in self.database.allow_long_locks_in
 
     @property
     def _owner_of_changes(self) -> MigrationKey | None:
@@ -250,7 +251,7 @@ class Alteration:
             is_atomic=is_atomic,
             is_destructive=self.is_destructive and bool(collected.statements),
             runs_python=collected.runs_python,
-            allows_long_locks=self._allows_long_locks,
+            allow_long_locks=self._allow_long_locks,
             caveats=[*collected.caveats, *online_planner.caveats],
             obstacle=obstacle or self._explain(online_planner),
             migration_run=self.migration_run,

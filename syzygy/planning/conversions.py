@@ -16,11 +16,12 @@ from syzygy.backends import timeouts
 from syzygy.changes.strategies.base import PlannedRollout
 from syzygy.changes.strategies.convert_fields import ConvertFieldsStrategy
 from syzygy.journal.loader import History
-from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind, MigrationKey
+from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
 from syzygy.journal.tables import Journal
 from syzygy.operations import ConvertFields, RevertConversion, find_conversions
 from syzygy.rows.conversions import Conversion, Side
 from syzygy.stages.effects import flatten
+from syzygy.stages.graph import MigrationKey
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_key
 from syzygy.steps.database import Database

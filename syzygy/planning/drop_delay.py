@@ -36,7 +36,7 @@ from syzygy.operations import find_conversions
 from syzygy.planning import waiting
 from syzygy.planning.columns import Name, Names, format_names
 from syzygy.stages.effects import flatten
-from syzygy.stages.graph import Key
+from syzygy.stages.graph import MigrationKey
 from syzygy.stages.ordering import find_blockers
 from syzygy.stages.split import get_key
 from syzygy.steps.database import Database, DatabaseUse
@@ -56,11 +56,11 @@ class Hold:
     migration: Migration
     names: Collection[Name] = ()
     until: datetime | None = None
-    follows: Key | None = None
+    follows: MigrationKey | None = None
     is_new: bool = False
 
     @property
-    def cause(self) -> Key:
+    def cause(self) -> MigrationKey:
         """The migration whose drops cause this hold."""
         return self.follows or get_key(self.migration)
 
@@ -96,7 +96,7 @@ def select_holds(
     drops = find_drops(database, history, migrations)
     held_drops = database.journal.get_held_drops()
     held_since = {entry.owner: entry.since for entry in held_drops}
-    holds: dict[Key, Hold] = {}
+    holds: dict[MigrationKey, Hold] = {}
     for migration in migrations:
         key = get_key(migration)
         current_time = timezone.now()
@@ -119,7 +119,7 @@ def select_holds(
 
 def find_drops(
     database: Database, history: History, migrations: Sequence[Migration]
-) -> dict[Key, Names]:
+) -> dict[MigrationKey, Names]:
     """Return the columns and tables with data that each pending migration drops."""
     collector = _DropCollector(database, migrations)
     state = history.get_state()
@@ -132,7 +132,7 @@ def find_staying(
     journal: Journal,
     history: History,
     holds: Iterable[Hold],
-    ends: Callable[[Key], bool],
+    ends: Callable[[MigrationKey], bool],
 ) -> list[Migration]:
     """Return the migrations that stay held, even if a command's targets leave them out.
 
@@ -147,7 +147,7 @@ def find_staying(
     return history.sort(migrations)
 
 
-def advise_drop_now(loader: Loader, held: Key) -> str:
+def advise_drop_now(loader: Loader, held: MigrationKey) -> str:
     """Return the instructions for applying a held migration before it is due."""
     name = format_migration(held)
     # The last migration of this list is the held one.
@@ -172,7 +172,7 @@ class _DropCollector:
 
     def __init__(self, database: Database, migrations: Sequence[Migration]) -> None:
         self.alias = database.connection.alias
-        self.drops: dict[Key, Names] = defaultdict(set)
+        self.drops: dict[MigrationKey, Names] = defaultdict(set)
         # The models that the migrations create.
         self.new_models: set[ModelKey] = set()
         # The fields that the migrations add, and the old fields of conversions.

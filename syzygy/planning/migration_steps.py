@@ -41,7 +41,7 @@ def make_alteration(
     migration_run = MigrationRun(
         migration,
         is_backward,
-        allows_long_locks=key in database.accepting_migrations,
+        allow_long_locks=key in database.allow_long_locks_in,
     )
     precedes_dropped_column = database.is_in_use and overtakes_dropped_column(
         loader.graph, get_graph_key(migration), loader.applied_migrations

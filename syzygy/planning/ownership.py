@@ -15,7 +15,7 @@ from syzygy.journal.tables import Journal
 from syzygy.planning.request import Goal
 from syzygy.planning.selection import Selection
 from syzygy.planning.undo import Undo
-from syzygy.stages.graph import Key
+from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_key
 
 
@@ -28,15 +28,15 @@ class Ownership:
     stay in any case.
     """
 
-    migrations: Collection[Key] = field(default_factory=set)
+    migrations: Collection[MigrationKey] = field(default_factory=set)
     abandoned_apps: Collection[str] = field(default_factory=set)
-    kept: Collection[Key] = field(default_factory=set)
+    kept: Collection[MigrationKey] = field(default_factory=set)
 
     def owns(self, entry: Entry) -> bool:
         """Return whether the command ends a temporary change."""
         return self.owns_migration(entry.owner)
 
-    def owns_migration(self, key: Key) -> bool:
+    def owns_migration(self, key: MigrationKey) -> bool:
         """Return whether the command ends the temporary changes of a migration."""
         if key in self.kept:
             return False
@@ -70,7 +70,7 @@ def _for_all_apps(loader: Loader) -> Ownership:
 def _for_undo(undo: Undo, journal: Journal) -> Ownership:
     """Return what ``migrate --undo`` owns: all except earlier, unfinished rollouts."""
     undone_ids = {rollout.id for rollout in undo.rollouts}
-    kept: set[Key] = set()
+    kept: set[MigrationKey] = set()
     for rollout in journal.get_open():
         if rollout.id not in undone_ids:
             kept.update(rollout.migrations)
@@ -81,7 +81,7 @@ def _for_undo(undo: Undo, journal: Journal) -> Ownership:
 
 def _for_app(loader: Loader, selection: Selection) -> Ownership:
     """Return what ``migrate APP`` owns: its targets and their ancestors."""
-    ancestors: set[Key] = set()
+    ancestors: set[MigrationKey] = set()
     for target in selection.targets:
         if target not in loader.graph.nodes:  # The target is "zero".
             continue

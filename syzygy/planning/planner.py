@@ -197,7 +197,7 @@ def _describe_database(loader: Loader, request: Request) -> Database:
         use = DatabaseUse.TEST
     else:
         use = DatabaseUse.LIVE
-    accepting_migrations = {
+    allow_long_locks_in = {
         key
         for key, migration in loader.disk_migrations.items()
         if getattr(migration, "allow_long_locks", False)
@@ -205,6 +205,6 @@ def _describe_database(loader: Loader, request: Request) -> Database:
     return Database(
         loader.journal,
         use=use,
-        accepts_long_locks=request.allows_long_locks,
-        accepting_migrations=accepting_migrations,
+        allow_long_locks=request.allow_long_locks,
+        allow_long_locks_in=allow_long_locks_in,
     )

@@ -41,7 +41,7 @@ from syzygy.planning.undo import (
 )
 from syzygy.stages.decision import judge_migrations
 from syzygy.stages.effects import flatten
-from syzygy.stages.graph import Key
+from syzygy.stages.graph import MigrationKey
 from syzygy.stages.ordering import find_blockers, may_overtake
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_graph_key, get_key
@@ -142,7 +142,7 @@ def check_holds(database: Database, history: History, selection: Selection) -> N
 def _refuse_reused_names(
     history: History,
     migrations: Sequence[Migration],
-    held_names: Mapping[Key, Collection[Name]],
+    held_names: Mapping[MigrationKey, Collection[Name]],
 ) -> None:
     """Refuse to keep a column or a table whose name the release uses again."""
     keys = {get_key(migration) for migration in migrations}
@@ -196,7 +196,7 @@ def refuse_needed_migration(
         raise _make_hold_error(history.loader, holds[judged.key].cause, reason)
 
 
-def _make_hold_error(loader: Loader, held: Key, reason: str) -> CommandError:
+def _make_hold_error(loader: Loader, held: MigrationKey, reason: str) -> CommandError:
     advice = advise_drop_now(loader, held)
     return CommandError(f"{reason} Nothing was applied.\n{advice}")
 
@@ -246,7 +246,7 @@ def refuse_early_drop(journal: Journal, loader: Loader, selection: Selection) ->
             raise _make_hold_error(loader, key, reason)
 
 
-def _find_held_drops(journal: Journal, selection: Selection) -> set[Key]:
+def _find_held_drops(journal: Journal, selection: Selection) -> set[MigrationKey]:
     """Return the selected migrations whose drops are held."""
     if not selection.applies_migrations:
         return set()

@@ -38,7 +38,7 @@ class Request:
     waited_for: Removals = field(default_factory=lambda: Removals(set(), set()))
     # Whether a test or a test runner prepares a test database.
     is_test: bool = False
-    allows_long_locks: bool = False
+    allow_long_locks: bool = False
     # For a rehearsal, and for the warnings about later steps.
     ignores_drop_delay: bool = False
 

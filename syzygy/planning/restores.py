@@ -23,7 +23,7 @@ from syzygy.journal.loader import Loader
 from syzygy.journal.records import Entry, Kind, Rollout, Status
 from syzygy.journal.tables import ROLLOUTS_TABLE
 from syzygy.planning.columns import Name, Names, find_declared, format_names, get_name
-from syzygy.stages.graph import Key
+from syzygy.stages.graph import MigrationKey
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_key, get_whole_key
 from syzygy.steps import resume
@@ -68,7 +68,7 @@ class _Observation:
     recorded as applied.
     """
 
-    key: Key
+    key: MigrationKey
     is_applied: bool
     agreeing: Names
     disagreeing: Names
@@ -155,19 +155,19 @@ class _Comparison:
         self.schedule = schedule
         self.models = models
         # The newest rollout of each migration that was compared.
-        self.rollouts: dict[Key, Rollout] = {}
+        self.rollouts: dict[MigrationKey, Rollout] = {}
 
     @cached_property
     def _declared(self) -> Names:
         return find_declared(self.models)
 
     @cached_property
-    def _first_parts(self) -> dict[Key, list[int]]:
+    def _first_parts(self) -> dict[MigrationKey, list[int]]:
         migrations = self.journal.get_first_parts()
         return {key: migration.first_part for key, migration in migrations.items()}
 
     @cached_property
-    def _interrupted(self) -> set[Key]:
+    def _interrupted(self) -> set[MigrationKey]:
         """The migrations that may have some of their columns, and not the others."""
         kinds = {Kind.PREBUILT_COLUMN, Kind.UNFINISHED_STATEMENT}
         entries = self.journal.get_entries()
@@ -203,10 +203,10 @@ class _Comparison:
                 is_confirmed = True
         return wrong
 
-    def _is_applied(self, key: Key) -> bool:
+    def _is_applied(self, key: MigrationKey) -> bool:
         return key in self.loader.applied_migrations or key in self._first_parts
 
-    def _has_run(self, key: Key) -> bool:
+    def _has_run(self, key: MigrationKey) -> bool:
         """Return whether a rollout has run a migration that matters to the command."""
         rollout = self.rollouts[key]
         recorded = rollout.migrations[key]
@@ -224,7 +224,9 @@ class _Comparison:
             return recorded.stage is not Stage.POST_DEPLOY
         return rollout.status is Status.COMPLETE
 
-    def _look_up(self, key: Key, *, only_this_database: bool = False) -> _Observation:
+    def _look_up(
+        self, key: MigrationKey, *, only_this_database: bool = False
+    ) -> _Observation:
         """Compare a migration with the catalog.
 
         Without ``only_this_database``, the columns of other databases may count as
@@ -271,7 +273,7 @@ class _Comparison:
             keys.update(self._find_relatives(key))
         return [self._look_up(key, only_this_database=True) for key in sorted(keys)]
 
-    def _find_siblings(self, observation: _Observation) -> list[Key]:
+    def _find_siblings(self, observation: _Observation) -> list[MigrationKey]:
         rollout = self.rollouts[observation.key]
         app_label, _ = observation.key
         return [
@@ -282,7 +284,7 @@ class _Comparison:
             and self._is_applied(key) == observation.is_applied
         ]
 
-    def _find_relatives(self, key: Key) -> set[Key]:
+    def _find_relatives(self, key: MigrationKey) -> set[MigrationKey]:
         """Return the applied descendants, or else the pending ancestors."""
         graph = self.loader.graph
         if self._is_applied(key):
@@ -317,7 +319,7 @@ class _Comparison:
                 yield self.journal.get_update_sql(corrected)
 
 
-def _without_first_parts(rollout: Rollout, keys: Container[Key]) -> Rollout:
+def _without_first_parts(rollout: Rollout, keys: Container[MigrationKey]) -> Rollout:
     corrected = deepcopy(rollout)
     for key, migration in corrected.migrations.items():
         if key in keys:

@@ -16,7 +16,7 @@ from syzygy.journal.tables import ROLLOUTS_TABLE
 from syzygy.planning.columns import Name, Names, find_declared, format_names, get_name
 from syzygy.planning.restores import name_shell
 from syzygy.stages.fields import find_field
-from syzygy.stages.graph import Key
+from syzygy.stages.graph import MigrationKey
 from syzygy.utils.output import format_migration
 
 # Entries that no migration will end.
@@ -73,7 +73,7 @@ def _has_lost_owner(loader: Loader, entry: Entry) -> bool:
     return all(time > entry.since for time in app_times)
 
 
-def _get_record_times(loader: Loader) -> dict[Key, datetime]:
+def _get_record_times(loader: Loader) -> dict[MigrationKey, datetime]:
     """Return when each applied migration was recorded in ``django_migrations``."""
     # First parts and squashed migrations have no record of their own.
     return {
@@ -169,7 +169,7 @@ def _find_unused(loader: Loader, stranded: Collection[Entry]) -> Names:
     return unused
 
 
-def _get_closing_sql(loader: Loader, owners: Collection[Key]) -> Iterator[str]:
+def _get_closing_sql(loader: Loader, owners: Collection[MigrationKey]) -> Iterator[str]:
     """Yield the statements that close rollouts which wait only for deleted files."""
     known = loader.get_known()
     table = loader.journal.qualify(ROLLOUTS_TABLE)
@@ -183,7 +183,7 @@ def _get_closing_sql(loader: Loader, owners: Collection[Key]) -> Iterator[str]:
 # Records in django_migrations that no rollout has written.
 
 
-def find_foreign_records(loader: Loader, since: Rollout) -> list[Key]:
+def find_foreign_records(loader: Loader, since: Rollout) -> list[MigrationKey]:
     """Return the migrations that were recorded after a rollout began, but by none."""
     times = {
         key: time
@@ -200,7 +200,9 @@ def find_foreign_records(loader: Loader, since: Rollout) -> list[Key]:
     ]
 
 
-def _has_recorded(loader: Loader, rollout: Rollout, key: Key, time: datetime) -> bool:
+def _has_recorded(
+    loader: Loader, rollout: Rollout, key: MigrationKey, time: datetime
+) -> bool:
     if key in rollout.migrations:
         return rollout.ended is None or time <= rollout.ended
     # Applying a squashed migration records the migrations that it replaces.
@@ -228,7 +230,7 @@ def describe_unrecorded_changes(loader: Loader) -> Iterator[str]:
 
 
 def _describe_relaxed_column(
-    loader: Loader, key: Key, operation: AddField
+    loader: Loader, key: MigrationKey, operation: AddField
 ) -> Iterator[str]:
     app_label, _ = key
     model = app_label, operation.model_name_lower

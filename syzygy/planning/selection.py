@@ -11,7 +11,7 @@ from syzygy.planning.drop_delay import Hold
 from syzygy.planning.request import Goal, Request
 from syzygy.planning.undo import Undo, plan_undo
 from syzygy.stages.decision import JudgedMigration, judge_migrations
-from syzygy.stages.graph import Key
+from syzygy.stages.graph import MigrationKey
 from syzygy.stages.schedule import MigrationPlan, Schedule, make_schedule
 from syzygy.stages.split import get_key
 from syzygy.utils import memo
@@ -37,7 +37,7 @@ class Selection:
     holds: list[Hold] = field(default_factory=list)
 
     @property
-    def keys(self) -> set[Key]:
+    def keys(self) -> set[MigrationKey]:
         """The keys of the selected migrations."""
         return {get_key(migration) for migration in self.migrations}
 
@@ -55,7 +55,7 @@ class Selection:
             return True
         return any(hold.is_new for hold in self.holds)
 
-    def withdraws(self, key: Key) -> bool:
+    def withdraws(self, key: MigrationKey) -> bool:
         """Return whether the command reverts a migration, or abandons a pending one."""
         if self.undo:
             return key in self.undo.migrations
@@ -109,7 +109,7 @@ def select(
     return Selection(request, undo, targets, migrations, schedule)
 
 
-def _plan_drop(history: History, key: Key) -> MigrationPlan:
+def _plan_drop(history: History, key: MigrationKey) -> MigrationPlan:
     """Return the migration plan of ``--drop-now``, if the migration is pending."""
     loader = history.loader
     if key not in loader.graph.nodes or key in loader.applied_migrations:
@@ -117,7 +117,7 @@ def _plan_drop(history: History, key: Key) -> MigrationPlan:
     return history.migration_plan([key])
 
 
-def _find_overtaken(loader: Loader, targets: list[Any]) -> list[Key]:
+def _find_overtaken(loader: Loader, targets: list[Any]) -> list[MigrationKey]:
     """Return the pending ancestors of applied targets. Django doesn't plan them."""
     graph = loader.graph
     applied = loader.applied_migrations

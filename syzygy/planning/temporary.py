@@ -24,7 +24,7 @@ from syzygy.changes.elements import (
 )
 from syzygy.changes.schema import AppOperation, TransitionalSchema
 from syzygy.changes.translation import TemporaryChanges, find_temporary_changes
-from syzygy.journal.records import Kind, MigrationKey
+from syzygy.journal.records import Kind
 from syzygy.planning.alteration import Alteration
 from syzygy.rows import backfills
 from syzygy.rows.defaults import get_purpose
@@ -32,7 +32,7 @@ from syzygy.rows.fields import get_field
 from syzygy.rows.violations import find_rounded, loses_decimal_places
 from syzygy.stages.field_copies import with_options
 from syzygy.stages.fields import find_field
-from syzygy.stages.graph import Key
+from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_key
 from syzygy.steps.database import Database
 from syzygy.steps.step import (
@@ -171,7 +171,7 @@ def _find_owner(
     models: ProjectState,
     key: ElementKey,
     needed: Element | None,
-) -> Key:
+) -> MigrationKey:
     """Return the first postponed migration that needs an element fully relaxed.
 
     ``needed`` is the element ``key`` as all postponed migrations together need it.

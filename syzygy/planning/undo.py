@@ -12,7 +12,7 @@ from django.utils import timezone
 from syzygy.journal.loader import History, Loader
 from syzygy.journal.records import Rollout, RolloutMigration, Status
 from syzygy.journal.tables import Journal
-from syzygy.stages.graph import Key
+from syzygy.stages.graph import MigrationKey
 from syzygy.stages.schedule import MigrationPlan
 from syzygy.stages.split import get_graph_key, get_key, get_whole_key
 from syzygy.utils.output import format_time
@@ -37,7 +37,7 @@ class Undo:
     rollouts: list[Rollout]
 
     @property
-    def migrations(self) -> dict[Key, RolloutMigration]:
+    def migrations(self) -> dict[MigrationKey, RolloutMigration]:
         """The migrations of those rollouts that aren't undone yet.
 
         The migrations of an undone rollout may have been deployed again.
@@ -56,7 +56,7 @@ class Undo:
                 return True
         return False
 
-    def accepts_missing_file(self, key: Key) -> bool:
+    def accepts_missing_file(self, key: MigrationKey) -> bool:
         """Return whether a release without a migration's file may undo its rollouts.
 
         It may if these rollouts are only pre-deployed, or if their undo has begun.
@@ -141,7 +141,7 @@ def plan_undo(undo: Undo, history: History) -> MigrationPlan:
     ]
 
 
-def find_missing(undo: Undo, loader: Loader) -> list[Key]:
+def find_missing(undo: Undo, loader: Loader) -> list[MigrationKey]:
     """Return the migrations that these rollouts have run, and the graph doesn't have.
 
     This release has squashed them, or it is older than they are.
@@ -155,7 +155,7 @@ def find_missing(undo: Undo, loader: Loader) -> list[Key]:
     return missing
 
 
-def find_replacement(loader: Loader, key: Key) -> Key | None:
+def find_replacement(loader: Loader, key: MigrationKey) -> MigrationKey | None:
     """Return the squashed migration that the graph has in place of a migration."""
     for squashed_key in find_squashes(loader, key):
         if squashed_key in loader.graph.nodes:
@@ -163,7 +163,7 @@ def find_replacement(loader: Loader, key: Key) -> Key | None:
     return None
 
 
-def find_squashes(loader: Loader, key: Key) -> list[Key]:
+def find_squashes(loader: Loader, key: MigrationKey) -> list[MigrationKey]:
     """Return the squashed migrations that replace a migration."""
     return [
         squashed_key

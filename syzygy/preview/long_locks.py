@@ -11,7 +11,7 @@ from django.db.migrations.exceptions import IrreversibleError
 from syzygy.planning.planner import Planner
 from syzygy.planning.post_deploy import PostDeployPlanner
 from syzygy.preview.plan import LongLock, PlannedStep, make_both_plans, make_plan
-from syzygy.stages.graph import Key
+from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_key
 from syzygy.steps.database import Database
 from syzygy.steps.step import Step
@@ -26,7 +26,7 @@ class LongLockGuard:
 
     def __init__(self, database: Database) -> None:
         self.database = database
-        self._warned_of: set[tuple[Key | None, str]] = set()
+        self._warned_of: set[tuple[MigrationKey | None, str]] = set()
 
     def check_plan(self, planner: Planner) -> None:
         """Raise ``CommandError`` if any step of a command takes a refused lock.

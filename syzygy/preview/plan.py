@@ -445,7 +445,7 @@ def _make_long_lock(
     cause, remedy = _find_obstacle(database.backend, step, scanned)
     if step.owner and conf.is_third_party(step.owner[0]):
         remedy = f"The migration belongs to a third-party app. {ACCEPT_LOCK}"
-    is_accepted = database.accepts_long_locks or step.allows_long_locks
+    is_accepted = database.allow_long_locks or step.allow_long_locks
     return LongLock(
         table=locked.table,
         sentence=f"{locked.table} is locked while {subject} is {verb}: {cause}.",
@@ -490,7 +490,7 @@ def _get_statements_as_sent(database: Database, step: Step) -> list[Statement]:
     statements = []
     for statement in step.statements:
         is_guarded = database.is_guarded(
-            statement.table, allows_long_locks=step.allows_long_locks
+            statement.table, allow_long_locks=step.allow_long_locks
         )
         if is_guarded:
             online_sql = database.backend.get_online_sql(statement, forecast)

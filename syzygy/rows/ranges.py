@@ -10,11 +10,12 @@ from typing import Any, Self
 from django.core.management import CommandError
 from django.core.serializers.json import DjangoJSONEncoder
 
-from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind, MigrationKey
+from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
 from syzygy.journal.tables import Journal
 from syzygy.rows import batches
 from syzygy.rows.batches import KeyRange
 from syzygy.rows.fields import Rows, get_column, get_field
+from syzygy.stages.graph import MigrationKey
 
 # Each range is a task, has a lock, and loads all migrations. More ranges wouldn't be
 # faster.

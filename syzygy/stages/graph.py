@@ -8,16 +8,19 @@ from django.db.migrations.graph import MigrationGraph
 
 from syzygy import conf
 
-Key: TypeAlias = tuple[str, str]  # The app label and the name of a migration.
+# The app label and the name of a migration.
+MigrationKey: TypeAlias = tuple[str, str]
 
 
-def get_migration(graph: MigrationGraph, key: Key) -> Migration:
+def get_migration(graph: MigrationGraph, key: MigrationKey) -> Migration:
     """Return a migration of a graph."""
     # A node is None only while the loader builds the graph.
     return cast("Migration", graph.nodes[key])
 
 
-def get_ancestry(graph: MigrationGraph, targets: Iterable[Key]) -> list[Key]:
+def get_ancestry(
+    graph: MigrationGraph, targets: Iterable[MigrationKey]
+) -> list[MigrationKey]:
     """Return the targets and all their dependencies, in Django's order."""
     keys = []
     for target in targets:
@@ -25,7 +28,7 @@ def get_ancestry(graph: MigrationGraph, targets: Iterable[Key]) -> list[Key]:
     return list(dict.fromkeys(keys))  # Without duplicates.
 
 
-def find_exempt_migrations(graph: MigrationGraph) -> set[Key]:
+def find_exempt_migrations(graph: MigrationGraph) -> set[MigrationKey]:
     """Return the migrations that need no stage.
 
     These are the migrations up to ``MIGRATION_STAGES_BASELINE``, and squashed

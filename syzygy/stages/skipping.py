@@ -14,7 +14,7 @@ from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.operations.base import Operation
 
 from syzygy.stages.fields import has_constraint
-from syzygy.stages.graph import Key, get_migration
+from syzygy.stages.graph import MigrationKey, get_migration
 from syzygy.stages.restrictions import get_unique_sets
 
 
@@ -79,9 +79,9 @@ def _removes_field_constraint(later: Operation, earlier: ops.AlterField) -> bool
 
 def skip(
     graph: MigrationGraph,
-    adding: Key,
+    adding: MigrationKey,
     addition: Operation,
-    removing: Key,
+    removing: MigrationKey,
     removal: Operation,
 ) -> None:
     """Replace two migrations in the graph with copies that omit the constraint.
@@ -99,7 +99,7 @@ def skip(
         _replace_with_skipped(graph, removing, removal, reason)
 
 
-def restore_skipped(graph: MigrationGraph, applied: Container[Key]) -> None:
+def restore_skipped(graph: MigrationGraph, applied: Container[MigrationKey]) -> None:
     """Skip each pending operation whose constraint an applied migration has removed."""
     for key in graph.nodes:
         if key in applied:
@@ -118,7 +118,7 @@ def restore_skipped(graph: MigrationGraph, applied: Container[Key]) -> None:
                     break
 
 
-def has_overtaken(graph: MigrationGraph, applied: Container[Key]) -> bool:
+def has_overtaken(graph: MigrationGraph, applied: Container[MigrationKey]) -> bool:
     """Return whether an applied migration depends on a pending one."""
     for key, node in graph.node_map.items():
         if key not in applied:
@@ -130,8 +130,8 @@ def has_overtaken(graph: MigrationGraph, applied: Container[Key]) -> bool:
 
 
 def _find_applied_successors(
-    graph: MigrationGraph, key: Key, applied: Container[Key]
-) -> Iterator[tuple[Key, Operation]]:
+    graph: MigrationGraph, key: MigrationKey, applied: Container[MigrationKey]
+) -> Iterator[tuple[MigrationKey, Operation]]:
     """Yield the operations of the applied migrations that follow ``key`` in its app.
 
     They come in Django's order, each with the key of its migration.
@@ -148,7 +148,7 @@ def _find_applied_successors(
 
 
 def _replace_with_skipped(
-    graph: MigrationGraph, key: Key, operation: Operation, reason: str
+    graph: MigrationGraph, key: MigrationKey, operation: Operation, reason: str
 ) -> None:
     """Replace the migration ``key`` with a copy in which an operation is skipped."""
     migration = copy(get_migration(graph, key))

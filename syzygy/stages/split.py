@@ -11,7 +11,7 @@ from copy import copy
 from django.db.migrations import Migration
 from django.db.migrations.graph import MigrationGraph
 
-from syzygy.stages.graph import Key, get_migration
+from syzygy.stages.graph import MigrationKey, get_migration
 
 # A prefix rather than a suffix, so that "migrate APP 0003" matches only the whole
 # migration.
@@ -38,7 +38,9 @@ class FirstPart(Migration):
         return f"{self.app_label}.{whole_name} (first part)"
 
 
-def split(graph: MigrationGraph, key: Key, positions: Collection[int]) -> Key:
+def split(
+    graph: MigrationGraph, key: MigrationKey, positions: Collection[int]
+) -> MigrationKey:
     """Split a migration of the graph in two, and return the key of the first part.
 
     The first part gets the operations at ``positions``. A copy of the migration with
@@ -63,13 +65,13 @@ def split(graph: MigrationGraph, key: Key, positions: Collection[int]) -> Key:
     return first_key
 
 
-def get_first_part_key(key: Key) -> Key:
+def get_first_part_key(key: MigrationKey) -> MigrationKey:
     """Return the key that the first part of a migration has in the graph."""
     app_label, name = key
     return app_label, f"{_PREFIX}{name}"
 
 
-def get_whole_key(key: Key) -> Key:
+def get_whole_key(key: MigrationKey) -> MigrationKey:
     """Return the key of the migration that a first part belongs to.
 
     Any other key is returned unchanged.
@@ -78,12 +80,12 @@ def get_whole_key(key: Key) -> Key:
     return app_label, name.removeprefix(_PREFIX)
 
 
-def get_key(migration: Migration) -> Key:
+def get_key(migration: Migration) -> MigrationKey:
     """Return the key of a migration in the journal, which both its parts share."""
     return get_whole_key((migration.app_label, migration.name))
 
 
-def is_applied(key: Key, applied: Container[Key]) -> bool:
+def is_applied(key: MigrationKey, applied: Container[MigrationKey]) -> bool:
     """Return whether a migration is applied.
 
     A first part also counts as applied if the whole migration is.
@@ -91,7 +93,7 @@ def is_applied(key: Key, applied: Container[Key]) -> bool:
     return key in applied or get_whole_key(key) in applied
 
 
-def get_graph_key(migration: Migration) -> Key:
+def get_graph_key(migration: Migration) -> MigrationKey:
     """Return a migration's key in the graph, where a first part has its own key.
 
     In the journal, both parts of a split migration have the key of ``get_key()``.

@@ -13,8 +13,8 @@ from syzygy.backends import get_backend, timeouts
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Statement, TableSize
 from syzygy.changes.schema import TransitionalSchema
-from syzygy.journal.records import MigrationKey
 from syzygy.journal.tables import DraftJournal, Journal
+from syzygy.stages.graph import MigrationKey
 from syzygy.steps.step import Step, StepKind
 
 
@@ -35,9 +35,9 @@ class Database:
     is_preview: bool = False
     use: DatabaseUse = DatabaseUse.LIVE
     # The option --allow-long-locks.
-    accepts_long_locks: bool = False
+    allow_long_locks: bool = False
     # The migrations that have "allow_long_locks = True".
-    accepting_migrations: Collection[MigrationKey] = ()
+    allow_long_locks_in: Collection[MigrationKey] = ()
     # What the earlier steps of a preview would have changed.
     forecast: Forecast = field(default_factory=Forecast)
 
@@ -102,12 +102,12 @@ class Database:
         size = self.backend.read_size(current_name)
         return is_above_lock_limit(size)
 
-    def is_guarded(self, table: str, *, allows_long_locks: bool) -> bool:
+    def is_guarded(self, table: str, *, allow_long_locks: bool) -> bool:
         """Return whether the server is told to refuse a long lock on a table.
 
-        ``allows_long_locks`` is the attribute of the step that alters the table.
+        ``allow_long_locks`` is the attribute of the step that alters the table.
         """
-        if allows_long_locks or self.accepts_long_locks or not self.is_in_use:
+        if allow_long_locks or self.allow_long_locks or not self.is_in_use:
             return False
         if not self.backend.enforces_online_ddl:
             return False

@@ -34,10 +34,11 @@ from syzygy.backends.editor import EditorOptions
 from syzygy.backends.statements import Statement
 from syzygy.backends.timeouts import LockNotGranted
 from syzygy.journal.loader import Loader
-from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind, MigrationKey
+from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
 from syzygy.journal.tables import ENTRIES_TABLE, Journal
 from syzygy.operations import ConvertFields
 from syzygy.stages.effects import flatten
+from syzygy.stages.graph import MigrationKey
 from syzygy.stages.schedule import Schedule
 from syzygy.steps.database import Database
 from syzygy.steps.project_code import has_project_code
@@ -133,7 +134,7 @@ class _ResumePoint:
         self.started: list[str] = list(definition.get("done", []))
         self.remaining: list[str] = list(definition.get("left", []))
         self.drops: list[str] = list(definition.get("drops", []))
-        self.allows_long_locks: bool = definition.get("allows_long_locks", False)
+        self.allow_long_locks: bool = definition.get("allow_long_locks", False)
         if self.remaining and self._has_next_statement_run():
             del self.remaining[0]
 
@@ -158,7 +159,7 @@ class _ResumePoint:
             "left": self.remaining,
             "drops": self.drops,
             "digest": digest or self._read_digest(),
-            "allows_long_locks": self.allows_long_locks,
+            "allow_long_locks": self.allow_long_locks,
         }
         self.entry = replace(self.entry, definition=definition)
         if self.entry.id is None:
@@ -359,7 +360,7 @@ def resumed(
         yield operations
         return
     progress = _ResumePoint(journal, _make_entry_name(migration_run), owner)
-    progress.allows_long_locks = bool(migration_run and migration_run.allows_long_locks)
+    progress.allow_long_locks = bool(migration_run and migration_run.allow_long_locks)
     progress.finish()
     if migration_run is None:
         # All temporary changes share one entry. It may list a failed operation with the
@@ -474,8 +475,8 @@ def _complete(database: Database, progress: _ResumePoint) -> Steps:
         yield JournalUpdate(progress.save)
         return
     statements = [Statement(sql) for sql in progress.remaining]
-    allows_long_locks = progress.allows_long_locks
-    is_guarded = partial(database.is_guarded, allows_long_locks=allows_long_locks)
+    allow_long_locks = progress.allow_long_locks
+    is_guarded = partial(database.is_guarded, allow_long_locks=allow_long_locks)
 
     def run() -> None:
         options = EditorOptions(is_guarded=is_guarded)
@@ -489,7 +490,7 @@ def _complete(database: Database, progress: _ResumePoint) -> Steps:
         owner=progress.entry.owner,
         table=statements[0].table,
         statements=statements,
-        allows_long_locks=allows_long_locks,
+        allow_long_locks=allow_long_locks,
     )
     try:
         yield step

@@ -9,7 +9,7 @@ from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
 from syzygy.backends.statements import Access, Obstacle, Statement
-from syzygy.journal.records import MigrationKey
+from syzygy.stages.graph import MigrationKey
 from syzygy.utils.output import format_migration
 from syzygy.utils.sql.locks import NO_LOCK, ROW_LOCKS, Work
 
@@ -32,7 +32,7 @@ class MigrationRun:
     migration: Migration
     is_backward: bool
     is_fake: bool = False
-    allows_long_locks: bool = False
+    allow_long_locks: bool = False
 
 
 @dataclass(frozen=True)
@@ -67,7 +67,7 @@ class Step:
     # Whether the step calls code of the project, which may take any amount of time.
     runs_python: bool = False
     # Whether the step's migration has "allow_long_locks = True".
-    allows_long_locks: bool = False
+    allow_long_locks: bool = False
     # Why the SQL may differ when the step runs.
     caveats: Sequence[str] = ()
     # Why the step can't run online.

@@ -13,8 +13,9 @@ from syzygy.backends import get_backend
 from syzygy.backends.errors import get_reason
 from syzygy.backends.postgresql import tenant_schemas
 from syzygy.journal.loader import Loader
-from syzygy.journal.records import MigrationKey, Status
+from syzygy.journal.records import Status
 from syzygy.journal.tables import describe_unknown_format
+from syzygy.stages.graph import MigrationKey
 
 
 @dataclass(frozen=True)
