@@ -133,7 +133,6 @@ class Executor(ExecutorHooks):
         self.rollout_recorder.begin_step(step)
         with self.reporter.reporting(step, planned):
             step.run()
-        self.rollout_recorder.end_step(step)
         if step.is_pending_work:
             self.has_changed_database = True
         # Tables may have grown during the step.

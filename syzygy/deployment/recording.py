@@ -52,12 +52,6 @@ class RolloutRecorder:
             key = get_key(run.migration)
             self.rollouts.set_faked(key, is_faked=run.is_fake)
 
-    def end_step(self, step: Step) -> None:
-        """Record that a migration was reverted with ``--fake``, if it was."""
-        run = step.migration_run
-        if run and run.is_backward and run.is_fake:
-            self.rollouts.record_faked_revert(get_key(run.migration))
-
     def end(self) -> None:
         """Record that all steps have run."""
         planner = self.planner

@@ -201,18 +201,6 @@ class RolloutTracker:
                 recorded.is_faked = is_faked
                 self.journal.save(rollout)
 
-    def record_faked_revert(self, key: MigrationKey) -> None:
-        """Record that a migration's record was deleted, and its changes were kept.
-
-        Otherwise the next command would take that for a restored backup.
-        """
-        for rollout in reversed(self.journal.get_since(0)):
-            recorded = rollout.migrations.get(key)
-            if recorded:
-                recorded.is_faked = True
-                self.journal.save_migrations(rollout)
-                return
-
     def withdraw(self, keys: Container[MigrationKey]) -> None:
         """Remove migrations from the open rollouts.
 

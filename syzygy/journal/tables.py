@@ -262,11 +262,6 @@ class Journal:
             version=VERSION,
         )
 
-    def save_migrations(self, rollout: Rollout) -> None:
-        """Write only the migrations of a rollout, so that it keeps its end."""
-        rows = self._rollouts().filter(id=rollout.id)
-        rows.update(migrations=_to_json(rollout.migrations), version=VERSION)
-
     def set_first_part(self, key: MigrationKey, operations: Mapping[int, str]) -> None:
         """Record which operations of a migration have run.
 

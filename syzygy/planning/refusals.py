@@ -28,7 +28,7 @@ from syzygy.planning import restores, taken_over_tables
 from syzygy.planning.columns import Name, find_names
 from syzygy.planning.drop_delay import Hold, advise_drop_now, find_drops
 from syzygy.planning.newer_release import describe_unusable_table
-from syzygy.planning.request import Faking, Goal
+from syzygy.planning.request import Goal
 from syzygy.planning.rewritten_history import find_foreign_records
 from syzygy.planning.rollback import is_only_recorded
 from syzygy.planning.selection import Selection
@@ -287,7 +287,7 @@ def check_database(
     refuse_squash_of_unfinished(schema.journal, loader)
     refuse_held_target(loader, selection)
     refuse_hold_in_transaction(schema.connection, selection.holds)
-    refuse_mismatched_journal(schema, history, selection)
+    refuse_mismatched_journal(loader, schema)
     if selection.undo:
         refuse_undo_of_other_history(loader, selection.undo)
     refuse_irreversible(selection)
@@ -350,19 +350,9 @@ def refuse_hold_in_transaction(
             )
 
 
-def refuse_mismatched_journal(
-    schema: TransitionalSchema, history: History, selection: Selection
-) -> None:
+def refuse_mismatched_journal(loader: Loader, schema: TransitionalSchema) -> None:
     """Refuse a database whose tables contradict the journal, as after a restore."""
-
-    def fakes(migration: Migration) -> bool:
-        if selection.request.faking is not Faking.INITIAL:
-            return False
-        is_soft_applied, _ = history.detect_soft_applied(None, migration)
-        return is_soft_applied
-
-    schedule = selection.schedule
-    message = restores.describe_mismatch(history.loader, schedule, schema, fakes)
+    message = restores.describe_mismatch(loader, schema)
     if message:
         raise CommandError(message)
 

@@ -1,36 +1,35 @@
-"""Notices that the journal, ``django_migrations`` and the tables are of different ages.
+"""Notices that the tables lack what the journal has on record.
 
-That happens if only some of them are restored from a backup, or are changed by hand.
-The catalog decides. It is asked about each temporary change, and about the columns and
-tables that the migrations of the latest rollouts add. The error has the SQL that makes
-both records match the catalog.
+That happens if the tables are restored from a backup without the journal, or are
+changed by hand. The catalog is asked about each temporary change, and about the columns
+and tables that a partially applied migration has added. The error has the SQL that
+makes the journal match the catalog.
+
+``django_migrations`` isn't compared with the catalog. As in Django, they may differ,
+for example after a switch to another branch.
 """
 
-from collections.abc import Callable, Collection, Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from copy import deepcopy
-from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
-from django.db.migrations import AddField, CreateModel, Migration
+from django.db.migrations import AddField, CreateModel
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 from syzygy.backends import get_backend
 from syzygy.changes.schema import TransitionalSchema
-from syzygy.constants import Stage
 from syzygy.journal.loader import Loader
-from syzygy.journal.records import Entry, Kind, Rollout, Status
-from syzygy.journal.tables import ROLLOUTS_TABLE
+from syzygy.journal.records import Entry
+from syzygy.journal.tables import Journal
 from syzygy.planning.columns import Name, Names, find_declared, format_names, get_name
 from syzygy.stages.graph import MigrationKey
-from syzygy.stages.schedule import Schedule
-from syzygy.stages.split import get_key, get_whole_key
+from syzygy.stages.split import get_key
 from syzygy.steps import resume
 from syzygy.steps.project_code import has_project_code
 from syzygy.utils.output import format_database_options, format_migration
 from syzygy.utils.sql.text import unquote
-from syzygy.utils.states import has_own_apply
 
 _SAFEST_FIX = (
     "Nothing was changed. If you have restored a backup, restore the apps' tables, "
@@ -60,34 +59,18 @@ def _find_added(
     return names
 
 
-@dataclass(frozen=True)
-class _Observation:
-    """Which of the columns that a migration adds agree with its record.
-
-    A column agrees if it exists exactly if the migration, or its first part, is
-    recorded as applied.
-    """
+class _DamagedPart(NamedTuple):
+    """The first part of a migration, of which the catalog lacks a column or a table."""
 
     key: MigrationKey
-    is_applied: bool
-    agreeing: Names
-    disagreeing: Names
-    # The tables that the migration creates. One column stands for each of them.
-    new_tables: set[str]
+    existing: Names
+    missing: Names
 
     def describe(self) -> str:
-        migration = format_migration(self.key)
-        names = _format(self.disagreeing, self.new_tables)
-        if self.is_applied:
-            return f"{migration} is recorded as applied, but {names} is missing"
-        return f"{migration} isn't recorded as applied, but {names} exists"
-
-
-def _format(names: Names, new_tables: Container[str]) -> str:
-    """Name columns, but instead of the columns of a new table, name the table."""
-    return format_names(
-        {Name(name.table) if name.table in new_tables else name for name in names}
-    )
+        return (
+            f"{format_migration(self.key)} is partially applied, but "
+            f"{format_names(self.missing)} is missing"
+        )
 
 
 class _Catalog:
@@ -101,16 +84,12 @@ class _Catalog:
     def models(self) -> ProjectState:
         return self.loader.project_state()
 
-    def has(self, name: Name, *, is_expected: bool = True) -> bool:
+    def has(self, name: Name) -> bool:
         backend = get_backend(self.connection)
         # db_table and db_column may be in quotes.
         table = unquote(backend.quote(name.table))
         column = unquote(backend.quote(name.column))
-        if backend.read_column(table, column) is None:
-            return False
-        # A tenant's search path also leads to the tables of the public schema. The
-        # second query is slower, so it only confirms a surprise.
-        return is_expected or backend.has_table(table)
+        return backend.read_column(table, column) is not None
 
     def select_migrated(self, names: Names) -> Names:
         """Return the columns that Django creates in this database.
@@ -134,228 +113,73 @@ class _Catalog:
         return names
 
 
-class _Comparison:
-    """Compares the migrations of rollouts with the catalog.
+def _find_damaged_parts(loader: Loader, models: ProjectState) -> Iterator[_DamagedPart]:
+    """Yield the first parts that the catalog contradicts.
 
-    ``models`` is the state of the applied migrations. For ``fakes``, see
-    :func:`describe_mismatch`.
+    ``models`` is the state of the applied migrations and first parts.
     """
-
-    def __init__(
-        self,
-        loader: Loader,
-        schedule: Schedule,
-        models: ProjectState,
-        fakes: Callable[[Migration], bool],
-    ) -> None:
-        self.fakes = fakes
-        self.loader = loader
-        self.journal = loader.journal
-        self.catalog = _Catalog(loader)
-        self.schedule = schedule
-        self.models = models
-        # The newest rollout of each migration that was compared.
-        self.rollouts: dict[MigrationKey, Rollout] = {}
-
-    @cached_property
-    def _declared(self) -> Names:
-        return find_declared(self.models)
-
-    @cached_property
-    def _first_parts(self) -> dict[MigrationKey, list[int]]:
-        migrations = self.journal.get_first_parts()
-        return {key: migration.first_part for key, migration in migrations.items()}
-
-    @cached_property
-    def _interrupted(self) -> set[MigrationKey]:
-        """The migrations that may have some of their columns, and not the others."""
-        kinds = {Kind.PREBUILT_COLUMN, Kind.UNFINISHED_STATEMENT}
-        entries = self.journal.get_entries()
-        return {entry.owner for entry in entries if entry.key.kind in kinds}
-
-    def find_wrong(self) -> list[_Observation]:
-        """Return the migrations whose records the catalog contradicts.
-
-        A backup has everything that is older than itself. So the search goes back only
-        to the first completed rollout that the catalog confirms.
-        """
-        if self.schedule.migration_plan:
-            rollouts = self.journal.get_since(0)
-        else:
-            rollouts = self.journal.get_open()
-        wrong = []
-        is_confirmed = False
-        for rollout in reversed(rollouts):
-            has_ended = rollout.status.is_closed or rollout.status is Status.HOLDING
-            if has_ended and (is_confirmed or not self.schedule.migration_plan):
-                continue
-            keys = [key for key in rollout.migrations if key not in self.rollouts]
-            self.rollouts.update(dict.fromkeys(keys, rollout))
-            observations = [self._look_up(key) for key in keys if self._has_run(key)]
-            contradicted = [
-                observation for observation in observations if observation.disagreeing
-            ]
-            wrong += contradicted
-            if not contradicted and any(
-                observation.is_applied and observation.agreeing
-                for observation in observations
-            ):
-                is_confirmed = True
-        return wrong
-
-    def _is_applied(self, key: MigrationKey) -> bool:
-        return key in self.loader.applied_migrations or key in self._first_parts
-
-    def _has_run(self, key: MigrationKey) -> bool:
-        """Return whether a rollout has run a migration that matters to the command."""
-        rollout = self.rollouts[key]
-        recorded = rollout.migrations[key]
-        if recorded.is_faked or key not in self.loader.graph.nodes:
-            return False
-        if key in self._interrupted or has_own_apply(self.loader.disk_migrations[key]):
-            return False
-        if self._is_applied(key):
-            return True
-        # Its record is missing, which matters if the command would apply it again.
-        is_selected = key in map(get_key, self.schedule.selected)
-        if not is_selected or self.fakes(self.loader.disk_migrations[key]):
-            return False
-        if rollout.status in {Status.EXPANDED, Status.HOLDING}:
-            return recorded.stage is not Stage.POST_DEPLOY
-        return rollout.status is Status.COMPLETE
-
-    def _look_up(
-        self, key: MigrationKey, *, only_this_database: bool = False
-    ) -> _Observation:
-        """Compare a migration with the catalog.
-
-        Without ``only_this_database``, the columns of other databases may count as
-        agreeing.
-        """
-        app_label, _ = key
-        operations = self.loader.disk_migrations[key].operations
-        if key in self._first_parts and key not in self.loader.applied_migrations:
-            operations = [operations[position] for position in self._first_parts[key]]
-        names = _find_added(app_label, operations, self.catalog.models)
-        is_applied = self._is_applied(key)
-        # Leave out the columns that other migrations rename, or create as well.
-        names = {name for name in names if (name in self._declared) == is_applied}
-        if only_this_database:
-            names = self.catalog.select_migrated(names)
-        agreeing = {
-            name
-            for name in names
-            if self.catalog.has(name, is_expected=is_applied) == is_applied
-        }
-        disagreeing = self.catalog.select_migrated(names - agreeing)
-        creations = [
-            operation for operation in operations if isinstance(operation, CreateModel)
-        ]
-        first_columns = _find_added(app_label, creations, self.catalog.models)
-        new_tables = {name.table for name in first_columns}
-        return _Observation(key, is_applied, agreeing, disagreeing, new_tables)
-
-    def find_affected(self, wrong: Collection[_Observation]) -> list[_Observation]:
-        """Return all migrations whose records have to change with the wrong ones.
-
-        Many migrations add no column. They share the fate of the migrations of their
-        app and rollout, and the history has to stay consistent.
-        """
-        keys = set()
-        for observation in wrong:
-            keys.add(observation.key)
-            siblings = self._find_siblings(observation)
-            if not any(
-                self._look_up(key, only_this_database=True).agreeing for key in siblings
-            ):
-                keys.update(siblings)
-        for key in list(keys):
-            keys.update(self._find_relatives(key))
-        return [self._look_up(key, only_this_database=True) for key in sorted(keys)]
-
-    def _find_siblings(self, observation: _Observation) -> list[MigrationKey]:
-        rollout = self.rollouts[observation.key]
-        app_label, _ = observation.key
-        return [
-            key
-            for key in rollout.migrations
-            if key[0] == app_label
-            and self._has_run(key)
-            and self._is_applied(key) == observation.is_applied
-        ]
-
-    def _find_relatives(self, key: MigrationKey) -> set[MigrationKey]:
-        """Return the applied descendants, or else the pending ancestors."""
-        graph = self.loader.graph
-        if self._is_applied(key):
-            descendants = map(get_whole_key, graph.backwards_plan(key))
-            return {other for other in descendants if self._is_applied(other)}
-        ancestors = set(map(get_whole_key, graph.forwards_plan(key)))
-        # A migration may have overtaken the postponed ones.
-        ancestors -= self.journal.get_postponed()
-        return ancestors.difference(self.loader.applied_migrations)
-
-    def get_sql(self, affected: Collection[_Observation]) -> Iterator[str]:
-        """Yield the statements that invert the records of these migrations."""
-        history = self.journal.qualify("django_migrations")
-        rollouts = self.journal.qualify(ROLLOUTS_TABLE)
-        for observation in affected:
-            app_label, name = observation.key
-            if observation.key in self.loader.applied_migrations:
-                where = f"app = '{app_label}' AND name = '{name}'"
-                yield f"DELETE FROM {history} WHERE {where}"
-            elif not observation.is_applied:
-                # The record gets the time of its rollout, so that --undo accepts it.
-                rollout = self.rollouts.get(observation.key)
-                where = f" WHERE id = {rollout.id}" if rollout else ""
-                yield (
-                    f"INSERT INTO {history} (app, name, applied) "
-                    f"SELECT '{app_label}', '{name}', min(began) FROM {rollouts}{where}"
-                )
-        lost = {observation.key for observation in affected if observation.is_applied}
-        for rollout in self.journal.get_open():
-            corrected = _without_first_parts(rollout, lost)
-            if corrected != rollout:
-                yield self.journal.get_update_sql(corrected)
+    catalog = _Catalog(loader)
+    for key, recorded in loader.journal.get_first_parts().items():
+        if key not in loader.graph.nodes or key in loader.applied_migrations:
+            continue
+        if recorded.is_faked:
+            continue
+        migration = loader.disk_migrations[key]
+        finished = [migration.operations[position] for position in recorded.first_part]
+        names = _find_added(migration.app_label, finished, catalog.models)
+        # Leave out the columns that a pending migration renames.
+        names &= find_declared(models)
+        existing = {name for name in names if catalog.has(name)}
+        missing = catalog.select_migrated(names - existing)
+        if missing:
+            creations = [each for each in finished if isinstance(each, CreateModel)]
+            first_columns = _find_added(migration.app_label, creations, catalog.models)
+            yield _DamagedPart(
+                key,
+                existing=_name_tables(existing, first_columns),
+                missing=_name_tables(missing, first_columns),
+            )
 
 
-def _without_first_parts(rollout: Rollout, keys: Container[MigrationKey]) -> Rollout:
-    corrected = deepcopy(rollout)
-    for key, migration in corrected.migrations.items():
-        if key in keys:
-            migration.first_part = []
-            migration.operations = []
-    return corrected
+def _name_tables(names: Names, first_columns: Names) -> Names:
+    """Return columns, with each new table in place of its columns."""
+    tables = {column.table for column in first_columns}
+    return {Name(name.table) if name.table in tables else name for name in names}
 
 
-def describe_mismatch(
-    loader: Loader,
-    schedule: Schedule,
-    schema: TransitionalSchema,
-    fakes: Callable[[Migration], bool],
-) -> str | None:
-    """Return a message with the fix if the catalog contradicts the journal.
+def _get_forgetting_sql(journal: Journal, keys: Container[MigrationKey]) -> list[str]:
+    """Return the statements that remove first parts from the journal."""
+    statements = []
+    for rollout in journal.get_open():
+        corrected = deepcopy(rollout)
+        for key, migration in corrected.migrations.items():
+            if key in keys:
+                migration.first_part = []
+                migration.operations = []
+        if corrected != rollout:
+            statements.append(journal.get_update_sql(corrected))
+    return statements
 
-    ``fakes`` returns whether the command is only going to record a pending migration.
-    """
+
+def describe_mismatch(loader: Loader, schema: TransitionalSchema) -> str | None:
+    """Return a message with the fix if the catalog contradicts the journal."""
     journal = loader.journal
     if not journal.exists():
         return None
     pending = {get_key(migration) for migration in loader.get_unapplied()}
     stale = schema.find_discrepancies(pending)
-    comparison = _Comparison(loader, schedule, schema.models, fakes)
-    wrong = comparison.find_wrong()
-    if not stale and not wrong:
+    parts = list(_find_damaged_parts(loader, schema.models))
+    if not stale and not parts:
         return None
-    problems = [observation.describe() for observation in wrong]
+    problems = [part.describe() for part in parts]
     problems += [_describe_entry(entry, reason) for entry, reason in stale]
-    affected = comparison.find_affected(wrong)
-    if any(observation.agreeing for observation in affected):
-        return _format_message(problems, _advise_on_partial(affected))
-    statements = list(comparison.get_sql(affected))
+    for part in parts:
+        if part.existing:
+            return _format_message(problems, _advise_on_partial(part))
+    statements = _get_forgetting_sql(journal, {part.key for part in parts})
     if stale:
         statements.append(journal.get_delete_sql([entry for entry, _ in stale]))
-    return _format_message(problems, _advise(loader, affected, statements))
+    return _format_message(problems, _advise(loader, statements))
 
 
 def describe_lost_column(loader: Loader) -> str | None:
@@ -378,7 +202,7 @@ def describe_lost_column(loader: Loader) -> str | None:
                 f"{format_names(missing)}, which is missing"
             )
             sql = loader.journal.get_delete_sql([entry])
-            return _format_message([problem], _advise(loader, [], [sql]))
+            return _format_message([problem], _advise(loader, [sql]))
     return None
 
 
@@ -393,48 +217,21 @@ def _format_message(problems: Iterable[str], advice: str) -> str:
     return "\n".join(lines)
 
 
-def _advise(
-    loader: Loader, affected: Collection[_Observation], statements: list[str]
-) -> str:
-    conditions = ["the tables are right"]
-    lost = [
-        format_migration(observation.key)
-        for observation in affected
-        if observation.is_applied
-    ]
-    if lost:
-        conditions.append(f"have none of the changes of {', '.join(lost)}")
-    kept = [
-        format_migration(observation.key)
-        for observation in affected
-        if not observation.is_applied
-    ]
-    if kept:
-        conditions.append(f"have all changes of {', '.join(kept)}")
-    condition = ", and ".join(conditions)
+def _advise(loader: Loader, statements: list[str]) -> str:
     return (
-        f"If {condition}, correct the records in {name_shell(loader)}, and run the "
-        f"command again:\n{loader.journal.format_sql(statements)}"
+        "If the tables are right, and django_migrations agrees with them, correct the "
+        f"journal in {name_shell(loader)}, and run the command again:\n"
+        f"{loader.journal.format_sql(statements)}"
     )
 
 
-def _advise_on_partial(affected: Iterable[_Observation]) -> str:
-    """Advise on migrations that can count neither as applied nor as pending."""
-    existing: Names = set()
-    missing: Names = set()
-    tables: set[str] = set()
-    for observation in affected:
-        tables |= observation.new_tables
-        existing |= (
-            observation.agreeing if observation.is_applied else observation.disagreeing
-        )
-        missing |= (
-            observation.disagreeing if observation.is_applied else observation.agreeing
-        )
+def _advise_on_partial(part: _DamagedPart) -> str:
+    """Advise on a first part that can count neither as applied nor as pending."""
     return (
-        "Otherwise, the database has only some columns of these migrations. Either "
-        f"create {_format(missing, tables)} by hand, or drop "
-        f"{_format(existing, tables)} with the data. Then run the command again."
+        f"Otherwise, the database has only some columns of "
+        f"{format_migration(part.key)}. Either create {format_names(part.missing)} by "
+        f"hand, or drop {format_names(part.existing)} with the data. Then run the "
+        "command again."
     )
 
 

@@ -159,20 +159,18 @@ RELEASES: dict[str, list[Any]] = {
 }
 
 
-@pytest.mark.parametrize("with_history", [False, True], ids=["tables", "and history"])
 @pytest.mark.parametrize("release", RELEASES)
-def test_tables_are_restored_during_a_rollout(
-    shop: Books, release: str, with_history: bool
+def test_backup_without_the_journal_is_restored_during_a_rollout(
+    shop: Books, release: str
 ) -> None:
     restore_history = back_up(HISTORY)
     for operations in RELEASES[release]:
         shop.add(*operations)
     migrate(PRE)
     restore_first_books()
-    if with_history:
-        restore_history()
+    restore_history()
     # Otherwise nothing that the journal says is wrong.
-    if (release, with_history) != ("nullable field", True):
+    if release != "nullable field":
         assert refuse() == refuse(PRE)
         follow(refuse(PRE))
     migrate(PRE)
@@ -182,42 +180,11 @@ def test_tables_are_restored_during_a_rollout(
     assert_finished(shop)
 
 
-def test_tables_are_restored_from_before_several_rollouts(shop: Books) -> None:
-    for operation in (ADD_SIZE, m.AddField("Book", "n", IntegerField(null=True))):
-        shop.add(operation)
-        roll_out()
-    roll_out()
-    restore_first_books()
-    shop.add(ADD_INDEX)
-    message = refuse(PRE)
-    assert "shop.0002_step is recorded as applied, but shop_book.size is" in message
-    follow(message)
-    roll_out()
-    assert_finished(shop)
-
-
-@pytest.mark.parametrize("is_complete", [False, True])
-def test_history_is_restored(shop: Books, is_complete: bool) -> None:
-    restore_history = back_up(HISTORY)
-    shop.add(ADD_SIZE, CREATE_SHELF)
-    shop.add_pre_deploy(m.RunSQL("UPDATE shop_book SET size = size * 2", ""))
-    migrate(PRE)
-    if is_complete:
-        migrate()
-    restore_history()
-    follow(refuse(PRE))
-    roll_out()
-    assert column("size") == [6]
-    assert_finished(shop)
-
-
-def test_restore_leaves_a_newer_table(shop: Books) -> None:
-    restore_history = back_up(HISTORY)
-    shop.add(ADD_SIZE, CREATE_SHELF)
+def test_restore_leaves_a_newer_table_of_a_first_part(shop: Books) -> None:
+    shop.add(CREATE_SHELF, *CONVERSION)
     migrate(PRE)
     restore_first_books()
-    restore_history()
-    assert "create shop_book.size by hand, or drop shop_shelf with" in refuse(PRE)
+    assert "create shop_book.n by hand, or drop shop_shelf with" in refuse(PRE)
     execute("DROP TABLE shop_shelf")
     follow(refuse(PRE))
     roll_out()
@@ -283,9 +250,9 @@ def test_models_of_other_databases_are_not_missed(shop: Books, settings: Any) ->
             return hints.get("model_name") != "shelf"
 
     settings.DATABASE_ROUTERS = [Router()]
-    shop.add(CREATE_SHELF, m.CreateModel("View", [KEY], {"managed": False}))
-    roll_out()
-    shop.add(ADD_SIZE)
+    shop.add(
+        CREATE_SHELF, m.CreateModel("View", [KEY], {"managed": False}), *CONVERSION
+    )
     roll_out()
     assert_finished(shop)
 
@@ -295,28 +262,15 @@ class CreateModelElsewhere(m.CreateModel):
         """Do nothing, as an operation for another vendor would."""
 
 
-@pytest.mark.parametrize("has_own_apply", [False, True])
-def test_table_that_custom_code_skips_is_not_missed(
-    shop: Books, has_own_apply: bool
-) -> None:
-    if has_own_apply:
-        shop.add(CREATE_SHELF)
-        with shop.project.path("shop", "0002_step").open("a") as file:
-            file.write("    def apply(self, state, editor):\n")
-            file.write("        return self.mutate_state(state)\n")
-    else:
-        shop.add(CreateModelElsewhere("Shelf", [KEY]))
-    migrate()
-    shop.add(ADD_SIZE)
+def test_table_that_custom_code_skips_is_not_missed(shop: Books) -> None:
+    shop.add(CreateModelElsewhere("Shelf", [KEY]), *CONVERSION)
     roll_out()
-    assert column("size") == [3]
+    assert column("n") == [12]
 
 
 def test_table_with_a_quoted_name_is_not_missed(shop: Books) -> None:
     table = connection.ops.quote_name("shelf")
-    shop.add(m.CreateModel("Shelf", [KEY], {"db_table": table}))
-    roll_out()
-    shop.add(ADD_SIZE)
+    shop.add(m.CreateModel("Shelf", [KEY], {"db_table": table}), *CONVERSION)
     roll_out()
     assert_finished(shop)
 
@@ -345,6 +299,25 @@ def delete_file(books: Books, number: int) -> None:
     name = f"{number:04}_step"
     books.project.path("shop", name).unlink()
     del sys.modules[f"{books.project.packages['shop']}.{name}"]
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        m.RemoveField("Book", "size"),
+        m.RenameField("Book", "size", "length"),
+        m.AlterModelTable("Book", "shop_volume"),
+    ],
+)
+def test_migration_of_another_branch_stops_nothing(shop: Books, operation: Any) -> None:
+    shop.add(ADD_SIZE)
+    migrate()
+    shop.add_pre_deploy(operation)
+    migrate()
+    delete_file(shop, 3)
+    shop.project.add("shop", "0003_shelf", [CREATE_SHELF])
+    assert "WARNING" not in migrate()
+    assert "shop_shelf" in connection.introspection.table_names()
 
 
 def rewrite_history(books: Books, *, is_recorded_again: bool, **fields: Any) -> str:
