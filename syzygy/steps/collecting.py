@@ -22,6 +22,7 @@ from syzygy.stages.effects import Effect, get_effect
 from syzygy.stages.fields import get_table
 from syzygy.steps.database import Database
 from syzygy.utils import internals, states
+from syzygy.utils.code import has_own_apply
 from syzygy.utils.internals import Constraints
 from syzygy.utils.sql.locks import ROW_LOCKS, Work
 from syzygy.utils.states import ModelKey
@@ -65,7 +66,7 @@ class Collector:
 
         In both directions, ``state`` is the state without the migration.
         """
-        if states.has_own_apply(migration):
+        if has_own_apply(migration):
             self.forecast.add_caveat("its migration has an apply() of its own")
             migration = _without_own_code(migration)
         bound = states.bind(migration, state, renders_for_python=False)

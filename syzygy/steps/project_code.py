@@ -9,20 +9,25 @@ from collections.abc import Callable
 from copy import copy
 from functools import partial
 
-from django.db.migrations import Migration, RunPython, SeparateDatabaseAndState
+from django.db.migrations import Migration, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation
 
 from syzygy.operations import Backfill
 from syzygy.stages.effects import flatten
-from syzygy.utils.states import has_own_apply
+from syzygy.utils.code import (
+    KNOWN_PACKAGES,
+    get_package,
+    has_own_apply,
+    runs_project_code,
+)
 
-_KNOWN_PACKAGES = {"django", "syzygy"}
-_METHODS = ("database_forwards", "database_backwards")
+# The methods of an operation, and whether each reverts it.
+_METHODS = {"database_forwards": False, "database_backwards": True}
 
 
 def has_project_code(operation: Operation) -> bool:
     """Return whether an operation runs such code in either direction."""
-    if any(_runs_code(operation, method) for method in _METHODS):
+    if any(runs_project_code(operation, is_backward=value) for value in (False, True)):
         return True
     if isinstance(operation, SeparateDatabaseAndState):
         return any(has_project_code(inner) for inner in operation.database_operations)
@@ -63,8 +68,8 @@ def _watch_operation(
         watched.database_operations = [
             _watch_operation(inner, on_start) for inner in watched.database_operations
         ]
-    for name in _METHODS:
-        if _runs_code(operation, name):
+    for name, is_backward in _METHODS.items():
+        if runs_project_code(operation, is_backward=is_backward):
             _precede(watched, name, partial(on_start, operation.describe()))
     return watched
 
@@ -80,18 +85,6 @@ def _precede(target: object, name: str, before: Callable[[], None]) -> None:
     setattr(target, name, run)
 
 
-def _runs_code(operation: Operation, method: str) -> bool:
-    """Return whether a method of an operation itself runs such code."""
-    if _get_package(type(operation)) not in _KNOWN_PACKAGES:
-        return True
-    # A Backfill has no code here. Its batches are meant to be retried.
-    if isinstance(operation, RunPython):
-        is_forward = method == "database_forwards"
-        code = operation.code if is_forward else operation.reverse_code
-        return code not in (None, RunPython.noop)
-    return False
-
-
 def _computes_values(operation: Operation) -> bool:
     """Return whether an operation may call such code for the values of rows."""
     if isinstance(operation, Backfill):
@@ -100,12 +93,5 @@ def _computes_values(operation: Operation) -> bool:
     default = getattr(field, "default", None)
     if not callable(default):
         return False
-    package = _get_package(default)
-    return package not in _KNOWN_PACKAGES and package not in sys.stdlib_module_names
-
-
-def _get_package(definition: object) -> str:
-    """Return the top-level package in which a class or a function is defined."""
-    module = str(getattr(definition, "__module__", ""))
-    package, _, _ = module.partition(".")
-    return package
+    package = get_package(default)
+    return package not in KNOWN_PACKAGES and package not in sys.stdlib_module_names

@@ -35,6 +35,12 @@ from django.db.models import Field, Model
 from django.db.models.base import ModelBase
 
 from syzygy.utils import internals
+from syzygy.utils.code import (
+    are_djangos,
+    get_implementing_class,
+    has_own_apply,
+    is_djangos,
+)
 
 # The app label, and the model's name in lower case.
 ModelKey: TypeAlias = tuple[str, str]
@@ -67,13 +73,6 @@ _READ_ONE_MODEL = {
     "ValidateConstraint",
 }
 _READ_NO_MODEL = {"CreateCollation", "CreateExtension", "RemoveCollation", "RunSQL"}
-# The methods that are given a state or a model.
-_METHODS_OF_OPERATION = (
-    "allow_migrate_model",
-    "database_backwards",
-    "database_forwards",
-    "state_forwards",
-)
 # These options name fields, which an outline may not have.
 _OPTIONS_WITH_FIELDS = {"constraints", "indexes", "order_with_respect_to"}
 
@@ -249,11 +248,6 @@ def bind(
     return BoundMigration(bound, ProjectState(), binder.state)
 
 
-def has_own_apply(migration: Migration) -> bool:
-    """Return whether a migration overrides ``apply()`` or ``unapply()``."""
-    return not _are_djangos(migration, "apply", "unapply")
-
-
 def get_state_before(operation: Operation) -> ProjectState | None:
     """Return the state that :func:`bind` has bound to an operation, if any."""
     return getattr(operation, "syzygy_state_before", None)
@@ -291,7 +285,7 @@ class _Binder:
         return [self._bind(operation) for operation in operations]
 
     def _bind(self, operation: Operation) -> Operation:
-        class_name = _get_implementing_class(operation)
+        class_name = get_implementing_class(operation)
         if class_name == "SeparateDatabaseAndState":
             return self._bind_separate(operation)
         if class_name == "RunPython":
@@ -379,7 +373,7 @@ class _Binder:
         for options in all_options:
             objects += options.get("indexes", [])
             objects += options.get("constraints", [])
-        return any(item and not _is_djangos(type(item)) for item in objects)
+        return any(item and not is_djangos(type(item)) for item in objects)
 
 
 def _with_states(operation: Operation, states: _States) -> Operation:
@@ -409,23 +403,6 @@ def _render(state: ProjectState) -> None:
     # an operation that uses the models.
     with suppress(ValueError):
         state.apps  # noqa: B018
-
-
-def _get_implementing_class(operation: Operation) -> str | None:
-    """Return the name of Django's class that runs an operation. None if custom."""
-    if not _are_djangos(operation, *_METHODS_OF_OPERATION):
-        return None
-    class_name, _, _ = operation.database_forwards.__qualname__.partition(".")
-    return class_name
-
-
-def _are_djangos(instance: object, *method_names: str) -> bool:
-    return all(_is_djangos(getattr(instance, name)) for name in method_names)
-
-
-def _is_djangos(class_or_method: object) -> bool:
-    module: str = getattr(class_or_method, "__module__", "")
-    return module.startswith("django.")
 
 
 # Which models one of Django's operations needs.
@@ -629,8 +606,8 @@ def _collect_whole_models(
 def _has_custom_column(field: Field) -> bool:
     """Return whether custom code defines a field's column, or its relation."""
     if field.is_relation:
-        return not _is_djangos(type(field))
-    return not _are_djangos(field, "db_check", "db_parameters", "db_type")
+        return not is_djangos(type(field))
+    return not are_djangos(field, "db_check", "db_parameters", "db_type")
 
 
 def _with_bases(
