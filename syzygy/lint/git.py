@@ -104,11 +104,15 @@ def run_git(*arguments: str) -> str:
 
 
 def _get_environment() -> dict[str, str]:
-    """Return the environment variables of this process, without those of git."""
+    """Return the environment. Of git's variables, it only has the configuration."""
     # In a hook, git sets variables such as GIT_DIR to paths relative to the
-    # repository's root, which are wrong in any other directory.
-    variables = os.environ.items()
-    return {name: value for name, value in variables if not name.startswith("GIT_")}
+    # repository's root, which are wrong in any other directory. CI systems use
+    # GIT_CONFIG_* to set safe.directory, without which git refuses their checkout.
+    return {
+        name: value
+        for name, value in os.environ.items()
+        if name.startswith("GIT_CONFIG") or not name.startswith("GIT_")
+    }
 
 
 def _resolve_commit(ref: str) -> str:

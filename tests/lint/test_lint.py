@@ -252,6 +252,18 @@ def test_edited_operation_is_quoted(
     assert re.search(diff, report), report
 
 
+def test_git_gets_its_configuration_from_the_environment(
+    shop: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(shop, RENAME)
+    assert codes("--since=HEAD", status=1) >= {"rename-field"}
+    (shop.folder / "ignored").write_text("0002_*")
+    monkeypatch.setenv("GIT_CONFIG_COUNT", "1")
+    monkeypatch.setenv("GIT_CONFIG_KEY_0", "core.excludesFile")
+    monkeypatch.setenv("GIT_CONFIG_VALUE_0", str(shop.folder / "ignored"))
+    assert not codes("--since=HEAD")
+
+
 def test_deleted_migration_is_reported_unless_it_was_squashed(shop: Project) -> None:
     path = shop.path("shop", "0001_initial")
     text = path.read_text()
