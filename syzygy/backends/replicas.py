@@ -228,6 +228,8 @@ def _wait_while(
 ) -> None:
     deadline = time.monotonic() + limit
     lagging = _select(aliases, is_behind)
+    if lagging:
+        say(f'Waiting for up to {limit:g} seconds. To skip the wait, add "--wait 0".')
     while lagging:
         if time.monotonic() > deadline:
             raise CommandError(

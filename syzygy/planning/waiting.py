@@ -280,7 +280,10 @@ class _StatisticsReader:
                     'run the command again. To apply it anyway, add "--wait 0".'
                 )
             if not is_announced:
-                say(f"{uses[0]}\nWaiting until no client runs this query any more.")
+                say(
+                    f"{uses[0]}\nWaiting until no client runs this query any more, for "
+                    f'up to {limit:g} seconds. To skip the wait, add "--wait 0".'
+                )
                 is_announced = True
             last_used = time.monotonic()
         self._warn_of_truncated_query()

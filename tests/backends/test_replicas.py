@@ -168,6 +168,7 @@ def test_each_run_fails_until_the_replica_has_caught_up(
     for _ in range(2):
         output = site.run("migrate", "--pre-deploy", "--wait", "0.1", code=1)
         assert 'Gave up waiting for the replica "replica" after 0.1 seconds.' in output
+        assert 'To skip the wait, add "--wait 0".' in output
     assert WAITING not in site.run("migrate", "--pre-deploy", "--wait", "0")
     site.replication.resume()
     site.run("migrate", "--pre-deploy")

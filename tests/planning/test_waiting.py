@@ -68,6 +68,7 @@ def test_migrate_waits_until_the_old_release_stops_using_a_column(
     wait_until(lambda: serve(rollout.new) and process.is_over())
     assert process.end() == 0, log.read_text()
     assert "shop_product.note is still in use: " in log.read_text()
+    assert 'To skip the wait, add "--wait 0".' in log.read_text()
     assert "  Applying shop.0002_by_hand... OK" in log.read_text()
 
 
