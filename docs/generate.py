@@ -134,7 +134,7 @@ def describe_commands() -> Iterator[str]:
         yield format_heading(name)
         yield inspect.getdoc(command)
         for option in get_options(command):
-            if option.dest not in inherited:
+            if option.dest not in inherited and option.help != argparse.SUPPRESS:
                 yield f"``{format_usage(option)}``\n{wrap(option.help, INDENT)}"
 
 

@@ -31,6 +31,7 @@ if VENDOR != "sqlite":  # The database makes no difference to these.
         "lint/test_problems.py",
         "management/test_insert_git_hooks.py",
         "management/test_makemigrations.py",
+        "management/test_options.py",
         "quorum/test_quorum.py",
         "stages/test_rules.py",
         "test_checks.py",

@@ -8,6 +8,7 @@ from typing import Any
 from django.core.management import BaseCommand, CommandParser
 
 from syzygy.checks import without_stages
+from syzygy.management.options import clean
 from syzygy.utils.diagnosis import explained, explained_in_notes
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -36,7 +37,19 @@ class Interruptible(BaseCommand):
             sys.exit("\n".join(lines))
 
 
-class DropIn(BaseCommand):
+class Validating(BaseCommand):
+    """A command that also validates the keyword arguments of ``call_command()``."""
+
+    # The "dest" of each option that Syzygy defines, unless it is true or false.
+    own_options: tuple[str, ...] = ()
+
+    def execute(self, *args: Any, **options: Any) -> Any:
+        """Run the command. Raises ``CommandError`` first if an option is invalid."""
+        parser = self.create_parser("", "")
+        return super().execute(*args, **clean(parser, options, self.own_options))
+
+
+class DropIn(Validating):
     """A command that takes the place of one of Django's, also for callers in Python.
 
     With the option ``short_errors``, which is the default at the command line, an error

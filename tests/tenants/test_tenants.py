@@ -209,6 +209,14 @@ def test_both_releases_use_all_tenants_during_a_rollout_and_its_undo(
     assert not find_tenants("name, email")
 
 
+@pytest.mark.parametrize("command", ["migrate", "migrate_schemas"])
+def test_stage_is_a_keyword_argument_of_call_command(shop: Shop, command: str) -> None:
+    call = f"from django.core.management import *; call_command({command!r}, "
+    assert "can't be" in fail(shop, f'shell -c "{call}stage=True)"', code=2)
+    succeed(shop, f'shell -c "{call}pre_deploy=True)"')
+    assert find_tenants("name, phone") == find_tenants("name, email") == TENANTS
+
+
 def test_app_that_is_also_shared_has_sync_triggers_in_each_schema(shop: Shop) -> None:
     shop.write("config/settings.py", 'SHARED_APPS += ["shop"]')
     execute("DELETE FROM public.django_migrations WHERE app = 'shop'")

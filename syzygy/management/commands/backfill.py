@@ -15,7 +15,8 @@ from syzygy.deployment import work_locks
 from syzygy.deployment.backfill import BackfillPlanner, Job
 from syzygy.deployment.executor import Executor
 from syzygy.journal.tables import Journal
-from syzygy.management.base import Interruptible
+from syzygy.management.base import Interruptible, Validating
+from syzygy.management.options import read_name
 from syzygy.operations import Backfill
 from syzygy.utils.diagnosis import explained
 from syzygy.utils.output import format_database_options, pluralize, printing_to
@@ -29,7 +30,7 @@ class _Next(Enum):
     STOP = auto()
 
 
-class Command(Interruptible):
+class Command(Interruptible, Validating):
     """Runs the slow and repeatable steps of the plan, without the migration lock.
 
     The command applies no migration. ``migrate`` takes over the result, and does the
@@ -40,6 +41,7 @@ class Command(Interruptible):
         "Build indexes and backfill rows for pending migrations, without blocking "
         "migrate."
     )
+    own_options = ("database", "enqueue")
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options."""
@@ -62,6 +64,7 @@ class Command(Interruptible):
             "--enqueue",
             nargs="?",
             const="default",
+            type=read_name,
             metavar="QUEUE",
             help=(
                 "Divide a Backfill operation into tasks for the workers of "
@@ -75,8 +78,6 @@ class Command(Interruptible):
         self.connection = connections[options["database"]]
         self.is_post_deploy = options["post_deploy"]
         self.queue = options["enqueue"]
-        if self.queue is True:  # From call_command("backfill", enqueue=True).
-            self.queue = "default"
         if self.queue:
             _check_workers(self.connection, self.queue)
         backend = get_backend(self.connection)

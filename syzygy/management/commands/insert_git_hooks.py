@@ -90,6 +90,12 @@ def _get_check_command() -> str:
         root = top_level().resolve()
         relative_path = os.path.relpath(program, root)
         return shlex.join([sys.executable, relative_path, *arguments])
-    settings_module = os.environ["DJANGO_SETTINGS_MODULE"]
+    settings_module = os.environ.get("DJANGO_SETTINGS_MODULE")
+    if not settings_module:
+        raise CommandError(
+            "The hook couldn't find the settings. Run this command with manage.py, or "
+            "set DJANGO_SETTINGS_MODULE.",
+            returncode=2,
+        )
     arguments.append(f"--settings={settings_module}")
     return shlex.join([sys.executable, "-m", "django", *arguments])

@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 from io import StringIO
 from operator import attrgetter
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from django.core.management import CommandError, CommandParser
 from django.db import transaction
@@ -61,6 +61,8 @@ _OPTIONS_OF_GOAL = (
 class Command(Interruptible, DropIn, migrate_schemas.Command):  # type: ignore[misc]
     """Migrates the public schema, and then each tenant that has something to do."""
 
+    own_options = migrate.Command.own_options
+
     def add_arguments(self, parser: CommandParser) -> None:
         """Add the options of django-tenants and of Syzygy."""
         super().add_arguments(parser)
@@ -101,7 +103,7 @@ class Command(Interruptible, DropIn, migrate_schemas.Command):  # type: ignore[m
         _check_settings()
         # This reads --shared, --tenant and --schema.
         SyncCommon.handle(self, *args, **options)
-        self.options = migrate.read_options(options)
+        self.options = cast("migrate.Options", dict(options))
         if self.schema_name or not self.sync_tenant:
             name = self.schema_name or utils.get_public_schema_name()
             self._handle_one(name)

@@ -1,0 +1,135 @@
+"""Reads the options that ``call_command()`` passes on without asking the parser.
+
+``call_command()`` parses only its positional arguments. The value of a keyword argument
+reaches the command as it is, under the option's ``dest``.
+"""
+
+from argparse import OPTIONAL, SUPPRESS, Action, ArgumentTypeError
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from django.core.management import CommandError, CommandParser
+
+from syzygy.constants import Stage
+from syzygy.utils import internals
+
+# Python takes any other text for true as well, including "false".
+_TRUE_TEXTS = {"1", "true", "yes"}
+
+
+def read_seconds(text: str) -> float:
+    """Return a duration. This is the ``type`` of an option."""
+    seconds = float(text)
+    if seconds >= 0:  # Also false for NaN.
+        return seconds
+    raise ArgumentTypeError(f"{text} isn't a number of seconds.")
+
+
+def read_name(text: str) -> str:
+    """Return a text that isn't empty. This is the ``type`` of an option."""
+    # A script that passes an unset variable mustn't run the command without the option.
+    if not text:
+        raise ArgumentTypeError("The value is empty.")
+    return text
+
+
+def add_pre_deploy_option(parser: CommandParser) -> None:
+    """Add ``--pre-deploy``, which has the keywords ``stage`` and ``pre_deploy``."""
+    parser.add_argument(
+        "--pre-deploy",
+        action="store_const",
+        dest="stage",
+        const=Stage.PRE_DEPLOY,
+        default=Stage.POST_DEPLOY,
+        help="Run only the migrations that are compatible with the old release.",
+    )
+    if not parser.called_from_command_line:
+        # call_command() gives a keyword to the last option of that name. Without this
+        # one, "pre_deploy" would overwrite "stage".
+        parser.add_argument(
+            "--pre_deploy", action="store_true", default=SUPPRESS, help=SUPPRESS
+        )
+
+
+def clean(
+    parser: CommandParser, options: Mapping[str, Any], own_options: Collection[str]
+) -> dict[str, Any]:
+    """Return the options with the values that the command line would give them.
+
+    ``own_options`` names Syzygy's options, other than those that are true or false.
+    Django's options and those of a subclass keep their values.
+
+    Raises ``CommandError`` with the exit status 2 if a value is invalid.
+    """
+    cleaned = dict(options)
+    for option in internals.get_options(parser):
+        name = option.dest
+        if name not in options:
+            continue
+        if isinstance(option.const, bool):
+            _check_flag(name, options[name])
+        elif name in own_options and isinstance(option.const, Stage):
+            cleaned[name] = _read_stage(options)
+            cleaned.pop("pre_deploy", None)
+        elif name in own_options:
+            cleaned[name] = _read_value(option, options[name])
+    return cleaned
+
+
+def _check_flag(name: str, value: object) -> None:
+    if isinstance(value, str) and value and value.lower() not in _TRUE_TEXTS:
+        raise _make_error(name, value, "Pass True or False.")
+
+
+def _read_stage(options: Mapping[str, Any]) -> Stage:
+    """Return the stage that ``stage`` and ``pre_deploy`` ask for."""
+    value = options["stage"]
+    stage = _find_stage(value)
+    if stage is None:
+        raise _make_error("stage", value, "Pass Stage.PRE_DEPLOY or Stage.POST_DEPLOY.")
+    if "pre_deploy" not in options:
+        return stage
+    pre_deploy = options["pre_deploy"]
+    if not isinstance(pre_deploy, bool):
+        raise _make_error("pre_deploy", pre_deploy, "Pass True or False.")
+    requested = Stage.PRE_DEPLOY if pre_deploy else Stage.POST_DEPLOY
+    # A caller's Stage.POST_DEPLOY can't be told from the default. In doubt, the command
+    # runs in the stage that drops nothing.
+    if value is not Stage.POST_DEPLOY and stage is not requested:
+        advice = f"It contradicts the stage {stage}. Pass only one of the two."
+        raise _make_error("pre_deploy", pre_deploy, advice)
+    return requested
+
+
+def _find_stage(value: object) -> Stage | None:
+    for stage in Stage:
+        if value in (stage, stage.value, str(stage)):
+            return stage
+    return None
+
+
+def _read_value(option: Action, value: object) -> object:
+    """Return the value of an option that takes an argument at the command line."""
+    is_omitted = value is None or value is False
+    if is_omitted and option.default is None:
+        return None
+    if value is True and option.nargs == OPTIONAL:
+        return option.const
+    if is_omitted or value is True:
+        raise _make_error(option.dest, value, "Give it a value, or leave it out.")
+    converted: object = str(value)
+    if callable(option.type):
+        try:
+            converted = option.type(str(value))
+        except (ArgumentTypeError, ValueError) as error:
+            raise _make_error(option.dest, value, str(error)) from None
+    if option.choices is not None and converted not in option.choices:
+        choices = ", ".join(option.choices)
+        raise _make_error(option.dest, value, f"Choose from: {choices}.")
+    return converted
+
+
+def _make_error(name: str, value: object, advice: str) -> CommandError:
+    return CommandError(
+        f'The option "{name}" can\'t be {value!r}. {advice}', returncode=2
+    )
