@@ -26,6 +26,7 @@ from syzygy.stages.decision import (
     has_conversion,
     judge_migrations,
 )
+from syzygy.stages.description import Description
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.ordering import may_overtake
 from syzygy.stages.rules.verdicts import (
@@ -134,7 +135,7 @@ class MigrationAutodetector(internals.AutodetectorHooks):
                 self._choose_stage(judged) for judged in judged_operations
             ]
         judged_operations = [_allow_postponing(judged) for judged in judged_operations]
-        files = _split_by_stage(judged_operations, app_label)
+        files = _split_by_stage(judged_operations)
         if files is None:
             self._refuse_order(judged_operations, app_label)
             files = [judged_operations]
@@ -154,9 +155,10 @@ class MigrationAutodetector(internals.AutodetectorHooks):
 
         If the developer chooses none, record a refusal.
         """
-        operation, verdict = judged
+        description, verdict = judged
         if verdict.safe:
             return judged
+        operation = description.operation
         answer = self._ask_for_stage(operation, verdict)
         if answer == _Answer.QUIT:
             # Carry on, so that the error lists all unsafe changes.
@@ -166,7 +168,9 @@ class MigrationAutodetector(internals.AutodetectorHooks):
         if answer == _Answer.PRE_DEPLOY:
             stage = Stage.PRE_DEPLOY
         return JudgedOperation(
-            operation=_with_stage(operation, stage),
+            description=Description(
+                _with_stage(operation, stage), description.app_label
+            ),
             verdict=Verdict(DECLARED, stage, "The developer chose this stage."),
         )
 
@@ -199,10 +203,11 @@ class MigrationAutodetector(internals.AutodetectorHooks):
         """Record the refusal of operations that can't be divided into two stages."""
         if not self._refuses_unsafe or not self._is_requested(app_label):
             return
-        descriptions = []
-        for operation, verdict in judged_operations:
-            if verdict.required:
-                descriptions.append(operation.describe())
+        descriptions = [
+            judged.operation.describe()
+            for judged in judged_operations
+            if judged.verdict.required
+        ]
         listing = "; ".join(descriptions)
         self.refusals.append(
             f"No rollout can apply these changes in order: {listing}.\n"
@@ -333,17 +338,17 @@ def _allow_postponing(judged: JudgedOperation) -> JudgedOperation:
 
     Another migration of the same rollout may yet postpone the constraint.
     """
-    operation, verdict = judged
+    description, verdict = judged
     if verdict.stage is not Stage.PRE_DEPLOY or verdict.required:
         return judged
     if verdict.codes.isdisjoint(OBEYED_CODES):
         return judged
     postponed = verdict._replace(stage=Stage.POST_DEPLOY, safe_in=SafeIn.ONE_STAGE)
-    return JudgedOperation(operation, postponed)
+    return JudgedOperation(description, postponed)
 
 
 def _split_by_stage(
-    judged_operations: list[JudgedOperation], app_label: str
+    judged_operations: list[JudgedOperation],
 ) -> list[list[JudgedOperation]] | None:
     """Return the operations for each file to write: one file, or one for each stage.
 
@@ -358,7 +363,7 @@ def _split_by_stage(
         if not postpones_rename:
             return [judged_operations]
 
-    first_part = find_first_part(judged_operations, app_label)
+    first_part = find_first_part(judged_operations)
     if not first_part:
         needs_both_stages = verdict is None
         if needs_both_stages:

@@ -10,8 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, cast
 
-from django.db import connection, models
-from django.db.backends.utils import truncate_name
+from django.db import models
 from django.db.migrations import AddField, Migration, RenameField, RenameModel
 from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import Field
@@ -26,9 +25,9 @@ from syzygy.changes.elements import (
 )
 from syzygy.journal.records import Definition, Entry, EntryKey, Kind
 from syzygy.rows.defaults import Purpose, get_purpose, is_null_default
-from syzygy.stages.effects import flatten
+from syzygy.stages.description import flatten
 from syzygy.stages.field_copies import with_options
-from syzygy.stages.fields import get_column
+from syzygy.stages.fields import get_column, get_table, has_table
 from syzygy.stages.restrictions import (
     Restriction,
     UniqueSets,
@@ -75,15 +74,6 @@ class _ChangeInTable(NamedTuple):
     definition: Definition
 
 
-def get_table_name(model: ModelState) -> str:
-    """Return the name of a model's table, as its ``_meta.db_table`` has it."""
-    db_table: str | None = model.options.get("db_table")
-    if db_table:
-        return db_table
-    default = f"{model.app_label}_{model.name_lower}"
-    return truncate_name(default, connection.ops.max_name_length())
-
-
 # From states to the journal.
 
 
@@ -97,7 +87,7 @@ def find_temporary_changes(
         if actual_model is None:
             continue
         for kind, column, definition in _compare_models(declared_model, actual_model):
-            table = get_table_name(declared_model)
+            table = get_table(model, declared.models)
             key = EntryKey(kind, table, column)
             changes[key] = TemporaryChange(model, definition)
     return changes
@@ -183,22 +173,15 @@ def _join_columns(model: ModelState, names: Iterable[str]) -> str:
 def locate(declared: ProjectState, key: EntryKey) -> ElementKey | None:
     """Return the element of a temporary change, or ``None`` if no model declares it."""
     for model, model_state in declared.models.items():
-        if not _manages_table(model_state, key.table):
+        if not has_table(model_state.options):
+            continue
+        if get_table(model, declared.models) != key.table:
             continue
         name = _locate_in_model(model_state, key)
         if name is not None:
             app_label, model_name = model
             return ElementKey(app_label, model_name, name)
     return None
-
-
-def _manages_table(model: ModelState, table: str) -> bool:
-    """Return whether the migrations of a model create and alter a table."""
-    options = model.options
-    is_managed = options.get("managed", True)
-    if not is_managed or options.get("proxy"):
-        return False
-    return get_table_name(model) == table
 
 
 def _locate_in_model(model: ModelState, key: EntryKey) -> ElementName | None:
@@ -233,13 +216,14 @@ def find_earlier_place(
         return key
     model_state = before.models[earlier_element.model]
     name = earlier_element.name
+    table = get_table(earlier_element.model, before.models)
     column = key.column
     if key.kind is Kind.DROPPED_UNIQUE_TOGETHER:
         column = _join_columns(model_state, name)
     elif name in model_state.fields:
         field = get_state_field(before, earlier_element)
         column = get_column(earlier_element.field_name, field)
-    return EntryKey(key.kind, get_table_name(model_state), column)
+    return EntryKey(key.kind, table, column)
 
 
 def _get_earlier_key(

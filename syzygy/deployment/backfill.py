@@ -24,7 +24,7 @@ from syzygy.planning.post_deploy import PostDeployPlanner
 from syzygy.planning.request import Request
 from syzygy.preview.plan import PlannedStep, make_plan
 from syzygy.rows.ranges import find_enqueued_backfill
-from syzygy.stages.effects import Effect, flatten, get_effect
+from syzygy.stages.description import describe_parts
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.ordering import find_blockers
 from syzygy.stages.split import get_key
@@ -285,10 +285,7 @@ class BackfillPlanner:
 
 
 def _is_data_migration(migration: Migration) -> bool:
-    return any(
-        get_effect(operation, migration.app_label) is not Effect.KNOWN
-        for operation in flatten(migration.operations)
-    )
+    return any(part.may_write_rows for part in describe_parts(migration))
 
 
 def _ends_with_slow_work(plan: list[PlannedStep], owner: MigrationKey) -> bool:

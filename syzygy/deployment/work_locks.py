@@ -19,7 +19,7 @@ from syzygy.journal.tables import Journal
 from syzygy.operations import Backfill
 from syzygy.planning.planner import Planner
 from syzygy.rows.ranges import find_enqueued
-from syzygy.stages.effects import flatten
+from syzygy.stages.description import flatten
 from syzygy.stages.fields import get_table
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_key

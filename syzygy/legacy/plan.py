@@ -99,7 +99,7 @@ def partition_operations(
     """Return the pre-deploy operations, and the post-deploy operations."""
     migration = _make_migration(operations, app_label)
     judged_operations = _judge_alone(migration).operations
-    pre_deploy_positions = find_first_part(judged_operations, app_label)
+    pre_deploy_positions = find_first_part(judged_operations)
     is_safe = all(judged.verdict.safe for judged in judged_operations)
     if pre_deploy_positions is None or not is_safe:
         raise AmbiguousStage(

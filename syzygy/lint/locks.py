@@ -10,18 +10,16 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from syzygy.exceptions import StageError
 from syzygy.lint.findings import Finding
 from syzygy.lint.source import locate
-from syzygy.lint.subject import find_table, is_python_or_sql
-from syzygy.operations import ConvertFields
+from syzygy.lint.subject import find_table
 from syzygy.planning.pre_deploy import PreDeployPlanner
 from syzygy.planning.request import Request
 from syzygy.preview.plan import LongLock, PlannedStep, make_both_plans
 from syzygy.preview.reports import describe_effect
 from syzygy.stages.decision import JudgedMigration
-from syzygy.stages.effects import flatten
+from syzygy.stages.description import get_parts
 from syzygy.stages.fields import get_table
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.rules.verdicts import NO_EFFECT
-from syzygy.utils.states import model_key
 
 UNKNOWN_LOCKS = "depends on its Python code or SQL"
 
@@ -101,9 +99,8 @@ def _find_position(judged: JudgedMigration, table: str) -> int | None:
     """
     if not judged.operations:
         return None
-    app_label = judged.migration.app_label
-    for position, (operation, _) in enumerate(judged.operations):
-        model = model_key(operation, app_label)
+    for position, (description, _) in enumerate(judged.operations):
+        model = description.model
         if model and get_table(model, judged.models) == table:
             return position
     return 0
@@ -129,19 +126,17 @@ def describe_estimated_locks(
             long_locks[finding.locked_table] = finding.reason
     lines = list(long_locks.values())
     effective_operations = [
-        operation
-        for operation, verdict in judged.operations
+        description
+        for description, verdict in judged.operations
         if verdict.code != NO_EFFECT.code
     ]
-    app_label = judged.migration.app_label
-    for operation in flatten(effective_operations):
-        table = find_table(operation, judged)
-        is_conversion = isinstance(operation, ConvertFields)
-        if is_python_or_sql(operation, app_label) and not is_conversion:
+    for part in get_parts(effective_operations):
+        table = find_table(part, judged)
+        if part.may_write_rows and not part.conversion:
             lines.append(UNKNOWN_LOCKS)
         elif table and table not in long_locks:
             lines.append(f"{table}, briefly")
-        if table and is_conversion:
+        if table and part.conversion:
             lines.append(
                 f"the rows of {table}, in batches: a million rows may take minutes"
             )

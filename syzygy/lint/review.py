@@ -156,7 +156,9 @@ class _Review:
         summary = MigrationSummary(
             migration=str(judged.migration),
             stage=_describe_stage(verdict),
-            operations=[operation.describe() for operation, _ in judged.operations],
+            operations=[
+                operation.describe() for operation in judged.migration.operations
+            ],
             locks=lock_lines,
         )
         self.report.summaries.append(summary)

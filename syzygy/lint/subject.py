@@ -3,26 +3,26 @@
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from django.db.migrations import Migration, RunSQL
+from django.db.migrations import Migration
 from django.db.migrations.operations.base import Operation
 
 from syzygy.backends.base import Backend
 from syzygy.constants import Stage
 from syzygy.stages.decision import JudgedMigration
+from syzygy.stages.description import Description
 from syzygy.stages.drops import Drop
-from syzygy.stages.effects import Effect, get_effect
 from syzygy.stages.fields import get_table
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.rules.verdicts import NO_EFFECT, Verdict
-from syzygy.utils.sql.actions import DDLAction, find_ddl_actions
-from syzygy.utils.states import ModelKey, model_key
+from syzygy.utils.sql.actions import DDLAction
+from syzygy.utils.states import ModelKey
 
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Subject:
     """An operation in the context of its migration and its rollout."""
 
-    operation: Operation
+    description: Description
     # The verdict on the operation. The verdict on its migration is judged.verdict.
     verdict: Verdict
     judged: JudgedMigration
@@ -37,6 +37,11 @@ class Subject:
     drops: Sequence[Drop]
 
     @property
+    def operation(self) -> Operation:
+        """The operation itself."""
+        return self.description.operation
+
+    @property
     def migration(self) -> Migration:
         """The migration that contains the operation."""
         return self.judged.migration
@@ -49,19 +54,17 @@ class Subject:
     @property
     def model(self) -> ModelKey | None:
         """The existing model that the operation changes, if there is one."""
-        return model_key(self.operation, self.migration.app_label)
+        return self.description.model
 
     @property
     def table(self) -> str:
         """The altered table, or "" if the old release doesn't use that table."""
-        return find_table(self.operation, self.judged)
+        return find_table(self.description, self.judged)
 
     @property
     def ddl_actions(self) -> list[DDLAction]:
         """The actions of a ``RunSQL``, except on this rollout's new tables."""
-        if not isinstance(self.operation, RunSQL):
-            return []
-        actions = find_ddl_actions(self.operation.sql)
+        actions = self.description.ddl_actions
         return [action for action in actions if action.table not in self.new_tables]
 
     @property
@@ -79,9 +82,7 @@ class Subject:
     @property
     def runs_python_or_sql(self) -> bool:
         """Whether the operation runs Python or SQL whose effects Syzygy can't know."""
-        if not self.has_effect:
-            return False
-        return is_python_or_sql(self.operation, self.migration.app_label)
+        return self.has_effect and self.description.may_write_rows
 
     @property
     def is_data_migration(self) -> bool:
@@ -110,12 +111,12 @@ def get_subjects(
     """
     subjects: list[Subject] = []
     for judged in rollout:
-        for position, (operation, verdict) in enumerate(judged.operations):
-            nested = getattr(operation, "database_operations", None) or [operation]
+        for position, (description, verdict) in enumerate(judged.operations):
+            nested = description.database_operations or [description]
             for database_operation in nested:
                 is_last = database_operation is nested[-1]
                 subject = Subject(
-                    operation=database_operation,
+                    description=database_operation,
                     verdict=verdict,
                     judged=judged,
                     backend=backend,
@@ -141,14 +142,9 @@ def _get_stage(
     return verdict.stage or Stage.PRE_DEPLOY
 
 
-def is_python_or_sql(operation: Operation, app_label: str) -> bool:
-    """Return whether an operation is ``RunPython``, ``RunSQL`` or third-party."""
-    return get_effect(operation, app_label) is not Effect.KNOWN
-
-
-def find_table(operation: Operation, judged: JudgedMigration) -> str:
+def find_table(description: Description, judged: JudgedMigration) -> str:
     """Return the altered table, or "" if the old release doesn't use that table."""
-    model = model_key(operation, judged.migration.app_label)
+    model = description.model
     if model is None or model not in judged.models:
         return ""
     if model in judged.new_release.models:

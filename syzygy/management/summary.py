@@ -174,19 +174,16 @@ class Summary:
 
     def _print_renames(self) -> None:
         """Print the tables on which a release fails because of a rename."""
-        running: set[Operation] = set()
-        for migration in self._schedule.running:
-            running.update(migration.operations)
         for judged in self._schedule.judged:
-            for operation, verdict in judged.operations:
+            for position, (description, verdict) in enumerate(judged.operations):
                 if not verdict.renamed_tables:
                     continue
+                is_running = self._schedule.is_running(judged, position)
                 failure = self._describe_failure(
-                    verdict.renamed_tables, is_postponed=operation not in running
+                    verdict.renamed_tables, is_postponed=not is_running
                 )
-                self._print_warning(
-                    f"WARNING: {judged.migration}: {operation.describe()}. {failure}"
-                )
+                rename = description.operation.describe()
+                self._print_warning(f"WARNING: {judged.migration}: {rename}. {failure}")
 
     def _describe_failure(self, tables: Sequence[str], *, is_postponed: bool) -> str:
         """Return which release fails on the tables of a rename, and how long."""

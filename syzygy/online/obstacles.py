@@ -7,7 +7,7 @@ from django.db.migrations.operations.base import Operation
 
 from syzygy import conf
 from syzygy.backends.statements import Obstacle
-from syzygy.stages.effects import is_schema_only
+from syzygy.stages.description import is_schema_only
 from syzygy.stages.split_advice import SuggestedFile, describe_files
 
 # The remedy of a lock that no change to the migration avoids.

@@ -23,7 +23,7 @@ from syzygy.online.planner import OnlinePlanner
 from syzygy.online.prebuilt import forget_taken_over_columns, has_leftovers
 from syzygy.operations import find_conversions
 from syzygy.rows.defaults import get_purpose
-from syzygy.stages.effects import flatten
+from syzygy.stages.description import flatten
 from syzygy.stages.fields import get_table
 from syzygy.stages.graph import MigrationKey
 from syzygy.steps import project_code

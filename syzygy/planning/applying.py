@@ -1,6 +1,6 @@
 """The steps that apply migrations, each fitted to the transitional schema."""
 
-from django.db.migrations import AddField, Migration, RunPython
+from django.db.migrations import AddField, Migration
 from django.db.migrations.state import ProjectState
 
 from syzygy.changes.defaults import has_own_values
@@ -22,7 +22,7 @@ from syzygy.planning.conversions import Synchronizer
 from syzygy.planning.migration_steps import make_alteration, make_fake_step
 from syzygy.planning.request import Faking
 from syzygy.planning.selection import Selection
-from syzygy.stages.effects import flatten
+from syzygy.stages.description import Description, describe, describe_parts
 from syzygy.stages.fields import find_field
 from syzygy.stages.split import get_graph_key, get_key
 from syzygy.steps.database import Database
@@ -149,9 +149,7 @@ class Applier:
         self, migration: Migration, state: ProjectState
     ) -> Migration:
         """Return a migration whose functions get the models that Django would pass."""
-        operations = flatten(migration.operations)
-        runs_python = any(isinstance(operation, RunPython) for operation in operations)
-        if not runs_python:
+        if not any(part.is_python for part in describe_parts(migration)):
             return migration
         historical = self._get_historical_state(migration)
         if self.stage is Stage.PRE_DEPLOY or historical != state:
@@ -194,11 +192,12 @@ class Applier:
 
         Later data migrations expect every row to have a value.
         """
-        for operation in migration.operations:
+        for description in describe(migration.operations, migration.app_label):
+            operation = description.operation
             if not isinstance(operation, AddField):
                 continue
             field = operation.field
-            if not has_own_values(field) or self._is_converted(operation):
+            if not has_own_values(field) or self._is_converted(description):
                 continue
             model = (migration.app_label, operation.model_name_lower)
             # A later operation may have removed the field.
@@ -211,9 +210,9 @@ class Applier:
                     owner=get_key(migration),
                 )
 
-    def _is_converted(self, addition: AddField) -> bool:
+    def _is_converted(self, addition: Description) -> bool:
         """Return whether a selected conversion gives a new field its values."""
-        for conversion in find_conversions(self.selection.migrations):
-            if addition.name in conversion.operation.forwards:
+        for app_label, operation in find_conversions(self.selection.migrations):
+            if addition.added in Description(operation, app_label).converted_fields:
                 return True
         return False

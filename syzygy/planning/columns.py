@@ -6,8 +6,7 @@ from typing import NamedTuple, TypeAlias
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
-from syzygy.changes.translation import get_table_name
-from syzygy.stages.fields import find_field, get_column, get_join_table
+from syzygy.stages.fields import find_field, get_column, get_join_table, get_table
 from syzygy.utils.states import ModelKey, get_models
 
 
@@ -61,7 +60,7 @@ def get_name(state: ProjectState, model: ModelKey, field_name: str) -> Name | No
     if field.many_to_many:
         join_table = get_join_table(field_name, field, model, state.models)
         return Name(join_table, "id") if join_table else None
-    table = get_table_name(state.models[model])
+    table = get_table(model, state.models)
     return Name(table, get_column(field_name, field))
 
 

@@ -9,7 +9,7 @@ from collections.abc import Collection
 from dataclasses import replace
 from functools import partial
 
-from django.db.migrations import Migration, RunPython, RunSQL
+from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
 from syzygy.backends import timeouts
@@ -20,7 +20,7 @@ from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
 from syzygy.journal.tables import Journal
 from syzygy.operations import ConvertFields, RevertConversion, find_conversions
 from syzygy.rows.conversions import Conversion, Side
-from syzygy.stages.effects import flatten
+from syzygy.stages.description import describe_parts
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_key
@@ -206,8 +206,8 @@ class Synchronizer:
 
     def _runs_data_migration(self) -> bool:
         for migration in self.schedule.running:
-            for operation in flatten(migration.operations):
-                if isinstance(operation, RunPython | RunSQL):
+            for part in describe_parts(migration):
+                if part.is_python or part.is_sql:
                     return True
         return False
 

@@ -14,17 +14,11 @@ from functools import partial
 from typing import Any
 
 from django.db.migrations import (
-    AddField,
-    CreateModel,
-    DeleteModel,
     Migration,
-    RemoveField,
-    RenameModel,
-    SeparateDatabaseAndState,
 )
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
-from django.db.models import Field, Model
+from django.db.models import Field
 from django.utils import timezone
 
 from syzygy import conf
@@ -35,14 +29,19 @@ from syzygy.journal.tables import Journal
 from syzygy.operations import find_conversions
 from syzygy.planning import waiting
 from syzygy.planning.columns import Name, Names, format_names
-from syzygy.stages.effects import flatten
+from syzygy.stages.description import (
+    Description,
+    FieldOrModel,
+    describe,
+    describe_parts,
+)
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.ordering import find_blockers
 from syzygy.stages.split import get_key
 from syzygy.steps.database import Database, DatabaseUse
 from syzygy.steps.step import Step, StepKind, Steps
 from syzygy.utils.output import format_database_options, format_migration, format_time
-from syzygy.utils.states import ModelKey, copy_models, get_model
+from syzygy.utils.states import copy_models, get_model
 
 
 @dataclass(frozen=True)
@@ -124,7 +123,8 @@ def find_drops(
     collector = _DropCollector(database, migrations)
     state = history.get_state()
     for migration in migrations:
-        collector.visit(migration, migration.operations, state)
+        descriptions = describe(migration.operations, migration.app_label)
+        collector.visit(get_key(migration), descriptions, state)
     return collector.drops
 
 
@@ -173,88 +173,55 @@ class _DropCollector:
     def __init__(self, database: Database, migrations: Sequence[Migration]) -> None:
         self.alias = database.connection.alias
         self.drops: dict[MigrationKey, Names] = defaultdict(set)
-        # The models that the migrations create.
-        self.new_models: set[ModelKey] = set()
-        # The fields that the migrations add, and the old fields of conversions.
-        self.exempt_fields: set[tuple[ModelKey, str]] = set()
-        # Reverting a conversion restores the data of its old fields.
-        for app_label, conversion in find_conversions(migrations):
-            model_key = app_label, conversion.model_name_lower
-            for name in conversion.backwards:
-                self.exempt_fields.add((model_key, name.lower()))
+        # The models and fields that the migrations add, and the old fields of
+        # conversions, whose data reverting the conversion restores.
+        self.exempt: set[FieldOrModel] = set()
+        for conversion in find_conversions(migrations):
+            for name in conversion.operation.backwards:
+                self.exempt.add(FieldOrModel(conversion.model, name))
 
     def visit(
-        self, migration: Migration, operations: Iterable[Operation], state: ProjectState
+        self,
+        key: MigrationKey,
+        descriptions: Iterable[Description],
+        state: ProjectState,
     ) -> None:
         """Add what a migration's operations drop to ``drops``, and update ``state``."""
-        app_label = migration.app_label
-        drops = self.drops[get_key(migration)]
-        for operation in operations:
-            if isinstance(operation, SeparateDatabaseAndState):
-                database_state = copy_models(state)
-                self.visit(migration, operation.database_operations, database_state)
-            elif isinstance(operation, RemoveField):
-                names = self._find_field_drops(operation, app_label, state)
-                drops.update(names)
-            elif isinstance(operation, DeleteModel):
-                names = self._find_model_drops(operation, app_label, state)
-                drops.update(names)
-            else:
-                self._note_addition(operation, app_label)
-            operation.state_forwards(app_label, state)
+        drops = self.drops[key]
+        for description in descriptions:
+            operation = description.operation
+            if description.is_separate:
+                self.visit(key, description.database_operations, copy_models(state))
+            elif description.dropped:
+                drops.update(self._find_names(operation, description.dropped, state))
+            elif description.added:
+                self.exempt.add(description.added)
+            elif description.renamed:
+                old, new = description.renamed
+                if old in self.exempt and not old.name:
+                    self.exempt.add(new)
+            operation.state_forwards(description.app_label, state)
 
-    def _note_addition(self, operation: Operation, app_label: str) -> None:
-        """Remember the model or the field that an operation adds, if any."""
-        if isinstance(operation, CreateModel):
-            model_key = app_label, operation.name_lower
-            self.new_models.add(model_key)
-        elif isinstance(operation, RenameModel):
-            old_key = app_label, operation.old_name_lower
-            new_key = app_label, operation.new_name_lower
-            if old_key in self.new_models:
-                self.new_models.add(new_key)
-        elif isinstance(operation, AddField):
-            model_key = app_label, operation.model_name_lower
-            self.exempt_fields.add((model_key, operation.name_lower))
-
-    def _find_field_drops(
-        self, operation: RemoveField, app_label: str, state: ProjectState
+    def _find_names(
+        self, operation: Operation, dropped: FieldOrModel, state: ProjectState
     ) -> Iterator[Name]:
-        """Yield the column or the join table of a removed field."""
-        model_key = app_label, operation.model_name_lower
-        if (model_key, operation.name_lower) in self.exempt_fields:
+        """Yield the columns and tables of a field or a model, unless it is exempt."""
+        if dropped in self.exempt or FieldOrModel(dropped.model) in self.exempt:
             return
-        model = self._find_existing_model(operation, model_key, state)
-        if model is None:
+        model = get_model(state, dropped.model)
+        if not operation.allow_migrate_model(self.alias, model):
             return
-        field = model._meta.get_field(operation.name)
+        table = model._meta.db_table
+        if not dropped.name:
+            yield Name(table)
+            for relation in model._meta.local_many_to_many:
+                yield from _find_join_table(relation)
+            return
+        field = model._meta.get_field(dropped.name)
         if field.many_to_many:
             yield from _find_join_table(field)
         elif isinstance(field, Field) and field.column:
-            yield Name(model._meta.db_table, field.column)
-
-    def _find_model_drops(
-        self, operation: DeleteModel, app_label: str, state: ProjectState
-    ) -> Iterator[Name]:
-        """Yield the table and the join tables of a deleted model."""
-        model_key = app_label, operation.name_lower
-        model = self._find_existing_model(operation, model_key, state)
-        if model is None:
-            return
-        yield Name(model._meta.db_table)
-        for field in model._meta.local_many_to_many:
-            yield from _find_join_table(field)
-
-    def _find_existing_model(
-        self, operation: Operation, model_key: ModelKey, state: ProjectState
-    ) -> type[Model] | None:
-        """Return a model, unless it is new, or its table isn't migrated."""
-        if model_key in self.new_models:
-            return None
-        model = get_model(state, model_key)
-        if not operation.allow_migrate_model(self.alias, model):
-            return None
-        return model
+            yield Name(table, field.column)
 
 
 def _find_join_table(field: Any) -> Iterator[Name]:
@@ -267,9 +234,8 @@ def _find_join_table(field: Any) -> Iterator[Name]:
 def _may_drop(migrations: Iterable[Migration]) -> bool:
     """Return whether any operation removes a field or a model. This needs no state."""
     for migration in migrations:
-        for operation in flatten(migration.operations):
-            if isinstance(operation, DeleteModel | RemoveField):
-                return True
+        if any(part.dropped for part in describe_parts(migration)):
+            return True
     return False
 
 

@@ -5,7 +5,7 @@ from syzygy.journal.loader import History
 from syzygy.journal.records import Entry, Kind
 from syzygy.journal.tables import Journal
 from syzygy.planning.selection import Selection
-from syzygy.stages.effects import flatten
+from syzygy.stages.description import flatten
 from syzygy.stages.fields import get_table
 from syzygy.stages.ordering import ADDITIONS
 from syzygy.stages.split import get_key

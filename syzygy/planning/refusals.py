@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from django.core.management import CommandError
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.migrations import Migration, RenameField, RenameModel
+from django.db.migrations import Migration
 from django.db.migrations.exceptions import InvalidMigrationPlan, IrreversibleError
 
 from syzygy.changes import strategies
@@ -40,7 +40,7 @@ from syzygy.planning.undo import (
     find_squashes,
 )
 from syzygy.stages.decision import judge_migrations
-from syzygy.stages.effects import flatten
+from syzygy.stages.description import describe_parts
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.ordering import find_blockers, may_overtake
 from syzygy.stages.schedule import Schedule
@@ -165,8 +165,8 @@ def _refuse_reused_names(
 def refuse_held_rename(loader: Loader, holds: Iterable[Hold]) -> None:
     """Refuse to hold a rename: the transitional schema doesn't have the new name."""
     for hold in holds:
-        for operation in flatten(hold.migration.operations):
-            if isinstance(operation, RenameField | RenameModel):
+        for part in describe_parts(hold.migration):
+            if part.renamed:
                 reason = f"This release needs the rename in {hold.migration} now."
                 raise _make_hold_error(loader, hold.cause, reason)
 

@@ -14,7 +14,7 @@ from copy import deepcopy
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from django.db.migrations import AddField, CreateModel
+from django.db.migrations import CreateModel
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
@@ -24,10 +24,10 @@ from syzygy.journal.loader import Loader
 from syzygy.journal.records import Entry
 from syzygy.journal.tables import Journal
 from syzygy.planning.columns import Name, Names, find_declared, format_names, get_name
+from syzygy.stages.description import describe
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_key
 from syzygy.steps import resume
-from syzygy.steps.project_code import has_project_code
 from syzygy.utils.output import format_database_options, format_migration
 from syzygy.utils.sql.text import unquote
 
@@ -43,16 +43,14 @@ def _find_added(
 ) -> Names:
     """Return the columns of ``state`` that operations add: one for each new table."""
     names = set()
-    for operation in operations:
-        if has_project_code(operation):
-            continue  # A subclass may skip its work, for example on some databases.
-        if isinstance(operation, AddField):
-            model_name, field_name = operation.model_name_lower, operation.name
-        elif isinstance(operation, CreateModel) and operation.fields:
-            model_name, (field_name, _) = operation.name_lower, operation.fields[0]
-        else:
+    for description in describe(operations, app_label):
+        # A subclass may skip its work, for example on some databases.
+        if description.added is None or description.is_custom:
             continue
-        name = get_name(state, (app_label, model_name), field_name)
+        model, field_name = description.added
+        if not field_name and model in state.models:
+            field_name = next(iter(state.models[model].fields), "")
+        name = get_name(state, model, field_name)
         # Not every backend can look up a table in another schema.
         if name and "." not in name.table:
             names.add(name)

@@ -16,12 +16,12 @@ from syzygy.backends.base import PROBE_TABLE, UNKNOWN_WORK, Backend
 from syzygy.backends.errors import get_reason
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
-from syzygy.changes.strategies import get_strategy
+from syzygy.changes.strategies import destroys_data
 from syzygy.changes.strategies.base import StrategyContext
 from syzygy.online.obstacles import ACCEPT_LOCK
 from syzygy.planning.planner import Planner
 from syzygy.planning.post_deploy import PostDeployPlanner
-from syzygy.stages.effects import flatten
+from syzygy.stages.description import describe_parts
 from syzygy.stages.split import get_key
 from syzygy.steps.database import Database, is_above_lock_limit
 from syzygy.steps.step import JournalUpdate, MigrationRun, Step, StepKind
@@ -244,11 +244,10 @@ def _list_remaining_migrations(planner: Planner, reason: str) -> Iterator[Step]:
 def _destroys_data(
     migration: Migration, context: StrategyContext, *, is_backward: bool
 ) -> bool:
-    for operation in flatten(migration.operations):
-        strategy = get_strategy(operation, migration.app_label)
-        if strategy.destroys_data(context, is_backward=is_backward):
-            return True
-    return False
+    return any(
+        destroys_data(part, context, is_backward=is_backward)
+        for part in describe_parts(migration)
+    )
 
 
 def _do_nothing() -> None:

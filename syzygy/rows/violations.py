@@ -29,7 +29,7 @@ from syzygy.backends import get_backend
 from syzygy.backends.errors import STATEMENT_TIMEOUT, get_code, get_reason
 from syzygy.rows.fields import Rows, exclude_nulls, filter_nulls, get_field
 from syzygy.stages.column_types import can_store, get_kind
-from syzygy.stages.effects import flatten
+from syzygy.stages.description import flatten
 from syzygy.utils.states import model_key
 
 # The statement timeout of a count, in seconds, so that a large table doesn't delay the

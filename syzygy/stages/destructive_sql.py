@@ -3,11 +3,10 @@
 from collections.abc import Iterator
 
 from django.db.migrations import Migration
-from django.db.migrations import operations as ops
-from django.db.migrations.operations.base import Operation
 
 from syzygy import conf
 from syzygy.exceptions import AmbiguousStage
+from syzygy.stages.description import Description
 from syzygy.stages.schedule import Problem, Schedule
 from syzygy.utils.sql.actions import find_destructive_keyword
 
@@ -18,19 +17,15 @@ def find_destructive_sql(schedule: Schedule) -> Iterator[Problem]:
     That is a ``RunSQL`` of the project's own apps that has DROP, RENAME or TRUNCATE in
     its text, and runs before the rollout although nothing declares that stage.
     """
-    running: set[Operation] = set()
-    for migration in schedule.running:
-        running.update(migration.operations)
-
     for judged in schedule.judged:
         migration = judged.migration
         if judged.has_chosen_stage or conf.is_third_party(migration.app_label):
             continue
-        for operation, verdict in judged.operations:
-            if operation not in running or verdict.is_declared:
+        for position, (description, verdict) in enumerate(judged.operations):
+            if not verdict.safe:  # The operation is refused anyway.
                 continue
-            keyword = _find_destructive_keyword(operation)
-            if keyword and verdict.safe:  # An unsafe operation is refused anyway.
+            keyword = _find_destructive_keyword(description)
+            if keyword and schedule.is_running(judged, position):
                 error = _destructive_sql_error(migration, keyword)
                 yield Problem(migration, error, cause=None)
                 break
@@ -49,14 +44,11 @@ def _destructive_sql_error(migration: Migration, keyword: str) -> AmbiguousStage
     return AmbiguousStage(migration, reason, fix)
 
 
-def _find_destructive_keyword(operation: Operation) -> str | None:
-    if getattr(operation, "stage", None):
+def _find_destructive_keyword(description: Description) -> str | None:
+    if description.declared_stage:
         return None
-    if isinstance(operation, ops.RunSQL):
-        return find_destructive_keyword(operation.sql)
-    # The state operations of SeparateDatabaseAndState never run.
-    for database_operation in getattr(operation, "database_operations", ()):
-        keyword = _find_destructive_keyword(database_operation)
+    for nested in description.database_operations:
+        keyword = _find_destructive_keyword(nested)
         if keyword:
             return keyword
-    return None
+    return find_destructive_keyword(description.sql)

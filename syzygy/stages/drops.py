@@ -1,14 +1,14 @@
-"""Find the fields and models of the old release that an operation drops."""
+"""Look up the drops of an operation among the fields and models of the old release."""
 
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from django.db.migrations import operations as ops
-from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
+from syzygy.stages.description import Description, FieldOrModel
 from syzygy.stages.fields import (
+    find_field,
     get_column,
     get_join_table,
     get_table,
@@ -17,7 +17,6 @@ from syzygy.stages.fields import (
 from syzygy.stages.new_release import NewRelease
 from syzygy.stages.rules.registry import judge
 from syzygy.stages.rules.verdicts import NO_EFFECT
-from syzygy.utils.sql.actions import DDLKind, find_ddl_actions, find_dropped_columns
 from syzygy.utils.states import ModelKey
 
 
@@ -35,14 +34,14 @@ class Drop(NamedTuple):
 
 
 def find_drops(
-    operation: Operation, app_label: str, state: ProjectState, new: NewRelease
+    description: Description, state: ProjectState, new: NewRelease
 ) -> list[Drop]:
     """Return what an operation drops that the old release writes to.
 
-    The arguments are those of :func:`~syzygy.stages.rules.registry.judge`.
+    ``state`` and ``new`` are as for :func:`~syzygy.stages.rules.registry.judge`.
     """
     drops = []
-    for drop in _find_all(operation, app_label, state):
+    for drop in _find_all(description, state):
         field_key = (*drop.model, drop.name)
         is_new = drop.model in new.models or field_key in new.fields
         if not is_new and drop not in drops:
@@ -50,54 +49,44 @@ def find_drops(
     return drops
 
 
-def _find_all(
-    operation: Operation, app_label: str, state: ProjectState
-) -> Iterator[Drop]:
-    if isinstance(operation, ops.SeparateDatabaseAndState):
-        for nested in [*operation.database_operations, *_get_removed_fields(operation)]:
-            yield from _find_all(nested, app_label, state)
-    elif isinstance(operation, ops.RunSQL):
-        yield from _find_in_sql(operation, state)
-    elif isinstance(operation, ops.RemoveField | ops.DeleteModel):
+def _find_all(description: Description, state: ProjectState) -> Iterator[Drop]:
+    if description.is_separate:
+        removals = _get_removed_fields(description)
+        for nested in [*description.database_operations, *removals]:
+            yield from _find_all(nested, state)
+    elif description.sql_drops:
+        yield from _find_by_table(description, state)
+    elif description.dropped:
+        verdict = judge(description.operation, description.app_label, state)
         # A proxy, for example, has no table.
-        has_effect = judge(operation, app_label, state).code != NO_EFFECT.code
-        if has_effect:
-            yield from _find_in_state(operation, app_label, state)
+        if verdict.code != NO_EFFECT.code:
+            yield from _find_by_name(description.dropped, state)
 
 
-def _get_removed_fields(operation: ops.SeparateDatabaseAndState) -> list[Operation]:
+def _get_removed_fields(separate: Description) -> list[Description]:
     """Return the operations that remove a field from the state, for a later drop."""
-    nested = operation.state_operations
-    if any(isinstance(other, ops.AddField) for other in nested):
+    nested = separate.state_operations
+    if any(other.added and other.added.name for other in nested):
         return []  # The new field takes over the column.
-    return [other for other in nested if isinstance(other, ops.RemoveField)]
+    return [other for other in nested if other.dropped and other.dropped.name]
 
 
-def _find_in_state(
-    operation: ops.RemoveField | ops.DeleteModel, app_label: str, state: ProjectState
-) -> Iterator[Drop]:
-    if isinstance(operation, ops.DeleteModel):
-        yield Drop((app_label, operation.name_lower))
+def _find_by_name(dropped: FieldOrModel, state: ProjectState) -> Iterator[Drop]:
+    model, name = dropped
+    if not name:
+        yield Drop(model)
         return
-    model = app_label, operation.model_name_lower
-    if model in state.models:
-        field = state.models[model].fields.get(operation.name)
-        if field is not None and not has_through_model(field):
-            yield Drop(model, operation.name, field)
+    field = find_field(state, *model, name)
+    if field is not None and not has_through_model(field):
+        yield Drop(model, name, field)
 
 
-def _find_in_sql(operation: ops.RunSQL, state: ProjectState) -> Iterator[Drop]:
-    tables = {
-        action.table.lower()
-        for action in find_ddl_actions(operation.sql)
-        if action.kind is DDLKind.DROP_TABLE
+def _find_by_table(description: Description, state: ProjectState) -> Iterator[Drop]:
+    dropped = {
+        (action.table.lower(), action.column.lower())
+        for action in description.sql_drops
     }
-    columns = {
-        (table.lower(), column.lower())
-        for table, column in find_dropped_columns(operation.sql)
-    }
-    if not tables and not columns:
-        return
+    tables = {table for table, column in dropped if not column}
     for model, model_state in state.models.items():
         table = get_table(model, state.models).lower()
         if table in tables:
@@ -105,5 +94,5 @@ def _find_in_sql(operation: ops.RunSQL, state: ProjectState) -> Iterator[Drop]:
         for name, field in model_state.fields.items():
             column = get_column(name, field).lower()
             join_table = get_join_table(name, field, model, state.models).lower()
-            if (table, column) in columns or join_table in tables:
+            if (table, column) in dropped or join_table in tables:
                 yield Drop(model, name, field)

@@ -9,6 +9,7 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 from django.db.models import BaseConstraint, UniqueConstraint
 
+from syzygy.stages.description import Description, FieldOrModel, Rename
 from syzygy.stages.fields import (
     find_field,
     get_join_table,
@@ -18,7 +19,7 @@ from syzygy.stages.fields import (
 )
 from syzygy.stages.old_release import OldRelease
 from syzygy.stages.restrictions import RestrictionLog, UniqueSets, get_unique_sets
-from syzygy.utils.states import ModelKey, model_key
+from syzygy.utils.states import ModelKey
 
 # The app label, the model's name in lower case, and the field's name.
 FieldKey: TypeAlias = tuple[str, str, str]
@@ -51,16 +52,20 @@ class NewRelease:
     # What is certain about the rows that the old release writes.
     old_release: OldRelease = dataclasses.field(default_factory=OldRelease)
 
-    def add(self, operation: Operation, app_label: str, state: ProjectState) -> None:
+    def add(self, description: Description, state: ProjectState) -> None:
         """Record an operation. ``state`` is the state before it."""
-        model = model_key(operation, app_label)
-        if isinstance(operation, ops.CreateModel):
-            self.models.add((app_label, operation.name_lower))
-        elif model is not None:
-            self.restrictions.record(operation, model, state)
-            self._record_on_model(operation, model, state)
-        for nested_operation in _get_nested_operations(operation):
-            self.add(nested_operation, app_label, state)
+        if description.added:
+            self._add(description.added)
+        elif description.dropped:
+            self._drop(description.dropped, state)
+        elif description.renamed:
+            self._rename(description.renamed, state)
+        model = description.model
+        if model is not None:
+            self.restrictions.record(description, model, state)
+            self._record_constraints(description.operation, model, state)
+        for nested in _get_nested_operations(description):
+            self.add(nested, state)
 
     def forget_removed_constraints(self, state: ProjectState) -> None:
         """Stop assuming that the old release obeys the constraints removed so far.
@@ -72,51 +77,45 @@ class NewRelease:
         self.removed_constraints.clear()
         self.old_release.forget_removed_constraints(state)
 
-    def _record_on_model(
+    def _add(self, added: FieldOrModel) -> None:
+        if added.name:
+            self.fields.add((*added.model, added.name))
+        else:
+            self.models.add(added.model)
+
+    def _drop(self, dropped: FieldOrModel, state: ProjectState) -> None:
+        model, name = dropped
+        if name:
+            self._remove_field(name, model, state)
+        elif has_table(get_options(model, state.models)):
+            self.tables.add(get_table(model, state.models))
+
+    def _rename(self, rename: Rename, state: ProjectState) -> None:
+        model, name = rename.old
+        if not name:
+            if model in self.models:
+                self._add(rename.new)
+            return
+        old_key = (*model, name)
+        if old_key in self.fields:
+            self._add(rename.new)
+            return
+        field = find_field(state, *old_key)
+        keeps_column = field is not None and field.db_column
+        if not keeps_column:
+            self.removed.add(old_key)
+
+    def _record_constraints(
         self, operation: Operation, model: ModelKey, state: ProjectState
     ) -> None:
-        """Record an operation on an existing model."""
-        if isinstance(operation, ops.RenameModel):
-            self._rename_model(operation, model)
-        elif isinstance(operation, ops.DeleteModel):
-            self._delete_model(model, state)
-        elif isinstance(operation, ops.AddField):
-            self.fields.add((*model, operation.name))
-        elif isinstance(operation, ops.RenameField):
-            self._rename_field(operation, model, state)
-        elif isinstance(operation, ops.RemoveField):
-            self._remove_field(operation.name, model, state)
-        elif isinstance(operation, ops.AlterUniqueTogether):
+        """Record the constraints that an operation adds or removes."""
+        if isinstance(operation, ops.AlterUniqueTogether):
             self._alter_unique_together(operation, model, state)
         elif isinstance(operation, ops.AddConstraint):
             definition = get_definition(operation.constraint)
             self._add_definition(model, definition)
         elif isinstance(operation, ops.RemoveConstraint):
             self._remove_constraint(operation.name, model, state)
-
-    def _rename_model(self, operation: ops.RenameModel, model: ModelKey) -> None:
-        if model in self.models:
-            app_label, _ = model
-            self.models.add((app_label, operation.new_name_lower))
-
-    def _delete_model(self, model: ModelKey, state: ProjectState) -> None:
-        options = get_options(model, state.models)
-        if has_table(options):
-            table = get_table(model, state.models)
-            self.tables.add(table)
-
-    def _rename_field(
-        self, operation: ops.RenameField, model: ModelKey, state: ProjectState
-    ) -> None:
-        old_key = (*model, operation.old_name)
-        new_key = (*model, operation.new_name)
-        if old_key in self.fields:
-            self.fields.add(new_key)
-            return
-        field = find_field(state, *old_key)
-        keeps_column = field is not None and field.db_column
-        if not keeps_column:
-            self.removed.add(old_key)
 
     def _remove_field(self, name: str, model: ModelKey, state: ProjectState) -> None:
         key = (*model, name)
@@ -161,18 +160,18 @@ class NewRelease:
             self.removed_constraints.add(key)
 
 
-def _get_nested_operations(operation: Operation) -> Iterable[Operation]:
+def _get_nested_operations(description: Description) -> Iterable[Description]:
     """Return the nested operations that tell how the releases differ."""
-    if not isinstance(operation, ops.SeparateDatabaseAndState):
-        return getattr(operation, "state_operations", ())
+    if not description.is_separate:
+        return description.state_operations
     # The old release still uses the table of a model that is only deleted from the
     # state.
     deletions = [
-        state_operation
-        for state_operation in operation.state_operations
-        if isinstance(state_operation, ops.DeleteModel)
+        nested
+        for nested in description.state_operations
+        if isinstance(nested.operation, ops.DeleteModel)
     ]
-    return [*operation.database_operations, *deletions]
+    return [*description.database_operations, *deletions]
 
 
 def get_definition(constraint: BaseConstraint) -> Hashable:

@@ -13,7 +13,6 @@ from uuid import UUID
 
 from django.db.migrations import Migration
 from django.db.migrations import operations as ops
-from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import (
     BaseConstraint,
@@ -25,7 +24,7 @@ from django.db.models import (
 )
 
 from syzygy.stages.column_types import can_store, find_custom_classes
-from syzygy.stages.effects import Effect, flatten, get_effect
+from syzygy.stages.description import Description, Effect, describe_parts
 from syzygy.stages.fields import (
     find_field,
     find_model,
@@ -34,7 +33,7 @@ from syzygy.stages.fields import (
 )
 from syzygy.stages.restrictions import get_unique_sets
 from syzygy.utils.sql.actions import find_unique_indexes
-from syzygy.utils.sql.text import get_scripts
+from syzygy.utils.sql.text import SQL, get_scripts
 from syzygy.utils.states import ModelKey
 
 # The arguments of a UniqueConstraint that every server enforces, at once and in all
@@ -65,10 +64,8 @@ class OldRelease:
         self, state: ProjectState | None = None, migrations: Sequence[Migration] = ()
     ) -> None:
         self._migrations = migrations
-        self._operations = [
-            (migration.app_label, operation)
-            for migration in migrations
-            for operation in flatten(migration.operations)
+        self._parts = [
+            part for migration in migrations for part in describe_parts(migration)
         ]
         # Copies, because the operations modify the state. There is often only one
         # migration, so that most models need no copy.
@@ -84,16 +81,14 @@ class OldRelease:
 
     def _find_restricted_models(self, state: ProjectState) -> Iterator[ModelKey]:
         """Yield the models that may get a unique constraint."""
-        for app_label, operation in self._operations:
-            if isinstance(operation, ops.AddConstraint | ops.AlterField):
-                yield app_label, operation.model_name_lower
-            elif isinstance(operation, ops.AlterUniqueTogether):
-                yield app_label, operation.name_lower
-            elif isinstance(operation, ops.RunSQL):
-                for index in find_unique_indexes(operation.sql):
-                    model = find_model(index.table, state.models)
-                    if model:
-                        yield model
+        restricting = ops.AddConstraint, ops.AlterField, ops.AlterUniqueTogether
+        for part in self._parts:
+            if part.model and isinstance(part.operation, restricting):
+                yield part.model
+            for index in find_unique_indexes(part.sql):
+                model = find_model(index.table, state.models)
+                if model:
+                    yield model
 
     def forget_removed_constraints(self, state: ProjectState) -> None:
         """Stop relying on the unique constraints that a state no longer has."""
@@ -161,14 +156,10 @@ class OldRelease:
     def _may_set(self, model: ModelKey, name: str, field: Field) -> bool:
         """Return whether the rollout may set a new field in old-release rows."""
         column = get_column(name, field)
-        for app_label, operation in self._operations:
-            if isinstance(operation, ops.RunSQL) and _may_set_column(operation, column):
+        for part in self._parts:
+            if _may_set_column(part.sql, column):
                 return True
-            names_model = any(
-                (app_label, model_name) == model
-                for model_name in _get_model_names(operation)
-            )
-            if names_model and _may_set_field(operation, app_label, name):
+            if _names_model(part, model) and _may_set_field(part, name):
                 return True
         return False
 
@@ -214,32 +205,33 @@ def _is_null_if_omitted(field: Field) -> bool:
     return not find_custom_classes(field, {"db_type"})
 
 
-def _may_set_column(operation: ops.RunSQL, column: str) -> bool:
+def _may_set_column(sql: SQL, column: str) -> bool:
     """Return whether SQL may give values to a column that an INSERT omits."""
-    sql = " ".join(get_scripts(operation.sql)).lower()
-    return column.lower() in sql and _SETS_COLUMN.search(sql) is not None
+    text = " ".join(get_scripts(sql)).lower()
+    return column.lower() in text and _SETS_COLUMN.search(text) is not None
 
 
-def _get_model_names(operation: Operation) -> list[str]:
-    """Return the names, in lower case, of the model whose fields may be affected."""
-    if isinstance(operation, ops.RenameModel):
-        return [operation.old_name_lower, operation.new_name_lower]
-    return [getattr(operation, "model_name", "").lower()]
+def _names_model(part: Description, model: ModelKey) -> bool:
+    """Return whether an operation may affect the fields of a model."""
+    if part.renamed:
+        return model in {part.renamed.old.model, part.renamed.new.model}
+    model_name = getattr(part.operation, "model_name", "")
+    return (part.app_label, model_name.lower()) == model
 
 
-def _may_set_field(operation: Operation, app_label: str, name: str) -> bool:
+def _may_set_field(part: Description, name: str) -> bool:
     """Return whether an operation on a model may give values to one of its fields."""
+    operation = part.operation
     if isinstance(operation, ops.RenameModel):
         return True  # Operations on the other name of the model aren't examined.
-    if isinstance(operation, ops.RenameField):
-        return name in {operation.old_name, operation.new_name}
+    if part.renamed:
+        return name in {part.renamed.old.name, part.renamed.new.name}
     if isinstance(operation, ops.AddField | ops.AlterField):
         return operation.name == name and not _is_null_if_omitted(operation.field)
-    computed_fields = getattr(operation, "forwards", None)  # Of ConvertFields.
-    if computed_fields is not None:
-        return name in computed_fields
+    if part.conversion:
+        return name in part.conversion.forwards
     # An operation of a third-party app may create a trigger.
-    return get_effect(operation, app_label) is Effect.UNKNOWN
+    return part.effect is Effect.UNKNOWN
 
 
 class _NotSimple(Exception):

@@ -9,15 +9,15 @@ refuses the rollout otherwise.
 from collections import defaultdict
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias, cast
 
 from django.db.migrations import operations as ops
-from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 from django.db.models.options import normalize_together
 
 from syzygy.stages.column_types import can_store
+from syzygy.stages.description import Description
 from syzygy.stages.fields import find_field, get_options, has_constraint
 from syzygy.utils.states import ModelKey
 
@@ -64,9 +64,9 @@ class _Element(NamedTuple):
 
 
 # The operations that have altered a field, and the restrictions that each has added.
-_FieldHistory: TypeAlias = dict[ops.AlterField, set[Restriction]]
+_FieldHistory: TypeAlias = dict[Description, set[Restriction]]
 # The operations that have altered a unique_together, and the entries that each added.
-_UniqueHistory: TypeAlias = dict[Operation, UniqueSets]
+_UniqueHistory: TypeAlias = dict[Description, UniqueSets]
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ class Reversal:
     ``is_complete`` is true if it lifts all restrictions of the earlier operation.
     """
 
-    operation: Operation
+    lifting: Description
     is_complete: bool
 
 
@@ -88,76 +88,71 @@ class RestrictionLog:
     """
 
     def __init__(self) -> None:
-        self.reversals: dict[Operation, Reversal] = {}
+        self.reversals: dict[Description, Reversal] = {}
         self._fields: dict[_Element, _FieldHistory] = defaultdict(dict)
         self._unique_sets: dict[ModelKey, _UniqueHistory] = defaultdict(dict)
         # The operation that has added each constraint.
-        self._constraints: dict[_Element, Operation] = {}
+        self._constraints: dict[_Element, Description] = {}
 
     def record(
-        self, operation: Operation, model: ModelKey, state: ProjectState
+        self, description: Description, model: ModelKey, state: ProjectState
     ) -> None:
         """Record an operation on a model. ``state`` is the state before it."""
+        operation = description.operation
         if isinstance(operation, ops.AlterField):
-            self._alter_field(operation, model, state)
+            self._alter_field(description, _Element(model, operation.name), state)
         elif isinstance(operation, ops.RenameField):
-            self._rename_field(operation, model)
+            history = self._fields.pop(_Element(model, operation.old_name), {})
+            self._fields[_Element(model, operation.new_name)] = history
         elif isinstance(operation, ops.RemoveField):
-            self._remove_field(operation, model)
+            self._remove_field(description, _Element(model, operation.name))
         elif isinstance(operation, ops.DeleteModel):
-            self._delete_model(operation, model)
+            self._delete_model(description, model)
         elif isinstance(operation, ops.AlterUniqueTogether):
-            self._alter_unique_together(operation, model, state)
+            new_sets = get_unique_sets(operation.option_value)
+            self._alter_unique_together(description, model, new_sets, state)
         elif isinstance(operation, ops.AddConstraint):
-            self._add_constraint(operation, model)
+            self._constraints[_Element(model, operation.constraint.name)] = description
         elif isinstance(operation, ops.RemoveConstraint):
-            self._remove_constraint(operation, model)
+            self._remove_constraint(description, _Element(model, operation.name))
 
     def _record_reversal(
-        self, earlier: Operation, lifting: Operation, *, is_complete: bool
+        self, earlier: Description, lifting: Description, *, is_complete: bool
     ) -> None:
         """Record that a restriction of ``earlier`` is lifted, unless one already is."""
         if earlier not in self.reversals:
             self.reversals[earlier] = Reversal(lifting, is_complete)
 
     def _alter_field(
-        self, operation: ops.AlterField, model: ModelKey, state: ProjectState
+        self, alteration: Description, key: _Element, state: ProjectState
     ) -> None:
-        new_field = operation.field
-        key = _Element(model, operation.name)
+        new_field = _get_field(alteration)
         history = self._fields[key]
         for earlier, added in history.items():
             # The restrictions that the earlier field has, and the new field doesn't.
-            absent = find_restrictions(old=new_field, new=earlier.field)
+            absent = find_restrictions(old=new_field, new=_get_field(earlier))
             lifted = added & absent
             if lifted:
                 is_complete = lifted == added
-                self._record_reversal(earlier, operation, is_complete=is_complete)
+                self._record_reversal(earlier, alteration, is_complete=is_complete)
             else:
                 # The new release has the restriction, even if another operation had
                 # lifted it.
                 self.reversals.pop(earlier, None)
 
-        old_field = find_field(state, *model, operation.name)
+        old_field = find_field(state, *key.model, key.name)
         if old_field is not None:
-            history[operation] = find_restrictions(old_field, new_field)
+            history[alteration] = find_restrictions(old_field, new_field)
 
-    def _rename_field(self, operation: ops.RenameField, model: ModelKey) -> None:
-        old_key = _Element(model, operation.old_name)
-        new_key = _Element(model, operation.new_name)
-        history = self._fields.pop(old_key, {})
-        self._fields[new_key] = history
-
-    def _remove_field(self, operation: ops.RemoveField, model: ModelKey) -> None:
-        key = _Element(model, operation.name)
+    def _remove_field(self, removal: Description, key: _Element) -> None:
         history = self._fields.pop(key, {})
         for earlier, added in history.items():
             # The new release omits the column, and its default fits into any type.
             lifted = added - {Restriction.SMALLER_TYPE}
             if lifted:
-                self._record_reversal(earlier, operation, is_complete=False)
+                self._record_reversal(earlier, removal, is_complete=False)
 
-    def _delete_model(self, operation: ops.DeleteModel, model: ModelKey) -> None:
+    def _delete_model(self, deletion: Description, model: ModelKey) -> None:
         # The new release doesn't write to the table, but it deletes rows that the table
         # refers to.
         for key in list(self._fields):
@@ -166,31 +161,32 @@ class RestrictionLog:
             history = self._fields.pop(key)
             for earlier, added in history.items():
                 if Restriction.FOREIGN_KEY in added:
-                    self._record_reversal(earlier, operation, is_complete=False)
+                    self._record_reversal(earlier, deletion, is_complete=False)
 
     def _alter_unique_together(
-        self, operation: ops.AlterUniqueTogether, model: ModelKey, state: ProjectState
+        self,
+        alteration: Description,
+        model: ModelKey,
+        new_sets: UniqueSets,
+        state: ProjectState,
     ) -> None:
         options = get_options(model, state.models)
         old_sets = get_unique_sets(options.get("unique_together"))
-        new_sets = get_unique_sets(operation.option_value)
         removed = old_sets - new_sets
         history = self._unique_sets[model]
         for earlier, added in history.items():
             lifted = added & removed
             if lifted:
                 is_complete = added.isdisjoint(new_sets)
-                self._record_reversal(earlier, operation, is_complete=is_complete)
-        history[operation] = new_sets - old_sets
+                self._record_reversal(earlier, alteration, is_complete=is_complete)
+        history[alteration] = new_sets - old_sets
 
-    def _add_constraint(self, operation: ops.AddConstraint, model: ModelKey) -> None:
-        key = _Element(model, operation.constraint.name)
-        self._constraints[key] = operation
-
-    def _remove_constraint(
-        self, operation: ops.RemoveConstraint, model: ModelKey
-    ) -> None:
-        key = _Element(model, operation.name)
+    def _remove_constraint(self, removal: Description, key: _Element) -> None:
         addition = self._constraints.pop(key, None)
         if addition:
-            self.reversals[addition] = Reversal(operation, is_complete=True)
+            self.reversals[addition] = Reversal(removal, is_complete=True)
+
+
+def _get_field(alteration: Description) -> Field:
+    """Return the field that an ``AlterField`` defines."""
+    return cast("ops.AlterField", alteration.operation).field

@@ -8,6 +8,7 @@ addition. Without ``--pre-deploy`` that order never occurs, and nothing is skipp
 
 from collections.abc import Container, Iterator
 from copy import copy
+from typing import NamedTuple
 
 from django.db.migrations import operations as ops
 from django.db.migrations.graph import MigrationGraph
@@ -16,6 +17,13 @@ from django.db.migrations.operations.base import Operation
 from syzygy.stages.fields import has_constraint
 from syzygy.stages.graph import MigrationKey, get_migration
 from syzygy.stages.restrictions import get_unique_sets
+
+
+class OperationKey(NamedTuple):
+    """Identifies an operation by its position in a migration of the graph."""
+
+    migration: MigrationKey
+    position: int
 
 
 class Skipped(ops.SeparateDatabaseAndState):
@@ -77,26 +85,16 @@ def _removes_field_constraint(later: Operation, earlier: ops.AlterField) -> bool
     return removes_unique or removes_foreign_key
 
 
-def skip(
-    graph: MigrationGraph,
-    adding: MigrationKey,
-    addition: Operation,
-    removing: MigrationKey,
-    removal: Operation,
-) -> None:
-    """Replace two migrations in the graph with copies that omit the constraint.
-
-    ``addition`` is an operation of the migration ``adding``, and ``removal`` one of
-    ``removing``.
-    """
-    removing_migration = get_migration(graph, removing)
+def skip(graph: MigrationGraph, addition: OperationKey, removal: OperationKey) -> None:
+    """Replace two migrations in the graph with copies that omit the constraint."""
+    removing_migration = get_migration(graph, removal.migration)
     reason = f"{removing_migration} removes the constraint"
-    _replace_with_skipped(graph, adding, addition, reason)
+    _replace_with_skipped(graph, addition, reason)
     # The other kinds of removal set a definition, and work whether the constraint
     # exists or not.
-    if isinstance(removal, ops.RemoveConstraint):
-        reason = "the constraint is never created"
-        _replace_with_skipped(graph, removing, removal, reason)
+    removing_operation = removing_migration.operations[removal.position]
+    if isinstance(removing_operation, ops.RemoveConstraint):
+        _replace_with_skipped(graph, removal, "the constraint is never created")
 
 
 def restore_skipped(graph: MigrationGraph, applied: Container[MigrationKey]) -> None:
@@ -105,16 +103,10 @@ def restore_skipped(graph: MigrationGraph, applied: Container[MigrationKey]) -> 
         if key in applied:
             continue
         migration = get_migration(graph, key)
-        for operation in migration.operations:
+        for position, operation in enumerate(migration.operations):
             for later_key, later in _find_applied_successors(graph, key, applied):
                 if removes_constraint_of(later, operation):
-                    skip(
-                        graph,
-                        adding=key,
-                        addition=operation,
-                        removing=later_key,
-                        removal=later,
-                    )
+                    skip(graph, addition=OperationKey(key, position), removal=later_key)
                     break
 
 
@@ -131,10 +123,10 @@ def has_overtaken(graph: MigrationGraph, applied: Container[MigrationKey]) -> bo
 
 def _find_applied_successors(
     graph: MigrationGraph, key: MigrationKey, applied: Container[MigrationKey]
-) -> Iterator[tuple[MigrationKey, Operation]]:
+) -> Iterator[tuple[OperationKey, Operation]]:
     """Yield the operations of the applied migrations that follow ``key`` in its app.
 
-    They come in Django's order, each with the key of its migration.
+    They come in Django's order, each with its key.
     """
     app_label, _ = key
     dependents = graph.backwards_plan(key)
@@ -143,17 +135,16 @@ def _find_applied_successors(
         if later_key not in applied or later_label != app_label:
             continue
         migration = get_migration(graph, later_key)
-        for operation in migration.operations:
-            yield later_key, operation
+        for position, operation in enumerate(migration.operations):
+            yield OperationKey(later_key, position), operation
 
 
 def _replace_with_skipped(
-    graph: MigrationGraph, key: MigrationKey, operation: Operation, reason: str
+    graph: MigrationGraph, key: OperationKey, reason: str
 ) -> None:
-    """Replace the migration ``key`` with a copy in which an operation is skipped."""
-    migration = copy(get_migration(graph, key))
+    """Replace a migration with a copy in which an operation is skipped."""
+    migration = copy(get_migration(graph, key.migration))
     operations = list(migration.operations)
-    position = operations.index(operation)
-    operations[position] = Skipped(operation, reason)
+    operations[key.position] = Skipped(operations[key.position], reason)
     migration.operations = operations
-    graph.nodes[key] = migration
+    graph.nodes[key.migration] = migration

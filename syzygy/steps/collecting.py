@@ -10,15 +10,15 @@ from django.core.exceptions import ObjectDoesNotExist
 from django.core.management import CommandError
 from django.db import DatabaseError, transaction
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
-from django.db.migrations import Migration, RunPython, RunSQL, SeparateDatabaseAndState
+from django.db.migrations import Migration, RunPython, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 from syzygy.backends.editor import EditorOptions
 from syzygy.backends.errors import get_reason, is_interruption
 from syzygy.backends.statements import Access, Statement
-from syzygy.operations import Backfill, ConvertFields
-from syzygy.stages.effects import Effect, get_effect
+from syzygy.operations import Backfill
+from syzygy.stages.description import Description
 from syzygy.stages.fields import get_table
 from syzygy.steps.database import Database
 from syzygy.utils import internals, states
@@ -133,13 +133,14 @@ class Collector:
         if isinstance(operation, RunPython):
             self._note_python(operation, app_label, state, is_backward=is_backward)
             return
-        if _runs_custom_code(operation, app_label):
+        description = Description(operation, app_label)
+        if description.is_custom and not description.conversion:
             class_name = type(operation).__name__
             self.forecast.add_caveat(f"it runs the Python code of {class_name}")
             self.result.runs_python = True
             return
-        if isinstance(operation, ConvertFields) and not operation.is_schema_only:
-            model = app_label, operation.model_name_lower
+        if description.conversion and not description.conversion.is_schema_only:
+            model = app_label, description.conversion.model_name_lower
             self._note_backfill(model, state)
         # Some of Django's operations change their own attributes while they run.
         disposable = copy(operation)
@@ -207,13 +208,6 @@ def _without_own_code(migration: Migration) -> Migration:
     plain = Migration(migration.name, migration.app_label)
     plain.operations = migration.operations
     return plain
-
-
-def _runs_custom_code(operation: Operation, app_label: str) -> bool:
-    """Return whether asking an operation for its SQL would call unknown Python code."""
-    if type(operation) is RunSQL or isinstance(operation, ConvertFields):
-        return False
-    return get_effect(operation, app_label) is not Effect.KNOWN
 
 
 def _flush_deferred_sql(apps: object, editor: BaseDatabaseSchemaEditor) -> None:

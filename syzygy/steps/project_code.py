@@ -13,7 +13,7 @@ from django.db.migrations import Migration, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation
 
 from syzygy.operations import Backfill
-from syzygy.stages.effects import flatten
+from syzygy.stages.description import Description, describe, flatten
 from syzygy.utils.code import (
     KNOWN_PACKAGES,
     get_package,
@@ -25,20 +25,12 @@ from syzygy.utils.code import (
 _METHODS = {"database_forwards": False, "database_backwards": True}
 
 
-def has_project_code(operation: Operation) -> bool:
-    """Return whether an operation runs such code in either direction."""
-    if any(runs_project_code(operation, is_backward=value) for value in (False, True)):
-        return True
-    if isinstance(operation, SeparateDatabaseAndState):
-        return any(has_project_code(inner) for inner in operation.database_operations)
-    return False
-
-
 def may_be_slow(migration: Migration) -> bool:
     """Return whether a migration runs such code, be it only the default of a field."""
     if has_own_apply(migration):
         return True
-    if any(has_project_code(operation) for operation in migration.operations):
+    descriptions = describe(migration.operations, migration.app_label)
+    if any(description.runs_project_code for description in descriptions):
         return True
     return any(_computes_values(inner) for inner in flatten(migration.operations))
 
@@ -50,7 +42,8 @@ def watch(migration: Migration, on_start: Callable[[str], None]) -> Migration:
     """
     watched = copy(migration)
     watched.operations = [
-        _watch_operation(operation, on_start) for operation in migration.operations
+        _watch_operation(description, on_start)
+        for description in describe(migration.operations, migration.app_label)
     ]
     if has_own_apply(migration):
         for name in ("apply", "unapply"):
@@ -59,14 +52,16 @@ def watch(migration: Migration, on_start: Callable[[str], None]) -> Migration:
 
 
 def _watch_operation(
-    operation: Operation, on_start: Callable[[str], None]
+    description: Description, on_start: Callable[[str], None]
 ) -> Operation:
-    if not has_project_code(operation):
+    operation = description.operation
+    if not description.runs_project_code:
         return operation
     watched = copy(operation)
     if isinstance(watched, SeparateDatabaseAndState):
         watched.database_operations = [
-            _watch_operation(inner, on_start) for inner in watched.database_operations
+            _watch_operation(inner, on_start)
+            for inner in description.database_operations
         ]
     for name, is_backward in _METHODS.items():
         if runs_project_code(operation, is_backward=is_backward):

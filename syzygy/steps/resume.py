@@ -37,15 +37,14 @@ from syzygy.journal.loader import Loader
 from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
 from syzygy.journal.tables import ENTRIES_TABLE, Journal
 from syzygy.operations import ConvertFields
-from syzygy.stages.effects import flatten
+from syzygy.stages.description import Description, flatten
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.schedule import Schedule
 from syzygy.steps.database import Database
-from syzygy.steps.project_code import has_project_code
 from syzygy.steps.step import JournalUpdate, MigrationRun, Step, StepKind, Steps
 from syzygy.utils import internals
 from syzygy.utils.output import format_migration, say
-from syzygy.utils.sql.actions import DDLKind, find_ddl_actions
+from syzygy.utils.sql.actions import find_ddl_actions
 from syzygy.utils.sql.locks import locks_table
 
 # The first word in the name of a migration's entry.
@@ -225,7 +224,8 @@ class _ResumePoint:
         except ProgrammingError:
             # Before 6.1, Django looks for the join table of a renamed model by its new
             # name. The caller calls the method again, which custom code must be spared.
-            if django.VERSION >= (6, 1) or has_project_code(operation):
+            description = Description(operation, app_label="")
+            if django.VERSION >= (6, 1) or description.runs_project_code:
                 raise
             return None
         return [sql.removesuffix(";") for sql in editor.collected_sql]
@@ -297,8 +297,7 @@ def _is_expected(error: DatabaseError) -> bool:
 
 
 def _drops_data(statements: Sequence[str]) -> bool:
-    kinds = {action.kind for action in find_ddl_actions(statements)}
-    return DDLKind.DROP_COLUMN in kinds or DDLKind.DROP_TABLE in kinds
+    return any(action.is_drop for action in find_ddl_actions(statements))
 
 
 def _ends_conversion(operation: Operation, statements: Sequence[str]) -> bool:

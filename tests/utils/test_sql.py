@@ -55,7 +55,7 @@ CASES = {
 
 
 def _describe(sql: SQL) -> list[str]:
-    return [f"{kind} {table}" for kind, table in find_ddl_actions(sql)]
+    return [f"{kind} {table}" for kind, table, _ in find_ddl_actions(sql)]
 
 
 @pytest.mark.parametrize("sql", CASES)

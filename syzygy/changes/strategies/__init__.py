@@ -38,6 +38,7 @@ from syzygy.changes.strategies.base import (
     PlannedRollout,
     RelaxContext,
     Strategy,
+    StrategyContext,
     follow_renamed_fields,
     follow_renamed_models,
 )
@@ -48,10 +49,10 @@ from syzygy.changes.strategies.constraints import (
 )
 from syzygy.changes.strategies.convert_fields import ConvertFieldsStrategy
 from syzygy.changes.strategies.data import RunSQLStrategy
-from syzygy.changes.strategies.models import CreateModelStrategy, DeleteModelStrategy
+from syzygy.changes.strategies.models import DeleteModelStrategy
 from syzygy.changes.strategies.remove_field import RemoveFieldStrategy
 from syzygy.operations import ConvertFields
-from syzygy.stages.effects import flatten
+from syzygy.stages.description import Description, flatten
 from syzygy.utils.states import ModelKey, get_model, model_key
 
 _STRATEGIES: dict[type[Operation], type[Strategy]] = {
@@ -62,7 +63,6 @@ _STRATEGIES: dict[type[Operation], type[Strategy]] = {
     ops.AddConstraint: AddConstraintStrategy,
     ops.RemoveConstraint: RemoveConstraintStrategy,
     ops.AlterUniqueTogether: AlterUniqueTogetherStrategy,
-    ops.CreateModel: CreateModelStrategy,
     ops.DeleteModel: DeleteModelStrategy,
     ops.RunSQL: RunSQLStrategy,
 }
@@ -85,6 +85,16 @@ def get_strategy(
         if isinstance(operation, operation_class):
             return strategy_class(operation, model)
     return Strategy(operation, model)
+
+
+def destroys_data(
+    description: Description, context: StrategyContext, *, is_backward: bool
+) -> bool:
+    """Return whether applying or reverting an operation loses stored values."""
+    if description.destroys_data(is_backward=is_backward):
+        return True
+    strategy = get_strategy(description.operation, description.app_label)
+    return strategy.loses_values(context, is_backward=is_backward)
 
 
 def validate(rollout: PlannedRollout) -> None:

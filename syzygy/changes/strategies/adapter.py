@@ -7,10 +7,11 @@ from dataclasses import replace
 from django.db.migrations import Migration, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation
 
-from syzygy.changes.strategies import get_strategy
+from syzygy.changes.strategies import destroys_data, get_strategy
 from syzygy.changes.strategies.base import Strategy, StrategyContext
 from syzygy.changes.translation import TemporaryChanges, find_temporary_changes
 from syzygy.constants import Stage
+from syzygy.stages.description import Description
 from syzygy.utils.states import copy_models, model_key
 
 
@@ -58,9 +59,10 @@ class Adapter:
             if isinstance(operation, SeparateDatabaseAndState):
                 replacements = [self._adapt_separate(operation, app_label)]
             else:
-                strategy = get_strategy(operation, app_label)
-                if strategy.destroys_data(context, is_backward=self.is_backward):
+                description = Description(operation, app_label)
+                if destroys_data(description, context, is_backward=self.is_backward):
                     self.destroys_data = True
+                strategy = get_strategy(operation, app_label)
                 replacements = self._get_replacements(strategy, context)
 
             operation.state_forwards(app_label, context.declared)

@@ -19,7 +19,7 @@ from syzygy.changes.strategies.base import (
 from syzygy.operations import ConvertFields, RevertConversion
 from syzygy.rows import backfills
 from syzygy.rows.defaults import NULL
-from syzygy.stages.effects import Effect, flatten, get_effect
+from syzygy.stages.description import describe, get_parts
 from syzygy.stages.field_copies import with_options
 from syzygy.stages.fields import get_column
 
@@ -102,10 +102,6 @@ class AddFieldStrategy(Strategy):
             return self._add_converted_field(context, conversion)
         return [self.operation]
 
-    def destroys_data(self, context: StrategyContext, *, is_backward: bool) -> bool:
-        """Return whether the column is dropped."""
-        return is_backward
-
     def _is_added_as_null(self, context: StrategyContext) -> bool:
         """Return whether Django ignores the field's default for the existing rows.
 
@@ -166,11 +162,8 @@ class AddFieldStrategy(Strategy):
 
     def _precedes_custom_code(self, context: StrategyContext) -> bool:
         """Return whether a later operation of the migration may read the rows."""
-        for operation in flatten(context.following):
-            effect = get_effect(operation, self.app_label)
-            if effect is not Effect.KNOWN:
-                return True
-        return False
+        following = describe(context.following, self.app_label)
+        return any(part.may_write_rows for part in get_parts(following))
 
     def _backfill(self, apps: StateApps, editor: BaseDatabaseSchemaEditor) -> None:
         """Give each existing row its own default value."""

@@ -47,7 +47,7 @@ class AlterFieldStrategy(Strategy):
         """Alter the column."""
         return self._alter(context, may_be_omitted=False)
 
-    def destroys_data(self, context: StrategyContext, *, is_backward: bool) -> bool:
+    def loses_values(self, context: StrategyContext, *, is_backward: bool) -> bool:
         """Return whether the server rounds or casts values.
 
         A shorter column loses no data: the server rejects values that are too long.

@@ -125,8 +125,8 @@ class Strategy:
         """Return the operations to revert if the release is rolled back."""
         return [self.operation]
 
-    def destroys_data(self, context: StrategyContext, *, is_backward: bool) -> bool:
-        """Return whether applying or reverting the operation loses stored values."""
+    def loses_values(self, context: StrategyContext, *, is_backward: bool) -> bool:
+        """Return whether values get lost in a column that the operation keeps."""
         return False
 
 

@@ -14,8 +14,7 @@ from syzygy.changes.translation import find_temporary_changes
 from syzygy.journal.records import Kind
 from syzygy.stages.field_copies import with_options
 from syzygy.stages.fields import get_column
-from syzygy.utils.sql.actions import DDLKind, find_altered_defaults, find_ddl_actions
-from syzygy.utils.sql.text import parse
+from syzygy.utils.sql.actions import find_altered_defaults
 from syzygy.utils.states import copy_models, with_own_state
 
 
@@ -38,17 +37,6 @@ class RunSQLStrategy(Strategy):
             ops.SeparateDatabaseAndState(state_operations=state_operations),
             self.operation,
         ]
-
-    def destroys_data(self, context: StrategyContext, *, is_backward: bool) -> bool:
-        """Return whether the SQL drops a table or a column, or deletes rows."""
-        operation = self.operation
-        sql = operation.reverse_sql if is_backward else operation.sql
-        if not sql:
-            return False
-        for action in find_ddl_actions(sql):
-            if action.kind in {DDLKind.DROP_TABLE, DDLKind.DROP_COLUMN}:
-                return True
-        return any(statement.search("^(DELETE|TRUNCATE)") for statement in parse(sql))
 
     def _get_default_removals(self, context: StrategyContext) -> list[Operation]:
         """Return an ``AlterField`` for each temporary default that the SQL replaces."""

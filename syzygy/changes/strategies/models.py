@@ -1,16 +1,8 @@
-"""``CreateModel`` and ``DeleteModel``. Only one of the two releases uses the table."""
+"""``DeleteModel``. Only the old release uses the table."""
 
 from syzygy.changes.elements import Elements, field_key
-from syzygy.changes.strategies.base import RelaxContext, Strategy, StrategyContext
+from syzygy.changes.strategies.base import RelaxContext, Strategy
 from syzygy.changes.strategies.remove_field import make_optional
-
-
-class CreateModelStrategy(Strategy):
-    """Creates a table before the rollout, as Django does."""
-
-    def destroys_data(self, context: StrategyContext, *, is_backward: bool) -> bool:
-        """Return whether the table is dropped."""
-        return is_backward
 
 
 class DeleteModelStrategy(Strategy):
@@ -28,7 +20,3 @@ class DeleteModelStrategy(Strategy):
                 key = field_key(self.model, name)
                 elements[key] = make_optional(field, context.connection)
         return elements
-
-    def destroys_data(self, context: StrategyContext, *, is_backward: bool) -> bool:
-        """Return whether the table is dropped."""
-        return not is_backward

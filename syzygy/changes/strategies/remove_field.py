@@ -6,7 +6,7 @@ from django.db.models import NOT_PROVIDED, Field
 
 from syzygy.changes.defaults import get_empty_value, with_default
 from syzygy.changes.elements import Elements, field_key
-from syzygy.changes.strategies.base import RelaxContext, Strategy, StrategyContext
+from syzygy.changes.strategies.base import RelaxContext, Strategy
 from syzygy.rows.defaults import Purpose
 from syzygy.stages.column_types import find_custom_classes
 from syzygy.stages.field_copies import with_options
@@ -30,10 +30,6 @@ class RemoveFieldStrategy(Strategy):
             return {}
         optional = make_optional(field, context.connection)
         return {field_key(self.model, name): optional}
-
-    def destroys_data(self, context: StrategyContext, *, is_backward: bool) -> bool:
-        """Return whether the column is dropped."""
-        return not is_backward
 
 
 def make_optional(field: Field, connection: BaseDatabaseWrapper) -> Field:

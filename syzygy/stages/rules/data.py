@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 
-from syzygy.stages.effects import is_noop
+from syzygy.stages.description import Description
 from syzygy.stages.fields import find_model, get_column
 from syzygy.stages.rules.registry import Context, judge, rule
 from syzygy.stages.rules.verdicts import (
@@ -24,7 +24,6 @@ from syzygy.stages.rules.verdicts import (
 from syzygy.utils.sql.actions import (
     DDLKind,
     UniqueIndex,
-    find_ddl_actions,
     find_unique_indexes,
     only_adds_unique_indexes,
 )
@@ -32,7 +31,7 @@ from syzygy.utils.sql.actions import (
 
 @rule(ops.RunPython)
 def _run_python(operation: ops.RunPython, context: Context) -> Verdict:
-    if is_noop(operation):
+    if context.description.is_noop:
         return NO_EFFECT
     return OPAQUE
 
@@ -41,8 +40,8 @@ def _run_python(operation: ops.RunPython, context: Context) -> Verdict:
 def _run_sql(operation: ops.RunSQL, context: Context) -> Verdict | list[Verdict]:
     if not operation.sql:
         return NO_EFFECT
-    actions = list(find_ddl_actions(operation.sql))
-    kinds = {action.kind for action in actions}
+    description = context.description
+    actions = description.ddl_actions
     renames = {DDLKind.RENAME_TABLE, DDLKind.RENAME_COLUMN}
     renamed_tables = [action.table for action in actions if action.kind in renames]
     if renamed_tables:
@@ -53,10 +52,10 @@ def _run_sql(operation: ops.RunSQL, context: Context) -> Verdict | list[Verdict]
             "models.py.",
         )
         return with_renamed_tables(verdict, *renamed_tables)
-    if DDLKind.DROP_TABLE in kinds or DDLKind.DROP_COLUMN in kinds:
+    if description.sql_drops:
         reason = "The old release uses the table or column that the SQL drops."
         return post("drop-by-sql", reason)
-    described = _judge_nested(operation.state_operations, context)
+    described = _judge_nested(description.state_operations, context)
     if _describes_unique_indexes(described):
         return described
     return _judge_unique_indexes(operation, context) or described or OPAQUE
@@ -119,16 +118,16 @@ def _judge_unique_index(index: UniqueIndex, context: Context) -> Verdict | None:
 def _custom_operation(
     operation: Operation, context: Context
 ) -> Verdict | list[Verdict]:
-    state_operations = getattr(operation, "state_operations", ())
-    return _judge_nested(state_operations, context) or UNKNOWN
+    return _judge_nested(context.description.state_operations, context) or UNKNOWN
 
 
 @rule(ops.SeparateDatabaseAndState)
 def _separate_database_and_state(
     operation: ops.SeparateDatabaseAndState, context: Context
 ) -> list[Verdict]:
-    database_verdicts = _judge_nested(operation.database_operations, context)
-    state_verdicts = _judge_nested(operation.state_operations, context)
+    description = context.description
+    database_verdicts = _judge_nested(description.database_operations, context)
+    state_verdicts = _judge_nested(description.state_operations, context)
     database_codes = {verdict.code for verdict in database_verdicts}
     indexes = [
         verdict for verdict in database_verdicts if verdict.code == UNIQUE_BY_SQL.code
@@ -145,10 +144,11 @@ def _separate_database_and_state(
     return [verdict for verdict in state_verdicts if verdict.code == REMOVE_FIELD.code]
 
 
-def _judge_nested(operations: Iterable[Operation], context: Context) -> list[Verdict]:
+def _judge_nested(nested: Iterable[Description], context: Context) -> list[Verdict]:
     """Return the verdicts on nested operations, except for ``NO_EFFECT``."""
     verdicts = []
-    for operation in operations:
+    for description in nested:
+        operation = description.operation
         verdict = judge(operation, context.app_label, context.state, context.new)
         if verdict.code != NO_EFFECT.code:
             verdicts.append(verdict)

@@ -9,6 +9,7 @@ from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
 from syzygy.constants import Stage
+from syzygy.stages.description import Description
 from syzygy.stages.fields import find_field, get_options, has_table
 from syzygy.stages.new_release import NewRelease
 from syzygy.stages.rules.verdicts import (
@@ -22,13 +23,14 @@ from syzygy.stages.rules.verdicts import (
     post,
     unsafe,
 )
-from syzygy.utils.states import ModelKey, model_key
+from syzygy.utils.states import ModelKey
 
 
 class Context(NamedTuple):
     """What a rule knows in addition to the operation."""
 
-    app_label: str
+    # What the operation does.
+    description: Description
     # The model that the operation changes. If it isn't in ``state``, it has no options
     # or fields.
     model: ModelKey
@@ -36,6 +38,11 @@ class Context(NamedTuple):
     state: ProjectState
     # How the earlier operations of the same rollout make the new release differ.
     new: NewRelease
+
+    @property
+    def app_label(self) -> str:
+        """The app of the operation."""
+        return self.description.app_label
 
     @property
     def options(self) -> dict[str, Any]:
@@ -88,29 +95,27 @@ def judge(
 
     Raises ``ValueError`` if the operation declares a stage that doesn't exist.
     """
-    declaration = getattr(operation, "stage", None)
-    if not declaration:
-        return _judge_by_rule(operation, app_label, state, new)
-    stage = Stage(declaration)
+    description = Description(operation, app_label)
+    stage = description.declared_stage
+    if stage is None:
+        return _judge_by_rule(description, state, new)
     verdict = Verdict(DECLARED, stage, "The operation declares this stage.")
     if isinstance(operation, ops.RenameField | ops.RenameModel | ops.AlterField):
-        undeclared = _judge_by_rule(operation, app_label, state, new)
+        undeclared = _judge_by_rule(description, state, new)
         return verdict._replace(renamed_tables=undeclared.renamed_tables)
     return verdict
 
 
 def _judge_by_rule(
-    operation: Operation,
-    app_label: str,
-    state: ProjectState,
-    new: NewRelease | None,
+    description: Description, state: ProjectState, new: NewRelease | None
 ) -> Verdict:
     """Return the verdict on an operation, whichever stage it declares."""
-    model = model_key(operation, app_label)
+    operation = description.operation
+    model = description.model
     if model is None:
-        model = (app_label, "")  # No state has such a model.
+        model = (description.app_label, "")  # No state has such a model.
     new_release = new or NewRelease()
-    context = Context(app_label, model, state, new_release)
+    context = Context(description, model, state, new_release)
     if not has_table(context.options):
         return NO_EFFECT
 

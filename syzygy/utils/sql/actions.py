@@ -40,6 +40,13 @@ class DDLAction(NamedTuple):
     kind: DDLKind
     # The name as it is written, without quotes and schema.
     table: str
+    # The name of a dropped column, without quotes.
+    column: str = ""
+
+    @property
+    def is_drop(self) -> bool:
+        """Whether the action drops the table or a column."""
+        return self.kind in {DDLKind.DROP_TABLE, DDLKind.DROP_COLUMN}
 
 
 class UniqueIndex(NamedTuple):
@@ -63,7 +70,7 @@ class UniqueIndex(NamedTuple):
 _COLUMN = (
     r"(?!(?:CONSTRAINT|INDEX|KEY|PRIMARY|FOREIGN|CHECK|UNIQUE|EXCLUDE|PARTITION"
     r"|FULLTEXT|SPATIAL)\b ?\S)"
-    rf"(?:COLUMN )?(?:IF (?:NOT )?EXISTS )?{NAME}"
+    rf"(?:COLUMN )?(?:IF (?:NOT )?EXISTS )?(?P<column>{NAME})"
 )
 _ADD_CONSTRAINT = r"^ADD (?:CONSTRAINT (?:\S+ )?)?"
 _HAS_DEFAULT = r".*\b(?:DEFAULT|GENERATED|AS|\w*SERIAL)\b"
@@ -231,13 +238,9 @@ def find_altered_defaults(sql: SQL) -> Iterator[tuple[str, str]]:
                 yield from find_altered_defaults(string)
 
 
-def find_dropped_columns(sql: SQL) -> Iterator[tuple[str, str]]:
-    """Yield each table and column that a ``RunSQL`` drops with ALTER TABLE."""
-    for statement in parse(sql):
-        for action in statement.get_actions():
-            match = action.search(rf"^DROP (?:COLUMN )?(?:IF EXISTS )?({NAME})")
-            if match and _recognize(action) is DDLKind.DROP_COLUMN:
-                yield get_plain_name(statement.table), unquote(action.unmask(match[1]))
+def deletes_rows(sql: SQL) -> bool:
+    """Return whether a ``RunSQL`` has a DELETE or a TRUNCATE."""
+    return any(statement.search("^(DELETE|TRUNCATE)") for statement in parse(sql))
 
 
 def find_destructive_keyword(sql: SQL) -> str | None:
@@ -275,8 +278,18 @@ def _find_actions(statement: ParsedStatement) -> Iterator[DDLAction]:
         yield DDLAction(DDLKind.ADD_UNIQUE, table)
     for action in statement.get_actions():
         kind = _recognize(action)
-        if kind:
+        if kind is DDLKind.DROP_COLUMN:
+            yield DDLAction(kind, table, _read_column(action))
+        elif kind:
             yield DDLAction(kind, table)
+
+
+def _read_column(action: ParsedStatement) -> str:
+    """Return the column that an action of ALTER TABLE adds or drops, or ""."""
+    match = action.search(rf"^(?:ADD|DROP) {_COLUMN}")
+    if match is None:
+        return ""
+    return unquote(action.unmask(match["column"]))
 
 
 def _recognize(action: ParsedStatement) -> DDLKind | None:
