@@ -23,6 +23,8 @@ from syzygy.utils.sql.locks import NO_LOCK, Blocks, Lock, Work
 LARGE_TABLE_BYTES = 1_000_000
 # The prefix of the indexes and constraints that are built before their migration runs.
 PREBUILT_PREFIX = "syzygy_ahead_"
+# The prefix of the sync triggers of a conversion.
+SYNC_TRIGGER_PREFIX = "syzygy_convert_"
 # The name of the empty table on which a statement is tried.
 PROBE_TABLE = "syzygy_probe"
 

@@ -1,6 +1,8 @@
 """What Syzygy adds to Django's schema editor on every server."""
 
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
@@ -11,7 +13,7 @@ from django.db.models import Field, Model
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Statement
 from syzygy.stages.fields import has_computed_default
-from syzygy.utils.internals import EditorHooks
+from syzygy.utils.internals import Constraints, EditorHooks, filtering_constraints
 
 # The arguments of a schema editor's execute().
 EditorSQL: TypeAlias = ddl_references.Statement | str
@@ -28,6 +30,9 @@ PLAIN_TEMPLATES = (
     "sql_rename_table",
     "sql_update_with_default",
 )
+# The digest in the names that Django generates for indexes and foreign keys. It loses
+# a character if the name of the table begins with a digit or an underscore.
+_GENERATED_NAME = re.compile(r"_[0-9a-f]{7,8}(_|$)")
 
 
 class _FilledTemplate(str):
@@ -57,6 +62,9 @@ class EditorOptions:
     # Whether the editor makes or ends a temporary change. Such a change must keep
     # everything that raw SQL has added to a table.
     is_temporary: bool = False
+    # Whether the editor only ends temporary changes. It then acts on the word of the
+    # journal alone, which may be forged.
+    only_ends_changes: bool = False
     # Whether a column that no model declares has to stay, because postponed SQL is
     # going to drop it.
     precedes_dropped_column: bool = False
@@ -164,9 +172,37 @@ class Editor(EditorHooks):
         strict: bool = False,
     ) -> None:
         """Alter a column. If it is renamed, its old name counts as dropped."""
-        super().alter_field(model, old_field, new_field, strict)
+        with self._protecting_objects(old_field, new_field):
+            super().alter_field(model, old_field, new_field, strict)
         if old_field.column != new_field.column:
             self._note_dropped_column(model, old_field)
+
+    def _protecting_objects(
+        self, old_field: Field, new_field: Field
+    ) -> AbstractContextManager[None]:
+        """Hide from Django what the end of a temporary change must not drop.
+
+        Django drops all foreign keys of a column that it alters, and all indexes of a
+        column that becomes unique, whoever has created them.
+        """
+        if not self.syzygy_options.only_ends_changes:
+            return nullcontext()
+        # No server needs a foreign key dropped in order to change a default.
+        keeps_foreign_keys = (
+            old_field.is_relation
+            and old_field.null == new_field.null
+            and old_field.unique == new_field.unique
+        )
+
+        def look_up(read: Callable[[], Constraints], table: str) -> Constraints:
+            return {
+                name: constraint
+                for name, constraint in read().items()
+                if _GENERATED_NAME.search(name)
+                and not (keeps_foreign_keys and constraint["foreign_key"])
+            }
+
+        return filtering_constraints(self.connection, look_up)
 
     def _note_dropped_column(self, model: type[Model], field: Field) -> None:
         if field.column is None:

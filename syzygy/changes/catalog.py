@@ -11,16 +11,15 @@ from django.db.models import Field, Model
 from syzygy.backends.base import Backend, Column, Table
 from syzygy.changes.elements import ElementName, get_model_column
 from syzygy.changes.translation import build_type
-from syzygy.journal.records import Definition, Entry, EntryKey, Kind
+from syzygy.journal.records import Definition, Entry, EntryKey, Kind, Purpose
 from syzygy.rows.defaults import (
     NULL,
-    Purpose,
     TemporaryDefault,
     TemporaryExpression,
     TemporaryValue,
 )
 from syzygy.rows.fields import get_field
-from syzygy.stages.column_types import can_store, get_kind
+from syzygy.stages.column_types import get_kind, has_capacity_of
 
 
 def read_default(backend: Backend, entry: Entry, field: Field) -> TemporaryDefault:
@@ -147,10 +146,9 @@ def _is_narrower(backend: Backend, field: Field, definition: Definition) -> bool
     if field.column not in columns:
         return False
     actual = _inspect_column(backend, table, columns[field.column])
-    expected_class = getattr(models, definition["type"])
-    expected = build_type(expected_class(), definition)
+    expected = build_type(field, definition)
     is_same_kind = get_kind(actual) == get_kind(expected)
-    return is_same_kind and not can_store(actual, expected)
+    return is_same_kind and not has_capacity_of(actual, expected)
 
 
 def _inspect_column(backend: Backend, table: str, column: FieldInfo) -> Field:

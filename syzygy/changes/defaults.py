@@ -10,9 +10,9 @@ from django.db.models.functions import Cast, Now
 from django.utils import timezone
 
 from syzygy.backends import get_backend
+from syzygy.journal.records import Purpose
 from syzygy.rows.defaults import (
     NULL,
-    Purpose,
     TemporaryDefault,
     TemporaryExpression,
     TemporaryValue,

@@ -8,7 +8,7 @@ so they outlast the renaming of a field that keeps its column.
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import NamedTuple
 
 from django.db import models
 from django.db.migrations import AddField, Migration, RenameField, RenameModel
@@ -23,11 +23,12 @@ from syzygy.changes.elements import (
     get_state_field,
     with_type,
 )
-from syzygy.journal.records import Definition, Entry, EntryKey, Kind
-from syzygy.rows.defaults import Purpose, get_purpose, is_null_default
+from syzygy.journal.records import Definition, Entry, EntryKey, Kind, Purpose
+from syzygy.rows.defaults import get_purpose, is_null_default
+from syzygy.stages.column_types import WIDENED_TYPES, has_capacity_of
 from syzygy.stages.description import flatten
 from syzygy.stages.field_copies import with_options
-from syzygy.stages.fields import get_column, get_table, has_table
+from syzygy.stages.fields import get_column, get_table, has_constraint, has_table
 from syzygy.stages.restrictions import (
     Restriction,
     UniqueSets,
@@ -35,9 +36,6 @@ from syzygy.stages.restrictions import (
     get_unique_sets,
 )
 from syzygy.utils.states import ModelKey
-
-if TYPE_CHECKING:
-    from django.contrib.postgres.fields import ArrayField
 
 # The options of a field that set the size of its column.
 _SIZES = ("max_length", "max_digits", "decimal_places")
@@ -275,8 +273,20 @@ def build_elements(
             continue
         declared_field = get_state_field(declared, key)
         field = get_relaxed_field(elements, key, declared_field)
-        elements[key] = _apply_entry(field, entry, get_default)
+        if _can_have(field, entry.key.kind):
+            elements[key] = _apply_entry(field, entry, get_default)
     return elements
+
+
+def _can_have(field: Field, kind: Kind) -> bool:
+    """Return whether a field can have a kind of temporary change.
+
+    If it can't, the entry is stale or forged.
+    """
+    if kind is Kind.DROPPED_FOREIGN_KEY:
+        return has_constraint(field)
+    is_computed = field.generated or isinstance(field, models.AutoField)
+    return not is_computed and not field.many_to_many
 
 
 def _apply_entry(
@@ -301,14 +311,37 @@ def _apply_entry(
 
 
 def build_type(declared: Field, definition: Definition) -> Field:
-    """Return a field with the type that the journal has recorded for its column."""
-    if "base_field" in definition:
-        array = cast("ArrayField[object, object]", declared)
-        base_field = build_type(array.base_field, definition["base_field"])
+    """Return a field with the type that the journal has recorded for its column.
+
+    Return ``declared`` unless the type is wider. Such an entry is stale or forged, and
+    altering the column to its type could lose data.
+    """
+    if declared.primary_key or declared.is_relation:
+        return declared
+    widened = _with_recorded_type(declared, definition)
+    if has_capacity_of(widened, declared) and not has_capacity_of(declared, widened):
+        return widened
+    return declared
+
+
+def _with_recorded_type(declared: Field, definition: Definition) -> Field:
+    if "base_field" in definition and hasattr(declared, "base_field"):
+        base_field = _with_recorded_type(declared.base_field, definition["base_field"])
         return with_options(declared, base_field=base_field)
-    sizes = {name: definition[name] for name in _SIZES if name in definition}
     internal_type = definition["type"]
     if internal_type == declared.get_internal_type():
-        return with_options(declared, **sizes)
+        return with_options(declared, **_get_sizes(definition, declared))
+    if internal_type not in WIDENED_TYPES:
+        return declared
     field_class = getattr(models, internal_type)
+    sizes = _get_sizes(definition, field_class())
     return with_type(declared, field_class(**sizes))
+
+
+def _get_sizes(definition: Definition, field: Field) -> Definition:
+    """Return those sizes of a widened column that are options of a field."""
+    return {
+        name: definition[name]
+        for name in _SIZES
+        if name in definition and hasattr(field, name)
+    }

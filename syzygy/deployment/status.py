@@ -61,8 +61,10 @@ class StatusReport:
     warnings: list[str]
     # The aliases of the read replicas.
     replicas: list[str]
-    # Why the report omits some rows of the journal.
+    # Why the report omits some rows of the journal: they are from a newer version of
+    # Syzygy, or no version writes them.
     unreadable: list[str]
+    malformed: list[str]
     # What to do about the entries that no migration will end, if there are any.
     stranded: str = ""
 
@@ -74,6 +76,11 @@ class StatusReport:
             return "Wait for the process that is migrating."
         if self.unreadable:
             return f"With a newer version of Syzygy: migrate --status{option}"
+        if self.malformed:
+            return "Repair the journal, as the warning says."
+        return self._get_rollout_step(option)
+
+    def _get_rollout_step(self, option: str) -> str:
         undoing = self._find_rollout_to_undo()
         if undoing is not None:
             command = f"migrate --undo {undoing.id}{option}"
@@ -89,7 +96,7 @@ class StatusReport:
     @property
     def has_leftovers(self) -> bool:
         """Whether all rollouts have ended, and the journal still has entries."""
-        if self.unreadable or self._find_last_unfinished_rollout():
+        if self.unreadable or self.malformed or self._find_last_unfinished_rollout():
             return False
         return bool(self.held or self.temporary)
 
@@ -151,6 +158,7 @@ def read_status(connection: BaseDatabaseWrapper) -> StatusReport:
         warnings=list(drop_delay.find_recent_uses(journal)),
         enqueued=find_enqueued(journal),
         unreadable=sorted(journal.problems),
+        malformed=sorted(journal.malformed),
         replicas=find_replicas(connection),
     )
     if not report.has_leftovers:
@@ -181,7 +189,7 @@ def _find_postponed(
 def as_text(report: StatusReport) -> str:
     """Return a report as text for a terminal."""
     lines = [_describe_rollout(rollout) for rollout in report.rollouts]
-    if not lines and not report.unreadable:
+    if not lines and not report.unreadable and not report.malformed:
         lines.append("No rollout is on record.")
     lines += _format_section(
         "Postponed migrations:",
@@ -201,6 +209,7 @@ def as_text(report: StatusReport) -> str:
     )
     lines += [f"WARNING: {warning}" for warning in report.warnings]
     lines += [f"WARNING: {problem}" for problem in report.unreadable]
+    lines += [f"WARNING: {problem}" for problem in report.malformed]
     lines += _format_section("Replicas:", report.replicas)
     lock_holder = report.lock_holder or "free"
     lines.append(f"Migration lock: {lock_holder}")
@@ -263,7 +272,7 @@ def as_json(report: StatusReport) -> dict[str, Any]:
         "postponed": [".".join(key) for key in report.postponed],
         "temporary": [_serialize_entry(entry) for entry in report.temporary],
         "held": [_serialize_held_drop(drop) for drop in report.held],
-        "warnings": report.warnings + report.unreadable,
+        "warnings": report.warnings + report.unreadable + report.malformed,
         "enqueued": [_serialize_backfill(backfill) for backfill in report.enqueued],
         "replicas": report.replicas,
         "lock": report.lock_holder,

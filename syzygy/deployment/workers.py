@@ -22,10 +22,11 @@ from syzygy.backends import get_backend
 from syzygy.backends.timeouts import lock_timeouts
 from syzygy.journal.loader import Loader
 from syzygy.journal.lock import try_work_locks
+from syzygy.journal.records import RangeStatus
 from syzygy.journal.tables import Journal
 from syzygy.operations import Backfill
 from syzygy.rows.batches import KeyRange
-from syzygy.rows.ranges import EnqueuedBackfill, RangeStatus, find_enqueued_backfill
+from syzygy.rows.ranges import EnqueuedBackfill, find_enqueued_backfill
 from syzygy.stages.split import get_key
 
 if TYPE_CHECKING or django.VERSION >= (6, 0):

@@ -1,7 +1,7 @@
 """What the database records about its deployments, and who may write that record.
 
 Begin with ``records.py``, which defines a rollout and an entry. ``tables.py`` stores
-them, and ``rollouts.py`` decides which rollout a command belongs to. ``loader.py``
-combines the journal with ``django_migrations``. ``lock.py`` has the migration lock and
-the work locks.
+them, and ``validation.py`` checks each row that is read. ``rollouts.py`` decides which
+rollout a command belongs to. ``loader.py`` combines the journal with
+``django_migrations``. ``lock.py`` has the migration lock and the work locks.
 """

@@ -118,6 +118,26 @@ class EntryStatus(Enum):
     ENDING = "ending"  # The statement that ends it may or may not have run.
 
 
+class Purpose(Enum):
+    """Why a column has a temporary default."""
+
+    NEW = "new"  # The old release doesn't know the column.
+    LEAVING = "leaving"  # The new release doesn't know the column.
+    EARLY = "early"  # A postponed migration declares this db_default.
+
+
+class RangeStatus(Enum):
+    """The progress of a range of an enqueued backfill.
+
+    A range stays ``STARTED`` if its worker is killed.
+    """
+
+    QUEUED = "queued"
+    STARTED = "started"
+    FAILED = "failed"
+    DONE = "done"
+
+
 class EntryKey(NamedTuple):
     """What identifies an entry.
 

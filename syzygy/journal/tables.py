@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from functools import cache
-from typing import Any, TypeAlias, TypedDict
+from typing import TypedDict
 
 from django.apps.registry import Apps
 from django.core.management import CommandError
@@ -33,7 +33,13 @@ from syzygy.journal.records import (
     RolloutMigration,
     Status,
 )
+from syzygy.journal.validation import (
+    Row,
+    find_invalid_in_entry,
+    find_invalid_in_rollout,
+)
 from syzygy.stages.graph import MigrationKey
+from syzygy.utils.output import name_shell
 
 ROLLOUTS_TABLE = "syzygy_rollout"
 ENTRIES_TABLE = "syzygy_temporary_change"
@@ -42,14 +48,12 @@ ENTRIES_TABLE = "syzygy_temporary_change"
 # releases have to be able to read a row in order to refuse it.
 VERSION = 1
 
-# A row of one of the journal's tables, by the names of its columns.
-_Row: TypeAlias = Mapping[str, Any]
-
 
 class Journal:
     """Reads and writes the journal of one database. Reading never creates tables.
 
-    Reading raises ``CommandError`` for a row from a newer version of Syzygy.
+    Reading raises ``CommandError`` for a malformed row, and for one from a newer
+    version of Syzygy.
     """
 
     tables = ROLLOUTS_TABLE, ENTRIES_TABLE
@@ -89,7 +93,7 @@ class Journal:
         return "\n".join(f"{statement};" for statement in [*preamble, *statements])
 
     def check_format(self) -> None:
-        """Raise ``CommandError`` if a newer version of Syzygy has used the journal."""
+        """Raise ``CommandError`` if this version of Syzygy can't read the journal."""
         self.get_last()
         self.get_entries()
 
@@ -151,17 +155,40 @@ class Journal:
         rows: QuerySet[Model] = QuerySet(model, using=self.connection.alias)
         return rows if has_tables else rows.none()
 
-    def _read(self, rows: QuerySet[Model]) -> list[_Row]:
-        readable: list[_Row] = []
+    def _read(self, rows: QuerySet[Model]) -> list[Row]:
+        readable: list[Row] = []
         for row in rows.values():
-            problem = describe_unknown_format(row)
-            if problem:
+            if problem := describe_unknown_format(row):
                 self._handle_unknown_format(problem)
+            elif problem := self._describe_malformed(row):
+                self._handle_malformed(problem)
             else:
                 readable.append(row)
         return readable
 
+    def _describe_malformed(self, row: Row) -> str | None:
+        """Return a message with the fix if a row is malformed, or else ``None``."""
+        if "kind" in row:
+            table = ENTRIES_TABLE
+            column = find_invalid_in_entry(row, self.connection.ops.quote_name)
+        else:
+            table = ROLLOUTS_TABLE
+            column = find_invalid_in_rollout(row)
+        if column is None:
+            return None
+        # The message omits the value, which an attacker may have chosen.
+        delete = f"DELETE FROM {self.qualify(table)} WHERE id = {row['id']}"
+        return (
+            f"The journal is damaged or forged: row {row['id']} of {table} has a value "
+            f'in the column "{column}" that Syzygy never writes. Find out who wrote '
+            "the row. Restore it if it was changed. If it was added, delete it in "
+            f"{name_shell(self.connection.alias)}:\n{self.format_sql([delete])}"
+        )
+
     def _handle_unknown_format(self, problem: str) -> None:
+        raise CommandError(problem)
+
+    def _handle_malformed(self, problem: str) -> None:
         raise CommandError(problem)
 
     # Rollouts.
@@ -284,8 +311,8 @@ class Journal:
         """Return the statement that writes the migrations of a rollout."""
         migrations = json.dumps(_to_json(rollout.migrations))
         table = self.qualify(ROLLOUTS_TABLE)
-        sql = f"UPDATE {table} SET migrations = '{migrations}'"
-        return f"{sql} WHERE id = {rollout.id}"
+        literal = get_backend(self.connection).interpolate("%s", [migrations])
+        return f"UPDATE {table} SET migrations = {literal} WHERE id = {rollout.id}"
 
     # Held drops.
 
@@ -448,22 +475,30 @@ class DraftJournal(Journal):
 
 
 class TolerantJournal(Journal):
-    """The journal without the rows that it can't read. ``problems`` says why."""
+    """The journal without the rows that it can't read.
+
+    ``problems`` describes the rows of a newer version of Syzygy, and ``malformed`` the
+    rows that no version writes.
+    """
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         super().__init__(connection)
         self.problems: set[str] = set()
+        self.malformed: set[str] = set()
 
     def _handle_unknown_format(self, problem: str) -> None:
         self.problems.add(problem)
 
+    def _handle_malformed(self, problem: str) -> None:
+        self.malformed.add(problem)
 
-def describe_unknown_format(row: _Row) -> str | None:
+
+def describe_unknown_format(row: Row) -> str | None:
     """Return a sentence about a row that this version can't read, or else ``None``."""
-    if row["version"] > VERSION:
+    if isinstance(row["version"], int) and row["version"] > VERSION:
         unknown = f"the format version {row['version']}"
     elif "kind" in row and row["kind"] not in {kind.value for kind in Kind}:
-        unknown = f'an entry of the kind "{row["kind"]}"'
+        unknown = f"an entry of the kind {json.dumps(str(row['kind']))}"
     else:
         return None
     return (
@@ -542,7 +577,7 @@ def _collect_migrations(rollouts: Collection[Rollout]) -> set[MigrationKey]:
     return keys
 
 
-def _to_entry(row: _Row) -> Entry:
+def _to_entry(row: Row) -> Entry:
     kind = Kind(row["kind"])
     return Entry(
         key=EntryKey(kind, row["table_name"], row["column_name"]),
@@ -580,7 +615,7 @@ def _to_migration(stored: _StoredMigration) -> RolloutMigration:
     )
 
 
-def _to_rollout(row: _Row) -> Rollout:
+def _to_rollout(row: Row) -> Rollout:
     migrations = {}
     for stored in row["migrations"]:
         key = stored["app"], stored["name"]

@@ -202,45 +202,40 @@ class Builder:
 
     def make_column_entry(self, addition: Statement) -> Entry:
         """Return the journal entry of a new column that is about to be added."""
-        # The digest includes the parameters, because the rows get the default.
-        digest = online.get_temporary_name(addition.sql)
         return self.prebuilt.make_entry(
             kind=Kind.PREBUILT_COLUMN,
             table=unquote(addition.quoted_table),
             name=unquote(addition.quoted_column),
-            definition={"statement": digest},
+            definition={},
         )
 
-    def can_reuse_column(self, earlier: Entry, entry: Entry) -> bool:
-        """Return whether the column of an ``earlier`` entry can serve for a new entry.
+    def can_reuse_column(self, earlier: Entry, addition: Statement) -> bool:
+        """Return whether the column of an ``earlier`` entry can serve for an addition.
 
         The same statement of the same migration must have added the column. The column
         of another migration may have constraints that this migration doesn't know.
         """
-        if earlier.definition["statement"] != entry.definition["statement"]:
+        if earlier.owner != self.make_column_entry(addition).owner:
             return False
-        if earlier.owner != entry.owner:
-            return False
-        _, table, column = entry.key
-        return bool(self.backend.read_column(table, column))
+        _, table, column = earlier.key
+        mark = online.find_column_mark(self.backend, table, column)
+        return mark == online.get_column_mark(addition)
 
     def make_column_step(self, addition: Statement, entry: Entry) -> Step:
-        """Return the step that adds a new column, and writes its journal entry."""
+        """Return the step that adds a new column, marks it, and writes its entry."""
         _, table, column = entry.key
+        statements = [addition.sql, online.get_mark_column_sql(addition)]
 
         def attempt() -> None:
-            # Only the entry distinguishes this column from a column that has data, so
-            # both are created in one transaction.
+            # Only the mark and the entry distinguish this column from a column that has
+            # data, so all three are created in one transaction.
             with transaction.atomic(self.connection.alias):
-                self.backend.execute_ddl(addition.sql)
-                number = online.find_column_number(self.backend, table, column)
-                definition = {**entry.definition, "number": number}
-                done = replace(entry, definition=definition, status=EntryStatus.DONE)
-                self.database.journal.put_entry(done)
+                self.backend.execute_all(statements)
+                self.database.journal.put_entry(replace(entry, status=EntryStatus.DONE))
 
         step = self.database.make_sql_step(
             description=f"Add {table}.{column}",
-            statements=[addition.sql],
+            statements=statements,
             owner=self.owner,
             table=table,
         )

@@ -550,9 +550,10 @@ class OnlinePlanner:
         """Add a column before its migration, unless an earlier run has added it."""
         entry = self.builder.make_column_entry(addition)
         self.prebuilt.add(entry.key, can_reject_writes=False)
-        self._replacements[addition.key] = _Replacement.fixed([])
+        unmark = online.get_unmark_column_sql(*addition.column_key)
+        self._replacements[addition.key] = _Replacement.fixed([unmark])
         earlier = self.database.journal.find_entry(entry.key)
-        if earlier and self.builder.can_reuse_column(earlier, entry):
+        if earlier and self.builder.can_reuse_column(earlier, addition):
             return
         try:
             if earlier:

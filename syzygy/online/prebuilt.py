@@ -3,9 +3,12 @@
 A prebuilt object is an index, a constraint, a column or a shadow column that is created
 before its migration runs. It has an entry in the journal until the migration takes it
 over, so that the next run can reuse it or drop it after an interruption.
+
+An entry may be forged, so the catalog has to show that Syzygy has made the object: a
+column by its comment, and any other object by its temporary name.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -192,8 +195,8 @@ def has_leftovers(database: Database) -> bool:
 
 def forget_taken_over_columns(
     database: Database, is_taken_over: Callable[[Entry], bool]
-) -> Iterator[JournalUpdate]:
-    """Delete the entries of the prebuilt columns for which ``is_taken_over`` is true.
+) -> Steps:
+    """Unmark the prebuilt columns for which ``is_taken_over`` is true, and forget them.
 
     A model can get such a column without its migration running, for example by
     ``--fake``. Releases write to the column, so it must never be dropped as a leftover.
@@ -202,7 +205,17 @@ def forget_taken_over_columns(
         return
     for entry in _find_prebuilt(database):
         if entry.key.kind is Kind.PREBUILT_COLUMN and is_taken_over(entry):
+            yield from _unmark_column(database, entry)
             yield _make_deletion(database, entry)
+
+
+def _unmark_column(database: Database, entry: Entry) -> Steps:
+    backend = database.backend
+    _, table, column = entry.key
+    if online.find_column_mark(backend, table, column):
+        sql = online.get_unmark_column_sql(backend.quote(table), backend.quote(column))
+        description = f"Keep the prebuilt column {table}.{column}"
+        yield database.make_sql_step(description, [sql], entry.owner, table)
 
 
 def drop_prebuilt(database: Database, entries: Sequence[Entry]) -> Steps:
@@ -272,13 +285,14 @@ def _get_drop_sql(database: Database, entry: Entry) -> list[str]:
     """Return the statements that drop a prebuilt object, or none if it is missing."""
     backend = database.backend
     kind, table, name = entry.key
+    if not backend.builds_online:
+        return []
     quoted_table = backend.quote(table)
     if kind is not Kind.PREBUILT_COLUMN:
+        # journal/validation.py has made sure that this is a temporary name.
         objects = online.find_objects(backend, quoted_table, name)
         return [prebuilt.drop_sql for prebuilt in objects]
-    # A column of that name with another number isn't the one that Syzygy has added.
-    number = online.find_column_number(backend, table, name)
-    if number != entry.definition["number"]:
+    if not online.find_column_mark(backend, table, name):
         return []
     quoted_column = backend.quote(name)
     return [online.get_drop_column_sql(quoted_table, quoted_column)]

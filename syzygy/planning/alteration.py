@@ -118,6 +118,7 @@ class Alteration:
         return EditorOptions(
             find_views=find_views,
             is_temporary=self.migration_run is None,
+            only_ends_changes=self.only_ends_changes,
             precedes_dropped_column=self.precedes_dropped_column,
             separates_constraints=is_online and database.backend.builds_online,
             is_guarded=partial(

@@ -28,7 +28,7 @@ from syzygy.stages.description import describe
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_key
 from syzygy.steps import resume
-from syzygy.utils.output import format_database_options, format_migration
+from syzygy.utils.output import format_migration, name_shell
 from syzygy.utils.sql.text import unquote
 
 _SAFEST_FIX = (
@@ -216,9 +216,10 @@ def _format_message(problems: Iterable[str], advice: str) -> str:
 
 
 def _advise(loader: Loader, statements: list[str]) -> str:
+    shell = name_shell(loader.journal.connection.alias)
     return (
         "If the tables are right, and django_migrations agrees with them, correct the "
-        f"journal in {name_shell(loader)}, and run the command again:\n"
+        f"journal in {shell}, and run the command again:\n"
         f"{loader.journal.format_sql(statements)}"
     )
 
@@ -231,11 +232,3 @@ def _advise_on_partial(part: _DamagedPart) -> str:
         f"hand, or drop {format_names(part.existing)} with the data. Then run the "
         "command again."
     )
-
-
-def name_shell(loader: Loader) -> str:
-    """Return the quoted ``dbshell`` command for the loader's database."""
-    options = format_database_options(loader.journal.connection.alias)
-    # "dbshell" has no option for a tenant. The SQL selects the schema.
-    database_option, _, _ = options.partition(" --schema")
-    return f'"dbshell{database_option}"'

@@ -14,10 +14,9 @@ from syzygy.journal.loader import History, Loader
 from syzygy.journal.records import Entry, Kind, Rollout, Status
 from syzygy.journal.tables import ROLLOUTS_TABLE
 from syzygy.planning.columns import Name, Names, find_declared, format_names, get_name
-from syzygy.planning.restores import name_shell
 from syzygy.stages.fields import find_field
 from syzygy.stages.graph import MigrationKey
-from syzygy.utils.output import format_migration
+from syzygy.utils.output import format_migration, name_shell
 
 # Entries that no migration will end.
 
@@ -140,7 +139,7 @@ def advise_on_stranded(loader: Loader, stranded: Collection[Entry]) -> str:
         f"{names} stays as it is: no migration of this release changes it, although "
         f"the journal has it on record for {migrations}. {caution}If this is an old "
         f"release, do nothing. If the migrations were rewritten or faked, {fix} "
-        f"in {name_shell(loader)}:\n{journal.format_sql(statements)}"
+        f"in {name_shell(journal.connection.alias)}:\n{journal.format_sql(statements)}"
     )
 
 
@@ -157,14 +156,20 @@ def _find_triggers(loader: Loader, stranded: Collection[Entry]) -> list[Entry]:
 
 def _find_unused(loader: Loader, stranded: Collection[Entry]) -> Names:
     """Return the existing columns and tables of these entries that no model has."""
-    declared = find_declared(loader.project_state())
+    quote = get_backend(loader.journal.connection).quote
+
+    def normalize(name: Name) -> Name:
+        # A forged entry may spell a model's column with quotes, or in capitals.
+        return Name(quote(name.table).lower(), quote(name.column).lower())
+
+    declared = {normalize(name) for name in find_declared(loader.project_state())}
     tables = {name.table for name in declared}
     unused = set()
     for entry in stranded:
         name = _get_subject(entry)
-        if name.table not in tables:
+        if normalize(name).table not in tables:
             name = Name(name.table)
-        if name not in declared and _exists(loader, name):
+        if normalize(name) not in declared and _exists(loader, name):
             unused.add(name)
     return unused
 

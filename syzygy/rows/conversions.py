@@ -19,7 +19,7 @@ from django.db.models.sql import Query
 from django.db.models.sql.where import WhereNode
 
 from syzygy.backends import get_backend
-from syzygy.backends.base import Backend, SyncedSide
+from syzygy.backends.base import SYNC_TRIGGER_PREFIX, Backend, SyncedSide
 from syzygy.journal.records import Entry, EntryStatus, Kind
 from syzygy.journal.tables import Journal
 from syzygy.rows import batches, timestamps
@@ -96,7 +96,7 @@ class Conversion:
         field_names = [*self.forwards, *self.backwards]
         columns = sorted(self.get_columns(field_names))
         digest = names_digest(*columns, length=_DIGEST_LENGTH)
-        return f"syzygy_convert_{digest}_"
+        return f"{SYNC_TRIGGER_PREFIX}{digest}_"
 
     def find_entry(self, journal: Journal) -> Entry | None:
         """Return the journal's entry for the sync triggers, or ``None``."""

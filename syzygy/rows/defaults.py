@@ -5,19 +5,11 @@ distinguishes them from a declared ``db_default``. From one command to the next,
 journal distinguishes them.
 """
 
-from enum import Enum
 from typing import TypeAlias
 
 from django.db.models import Field, Func, Value
 
-
-class Purpose(Enum):
-    """Why a column has a temporary default."""
-
-    NEW = "new"  # The old release doesn't know the column.
-    LEAVING = "leaving"  # The new release doesn't know the column.
-    EARLY = "early"  # A postponed migration declares this db_default.
-
+from syzygy.journal.records import Purpose
 
 # Stands for NULL as a temporary default, where None would mean "no default". NULL tells
 # a sync trigger or a backfill which rows have no value yet.

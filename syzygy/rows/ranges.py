@@ -3,14 +3,13 @@
 import json
 import math
 from dataclasses import dataclass
-from enum import Enum
 from itertools import pairwise
 from typing import Any, Self
 
 from django.core.management import CommandError
 from django.core.serializers.json import DjangoJSONEncoder
 
-from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
+from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind, RangeStatus
 from syzygy.journal.tables import Journal
 from syzygy.rows import batches
 from syzygy.rows.batches import KeyRange
@@ -20,15 +19,6 @@ from syzygy.stages.graph import MigrationKey
 # Each range is a task, has a lock, and loads all migrations. More ranges wouldn't be
 # faster.
 MAX_RANGES = 200
-
-
-class RangeStatus(Enum):
-    """The progress of a range. A range stays ``STARTED`` if its worker is killed."""
-
-    QUEUED = "queued"
-    STARTED = "started"
-    FAILED = "failed"
-    DONE = "done"
 
 
 @dataclass(frozen=True)

@@ -23,6 +23,12 @@ _INTEGER_BITS = {
     "PositiveBigIntegerField": 64,
 }
 _TEXT_TYPES = {"CharField", "SlugField", "FileField", "FilePathField", "TextField"}
+# The types that a column can have while it is widened. A primary key never is.
+WIDENED_TYPES = {
+    "DecimalField",
+    *_TEXT_TYPES,
+    *(name for name in _INTEGER_BITS if not name.endswith("AutoField")),
+}
 
 # A custom field that overrides one of these methods may store its values in a format of
 # its own.
@@ -125,11 +131,17 @@ def get_kind(field: Field) -> str:
 
 def can_store(field: Field, other: Field) -> bool:
     """Return whether the column of ``field`` can store all values of ``other``."""
+    return has_capacity_of(field, other) and _has_same_storage(field, other)
+
+
+def has_capacity_of(field: Field, other: Field) -> bool:
+    """Return whether a column is of the same kind as another, and at least as large.
+
+    Unlike :func:`can_store`, this ignores how custom fields encode their values.
+    """
     capacity = _get_capacity(field)
     other_capacity = _get_capacity(other)
     if capacity.kind != other_capacity.kind:
-        return False
-    if not _has_same_storage(field, other):
         return False
     pairs = zip(capacity.limits, other_capacity.limits, strict=False)
     return all(limit >= other_limit for limit, other_limit in pairs)

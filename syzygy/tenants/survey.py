@@ -7,6 +7,7 @@ from enum import Enum
 
 from django.db import DatabaseError, connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.utils.dateparse import parse_datetime
 from django_tenants import utils
 
 from syzygy.backends import get_backend
@@ -15,6 +16,7 @@ from syzygy.backends.postgresql import tenant_schemas
 from syzygy.journal.loader import Loader
 from syzygy.journal.records import Status
 from syzygy.journal.tables import describe_unknown_format
+from syzygy.journal.validation import find_invalid_in_rollout
 from syzygy.stages.graph import MigrationKey
 
 
@@ -129,13 +131,25 @@ def make_survey(connection: BaseDatabaseWrapper, selected: Iterable[Schema]) -> 
                 raise
             survey.unreadable[schema] = get_reason(error)
             continue
-        version = max((row.version for row in rows.rollouts), default=0)
-        problem = describe_unknown_format({"version": version})
+        problem = _describe_unreadable(rows.rollouts)
         if problem:
             survey.unreadable[schema] = problem
         else:
             survey.records[schema] = _make_record(rows, known, loader.migrated_apps)
     return survey
+
+
+def _describe_unreadable(rollouts: list[tenant_schemas.StoredRollout]) -> str | None:
+    """Return a sentence about a rollout that can't be read, or else ``None``."""
+    for rollout in rollouts:
+        began = parse_datetime(rollout.began)
+        row = {**rollout._asdict(), "began": began, "ended": None}
+        problem = describe_unknown_format(row)
+        if problem:
+            return problem
+        if find_invalid_in_rollout(row):
+            return 'The journal is damaged or forged. See "--status --schema NAME".'
+    return None
 
 
 def _make_record(

@@ -183,3 +183,11 @@ def pluralize(count: int, noun: str) -> str:
     if count == 1:
         return f"1 {noun}"
     return f"{count} {noun}s"
+
+
+def name_shell(alias: str) -> str:
+    """Return the ``dbshell`` command for a database, in quotes."""
+    options = format_database_options(alias)
+    # "dbshell" has no option for a tenant. The SQL selects the schema.
+    database_option, _, _ = options.partition(" --schema")
+    return f'"dbshell{database_option}"'

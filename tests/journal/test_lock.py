@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from django.core.files import locks
+from django.core.management import CommandError
 from django.db import connection, migrations
 from django.db.migrations.recorder import MigrationRecorder
 
@@ -124,6 +125,29 @@ def test_lock_file_that_was_just_removed_is_created_again(
     monkeypatch.setattr(locks, "lock", remove_first)
     with migration_lock(connection, print):
         assert path.exists()
+
+
+@pytest.mark.skipif(VENDOR != "sqlite", reason="Only SQLite has a lock file.")
+@pytest.mark.parametrize("link", ["symbolic", "dangling", "hard"])
+def test_lock_file_follows_no_link(database: None, tmp_path: Path, link: str) -> None:
+    target = tmp_path / "precious"
+    if link != "dangling":
+        target.write_text("precious")
+    lock_file = Path(f"{connection.settings_dict['NAME']}-migrate-lock")
+    if link == "hard":
+        lock_file.hardlink_to(target)
+        with migration_lock(connection, print):
+            pass
+    else:
+        lock_file.symlink_to(target)
+        refusal = pytest.raises(CommandError, match="isn't a regular file")
+        with refusal, migration_lock(connection, print):
+            pass
+        lock_file.unlink()
+    if link == "dangling":
+        assert not target.exists()
+    else:
+        assert target.read_text() == "precious"
 
 
 def test_each_database_has_its_own_lock(clusters: Clusters) -> None:

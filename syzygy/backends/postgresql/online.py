@@ -55,8 +55,8 @@ _FIND_OBJECTS = """
             WHERE oid = owner
         ) IS NOT FALSE
 """
-_FIND_COLUMN_NUMBER = """
-    SELECT attnum FROM pg_attribute
+_FIND_COLUMN_COMMENT = """
+    SELECT col_description(attrelid, attnum) FROM pg_attribute
     WHERE attrelid = to_regclass(%s) AND attname = (parse_ident(%s))[1]::name
 """
 _SET_NOT_NULL = re.compile(".*ALTER COLUMN (.+) SET NOT NULL")
@@ -170,15 +170,36 @@ def exists(backend: Backend, forecast: Forecast, table: str) -> bool:
     return relation is not None
 
 
-def find_column_number(backend: Backend, table: str, column: str) -> int | None:
-    """Return the ``attnum`` of a column, or ``None`` if the column doesn't exist.
+def find_column_mark(backend: Backend, table: str, column: str) -> str | None:
+    """Return the comment that marks a prebuilt column, or ``None`` if it has none.
 
-    Unlike elsewhere in this module, ``table`` and ``column`` are unquoted.
+    A prebuilt column has its final name, so its temporary name is its comment. Only the
+    owner of a table can set a comment. Unlike elsewhere in this module, ``table`` and
+    ``column`` are unquoted.
     """
-    number: int | None = backend.query_value(
-        _FIND_COLUMN_NUMBER, backend.quote(table), backend.quote(column)
+    comment: str | None = backend.query_value(
+        _FIND_COLUMN_COMMENT, backend.quote(table), backend.quote(column)
     )
-    return number
+    if comment and comment.startswith(PREBUILT_PREFIX):
+        return comment
+    return None
+
+
+def get_column_mark(addition: Statement) -> str:
+    """Return the mark of the column that one of Django's statements adds."""
+    # The digest includes the parameters, because the rows get the default.
+    return get_temporary_name(addition.sql)
+
+
+def get_mark_column_sql(addition: Statement) -> str:
+    """Return the statement that marks a new column as prebuilt."""
+    table, column = addition.column_key
+    return f"COMMENT ON COLUMN {table}.{column} IS '{get_column_mark(addition)}'"
+
+
+def get_unmark_column_sql(table: str, column: str) -> str:
+    """Return the statement after which a column no longer counts as prebuilt."""
+    return f"COMMENT ON COLUMN {table}.{column} IS NULL"
 
 
 def get_drop_column_sql(table: str, column: str) -> str:

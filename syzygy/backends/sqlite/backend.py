@@ -16,7 +16,7 @@ from django.db.models import Field
 from syzygy.backends.base import Backend, Column
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.sqlite.editor import SQLiteEditor
-from syzygy.backends.sqlite.file_locks import lock_all, read_file_ids
+from syzygy.backends.sqlite.file_locks import lock_all, open_lock_file, read_file_ids
 from syzygy.backends.sqlite.objects import read_objects
 from syzygy.backends.statements import Access, Statement, TableSize
 from syzygy.utils.sql.locks import Blocks, Lock, Work
@@ -201,7 +201,7 @@ class SQLiteBackend(Backend):
         path = self._get_lock_path(_MIGRATION_LOCK)
         if not path.exists():
             return None
-        with path.open() as file:
+        with open_lock_file(path, os.O_RDONLY) as file:
             is_free = locks.lock(file, locks.LOCK_SH | locks.LOCK_NB)
         if is_free:
             return None

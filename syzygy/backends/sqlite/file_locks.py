@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TextIO
 
 from django.core.files import locks
+from django.core.management import CommandError
 
 
 def lock_all(paths: Sequence[Path], taken_locks: ExitStack) -> bool:
@@ -24,7 +25,7 @@ def _try_to_lock(path: Path) -> Iterator[bool]:
 
     After a success, the file is removed at the end of the block.
     """
-    with path.open("w") as file:
+    with open_lock_file(path, os.O_RDWR | os.O_CREAT) as file:
         is_locked = locks.lock(file, locks.LOCK_EX | locks.LOCK_NB)
         # The previous holder may have removed the file since it was opened.
         if not is_locked or _is_removed(file):
@@ -36,6 +37,22 @@ def _try_to_lock(path: Path) -> Iterator[bool]:
             if not _is_removed(file):
                 with suppress(PermissionError):  # Windows keeps a file that is open.
                     path.unlink()
+
+
+def open_lock_file(path: Path, flags: int) -> TextIO:
+    """Open a lock file with the ``flags`` of ``os.open()``, without emptying it.
+
+    Raises ``CommandError`` for a symbolic link, a pipe or a folder. Whoever may write
+    beside the database could otherwise make the command create any file.
+    """
+    if path.is_symlink() or (path.exists() and not path.is_file()):
+        raise CommandError(
+            f"The lock file {path} isn't a regular file. Find out who created it, "
+            "remove it, and run the command again."
+        )
+    # A link or a pipe may have been created since. Windows has neither of these flags.
+    flags |= getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
+    return os.fdopen(os.open(path, flags, 0o666))
 
 
 def read_file_ids(paths: Sequence[Path]) -> list[int]:

@@ -15,7 +15,8 @@ from syzygy.changes.strategies.base import (
     StrategyContext,
     with_field,
 )
-from syzygy.rows.defaults import Purpose, get_purpose, is_null_default
+from syzygy.journal.records import Purpose
+from syzygy.rows.defaults import get_purpose, is_null_default
 from syzygy.stages.column_types import find_common, get_kind, widen
 from syzygy.stages.field_copies import with_options
 from syzygy.stages.fields import find_field

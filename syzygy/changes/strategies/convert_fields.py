@@ -25,8 +25,9 @@ from syzygy.changes.strategies.base import (
     StrategyContext,
 )
 from syzygy.constants import Stage
+from syzygy.journal.records import Purpose
 from syzygy.operations import ConvertFields
-from syzygy.rows.defaults import NULL, Purpose
+from syzygy.rows.defaults import NULL
 
 
 class ConvertFieldsStrategy(Strategy):

@@ -7,7 +7,7 @@ from django.db.models import NOT_PROVIDED, Field
 from syzygy.changes.defaults import get_empty_value, with_default
 from syzygy.changes.elements import Elements, field_key
 from syzygy.changes.strategies.base import RelaxContext, Strategy
-from syzygy.rows.defaults import Purpose
+from syzygy.journal.records import Purpose
 from syzygy.stages.column_types import find_custom_classes
 from syzygy.stages.field_copies import with_options
 from syzygy.stages.fields import has_through_model
