@@ -1,4 +1,4 @@
-"""Turns a ``migrate`` command into steps, and changes nothing itself.
+"""Turns a ``migrate`` command into steps. Only the ``run`` of a step changes anything.
 
 Begin with ``Planner.steps()`` in ``planner.py``. It is a generator: ``migrate`` runs
 each step before it asks for the next one, and ``preview/`` takes the same steps, and

@@ -3,9 +3,11 @@
 from collections.abc import Iterable
 from typing import NamedTuple, TypeAlias
 
+from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
+from syzygy.stages.description import describe_parts
 from syzygy.stages.fields import find_field, get_column, get_join_table, get_table
 from syzygy.utils.states import ModelKey, get_models
 
@@ -43,6 +45,24 @@ def find_columns(state: ProjectState, keys: Iterable[ModelKey]) -> dict[Name, Fi
             name = Name(options.db_table, str(field.column))
             columns[name] = field
     return columns
+
+
+def find_sql_drops(migration: Migration) -> Names:
+    """Return the tables and the columns that the SQL of a migration drops."""
+    return {
+        Name(drop.table, drop.column)
+        for part in describe_parts(migration)
+        for drop in part.sql_drops
+    }
+
+
+def find_sql_additions(migration: Migration) -> Names:
+    """Return the tables, views and columns that the SQL of a migration adds."""
+    return {
+        Name(addition.name, addition.column)
+        for part in describe_parts(migration)
+        for addition in part.sql_additions
+    }
 
 
 def find_names(state: ProjectState) -> Names:

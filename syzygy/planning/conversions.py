@@ -171,9 +171,9 @@ class Synchronizer:
         self.loader = history.loader
         self.schedule = schedule
         # The conversions that get sync triggers.
-        self._selected: set[ConvertFields] = set()
+        self._selected: list[ConvertFields] = []
         # The conversions whose rows this command has checked.
-        self._checked: set[ConvertFields] = set()
+        self._checked: list[ConvertFields] = []
 
     def select(self, rollout: PlannedRollout) -> None:
         """Choose the conversions that get sync triggers.
@@ -186,7 +186,7 @@ class Synchronizer:
         for app_label, operation in find_conversions(migrations):
             strategy = _get_strategy(app_label, operation)
             if not strategy.has_old_release_both_sides(rollout):
-                self._selected.add(operation)
+                self._selected.append(operation)
 
     def check_rows(self) -> Steps:
         """Yield the steps that fail if a row can't be converted. They change nothing.
@@ -207,7 +207,7 @@ class Synchronizer:
     def _runs_data_migration(self) -> bool:
         for migration in self.schedule.running:
             for part in describe_parts(migration):
-                if part.is_python or part.is_sql:
+                if part.may_write_rows and not part.conversion:
                     return True
         return False
 
@@ -216,7 +216,7 @@ class Synchronizer:
     ) -> Steps:
         """Yield the step that converts the existing rows without writing the result."""
         database = self.database
-        self._checked.add(operation)
+        self._checked.append(operation)
         # A preview reads no rows, and may run with another database role.
         if not database.is_preview:
             conversion.require_visible_rows()

@@ -28,7 +28,7 @@ from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
 from syzygy.journal.tables import Journal
 from syzygy.operations import find_conversions
 from syzygy.planning import waiting
-from syzygy.planning.columns import Name, Names, format_names
+from syzygy.planning.columns import Name, Names, find_sql_drops, format_names
 from syzygy.stages.description import (
     Description,
     FieldOrModel,
@@ -88,9 +88,7 @@ def select_holds(
     database: Database, history: History, migrations: Sequence[Migration]
 ) -> list[Hold]:
     """Return the holds for pending migrations, given in the order of applying them."""
-    if database.use is not DatabaseUse.LIVE or not conf.get("MIGRATION_DROP_DELAY"):
-        return []
-    if not _may_drop(migrations):
+    if not _is_delaying(database) or not _may_drop(migrations):
         return []
     drops = find_drops(database, history, migrations)
     held_drops = database.journal.get_held_drops()
@@ -126,6 +124,36 @@ def find_drops(
         descriptions = describe(migration.operations, migration.app_label)
         collector.visit(get_key(migration), descriptions, state)
     return collector.drops
+
+
+def describe_unheld_drops(
+    database: Database, history: History, migrations: Sequence[Migration]
+) -> str | None:
+    """Return a warning if the SQL of migrations drops data in spite of the delay."""
+    if not _is_delaying(database):
+        return None
+    dropping = [migration for migration in migrations if find_sql_drops(migration)]
+    if not dropping:
+        return None
+    held_drops = find_drops(database, history, migrations)
+    lines = [
+        f"  {migration} drops {format_names(find_sql_drops(migration))}"
+        for migration in dropping
+        # The SQL is delayed with its migration, if another operation is.
+        if not held_drops[get_key(migration)]
+    ]
+    if not lines:
+        return None
+    heading = (
+        "MIGRATION_DROP_DELAY holds back only RemoveField and DeleteModel. These "
+        "migrations drop data by SQL, without a delay:"
+    )
+    return "\n".join([heading, *lines])
+
+
+def _is_delaying(database: Database) -> bool:
+    has_delay = bool(conf.get("MIGRATION_DROP_DELAY"))
+    return has_delay and database.use is DatabaseUse.LIVE
 
 
 def find_staying(

@@ -50,7 +50,11 @@ class PostDeployPlanner(Planner):
         if not changes_schema:
             return waiting.Removals(dropped=set(), defaults=set())
         final_state = self.history.get_state(migration_plan)
-        return waiting.find_removals(schema, elements, final_state)
+        removals = waiting.find_removals(schema, elements, final_state)
+        if self.schedule.is_backward:
+            return removals
+        by_sql = waiting.find_removals_by_sql(self.schedule.running, final_state)
+        return removals._replace(dropped=removals.dropped | by_sql)
 
     def _precede_migrations(self, schema: TransitionalSchema) -> Steps:
         if self.schedule.is_backward or not self.schedule.migration_plan:

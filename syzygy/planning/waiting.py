@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from django.core.management import CommandError
 from django.db import DatabaseError
+from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
 from syzygy.backends import replicas
@@ -25,7 +26,15 @@ from syzygy.backends.errors import ACCESS_DENIED, get_code, get_reason
 from syzygy.backends.query_statistics import parse_query
 from syzygy.changes.elements import Elements
 from syzygy.changes.schema import TransitionalSchema
-from syzygy.planning.columns import Name, Names, find_columns, format_names
+from syzygy.planning.columns import (
+    Name,
+    Names,
+    find_columns,
+    find_declared,
+    find_sql_additions,
+    find_sql_drops,
+    format_names,
+)
 from syzygy.stages.fields import get_join_table, get_table
 from syzygy.steps.database import Database
 from syzygy.steps.step import Step, StepKind, Steps
@@ -86,6 +95,23 @@ def find_removals(
     dropped_columns = columns_before - columns_after
     newly_required = required_after - required_before
     return Removals(dropped=dropped, defaults=newly_required - dropped_columns)
+
+
+def find_removals_by_sql(migrations: Iterable[Migration], after: ProjectState) -> Names:
+    """Return the tables and columns that are missing after SQL has dropped them.
+
+    The models needn't have had them. ``after`` is the state after the migrations.
+    """
+    dropped: Names = set()
+    for migration in migrations:
+        dropped |= find_sql_drops(migration)
+        dropped -= find_sql_additions(migration)
+    if not dropped:
+        return dropped
+    # Another operation may add a column or a table of the same name.
+    columns = find_declared(after)
+    tables = {Name(column.table) for column in columns}
+    return dropped - columns - tables
 
 
 def _find_changed_models(before: ProjectState, after: ProjectState) -> set[ModelKey]:

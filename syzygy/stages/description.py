@@ -5,6 +5,7 @@ read a :class:`Description`, so that they agree. It needs neither a project stat
 database. ``drops.py`` looks up its drops in a state.
 """
 
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -18,10 +19,19 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.constants import Stage
 from syzygy.utils import code
-from syzygy.utils.sql.actions import DDLAction, deletes_rows, find_ddl_actions
+from syzygy.utils.sql.actions import (
+    Addition,
+    DDLAction,
+    deletes_rows,
+    find_additions,
+    find_ddl_actions,
+)
 from syzygy.utils.sql.locks import locks_table
 from syzygy.utils.sql.text import SQL
 from syzygy.utils.states import ModelKey, model_key
+
+# What is meant as a stage, even if it is spelled otherwise than the values of Stage.
+_LIKE_A_STAGE = re.compile(r"pre|post|.*deploy.*", re.IGNORECASE)
 
 
 class Effect(Enum):
@@ -40,6 +50,11 @@ class FieldOrModel(NamedTuple):
 
     model: ModelKey
     name: str = ""
+
+    def __str__(self) -> str:
+        """Return a label such as "shop.order" or "shop.order.coupon"."""
+        label = ".".join(self.model)
+        return f"{label}.{self.name}" if self.name else label
 
 
 class Rename(NamedTuple):
@@ -85,6 +100,10 @@ class Description:
         declaration = getattr(self.operation, "stage", None)
         if not declaration:
             return None
+        is_text = isinstance(declaration, Stage | str)
+        is_meant_as_stage = is_text and _LIKE_A_STAGE.fullmatch(str(declaration))
+        if self.is_custom and not is_meant_as_stage:
+            return None  # The operation has another use for the attribute.
         return Stage(declaration)
 
     # Nested operations.
@@ -103,7 +122,11 @@ class Description:
         return self._describe_nested("state_operations")
 
     def _describe_nested(self, attribute: str) -> "list[Description]":
-        operations = getattr(self.operation, attribute, ())
+        # A custom operation may have another use for the attribute.
+        value = getattr(self.operation, attribute, ())
+        if not isinstance(value, Iterable):
+            return []
+        operations = [item for item in value if isinstance(item, Operation)]
         return describe(operations, self.app_label)
 
     @property
@@ -193,7 +216,8 @@ class Description:
         state = ProjectState()
         try:
             self.operation.state_forwards(self.app_label, state)
-        except LookupError:  # It has looked for the model that it alters.
+        except Exception:  # noqa: BLE001 - a fault shows again with the real state
+            # It has missed the model that it alters, in whichever way it looks for it.
             return True
         return bool(state.models)
 
@@ -279,6 +303,11 @@ class Description:
     def sql_drops(self) -> list[DDLAction]:
         """The tables and the columns that ``sql`` drops."""
         return [action for action in self.ddl_actions if action.is_drop]
+
+    @cached_property
+    def sql_additions(self) -> list[Addition]:
+        """The tables, columns, views and routines that ``sql`` leaves behind."""
+        return find_additions(self.sql)
 
     def destroys_data(self, *, is_backward: bool) -> bool:
         """Return whether a column or a table is dropped, or SQL deletes rows."""

@@ -29,8 +29,7 @@ class Drop(NamedTuple):
 
     def __str__(self) -> str:
         """Return a label such as "shop.order" or "shop.order.coupon"."""
-        label = ".".join(self.model)
-        return f"{label}.{self.name}" if self.name else label
+        return str(FieldOrModel(self.model, self.name))
 
 
 def find_drops(

@@ -215,7 +215,8 @@ def _names_model(part: Description, model: ModelKey) -> bool:
     """Return whether an operation may affect the fields of a model."""
     if part.renamed:
         return model in {part.renamed.old.model, part.renamed.new.model}
-    model_name = getattr(part.operation, "model_name", "")
+    # In doubt, a custom operation changes the model that it has an attribute for.
+    model_name = str(getattr(part.operation, "model_name", ""))
     return (part.app_label, model_name.lower()) == model
 
 

@@ -80,7 +80,7 @@ _OPTIONS_WITH_FIELDS = {"constraints", "indexes", "order_with_respect_to"}
 def model_key(operation: Operation, app_label: str) -> ModelKey | None:
     """Return the existing model that an operation changes, or ``None``."""
     model_name = getattr(operation, "model_name_lower", "")
-    if model_name:
+    if model_name and isinstance(model_name, str):
         return app_label, model_name
     if isinstance(operation, ops.CreateModel):
         return None

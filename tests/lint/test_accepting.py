@@ -18,6 +18,10 @@ DROP = 'm.RemoveField("book", "pages")'
 RENAME = 'm.RenameField("book", "title", "name")'
 RETYPE = 'm.AlterField("book", "pages", models.CharField(max_length=20, null=True))'
 COPY = 'm.RunSQL("UPDATE shop_book SET total = pages", "")'
+ADD_AND_DROP = (
+    'm.RunSQL("ALTER TABLE shop_book ADD total integer NULL; '
+    f'ALTER TABLE shop_book DROP pages", "", [{ADD}, {DROP}])'
+)
 REQUIRE = 'm.AlterField("book", "pages", models.IntegerField(default=0))'
 RENAME_REQUIRED = 'm.RenameField("book", "pages", "size")'
 ALLOW_NULL = 'm.AlterField("book", "pages", models.IntegerField(null=True))'
@@ -42,8 +46,9 @@ def check() -> None:
         [REQUIRE, RENAME_REQUIRED],
         [REQUIRE, ALLOW_NULL],
         [f"{ADD}, {COPY}", DROP],
+        [ADD_AND_DROP],
     ],
-    ids=["rename", "mixed", "copy", "dependencies", "lifted", "undeclared"],
+    ids=["rename", "mixed", "copy", "dependencies", "lifted", "undeclared", "sql"],
 )
 def test_one_message_has_all_that_accepts_the_break(
     shop: Books, migrations: list[str]

@@ -348,3 +348,36 @@ def test_delay_begins_if_each_app_is_migrated_by_itself(books: Books) -> None:
     migrate("press")
     assert get_held() == [("shop_book", "code"), ("press_ink", None)]
     assert read_status()["rollouts"][-1]["status"] == "holding"
+
+
+DROP_CODE = m.RunSQL(
+    "ALTER TABLE shop_book DROP COLUMN code", state_operations=[REMOVE_CODE]
+)
+
+
+@pytest.mark.parametrize("arguments", [[PRE], ["--plan"], []], ids=str)
+def test_drop_by_sql_is_announced(books: Books, arguments: list[str]) -> None:
+    books.add(ADD_STOCK)
+    books.add(DROP_CODE)
+    output = migrate(*arguments)
+    assert "without a delay:\n  shop.0003_step drops shop_book.code\n" in output
+
+
+def test_drop_by_sql_is_not_announced_without_a_delay(
+    books: Books, settings: Any
+) -> None:
+    settings.MIGRATION_DROP_DELAY = None
+    books.add(DROP_CODE)
+    assert "MIGRATION_DROP_DELAY" not in migrate()
+
+
+def test_drop_by_sql_is_held_with_its_migration(books: Books) -> None:
+    books.add(DROP_CODE, m.RemoveField("Book", "title"))
+    assert "without a delay" not in migrate()
+    assert column("code") == ["abc"]
+
+
+def test_drop_among_database_operations_is_held(books: Books) -> None:
+    books.add(m.SeparateDatabaseAndState([REMOVE_CODE], [REMOVE_CODE]))
+    roll_out()
+    assert column("code") == ["abc"]

@@ -90,6 +90,30 @@ def test_migrate_drops_nothing_if_the_wait_times_out(
 
 
 @pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite counts no queries.")
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_migrate_waits_for_a_column_that_sql_drops(
+    project: Project, monkeypatch: pytest.MonkeyPatch, is_replaced: bool
+) -> None:
+    rollout = Rollout(project, {"note": char(null=True)}, [{"note": "a"}])
+    sql = "ALTER TABLE shop_product DROP COLUMN note;"
+    if is_replaced:
+        sql += "ALTER TABLE shop_product ADD COLUMN note text;"
+    forget = m.SeparateDatabaseAndState([], [m.RemoveField("product", "note")])
+    project.add("shop", "0002_forget", [forget])
+    migrate("--wait", "0")
+    project.add("shop", "0003_drop", [m.RunSQL(sql)])
+    monkeypatch.setattr("time.sleep", lambda seconds: serve(rollout.old))
+    need_counts()
+    serve(rollout.old)
+    if is_replaced:
+        migrate("--wait", "0.1")
+    else:
+        with pytest.raises(CommandError, match=r"shop_product\.note is still in use"):
+            migrate("--wait", "0.1")
+    assert serve(rollout.old)
+
+
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite counts no queries.")
 def test_says_that_it_is_the_default_which_is_in_use(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -183,7 +183,7 @@ def test_addition_overtakes_sql_that_follows_a_held_drop(
     [
         (DROP_CODE, m.AddField("Book", "isbn", char(null=True, db_column="CODE"))),
         (DROP_CODE, m.RunSQL("DELETE FROM shop_book")),
-        (f"{DROP_CODE}, ADD COLUMN stock integer", ADD_STOCK),
+        (f"{DROP_CODE}, ALTER COLUMN n SET DEFAULT 1", ADD_STOCK),
         (
             f"DROP INDEX IF EXISTS by_n; {DROP_CODE}",
             m.AddIndex("Book", Index(fields=["n"], name="by_n")),

@@ -158,6 +158,10 @@ def code(apps: Any, editor: Any) -> None:
 
 CHECK = CheckConstraint(condition=Q(size__gt=0), name="positive")
 
+ADD_SIZE = m.AddField("Product", "size", IntegerField(null=True))
+ADD_SIZE_SQL = "ALTER TABLE shop_product ADD size int"
+REMOVE_NAME = m.RemoveField("Product", "name")
+DROP_NAME = "ALTER TABLE shop_product DROP COLUMN name"
 CASES: list[tuple[str, Operation]] = [
     ("pre", m.CreateModel("New", [])),
     ("-", m.CreateModel("New", [], {"proxy": True})),
@@ -262,6 +266,44 @@ CASES: list[tuple[str, Operation]] = [
     ("pre", m.RunSQL("UPDATE shop_product SET name = 'drop table x'")),
     ("post", m.RunSQL("ALTER TABLE shop_product DROP COLUMN name")),
     ("never", m.RunSQL("ALTER TABLE shop_product RENAME COLUMN name TO title")),
+    # SQL that drops is refused if it also adds something, but not if it replaces it.
+    *[
+        ("never", m.RunSQL(f"{addition}; {DROP_NAME}"))
+        for addition in [
+            "ALTER TABLE shop_product ADD size int",
+            "ALTER TABLE shop_product ADD COLUMN (size int, weight int)",
+            "CREATE TABLE IF NOT EXISTS shop_note (id int)",
+            "CREATE MATERIALIZED VIEW names AS SELECT 1",
+            "CREATE FUNCTION f() RETURNS int AS 'SELECT 1'",
+            "ALTER TYPE colour ADD VALUE 'red'",
+            "DO $$ BEGIN EXECUTE format('ALTER TABLE %I ADD size int', t); END $$",
+        ]
+    ],
+    *[
+        ("post", m.RunSQL(sql.format(DROP_NAME)))
+        for sql in [
+            "{}; ALTER TABLE shop_product ADD COLUMN name text",
+            "DROP VIEW IF EXISTS public.v; {}; CREATE VIEW v AS SELECT 1",
+            "CREATE OR REPLACE VIEW v AS SELECT 1; {}",
+            "DROP INDEX i; {}; CREATE INDEX i ON shop_product (id)",
+            "{}, ADD CONSTRAINT c CHECK (id > 0)",
+            "{}; CREATE TRIGGER t AFTER INSERT ON shop_product EXECUTE FUNCTION f()",
+            "CREATE TABLE archive AS SELECT id, name FROM shop_product; {}",
+            "CREATE TEMPORARY TABLE work (id int); {}",
+            "CREATE TABLE work (id int); {}; DROP TABLE work",
+        ]
+    ],
+    ("never", m.RunSQL(DROP_NAME, state_operations=[ADD_SIZE])),
+    ("never", m.RunSQL(ADD_SIZE_SQL, state_operations=[REMOVE_NAME])),
+    (
+        "post",
+        m.RunSQL(DROP_NAME, state_operations=[m.RemoveConstraint("Product", "one")]),
+    ),
+    ("never", m.SeparateDatabaseAndState([m.RunSQL(DROP_NAME)], [ADD_SIZE])),
+    *[
+        ("never", m.SeparateDatabaseAndState([m.RunSQL("SELECT 1"), drop], [ADD_SIZE]))
+        for drop in [m.RunSQL(DROP_NAME), REMOVE_NAME]
+    ],
     ("post", m.RunSQL("SELECT 1", state_operations=[m.RemoveField("Product", "name")])),
     ("post", m.SeparateDatabaseAndState([], [m.RemoveField("Product", "name")])),
     (

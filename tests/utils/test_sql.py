@@ -48,6 +48,17 @@ CASES = {
         "drop_column a-b",
         "add_not_null_column a-b",
     ],
+    # Creating a routine or a trigger doesn't run its body.
+    (
+        "CREATE DEFINER = 'a'@'%' PROCEDURE p() BEGIN SELECT CASE b WHEN 1 THEN 2 END; "
+        "IF b THEN DROP TABLE a; END IF; DROP TABLE b; BEGIN DROP TABLE c; END; "
+        "CASE b WHEN 1 THEN DROP TABLE d; END CASE; DROP TABLE e; END; DROP TABLE f"
+    ): ["drop_table f"],
+    "CREATE PROCEDURE p() SELECT 1; DROP TABLE a": ["drop_table a"],
+    "CREATE PROCEDURE p() BEGIN SELECT begin; END; DROP TABLE a": ["drop_table a"],
+    "CREATE EVENT e ON SCHEDULE AT 1 DO BEGIN DO 1; DROP TABLE a; END": [
+        "drop_table a"
+    ],
     "UPDATE a SET begin = 1; DROP TABLE a": ["drop_table a"],
     "UPDATE a SET b = 1": [],
     "": [],

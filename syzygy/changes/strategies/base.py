@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field
-from typing import TypeVar, cast
+from typing import TypeVar
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import (
@@ -213,6 +213,5 @@ def follow_renamed_fields(
 
 
 def _replace_name(operation: Operation, replacements: Mapping[str, str]) -> None:
-    name = getattr(operation, "name", "")
-    if name in replacements:
-        cast("FieldOperation", operation).name = replacements[name]
+    if isinstance(operation, FieldOperation) and operation.name in replacements:
+        operation.name = replacements[operation.name]

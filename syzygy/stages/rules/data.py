@@ -1,15 +1,19 @@
 """The rules for ``RunPython``, ``RunSQL``, and operations that contain others."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 
+from syzygy.constants import Stage
 from syzygy.stages.description import Description
 from syzygy.stages.fields import find_model, get_column
 from syzygy.stages.rules.registry import Context, judge, rule
 from syzygy.stages.rules.verdicts import (
+    ADD_FIELD,
     ADD_UNIQUE,
+    DELETE_MODEL,
+    DROP_BY_SQL,
     NO_EFFECT,
     OBEYED_UNIQUE_BY_SQL,
     OPAQUE,
@@ -17,7 +21,6 @@ from syzygy.stages.rules.verdicts import (
     UNIQUE_BY_SQL,
     UNKNOWN,
     Verdict,
-    post,
     unsafe,
     with_renamed_tables,
 )
@@ -27,6 +30,10 @@ from syzygy.utils.sql.actions import (
     find_unique_indexes,
     only_adds_unique_indexes,
 )
+
+_ADDING_CODES = {ADD_FIELD.code, "create-model"}
+_DROPPING_CODES = {DELETE_MODEL.code, DROP_BY_SQL.code, REMOVE_FIELD.code}
+_OPAQUE_CODES = {OPAQUE.code, UNKNOWN.code}
 
 
 @rule(ops.RunPython)
@@ -52,13 +59,86 @@ def _run_sql(operation: ops.RunSQL, context: Context) -> Verdict | list[Verdict]
             "models.py.",
         )
         return with_renamed_tables(verdict, *renamed_tables)
-    if description.sql_drops:
-        reason = "The old release uses the table or column that the SQL drops."
-        return post("drop-by-sql", reason)
     described = _judge_nested(description.state_operations, context)
-    if _describes_unique_indexes(described):
-        return described
-    return _judge_unique_indexes(operation, context) or described or OPAQUE
+    if description.sql_drops:
+        return _judge_with_drop([DROP_BY_SQL], described, context)
+    if not _describes_unique_indexes(described):
+        index_verdict = _judge_unique_indexes(operation, context)
+        if index_verdict:
+            return index_verdict
+    return _refuse_mixture(described, context) or described or OPAQUE
+
+
+def _judge_with_drop(
+    verdicts: list[Verdict], state_verdicts: list[Verdict], context: Context
+) -> Verdict | list[Verdict]:
+    """Return the verdicts on an operation whose SQL drops a table or a column.
+
+    The operation is postponed. Temporary changes then stand in for those of its state
+    operations that lift a restriction, but nothing can stand in for an addition.
+    """
+    refusals = [verdict for verdict in state_verdicts if not verdict.safe]
+    mixture = _refuse_mixture([*verdicts, *state_verdicts], context)
+    return mixture or [*verdicts, *refusals]
+
+
+def _refuse_mixture(verdicts: list[Verdict], context: Context) -> Verdict | None:
+    """Return a refusal if an operation has both a drop and an addition.
+
+    ``verdicts`` are those on the operation's SQL and on its nested operations.
+    """
+    if not _needs(verdicts, Stage.POST_DEPLOY, _DROPPING_CODES):
+        return None
+    parts = context.description.parts
+    additions = list(_name_sql_additions(parts, context))
+    if _needs(verdicts, Stage.PRE_DEPLOY, _ADDING_CODES):
+        # The state operations describe the same additions in the terms of the models.
+        additions = [str(part.added) for part in parts if part.added] or additions
+    if not additions:
+        return None
+    added = ", ".join(dict.fromkeys(additions))  # Without duplicates.
+    dropped = ", ".join(dict.fromkeys(_name_drops(parts)))
+    return unsafe(
+        "adds-and-drops",
+        "The operation adds what the new release may need, and drops what the old "
+        "release may use.",
+        "Split it into two migrations, each with its own state operations:\n"
+        f"  File 1, with stage = Stage.PRE_DEPLOY: add {added}\n"
+        f"  File 2, with stage = Stage.POST_DEPLOY: drop {dropped}\n"
+        "If the new release needs nothing that the operation adds, set "
+        "stage = Stage.POST_DEPLOY in this migration instead.",
+    )
+
+
+def _needs(verdicts: Iterable[Verdict], stage: Stage, codes: set[str]) -> bool:
+    """Return whether one of these rules requires a stage."""
+    return any(verdict.needs is stage and verdict.codes & codes for verdict in verdicts)
+
+
+def _name_sql_additions(
+    parts: Iterable[Description], context: Context
+) -> Iterator[str]:
+    """Yield what SQL adds that wasn't there before, except for archives."""
+    for part in parts:
+        for addition in part.sql_additions:
+            model = find_model(addition.name.lower(), context.state.models)
+            is_archive = addition.is_copy and model is None
+            if not (addition.is_replacement or is_archive):
+                yield _join_names(addition.name, addition.column)
+
+
+def _name_drops(parts: Sequence[Description]) -> list[str]:
+    """Return what SQL drops, or else what the nested operations drop."""
+    by_sql = [
+        _join_names(drop.table, drop.column)
+        for part in parts
+        for drop in part.sql_drops
+    ]
+    return by_sql or [str(part.dropped) for part in parts if part.dropped]
+
+
+def _join_names(table: str, column: str) -> str:
+    return f"{table}.{column}" if column else table
 
 
 def _describes_unique_indexes(state_verdicts: Iterable[Verdict]) -> bool:
@@ -118,30 +198,36 @@ def _judge_unique_index(index: UniqueIndex, context: Context) -> Verdict | None:
 def _custom_operation(
     operation: Operation, context: Context
 ) -> Verdict | list[Verdict]:
-    return _judge_nested(context.description.state_operations, context) or UNKNOWN
+    described = _judge_nested(context.description.state_operations, context)
+    return _refuse_mixture(described, context) or described or UNKNOWN
 
 
 @rule(ops.SeparateDatabaseAndState)
 def _separate_database_and_state(
     operation: ops.SeparateDatabaseAndState, context: Context
-) -> list[Verdict]:
+) -> Verdict | list[Verdict]:
     description = context.description
     database_verdicts = _judge_nested(description.database_operations, context)
     state_verdicts = _judge_nested(description.state_operations, context)
-    database_codes = {verdict.code for verdict in database_verdicts}
-    indexes = [
-        verdict for verdict in database_verdicts if verdict.code == UNIQUE_BY_SQL.code
-    ]
-    if indexes and _describes_unique_indexes(state_verdicts):
-        return state_verdicts
-    is_opaque = OPAQUE.code in database_codes or UNKNOWN.code in database_codes
-    if is_opaque and state_verdicts:
+    if not database_verdicts:
+        # A column that is only removed from the state has to accept INSERTs without it.
+        removal_code = REMOVE_FIELD.code
+        return [verdict for verdict in state_verdicts if verdict.code == removal_code]
+
+    explained_codes = set()
+    if state_verdicts:
         # The state operations describe what the Python code or the SQL does.
-        return [*state_verdicts, *indexes]
-    if database_verdicts:
-        return database_verdicts
-    # A column that is only removed from the state has to accept INSERTs that omit it.
-    return [verdict for verdict in state_verdicts if verdict.code == REMOVE_FIELD.code]
+        explained_codes.update(_OPAQUE_CODES)
+    if _describes_unique_indexes(state_verdicts):
+        explained_codes.add(UNIQUE_BY_SQL.code)
+    verdicts = [
+        verdict for verdict in database_verdicts if verdict.code not in explained_codes
+    ]
+    if len(verdicts) < len(database_verdicts):
+        verdicts = [*state_verdicts, *verdicts]
+    elif _needs(verdicts, Stage.POST_DEPLOY, {DROP_BY_SQL.code}):
+        return _judge_with_drop(verdicts, state_verdicts, context)
+    return _refuse_mixture(verdicts, context) or verdicts
 
 
 def _judge_nested(nested: Iterable[Description], context: Context) -> list[Verdict]:

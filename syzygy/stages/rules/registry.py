@@ -21,6 +21,7 @@ from syzygy.stages.rules.verdicts import (
     combine,
     disregard_old_release,
     post,
+    refuse_unknown_stage,
     unsafe,
 )
 from syzygy.utils.states import ModelKey
@@ -92,11 +93,12 @@ def judge(
 
     ``state`` is the state before the operation, and ``new`` has recorded the
     earlier operations of the same rollout. Neither is modified.
-
-    Raises ``ValueError`` if the operation declares a stage that doesn't exist.
     """
     description = Description(operation, app_label)
-    stage = description.declared_stage
+    try:
+        stage = description.declared_stage
+    except ValueError as error:
+        return refuse_unknown_stage(error)
     if stage is None:
         return _judge_by_rule(description, state, new)
     verdict = Verdict(DECLARED, stage, "The operation declares this stage.")

@@ -91,6 +91,12 @@ def unsafe(code: str, reason: str, fix: str) -> Verdict:
     return Verdict(code, None, reason, fix, safe_in=SafeIn.NO_STAGE)
 
 
+def refuse_unknown_stage(error: ValueError) -> Verdict:
+    """Return the verdict on a declaration that ``Stage()`` has raised an error for."""
+    fix = "Write stage = Stage.PRE_DEPLOY or Stage.POST_DEPLOY."
+    return unsafe(AMBIGUOUS, f"{error}.", fix)
+
+
 def with_renamed_tables(verdict: Verdict, *tables: str) -> Verdict:
     """Return the verdict on a rename, with the tables that it affects."""
     return verdict._replace(renamed_tables=tables)
@@ -153,6 +159,9 @@ NO_EFFECT = Verdict(
 UNKNOWN = either("unknown", Stage.PRE_DEPLOY, "Syzygy has no rule for this operation.")
 DELETE_MODEL = post("delete-model", "The old release uses the table.")
 REMOVE_FIELD = post("remove-field", "The old release uses the column.")
+DROP_BY_SQL = post(
+    "drop-by-sql", "The old release uses the table or column that the SQL drops."
+)
 ADD_FIELD = pre("add-field", "The new release uses the column.")
 REQUIRE_NEW_FIELD = pre(
     "not-null", "The new release doesn't expect NULL in the column."

@@ -49,6 +49,19 @@ class DDLAction(NamedTuple):
         return self.kind in {DDLKind.DROP_TABLE, DDLKind.DROP_COLUMN}
 
 
+class Addition(NamedTuple):
+    """Something that exists after SQL has created it, and that a query can name."""
+
+    # The table, view, routine, sequence or type, without quotes and schema.
+    name: str
+    # The column, if the SQL adds it to the table ``name``.
+    column: str = ""
+    # Whether it takes the place of one with the same name.
+    is_replacement: bool = False
+    # Whether it is a table that a query fills, such as an archive of dropped values.
+    is_copy: bool = False
+
+
 class UniqueIndex(NamedTuple):
     """A unique index or constraint that SQL creates. All names are in lower case."""
 
@@ -103,6 +116,17 @@ _ADD_UNIQUE = (
 _DROP_LEFTOVER_INDEX = (
     rf"^DROP INDEX (?:CONCURRENTLY )?IF EXISTS (?:{NAME}\.)?(?P<name>{NAME})$"
 )
+_OBJECT = r"(?:TABLE|VIEW|FUNCTION|PROCEDURE|SEQUENCE|TYPE)"
+# Between CREATE and the kind of object, there may be options such as UNLOGGED.
+_CREATE_OBJECT = (
+    rf"^CREATE (?P<options>(?:(?!TRIGGER |INDEX |RULE |EVENT )\S+ )*?){_OBJECT} "
+    rf"(?:IF NOT EXISTS )?(?P<name>{QUALIFIED_NAME})(?P<definition>.*)"
+)
+_DROP_OBJECTS = rf"^DROP (?:\w+ )?{_OBJECT} (?:IF EXISTS )?(?P<names>.+)"
+_ADD_ENUM_VALUE = rf"^ALTER TYPE (?P<name>{QUALIFIED_NAME}) ADD VALUE\b"
+_ADD_COLUMN_LIST = r"^ADD(?: COLUMN)? ?\((?P<columns>.*)\)"
+# A statement that runs its strings, or on MySQL keeps them for PREPARE.
+_DYNAMIC = r"^(?:EXECUTE|PREPARE|SET @)"
 _HOUSEKEEPING = r"^(?:SET|RESET|BEGIN|COMMIT|LOCK|ANALYZE|COMMENT)\b"
 _QUERY = r"^(?:SELECT|WITH|INSERT|UPDATE|DELETE)\b"
 _PLAIN_KEY = rf"^({NAME})(?: ASC| DESC)?$"
@@ -127,6 +151,70 @@ def find_created_tables(sql: SQL) -> set[str]:
         for statement in parse(sql)
         if statement.search(r"^CREATE (\w+ )?TABLE\b")
     }
+
+
+def find_additions(sql: SQL) -> list[Addition]:
+    """Return the tables, columns, views and the like that a ``RunSQL`` leaves behind.
+
+    Indexes, constraints and triggers aren't among them, because no query names them.
+    """
+    additions: dict[tuple[str, str], Addition] = {}
+    dropped = set()
+    for statement in _parse_with_dynamic_sql(sql):
+        for key in _find_removed_names(statement):
+            dropped.add(key)
+            additions.pop(key, None)
+        for addition in _find_additions(statement):
+            key = addition.name.lower(), addition.column.lower()
+            is_replacement = addition.is_replacement or key in dropped
+            additions[key] = addition._replace(is_replacement=is_replacement)
+    return list(additions.values())
+
+
+def _parse_with_dynamic_sql(sql: SQL) -> Iterator[ParsedStatement]:
+    """Yield the statements of a ``RunSQL``, and those in the strings that it runs."""
+    for statement in parse(sql):
+        yield statement
+        if statement.search(_DYNAMIC):
+            for string in statement.strings:
+                # PostgreSQL's format() has %I or %s in place of a name.
+                yield from parse(re.sub(r"%(?=[Is])", "$", string))
+
+
+def _find_removed_names(statement: ParsedStatement) -> Iterator[tuple[str, str]]:
+    """Yield each object and column, in lower case, whose name a statement frees."""
+    drop = statement.search(_DROP_OBJECTS)
+    if drop:
+        for name in _read_names(statement, drop["names"]):
+            yield name, ""
+    for action in _find_actions(statement):
+        if action.kind in {DDLKind.DROP_COLUMN, DDLKind.RENAME_TABLE}:
+            yield action.table.lower(), action.column.lower()
+
+
+def _find_additions(statement: ParsedStatement) -> Iterator[Addition]:
+    creation = statement.search(_CREATE_OBJECT)
+    if creation and "TEMP" not in creation["options"].upper():
+        is_table = statement.search(r"^CREATE (\w+ )?TABLE\b") is not None
+        has_query = "SELECT" in creation["definition"].upper().split()
+        yield Addition(
+            name=get_plain_name(statement.unmask(creation["name"])),
+            is_replacement="OR REPLACE" in creation["options"].upper(),
+            is_copy=is_table and has_query,
+        )
+    enum_value = statement.search(_ADD_ENUM_VALUE)
+    if enum_value:
+        yield Addition(get_plain_name(statement.unmask(enum_value["name"])))
+
+    table = get_plain_name(statement.table)
+    for action in statement.get_actions():
+        column_list = action.search(_ADD_COLUMN_LIST)  # MySQL has this form.
+        if column_list:
+            for definition in action.split_list(column_list["columns"]):
+                name, _, _ = definition.masked.partition(" ")
+                yield Addition(table, unquote(action.unmask(name)))
+        elif action.search(f"^ADD {_COLUMN}"):
+            yield Addition(table, _read_column(action))
 
 
 def find_reserved_names(sql: SQL) -> set[str] | None:

@@ -63,6 +63,19 @@ _SQL_IN_DO_BLOCK = re.compile(
     r"|TRUNCATE|UPDATE|WITH)\b.*)",
     re.IGNORECASE,
 )
+# The beginning of a routine or a trigger, whose body may have semicolons. An event
+# isn't among them, because the server runs its body without being asked to.
+_CREATE_ROUTINE = re.compile(
+    r"CREATE (?:OR REPLACE )?(?:DEFINER ?= ?\S+ )?(?:TEMP\w* |AGGREGATE )?"
+    r"(?:FUNCTION|PROCEDURE|TRIGGER)\b",
+    re.IGNORECASE,
+)
+# The keywords that open and close the blocks of such a body. IF and the loops lie
+# inside of a block, and needn't be counted.
+_BLOCK_KEYWORD = re.compile(
+    r"\b(?:(?P<opening>BEGIN|CASE)|END(?! (?:IF|LOOP|REPEAT|WHILE)\b)(?: CASE)?)\b",
+    re.IGNORECASE,
+)
 
 
 @dataclass(frozen=True)
@@ -143,8 +156,8 @@ class ParsedStatement:
 def parse(sql: SQL, vendor: str = "") -> list[ParsedStatement]:
     """Return the statements of a script, or of the argument of a ``RunSQL``.
 
-    A DO block is replaced with the SQL statements in its body. The body of a function
-    is a string, because it doesn't run when the function is created.
+    A DO block is replaced with the SQL statements in its body. The body of a function,
+    a procedure or a trigger isn't, because creating these doesn't run it.
     """
     statements: list[ParsedStatement] = []
     for script in get_scripts(sql):
@@ -225,7 +238,7 @@ def _parse_script(script: str, vendor: str) -> Sequence[ParsedStatement]:
 
 
 def _split(script: str, vendor: str) -> Iterator[ParsedStatement]:
-    """Yield the text between the semicolons of a script."""
+    """Yield the statements of a script."""
     quoted: dict[str, str] = {}
     pieces = []
     for text, is_quoted in _tokenize(script, vendor):
@@ -237,10 +250,31 @@ def _split(script: str, vendor: str) -> Iterator[ParsedStatement]:
             pieces.append(text)
     # sqlparse's own splitter takes a column named "begin" for the start of a block, and
     # would hide the statements that follow.
-    for statement in "".join(pieces).split(";"):
-        masked = " ".join(statement.split())
+    texts = [" ".join(text.split()) for text in "".join(pieces).split(";")]
+    start = 0
+    while start < len(texts):
+        end = _find_end_of_statement(texts, start)
+        masked = "; ".join(texts[start:end])
         if masked:
             yield ParsedStatement(masked, quoted)
+        start = end
+
+
+def _find_end_of_statement(texts: Sequence[str], start: int) -> int:
+    """Return the index after the last of the texts that make up one statement.
+
+    ``texts`` are those between the semicolons of a script.
+    """
+    if not _CREATE_ROUTINE.match(texts[start]):
+        return start + 1
+    depth = 0
+    for index in range(start, len(texts)):
+        for keyword in _BLOCK_KEYWORD.finditer(texts[index]):
+            depth += 1 if keyword["opening"] else -1
+        if depth <= 0:
+            return index + 1
+    # A keyword was a name. Take the body for statements rather than miss any.
+    return start + 1
 
 
 def _tokenize(sql: str, vendor: str) -> Iterator[tuple[str, bool]]:

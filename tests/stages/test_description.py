@@ -1,0 +1,151 @@
+"""An operation is judged by all that it does, not by the names of its attributes."""
+
+from typing import Any
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.core.management.base import SystemCheckError
+from django.db import migrations as m
+from django.db.models import IntegerField
+
+from syzygy import Stage
+from tests.support.books import Books, applied, column, execute, migrate, only_mysql
+from tests.support.fields import char
+
+PRE = "--pre-deploy"
+ADD_SQL = "ALTER TABLE shop_book ADD COLUMN pages integer NULL"
+DROP_SQL = "ALTER TABLE shop_book DROP COLUMN code"
+ADD = m.AddField("Book", "pages", IntegerField(null=True))
+REMOVE = m.RemoveField("Book", "code")
+MIXTURE = m.RunSQL([ADD_SQL, DROP_SQL], "", state_operations=[ADD, REMOVE])
+
+
+@pytest.fixture(autouse=True)
+def _deploy(books: Books) -> None:
+    books.deploy("'a', 'abc'", code=char(null=True))
+
+
+def test_sql_that_adds_and_drops_is_refused_with_a_split_that_works(
+    books: Books,
+) -> None:
+    books.add(m.AddField("Book", "stock", IntegerField(default=1)))
+    books.add(MIXTURE)
+    with pytest.raises(CommandError) as refusal:
+        migrate(PRE)
+    assert "Stage.PRE_DEPLOY: add shop.book.pages\n" in str(refusal.value)
+    assert "Stage.POST_DEPLOY: drop shop_book.code\n" in str(refusal.value)
+    assert applied() == ["0001"]
+
+    books.project.path("shop", "0003_step").unlink()
+    books.add_pre_deploy(m.RunSQL(ADD_SQL, "", state_operations=[ADD]))
+    books.add(m.RunSQL(DROP_SQL, "", state_operations=[REMOVE]), stage="post_deploy")
+    migrate(PRE)
+    assert column("code") == ["abc"]
+    assert column("pages") == [None]
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_declared_stage_decides_on_sql_that_adds_and_drops(books: Books) -> None:
+    archive = "CREATE TABLE shop_archive (code varchar(9))"
+    drop = m.RunSQL([archive, DROP_SQL], "", state_operations=[REMOVE])
+    books.add(drop, stage="post_deploy")
+    call_command("check_migrations")
+    migrate(PRE)
+    assert applied() == ["0001"]
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_declared_stage_does_not_drop_a_column_of_the_old_release(books: Books) -> None:
+    books.add_pre_deploy(MIXTURE)
+    with pytest.raises(CommandError, match=r"The old release uses shop\.book\.code"):
+        migrate(PRE)
+
+
+def test_override_decides_on_sql_that_adds_and_drops(
+    books: Books, settings: Any
+) -> None:
+    settings.MIGRATION_STAGES_OVERRIDE = {"shop.0002_step": Stage.PRE_DEPLOY}
+    books.add(MIXTURE)
+    assert "The old release may fail" in migrate(PRE)
+    books.assert_same_as_django()
+
+
+@only_mysql
+def test_procedure_that_drops_a_table_is_created_before_the_rollout(
+    books: Books,
+) -> None:
+    procedure = (
+        "CREATE PROCEDURE tidy() BEGIN SELECT 1; DROP TABLE IF EXISTS picked; END"
+    )
+    books.add_pre_deploy(m.RunSQL([procedure], ""))
+    assert "DESTROYS DATA" not in migrate(PRE, "--plan")
+    migrate(PRE)
+    execute("CALL tidy()")
+
+
+# Syzygy's own operations, or Django's, have attributes of these names.
+ATTRIBUTES = """
+    backwards constraint database_operations field forwards index is_schema_only
+    model_name model_name_lower name options reverse_sql sql stage state_operations
+"""
+CUSTOM = """
+import dataclasses
+
+from django.db import migrations, models
+from django.db.migrations.operations.base import Operation
+
+
+@dataclasses.dataclass  # Its instances are equal, and unhashable.
+class Seed(Operation):
+    {attributes} = {value}
+
+    def state_forwards(self, app_label, state):
+        assert ("shop", "book") in state.models
+
+    def database_forwards(self, app_label, editor, before, after):
+        books = after.apps.get_model("shop", "Book").objects
+        books.using(editor.connection.alias).create(title="seed")
+
+    def database_backwards(self, app_label, editor, before, after):
+        pass
+
+
+class Unhashable(migrations.AlterField):
+    __hash__ = None
+
+
+class Migration(migrations.Migration):
+    dependencies = [("shop", "0001_step")]
+    operations = [
+        Seed(),
+        Seed(),
+        Unhashable("Book", "code", models.CharField(max_length=200, null=True)),
+    ]
+"""
+
+
+@pytest.mark.parametrize("value", ["None", "'draft'", "['a']", "lambda self: 1"])
+def test_custom_operation_may_have_any_attributes(books: Books, value: str) -> None:
+    attributes = " = ".join(ATTRIBUTES.split())
+    source = CUSTOM.format(attributes=attributes, value=value)
+    books.project.write("shop", "0002_custom", source)
+    books.count += 1
+    books.add(ADD)
+    books.count_as_large()
+    call_command("check", "--tag=migrations")
+    migrate(PRE, "--plan")
+    migrate(PRE)
+    assert column("title") == ["a", "seed", "seed"]
+    migrate()
+    books.assert_same_as_django()
+    migrate("shop", "0001", PRE)
+    migrate("shop", "0001")
+
+
+def test_misspelled_stage_of_a_custom_operation_is_refused(books: Books) -> None:
+    source = CUSTOM.format(attributes="stage", value="'post-deploy'")
+    books.project.write("shop", "0002_custom", source)
+    with pytest.raises(SystemCheckError, match="'post-deploy' is not a valid Stage"):
+        call_command("check", "--tag=migrations")
