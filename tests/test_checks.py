@@ -367,7 +367,7 @@ def test_unsupported_database_vendor_gets_a_warning(
 ) -> None:
     monkeypatch.setattr(connections["other"], "vendor", "oracle")
     monkeypatch.setattr(connections["other"], "display_name", "Oracle")
-    output = check(tags=["syzygy"])
+    output = check(tags=["syzygy"], databases=["other"])
     assert 'DATABASES["other"]: (syzygy.W005) Syzygy doesn\'t support Oracle' in output
 
 

@@ -17,6 +17,7 @@ from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
 from syzygy.utils import internals
 from syzygy.utils.internals import Constraints
 from syzygy.utils.sql.locks import NO_LOCK, Blocks, Lock, Work
+from syzygy.utils.sql.text import SQL, parse
 
 # A smaller table is altered in milliseconds, so online DDL isn't worth its extra
 # statements.
@@ -400,18 +401,10 @@ class Backend:
         """Return the size of a table, or ``None`` if it is missing or unmeasurable."""
         return None
 
-    def read_largest_size(self) -> int:
-        """Return the size of the largest table in bytes, without its indexes."""
-        return 0
-
     def is_large(self, table: str) -> bool:
         """Return whether a table is too large to lock while the server scans it."""
         size = self.read_size(table)
         return size is not None and size.data_bytes > LARGE_TABLE_BYTES
-
-    def has_large_table(self) -> bool:
-        """Return whether any table is large."""
-        return self.read_largest_size() > LARGE_TABLE_BYTES
 
     def find_key_columns(self, table: str) -> list[str]:
         """Return the columns of a table's primary key."""
@@ -428,6 +421,14 @@ class Backend:
         return []
 
     # What a statement does.
+
+    def find_named_tables(self, script: SQL) -> set[str]:
+        """Return the tables that :meth:`analyze` may report for a ``RunSQL``."""
+        vendor = self.connection.vendor
+        statements = [
+            Statement(each.sql, vendor=vendor) for each in parse(script, vendor)
+        ]
+        return {statement.table for statement in statements if statement.table}
 
     def find_obstacle(self, statement: Statement) -> Obstacle | None:
         """Return why a statement blocks its table in any migration, if known."""

@@ -50,7 +50,8 @@ class Executor(ExecutorHooks):
         self.long_locks = LongLockGuard(self.database)
         # Checks, optional steps and the creation of the journal don't count.
         self.has_changed_database = False
-        self._has_large_table = False
+        # Whether each step is assessed for its locks and its progress.
+        self._assesses_steps = False
 
     def migration_plan(self, targets: Any, clean_start: bool = False) -> MigrationPlan:
         """Return the migrations that run.
@@ -76,7 +77,7 @@ class Executor(ExecutorHooks):
         state = options["state"]
         for warning in self.planner.find_warnings():
             output.say(f"WARNING: {warning}")
-        self._check_long_locks()
+        self._check_long_locks(state)
         with excluding_backfill(self.planner, state):
             self._run_all(self.planner.steps(state))
             self._record_replacements()
@@ -90,16 +91,13 @@ class Executor(ExecutorHooks):
 
     def run_backfill(self, steps: Steps) -> None:
         """Run steps of ``backfill``, which belong to no rollout."""
-        self._has_large_table = self.database.has_large_table()
+        self._assesses_steps = self.database.backend.backfills_online
         self._run_all(steps)
 
-    def _check_long_locks(self) -> None:
+    def _check_long_locks(self, state: ProjectState) -> None:
         """Refuse the command before its first step if it would take a long lock."""
-        if not self.database.is_in_use:
-            return
-        if self.planner.schedule.selected or self.journal.get_entries():
-            self._has_large_table = self.database.has_large_table()
-        if self._has_large_table:
+        self._assesses_steps = self.planner.may_concern_large_table(state)
+        if self._assesses_steps:
             self.long_locks.check_plan(self.planner)
 
     def _run_all(self, steps: Steps) -> None:
@@ -127,7 +125,8 @@ class Executor(ExecutorHooks):
 
     def _run_step(self, step: Step) -> None:
         planned = None
-        if self._has_large_table:
+        # A table may have grown since the command began.
+        if self._assesses_steps or step.may_concern_large_table:
             planned = assess(self.database, step)
             self.long_locks.check_step(planned)
         self.rollout_recorder.begin_step(step)
@@ -135,8 +134,6 @@ class Executor(ExecutorHooks):
             step.run()
         if step.is_pending_work:
             self.has_changed_database = True
-        # Tables may have grown during the step.
-        self.database.forget_sizes()
 
     def _record_replacements(self) -> None:
         """Record each squashed migration whose replaced migrations are all applied."""

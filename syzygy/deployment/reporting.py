@@ -67,7 +67,7 @@ class Reporter:
     def reporting(self, step: Step, planned: PlannedStep | None) -> Iterator[None]:
         """Report the step that the block runs.
 
-        ``planned`` has the effects of the step, if the database has a large table.
+        ``planned`` has the effects of the step, if it may concern a large table.
         """
         with (
             self._printing(step),

@@ -23,6 +23,7 @@ from syzygy.stages.description import flatten
 from syzygy.stages.fields import get_table
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_key
+from syzygy.steps.concerned_tables import may_concern_large_table
 from syzygy.steps.database import DatabaseUse
 from syzygy.utils.output import format_migration
 from syzygy.utils.states import model_key
@@ -79,9 +80,6 @@ def excluding_backfill(planner: Planner, state: ProjectState) -> Iterator[None]:
     names = {name_backfills_lock(key) for key in backfilling}
     names.update(_find_all_table_locks(planner, state))
     with taking(database.journal, names, backfilling):
-        if names:
-            # Tables may have grown while this process was waiting.
-            database.forget_sizes()
         yield
     _forget_obsolete_enqueued(planner)
 
@@ -147,8 +145,7 @@ def _find_all_table_locks(planner: Planner, state: ProjectState) -> set[str]:
     obsolete = planner.find_obsolete_prebuilt()
     names = {name_table_lock(entry.key.table) for entry in obsolete}
     affected = list(_find_affected(planner))
-    may_build_online = bool(affected) and database.backend.backfills_online
-    if may_build_online and database.has_large_table():
+    if may_concern_large_table(database, affected, state):
         for migration in affected:
             names.update(find_table_locks(migration, state))
     return names

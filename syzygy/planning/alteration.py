@@ -28,6 +28,7 @@ from syzygy.stages.fields import get_table
 from syzygy.stages.graph import MigrationKey
 from syzygy.steps import project_code
 from syzygy.steps.collecting import CollectedSQL, Collector
+from syzygy.steps.concerned_tables import may_concern_large_table
 from syzygy.steps.database import Database
 from syzygy.steps.resume import resumed, skip_done
 from syzygy.steps.step import MigrationRun, Source, Step, StepKind, Steps
@@ -82,7 +83,9 @@ class Alteration:
         backend = database.backend
         yield from forget_taken_over_columns(database, self._is_declared)
         obstacle = self._find_obstacle()
-        has_large_table = database.is_in_use and database.has_large_table()
+        has_large_table = may_concern_large_table(
+            database, [self.migration], self.state
+        )
         can_run_online = backend.backfills_online and obstacle is None
         is_online = has_large_table and can_run_online
         options = self._get_editor_options(is_online=is_online)
@@ -99,7 +102,8 @@ class Alteration:
             yield from prebuilt.drop_conflicting_leftovers(
                 collected.statements, self._is_obsolete
             )
-            yield self._make_step(collected, online_planner, options, obstacle)
+            step = self._make_step(collected, online_planner, options, obstacle)
+            yield replace(step, may_concern_large_table=has_large_table)
         except (Exception, KeyboardInterrupt) as error:
             yield from online_planner.abort(error)
             raise

@@ -25,6 +25,7 @@ from syzygy.planning.selection import Selection
 from syzygy.stages.description import Description, describe, describe_parts
 from syzygy.stages.fields import find_field
 from syzygy.stages.split import get_graph_key, get_key
+from syzygy.steps.concerned_tables import may_concern_large_table
 from syzygy.steps.database import Database
 from syzygy.steps.step import Steps, StepsToState
 from syzygy.utils.states import copy_models
@@ -170,12 +171,12 @@ class Applier:
     def _set_early_defaults(
         self, migration: Migration, state: ProjectState
     ) -> StepsToState:
-        """If any table is large, give defaults to the columns that become required."""
+        """If a table is large, give defaults to the columns that become required."""
         database = self.database
         if not database.backend.builds_online:
             return state
         elements = find_early_defaults(migration, state)
-        if not elements or not database.has_large_table():
+        if not elements or not may_concern_large_table(database, [migration], state):
             return state
         schema = TransitionalSchema(database.journal, self._declared, known_defaults={})
         schema.state = state

@@ -26,7 +26,7 @@ from syzygy.planning.selection import Selection, select
 from syzygy.planning.undo import select_rollouts
 from syzygy.planning.warnings import find_warnings
 from syzygy.stages.schedule import MigrationPlan, Schedule
-from syzygy.steps import resume
+from syzygy.steps import concerned_tables, resume
 from syzygy.steps.database import Database, DatabaseUse
 from syzygy.steps.step import Begin, JournalUpdate, Steps, StepsToState
 
@@ -100,6 +100,21 @@ class Planner(ABC):
     def find_warnings(self) -> Iterator[str]:
         """Yield what the user has to know before the first step."""
         return find_warnings(self.database, self.history, self.selection)
+
+    def may_concern_large_table(self, state: ProjectState) -> bool:
+        """Return whether a step of either stage may lock or read a large table.
+
+        ``state`` has the models of the applied migrations.
+        """
+        database = self.database
+        migrations = list(self.schedule.selected)
+        if concerned_tables.has_change_of_large_table(database, state):
+            return True
+        if self.schedule.is_backward:
+            # A rollback also makes the temporary changes of the pending migrations.
+            migrations += self.loader.get_unapplied()
+            state = self.history.get_state([(each, True) for each in migrations])
+        return concerned_tables.may_concern_large_table(database, migrations, state)
 
     def find_obsolete_prebuilt(self) -> list[Entry]:
         """Return the objects that ``backfill`` has built, and this command drops."""

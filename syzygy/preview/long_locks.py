@@ -94,9 +94,10 @@ def describe_postponed_locks(pre_deploy: Planner, *, has_run: bool) -> Iterator[
     ``pre_deploy`` is the planner of a ``migrate --pre-deploy`` that ``has_run``, or
     else has only been previewed.
     """
-    database = pre_deploy.database
     postponed = pre_deploy.schedule.postponed
-    if not postponed or not database.has_large_table():
+    if not postponed:
+        return
+    if not pre_deploy.may_concern_large_table(pre_deploy.history.get_state()):
         return
     try:
         if has_run:

@@ -1,6 +1,7 @@
 """The plan of a command: its steps, and their effects on tables. No step is run."""
 
 import re
+import threading
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
@@ -8,6 +9,7 @@ from textwrap import shorten
 
 from django.core.management import CommandError
 from django.db import DatabaseError, connections
+from django.db.backends.signals import connection_created
 from django.db.migrations import Migration
 from django.db.migrations.exceptions import IrreversibleError
 
@@ -190,10 +192,27 @@ def _add_to_forecast(forecast: Forecast, step: Step) -> None:
 
 @contextmanager
 def _refusing_writes() -> Iterator[None]:
-    """Make all connections raise ``WriteWhilePlanning`` instead of writing."""
+    """Make this thread's connections raise ``WriteWhilePlanning`` instead of writing.
+
+    No alias is loaded for that, because its driver may be missing. An alias that the
+    project's code loads is guarded when it connects.
+    """
+    thread = threading.current_thread()
+
+    def guard_loaded_aliases(**arguments: object) -> None:
+        if threading.current_thread() is not thread:
+            return
+        for connection in connections.all(initialized_only=True):
+            wrappers = connection.execute_wrappers
+            if _execute_unless_write not in wrappers:
+                # Not at the end, where execute_wrapper() expects its own function.
+                wrappers.insert(0, _execute_unless_write)
+                stack.callback(wrappers.remove, _execute_unless_write)
+
     with ExitStack() as stack:
-        for connection in connections.all():
-            stack.enter_context(connection.execute_wrapper(_execute_unless_write))
+        guard_loaded_aliases()
+        connection_created.connect(guard_loaded_aliases)
+        stack.callback(connection_created.disconnect, guard_loaded_aliases)
         yield
 
 

@@ -45,7 +45,6 @@ class Database:
         """Add the connection and its backend."""
         self.connection = self.journal.connection
         self.backend = get_backend(self.connection)
-        self._has_large_table: bool | None = None
 
     @property
     def editor_class(self) -> type[BaseDatabaseSchemaEditor]:
@@ -78,16 +77,6 @@ class Database:
         """Return the database's schema, given the state of the applied migrations."""
         schema = TransitionalSchema(self.journal, models, self.forecast.defaults)
         return schema.read_journal()
-
-    def has_large_table(self) -> bool:
-        """Return whether any table is large. The answer is remembered."""
-        if self._has_large_table is None:
-            self._has_large_table = self.backend.has_large_table()
-        return self._has_large_table
-
-    def forget_sizes(self) -> None:
-        """Make :meth:`has_large_table` ask again, because tables may have grown."""
-        self._has_large_table = None
 
     def is_large(self, table: str) -> bool:
         """Return whether a table is too large to lock while the server scans it."""

@@ -68,6 +68,8 @@ class Step:
     runs_python: bool = False
     # Whether the step's migration has "allow_long_locks = True".
     allow_long_locks: bool = False
+    # Whether the tables of the step's migration were found to be large, or may be.
+    may_concern_large_table: bool = False
     # Why the SQL may differ when the step runs.
     caveats: Sequence[str] = ()
     # Why the step can't run online.

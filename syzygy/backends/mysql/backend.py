@@ -40,10 +40,6 @@ _FIND_SIZE = """
     FROM information_schema.tables
     WHERE table_schema = database() AND table_name = %s AND table_type <> 'VIEW'
 """
-_FIND_LARGEST_SIZE = """
-    SELECT max(data_length) FROM information_schema.tables
-    WHERE table_schema = database()
-"""
 _FIND_VIEWS = """
     SELECT table_name, view_definition, database() FROM information_schema.views
     WHERE locate(%s, view_definition) > 0
@@ -241,10 +237,6 @@ class MySQLBackend(Backend):
             data_bytes=int(data_bytes or 0),
             total_bytes=int(total_bytes or 0),
         )
-
-    def read_largest_size(self) -> int:
-        [(size,)] = self._query_statistics(_FIND_LARGEST_SIZE)
-        return int(size or 0)
 
     def _query_statistics(self, sql: str, *params: object) -> list[Any]:
         """Return the rows of a query for the current sizes of tables."""

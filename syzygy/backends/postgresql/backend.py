@@ -29,6 +29,7 @@ from syzygy.backends.postgresql import (
 from syzygy.backends.postgresql.editor import PostgreSQLEditor
 from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
 from syzygy.utils.internals import Constraints
+from syzygy.utils.sql.text import SQL
 
 # The catalog.
 
@@ -62,11 +63,6 @@ _FIND_SIZE = """
     FROM pg_class, to_regclass(%s) AS target
     WHERE relkind = 'r'
         AND (oid = target OR oid IN (SELECT relid FROM pg_partition_tree(target)))
-"""
-_FIND_LARGEST_SIZE = """
-    SELECT sum(pg_relation_size(oid)) FROM pg_class
-    WHERE relkind = 'r' AND relnamespace <> 'pg_catalog'::regnamespace
-    GROUP BY coalesce(pg_partition_root(oid), oid) ORDER BY 1 DESC NULLS LAST LIMIT 1
 """
 _FIND_VIEWS = """
     SELECT DISTINCT rule.ev_class::regclass::text
@@ -340,11 +336,6 @@ class PostgreSQLBackend(Backend):
             return None
         return TableSize(rows, data_bytes, total_bytes)
 
-    def read_largest_size(self) -> int:
-        if tenant_schemas.is_tenant(self):
-            return tenant_schemas.read_largest_size(self)
-        return int(self.query_value(_FIND_LARGEST_SIZE) or 0)
-
     def find_key_columns(self, table: str) -> list[str]:
         # Django's introspection finds no table outside of the search path.
         return self.query_values(_FIND_KEY_COLUMNS, self.quote(table))
@@ -352,6 +343,9 @@ class PostgreSQLBackend(Backend):
     def find_views(self, table: str, column: str | None) -> list[str]:
         views = self.query_values(_FIND_VIEWS, self.quote(table), column, column)
         return sorted(views)
+
+    def find_named_tables(self, script: SQL) -> set[str]:
+        return locks.find_named_tables(self, script)
 
     def find_obstacle(self, statement: Statement) -> Obstacle | None:
         return locks.find_obstacle(statement)

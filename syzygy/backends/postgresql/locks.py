@@ -8,7 +8,15 @@ from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import probe
 from syzygy.backends.statements import Access, Obstacle, Statement
 from syzygy.utils.sql.locks import ACCESS_EXCLUSIVE, NO_LOCK, SHARE_ROW_EXCLUSIVE, Work
-from syzygy.utils.sql.text import NAME, QUALIFIED_NAME, find_names, find_table, unquote
+from syzygy.utils.sql.text import (
+    NAME,
+    QUALIFIED_NAME,
+    SQL,
+    find_names,
+    find_table,
+    parse,
+    unquote,
+)
 
 _REFERENCED_TABLE = rf"\bREFERENCES ({QUALIFIED_NAME})"
 _RETYPED_COLUMN = rf"\bALTER (?:COLUMN )?({NAME}) (?:SET DATA )?TYPE\b"
@@ -98,6 +106,21 @@ def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[
     for table in find_names(statement.sql, _REFERENCED_TABLE, "postgresql"):
         accesses.append(Access(unquote(table), SHARE_ROW_EXCLUSIVE))
     return accesses
+
+
+def find_named_tables(backend: Backend, script: SQL) -> set[str]:
+    """Return the tables that :func:`analyze` may report for a ``RunSQL``."""
+    referenced: list[str] = []
+    # A long script names few tables, so each name is resolved once.
+    statements_by_target = {}
+    for parsed in parse(script, "postgresql"):
+        target = find_table(parsed.sql, "postgresql")
+        statements_by_target[target] = Statement(parsed.sql, vendor="postgresql")
+        referenced += find_names(parsed.sql, _REFERENCED_TABLE, "postgresql")
+    tables = {unquote(table) for table in referenced}
+    for statement in statements_by_target.values():
+        tables.add(_resolve_table(backend, statement).table)
+    return tables - {""}
 
 
 def _resolve_table(backend: Backend, statement: Statement) -> Statement:

@@ -38,18 +38,6 @@ _FIND_TABLE = """
     WHERE relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = %s)
         AND relname = %s AND relkind IN ('r', 'p', 'f')
 """
-# pg_class has no index by schema, but pg_depend has.
-_FIND_LARGEST_SIZE = """
-    SELECT sum(pg_relation_size(oid)) FROM pg_class
-    WHERE relkind = 'r' AND oid = ANY(ARRAY(
-        SELECT objid FROM pg_depend
-        WHERE classid = 'pg_class'::regclass AND refclassid = 'pg_namespace'::regclass
-        AND refobjid = ANY(ARRAY(
-            SELECT oid FROM pg_namespace WHERE nspname = ANY(current_schemas(false))
-        ))
-    ))
-    GROUP BY coalesce(pg_partition_root(oid), oid) ORDER BY 1 DESC NULLS LAST LIMIT 1
-"""
 # The same lock as in PostgreSQLBackend.attempt_migration_lock().
 _TRY_LOCK = """
     SELECT pg_try_advisory_xact_lock(hashtext('syzygy migrate'),
@@ -91,11 +79,6 @@ def is_tenant(backend: Backend) -> bool:
 def has_table(backend: Backend, schema: str, table: str) -> bool:
     """Return whether a schema has a table."""
     return bool(backend.query_rows(_FIND_TABLE, schema, table))
-
-
-def read_largest_size(backend: Backend) -> int:
-    """Return the number of bytes in the largest table on a tenant's search path."""
-    return int(backend.query_value(_FIND_LARGEST_SIZE) or 0)
 
 
 def find_record_tables(backend: Backend) -> dict[str, set[str]]:
