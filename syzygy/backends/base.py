@@ -13,6 +13,7 @@ from django.db.models import Field, Model
 from syzygy import conf
 from syzygy.backends.editor import PLAIN_TEMPLATES, Editor, EditorOptions, Template
 from syzygy.backends.forecast import Forecast
+from syzygy.backends.query_statistics import BlindSpot
 from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
 from syzygy.utils import internals
 from syzygy.utils.internals import Constraints
@@ -663,9 +664,12 @@ class Backend:
         """
         return None
 
-    def advise_on_truncated_query(self, query: str) -> str | None:
-        """Return advice if the statistics have truncated a query, or else ``None``."""
-        return None
+    def find_blind_spots(self, seconds: int) -> list[BlindSpot]:
+        """Return what the statistics don't show of the queries of the last ``seconds``.
+
+        Call this only if :meth:`read_query_statistics` has found statistics.
+        """
+        return []
 
     def attempt_migration_lock(self) -> Generator[bool, None, None]:
         """Try to take the migration lock, and yield whether each attempt succeeded.

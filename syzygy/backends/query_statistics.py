@@ -26,10 +26,24 @@ _TABLE = re.compile(
 _COLUMN = re.compile(r"(?<!:)\b(?:(?P<qualifier>\w+)\.)?(?P<column>\w+)\b(?! ?\()")
 _LABEL = re.compile(r" AS (\w+)", re.IGNORECASE)
 _INSERT_WITH_COLUMNS = re.compile(r"INSERT [^(]*\([^()]*\)", re.IGNORECASE)
+_SUBQUERY = re.compile(r".\bSELECT\b", re.IGNORECASE)
 # Django's introspection sends this to PostgreSQL. pg_stat_statements keeps one text for
 # all queries that read the same columns, so this text may stand for a query of the ORM
 # that names each column.
 _INTROSPECTION = re.compile(r"SELECT \* FROM \w+ LIMIT \$1")
+
+
+@dataclass(frozen=True)
+class BlindSpot:
+    """Queries that the statistics have counted, but don't show in full.
+
+    ``cause`` and ``remedy`` are clauses for a message. ``query`` is the visible
+    beginning of the text, if there is any.
+    """
+
+    cause: str
+    remedy: str
+    query: str = ""
 
 
 @dataclass(frozen=True)
@@ -41,11 +55,14 @@ class Query:
     text, which is the one that an INSERT writes to.
     """
 
+    uses_rows: bool = False
     main_table: str = ""
     tables: frozenset[str] = frozenset()
     columns: frozenset[tuple[str, str]] = frozenset()
     reads_all_columns: bool = False
+    is_insert: bool = False
     is_insert_with_columns: bool = False
+    has_subquery: bool = False
 
     def uses(self, table: str, column: str) -> bool:
         """Return whether the query uses a column, or the table if ``column`` is ""."""
@@ -84,11 +101,14 @@ def parse_query(text: str) -> Query:
     # column prefixes.
     tables.extend(table for table, _ in columns)
     return Query(
+        uses_rows=True,
         main_table=main_table,
         tables=frozenset(tables),
         columns=frozenset(columns),
         reads_all_columns=bool(_INTROSPECTION.fullmatch(text)),
+        is_insert=text.upper().startswith("INSERT "),
         is_insert_with_columns=bool(_INSERT_WITH_COLUMNS.match(text)),
+        has_subquery=bool(_SUBQUERY.search(text)),
     )
 
 

@@ -7,7 +7,7 @@ between two readings. Each replica has statistics of its own.
 
 import re
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
@@ -23,7 +23,7 @@ from django.db.migrations.state import ProjectState
 from syzygy.backends import replicas
 from syzygy.backends.base import Backend
 from syzygy.backends.errors import ACCESS_DENIED, get_code, get_reason
-from syzygy.backends.query_statistics import parse_query
+from syzygy.backends.query_statistics import BlindSpot, parse_query
 from syzygy.changes.elements import Elements
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.planning.columns import (
@@ -312,7 +312,7 @@ class _StatisticsReader:
                 )
                 is_announced = True
             last_used = time.monotonic()
-        self._warn_of_truncated_query()
+        self._warn_of_blind_spots()
 
     def _poll(self) -> list[_Reading]:
         """Take a reading from each server that keeps statistics."""
@@ -385,7 +385,7 @@ class _StatisticsReader:
 
     def _describe_use(self, query: str, replica: str = "") -> str | None:
         """Return how a query relies on a removal, or ``None`` if it doesn't."""
-        place = f' on the replica "{replica}"' if replica else ""
+        place = _describe_place(replica)
         used_names = find_used_names(query, self.removals.dropped)
         if used_names:
             name = min(used_names)
@@ -401,23 +401,65 @@ class _StatisticsReader:
             )
         return None
 
-    def _warn_of_truncated_query(self) -> None:
-        """Warn of the first query whose truncated text may hide a dropped column.
+    def _warn_of_blind_spots(self) -> None:
+        """Say in one line why the statistics may hide a use of the removals.
 
-        Waiting wouldn't help, because the new release may have sent the query.
+        Waiting wouldn't help, because the queries of the new release are hidden, too.
         """
-        if not self.removals.dropped:
+        # By cause, so that only one query of each server is quoted.
+        relevant: dict[str, BlindSpot] = {}
+        for replica, blind_spot in self._find_blind_spots():
+            if _may_hide_use(blind_spot, self.removals):
+                cause = blind_spot.cause + _describe_place(replica)
+                relevant.setdefault(cause, blind_spot)
+        if not relevant:
             return
-        for query in self._get_listed_queries():
-            advice = self.backend.advise_on_truncated_query(query)
-            if advice and not self._describe_use(query):
-                excerpt = _get_excerpt(query)
-                say(
-                    "The server truncated this query, so Syzygy can't tell whether it "
-                    f"uses a column or table that is about to be dropped: {excerpt}\n"
-                    f"{advice}"
-                )
-                return
+        causes = ", and ".join(relevant)
+        remedies = dict.fromkeys(spot.remedy for spot in relevant.values())
+        message = (
+            "WARNING: Syzygy can't tell whether a client still uses what is about to "
+            f"be dropped, because {causes}. To see all queries next time, "
+            f"{', and '.join(remedies)}."
+        )
+        queries = [spot.query for spot in relevant.values() if spot.query]
+        if queries:
+            message += f" The query begins: {_get_excerpt(queries[0])}"
+        say(message)
+
+    def _find_blind_spots(self) -> Iterator[tuple[str, BlindSpot]]:
+        """Yield each blind spot with its replica, which is "" for the primary."""
+
+        def find(backend: Backend) -> list[BlindSpot]:
+            return backend.find_blind_spots(QUIET_SECONDS)
+
+        if self.reads_primary:
+            for blind_spot in find(self.backend):
+                yield "", blind_spot
+        for alias in self.replicas:
+            with suppress(replicas.Unavailable):  # A warning has been printed.
+                for blind_spot in replicas.query(alias, find):
+                    yield alias, blind_spot
+
+
+def _may_hide_use(blind_spot: BlindSpot, removals: Removals) -> bool:
+    """Return whether the hidden part of a query may rely on the removals."""
+    if not blind_spot.query:
+        return True
+    query = parse_query(blind_spot.query)
+    if query.is_insert:
+        tables = {name.table for name in removals.dropped | removals.defaults}
+        if query.main_table in tables and not query.is_insert_with_columns:
+            return True  # The list of columns is cut off.
+        if not query.has_subquery:
+            return False
+    # A join or a subquery may lead to any table.
+    return query.uses_rows and bool(removals.dropped)
+
+
+def _describe_place(replica: str) -> str:
+    if not replica:
+        return ""
+    return f' on the replica "{replica}"'
 
 
 def _get_excerpt(query: str, word: str = "") -> str:

@@ -21,6 +21,7 @@ from syzygy.operations import Backfill
 from tests.settings import VENDOR
 from tests.support.books import only_mysql, only_postgresql, only_servers
 from tests.support.fields import char
+from tests.support.own_server import get_server_kind
 from tests.support.plugin import leave_out
 from tests.support.processes import Process, wait_until
 from tests.support.project import Project
@@ -50,13 +51,8 @@ IMPATIENT = "replicas.MAX_LAG_SECONDS = 0; replicas.PAUSE_SECONDS = 0.01"
 @pytest.fixture(scope="module")
 def replication(_databases: None) -> Iterator[Replication]:
     """Servers of the same kind as the one that the other tests use."""
-    server: Any = connection
-    if VENDOR == "postgresql":
-        kind = f"postgresql{server.pg_version // 10000}"
-    else:
-        kind = "mariadb" if server.mysql_is_mariadb else "mysql"
     try:
-        with replicated_servers(kind) as servers:
+        with replicated_servers(get_server_kind()) as servers:
             yield servers
     except ServerUnavailable as error:
         leave_out(f"a server to start ({error})")

@@ -21,9 +21,10 @@ from syzygy.backends.base import (
     Progress,
 )
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.mysql import binlog, locks, online, probe, server
+from syzygy.backends.mysql import binlog, digests, locks, online, probe, server
 from syzygy.backends.mysql.editor import MySQLEditor
 from syzygy.backends.mysql.online import Algorithm
+from syzygy.backends.query_statistics import BlindSpot
 from syzygy.backends.statements import Access, Statement, TableSize
 from syzygy.utils.output import say
 from syzygy.utils.sql.locks import locks_table
@@ -66,14 +67,6 @@ _FIND_BLOCKER = """
     )
     FROM information_schema.innodb_trx
     WHERE trx_mysql_thread_id <> connection_id() ORDER BY trx_started LIMIT 1
-"""
-# When its digest table is full, the Performance Schema counts all other queries in one
-# row, whose digest and text are NULL.
-_FIND_QUERIES = """
-    SELECT coalesce(digest_text, 'SELECT ...'), count_star
-    FROM performance_schema.events_statements_summary_by_digest
-    WHERE last_seen > now() - INTERVAL %s SECOND
-    AND (digest IS NULL OR (schema_name = database() AND digest_text REGEXP %s))
 """
 # A version 4 UUID as 32 hexadecimal digits, which MariaDB's uuid type also accepts. The
 # server's own uuid() is based on the time, so its values can be guessed.
@@ -403,21 +396,10 @@ class MySQLBackend(Backend):
     def read_query_statistics(
         self, pattern: str, seconds: int
     ) -> dict[str, int] | None:
-        try:
-            return dict(self.query_rows(_FIND_QUERIES, seconds, pattern))
-        except ProgrammingError as error:
-            if errors.get_code(error) not in errors.UNDEFINED_TABLE:
-                raise
-            return None
+        return digests.read_calls(self, pattern, seconds)
 
-    def advise_on_truncated_query(self, query: str) -> str | None:
-        is_truncated = query.startswith("SELECT ") and " FROM " not in query
-        if not is_truncated:
-            return None
-        return (
-            "To see more next time, start the server with a larger max_digest_length "
-            "and performance_schema_digests_size."
-        )
+    def find_blind_spots(self, seconds: int) -> list[BlindSpot]:
+        return list(digests.find_blind_spots(self, seconds))
 
     def attempt_migration_lock(self) -> Generator[bool, None, None]:
         # The connection that migrates holds the lock itself.
