@@ -77,6 +77,7 @@ class LockTimeouts:
         self.timeout = backend.get_lock_timeout() or 0.0
         self.give_up_after: float = GIVE_UP_AFTER
         self.statement = ""
+        self.reports_delays = True
         self._is_retrying = False
         # There are several if a migration calls "migrate".
         self._migrations: list[RunningMigration] = []
@@ -132,6 +133,9 @@ class LockTimeouts:
     @contextmanager
     def _reporting_delay(self, sql: str) -> Iterator[None]:
         """Print a message if the block takes longer than the lock timeout."""
+        if not self.reports_delays:
+            yield
+            return
         one_line = " ".join(sql.split())
         excerpt = one_line[:150]
         message = f"This statement is slow, and may block other queries: {excerpt}"
@@ -352,3 +356,18 @@ def giving_up_after(connection: BaseDatabaseWrapper, seconds: float) -> Iterator
         yield
     finally:
         timeouts.give_up_after = previous_limit
+
+
+@contextmanager
+def expecting_delays(connection: BaseDatabaseWrapper) -> Iterator[None]:
+    """Inside the block, don't warn that a slow statement may block other queries."""
+    timeouts = get_lock_timeouts(connection)
+    if timeouts is None:
+        yield
+        return
+    reported_delays = timeouts.reports_delays
+    timeouts.reports_delays = False
+    try:
+        yield
+    finally:
+        timeouts.reports_delays = reported_delays

@@ -12,7 +12,7 @@ from django.db import DatabaseError, IntegrityError
 from django.db.migrations import Migration
 
 from syzygy import signals
-from syzygy.backends import errors
+from syzygy.backends import errors, timeouts
 from syzygy.deployment import progress
 from syzygy.planning.planner import Planner
 from syzygy.preview.plan import PlannedStep
@@ -74,8 +74,16 @@ class Reporter:
             self._logging(step),
             self._explaining(step),
             self._watching(planned),
+            self._expecting_delays(planned),
         ):
             yield
+
+    def _expecting_delays(
+        self, planned: PlannedStep | None
+    ) -> AbstractContextManager[None]:
+        if planned and planned.is_non_blocking:
+            return timeouts.expecting_delays(self.connection)
+        return nullcontext()
 
     def _watching(self, planned: PlannedStep | None) -> AbstractContextManager[None]:
         """Show the progress of a statement that scans or rewrites a table."""

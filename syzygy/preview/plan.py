@@ -98,6 +98,20 @@ class PlannedStep:
         return any(lock.is_refused for lock in self.long_locks)
 
     @property
+    def is_non_blocking(self) -> bool:
+        """Whether clients can write to all tables while the step takes its time.
+
+        That isn't so if the step's only work is to take a lock for a moment.
+        """
+        if self.step.runs_python or not self.effects:
+            return False
+        if any(effect.long_lock for effect in self.effects):
+            return False
+        if self.slowest_effect:
+            return True
+        return all(effect.lock.blocks < Blocks.WRITES for effect in self.effects)
+
+    @property
     def slowest_effect(self) -> TableEffect | None:
         """The effect on the table with the most rows that is scanned or rewritten."""
         rows_by_effect = {}

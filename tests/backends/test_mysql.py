@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
@@ -98,6 +99,24 @@ def as_user(books: Books, privileges: str) -> Iterator[None]:
             yield
     finally:
         execute(f"DROP USER '{user}'")
+
+
+def test_slow_statement_is_said_to_block_only_if_the_plan_says_so(large: Books) -> None:
+    # The module needs the driver.
+    from django.db.backends.mysql.base import CursorWrapper as MySQLCursor
+
+    django_execute = MySQLCursor.execute
+
+    def execute_slowly(cursor: MySQLCursor, sql: str, params: Any = None) -> Any:
+        if sql.startswith(("ALTER TABLE `shop_book`", "CREATE INDEX `by_n` ON `shop")):
+            time.sleep(1.5)
+        return django_execute(cursor, sql, params)
+
+    large.monkeypatch.setattr(MySQLCursor, "execute", execute_slowly)
+    large.add(m.AddIndex("Book", Index(fields=["n"], name="by_n")))
+    assert "may block" not in migrate()
+    large.add(WIDEN)
+    assert "may block other queries: ALTER TABLE" in migrate()
 
 
 def test_server_tells_what_each_statement_does_after_the_earlier_ones(
