@@ -13,6 +13,7 @@ from django.db import connection
 from django.db.models import DateField, DecimalField, Field, JSONField, Value
 
 if TYPE_CHECKING:
+    from django.contrib.gis.db.models import GeometryField, RasterField
     from django.contrib.postgres.fields import ArrayField, RangeField
 
 # Takes a field and a number. Each function expects its own subclass of Field.
@@ -20,6 +21,19 @@ ValueMaker: TypeAlias = Callable[[Any, int], object]
 
 # The length of text and the digits of decimals if the field has no limit.
 DEFAULT_SIZE = 9
+_SMALL_INTEGER_LIMIT = 2**15
+
+# A geometry of each type as well-known text. ``a``, ``b`` and ``c`` are points.
+_GEOMETRIES = {
+    "GEOMETRY": "POINT({a})",
+    "GEOMETRYCOLLECTION": "GEOMETRYCOLLECTION(POINT({a}))",
+    "LINESTRING": "LINESTRING({a}, {b})",
+    "MULTILINESTRING": "MULTILINESTRING(({a}, {b}))",
+    "MULTIPOINT": "MULTIPOINT(({a}))",
+    "MULTIPOLYGON": "MULTIPOLYGON((({a}, {b}, {c}, {a})))",
+    "POINT": "POINT({a})",
+    "POLYGON": "POLYGON(({a}, {b}, {c}, {a}))",
+}
 
 
 class CannotMakeRow(ValueError):
@@ -73,7 +87,8 @@ def value_for(field: Field, number: int) -> object:
 
 def _get_non_empty_choices(field: Field) -> list[object]:
     values = [value for value, _ in field.flatchoices]
-    return [value for value in values if value not in {None, ""}]
+    # The choices of an array or of JSON may be unhashable.
+    return [value for value in values if value not in (None, "")]
 
 
 def _find_maker(field_class: type[Field]) -> ValueMaker | None:
@@ -98,7 +113,11 @@ def _make_text(field: Field, number: int) -> str:
 
 
 def _make_integer(field: Field, number: int) -> int:
-    if "Positive" in field.get_internal_type():
+    kind = field.get_internal_type()
+    if "Small" in kind:
+        # Unlike the % operator, fmod() keeps the sign.
+        number = int(math.fmod(number, _SMALL_INTEGER_LIMIT))
+    if "Positive" in kind:
         return abs(number)
     return number
 
@@ -159,9 +178,24 @@ def _make_range(field: "RangeField[Any]", number: int) -> object:
     return field.range_type(lower, upper, "[)")
 
 
+def _make_geometry(field: "GeometryField[Any, Any]", number: int) -> str:
+    # Any system of coordinates has room for these points.
+    x = number % 1_000_000 / 100_000
+    height = " 0" if field.dim > 2 else ""  # noqa: PLR2004 - the third dimension
+    template = _GEOMETRIES[field.geom_type]
+    return template.format(
+        a=f"{x} 0{height}", b=f"{x + 1} 0{height}", c=f"{x} 1{height}"
+    )
+
+
+def _make_raster(field: "RasterField[Any, Any]", number: int) -> dict[str, object]:
+    bands = [{"data": [number]}]
+    return {"srid": field.srid, "width": 1, "height": 1, "bands": bands}
+
+
 # A key is a lowercase field label, a field class, or the name of a class. Django's
-# fields are listed by name, because those for PostgreSQL can't be imported without its
-# driver.
+# fields are listed by name, because those for PostgreSQL and GeoDjango can't be imported
+# without their libraries.
 _MAKERS: dict[str | type, ValueMaker] = {
     "ArrayField": _make_array,
     "BinaryField": lambda field, number: str(number).encode(),
@@ -172,12 +206,17 @@ _MAKERS: dict[str | type, ValueMaker] = {
     "DecimalField": _make_decimal,
     "DurationField": lambda field, number: dt.timedelta(minutes=number),
     "FileField": _make_text,
+    "FilePathField": _make_text,
     "FloatField": lambda field, number: number + 0.5,
     "GenericIPAddressField": _make_ip_address,
+    "GeometryField": _make_geometry,
     "HStoreField": lambda field, number: {"n": str(number)},
+    "IPAddressField": _make_ip_address,
     "IntegerField": _make_integer,
     "JSONField": _make_json,
     "RangeField": _make_range,
+    "RasterField": _make_raster,
+    "SearchQueryField": lambda field, number: f"'t{number}'",
     "SearchVectorField": lambda field, number: f"'t{number}'",
     "TextField": _make_text,
     "TimeField": _make_time,

@@ -6,7 +6,7 @@ The database "default" is migrated by Syzygy, and "other" by Django's own comman
 from __future__ import annotations
 
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pytest
 from django.db import connection
@@ -204,6 +204,30 @@ def test_conversion_of_the_backend_is_not_replaced_by_a_cast(site: Site) -> None
     assert query("SELECT ST_AsText(place) FROM shop_book WHERE id = 1") == [
         ("POINT Z (1 2 0)",)
     ]
+
+
+@pytest.mark.parametrize("site", ["postgis"], indirect=True)
+def test_rehearsal_has_values_for_each_geometry(site: Site) -> None:
+    kinds = ["Point", "LineString", "Polygon"]
+    kinds += [f"Multi{kind}" for kind in kinds]
+    kinds += ["Geometry", "GeometryCollection"]
+    fields = [f"{kind}Field(null=True)" for kind in kinds]
+    fields += [
+        "PolygonField(null=True, dim=3)",
+        "PointField(null=True, geography=True)",
+    ]
+    site.engine = replace(
+        site.engine, imports="from django.contrib.gis.db import models as gis"
+    )
+    site.add(
+        *(
+            f'migrations.AddField("Book", "shape_{number}", gis.{field})'
+            for number, field in enumerate(fields)
+        )
+    )
+    output = site.project.run("rehearse", DJANGO_SETTINGS_MODULE="with_syzygy").stdout
+    assert "old and new release: no problems" in output
+    assert "Not " not in output
 
 
 def test_wait_sees_the_old_release(site: Site) -> None:

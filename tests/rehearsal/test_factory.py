@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import uuid
 from datetime import date
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -16,6 +17,7 @@ from django.db.models.lookups import GreaterThan
 from syzygy.rehearsal import values
 from syzygy.rehearsal.factory import RowFactory
 from syzygy.rehearsal.values import CannotMakeRow, register_values
+from tests.support.books import execute, only_postgresql
 
 FULL = (False, True)
 C = models.CheckConstraint
@@ -34,48 +36,71 @@ def make(*constraints: Any, **fields: Any) -> Any:
     return model
 
 
-TYPES = {
-    "binary": models.BinaryField(),
-    "boolean": models.BooleanField(),
-    "char": models.CharField(max_length=3),
-    "choice": models.CharField(max_length=9, choices=[("a", "A"), ("b", "B")]),
-    "date": models.DateField(),
-    "datetime": models.DateTimeField(),
-    "decimal": models.DecimalField(max_digits=5, decimal_places=2),
-    "duration": models.DurationField(),
-    "email": models.EmailField(unique=True),
-    "file": models.FileField(),
-    "float": models.FloatField(),
-    "integer": models.PositiveSmallIntegerField(),
-    "ip": models.GenericIPAddressField(),
-    "json": models.JSONField(),
-    "text": models.TextField(),
-    "time": models.TimeField(),
-    "uuid": models.UUIDField(default=uuid.uuid4, unique=True),
+# The classes that have no column of their own, or that can't be instantiated.
+BASE_CLASSES = {"Field", "CompositePrimaryKey", "ForeignObject", "RangeField"}
+# The tests of rehearse have the relations, and order_with_respect_to.
+RELATIONS = {"OrderWrt", "ForeignKey", "ManyToManyField", "OneToOneField"}
+KEYS = {"AutoField", "BigAutoField", "SmallAutoField"}
+ARGUMENTS: dict[str, dict[str, Any]] = {
+    "ArrayField": {"base_field": models.SmallIntegerField(), "size": 3},
+    "CharField": {"max_length": 3},
+    "CICharField": {"max_length": 9},
+    "CommaSeparatedIntegerField": {"max_length": 9},
+    "DecimalField": {"max_digits": 5, "decimal_places": 2},
+    "GeneratedField": {
+        "expression": F("integerfield"),
+        "output_field": models.IntegerField(),
+        "db_persist": True,
+    },
 }
 
 
-def test_all_types_have_values(database: None) -> None:
-    model = make(**TYPES)
+def make_fields(*modules: ModuleType) -> dict[str, Any]:
+    """Return a field of each class in these modules."""
+    fields = {}
+    for module in modules:
+        for name, item in vars(module).items():
+            is_field = isinstance(item, type) and issubclass(item, models.Field)
+            if is_field and name not in BASE_CLASSES | RELATIONS | KEYS:
+                fields[name.lower()] = item(**ARGUMENTS.get(name, {}))
+    return fields
+
+
+def assert_has_values(model: Any) -> None:
     rows = RowFactory("default")
-    for full in FULL * 2:
-        row = rows.create(model, 7, full=full)
-        read = model.objects.get(pk=row.pk)
-        assert all(getattr(row, name) == getattr(read, name) for name in TYPES)
+    # A large project needs large numbers.
+    for number in (7, -8, 100_000):
+        row = rows.create(model, number, full=True)
+        read = model.objects.values().get(pk=row.pk)
+        assert None not in read.values()
 
 
-@pytest.mark.skipif(connection.vendor != "postgresql", reason="These are PostgreSQL's.")
-def test_field_types_of_postgresql_have_values(database: None) -> None:
-    from django.contrib.postgres import fields, search
-
+def test_all_field_classes_have_values(database: None) -> None:
+    choices = [([1], "One"), ([2], "Two")]
     model = make(
-        array=fields.ArrayField(models.IntegerField(), size=3),
-        period=fields.DateRangeField(),
+        **make_fields(models),
+        choice=models.CharField(max_length=9, choices=[("a", "A"), ("b", "B")]),
+        list_choice=models.JSONField(choices=choices),
+        email=models.EmailField(unique=True),
+        uuid=models.UUIDField(default=uuid.uuid4, unique=True),
+    )
+    assert_has_values(model)
+
+
+@only_postgresql
+def test_field_classes_of_postgresql_have_values(database: None) -> None:
+    from django.contrib.postgres import fields, search, signals
+
+    execute("CREATE EXTENSION citext; CREATE EXTENSION hstore")
+    signals.get_hstore_oids.cache_clear()
+    signals.register_type_handlers(connection)
+    model = make(
+        **make_fields(fields),
+        query=search.SearchQueryField(),
         vector=search.SearchVectorField(),
     )
-    rows = RowFactory("default")
-    for full in FULL:
-        rows.create(model, 7, full=full)
+    assert_has_values(model)
+    signals.get_hstore_oids.cache_clear()
 
 
 number, text = models.IntegerField(), models.CharField(max_length=20)
