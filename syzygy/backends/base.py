@@ -1,9 +1,17 @@
 """The questions that Syzygy asks of a database server."""
 
-from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
+from collections.abc import (
+    Callable,
+    Collection,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, cast
 
 from django.db import NotSupportedError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -146,6 +154,9 @@ class Backend:
     # Whether an interrupted operation has to be completed, because the server can't
     # roll it back.
     resumes_operations = False
+    # Whether one statement drops the temporary defaults of a table, because each ALTER
+    # TABLE may make a client the victim of a deadlock.
+    drops_defaults_together = False
     # Whether the catalog reports the maximum length and the precision of a column.
     has_sized_types = True
     # Whether Django's unique constraints look like unique indexes to its introspection.
@@ -291,6 +302,16 @@ class Backend:
         with self.collecting(options) as editor:
             editor.create_model(model)
         return [statement.sql for statement in options.collected]
+
+    def get_drop_defaults_statement(
+        self, model: type[Model], fields: Iterable[tuple[Field, Field]]
+    ) -> Statement:
+        """Return the statement of :meth:`Editor.drop_defaults`."""
+        options = EditorOptions(is_temporary=True)
+        with self.collecting(options) as editor:
+            cast("Editor", editor).drop_defaults(model, fields)
+        [statement] = options.collected
+        return statement
 
     def migration_transaction(
         self, *, sees_commits: bool

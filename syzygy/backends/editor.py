@@ -143,6 +143,26 @@ class Editor(EditorHooks):
         caveat = f"a function computes the default of {field.column}"
         self.syzygy_options.forecast.add_caveat(caveat)
 
+    def drop_defaults(
+        self, model: type[Model], fields: Iterable[tuple[Field, Field]]
+    ) -> None:
+        """Drop the defaults of several columns of a table with one statement.
+
+        ``fields`` has each field with its default, and without.
+        """
+        clauses = []
+        params: list[object] = []
+        for old_field, new_field in fields:
+            clause, clause_params = self.get_drop_default_clause(
+                model, old_field, new_field
+            )
+            clauses.append(clause)
+            params += clause_params
+        table = self.quote_name(model._meta.db_table)
+        changes = ", ".join(clauses)
+        sql = self.sql_alter_column % {"table": table, "changes": changes}
+        self.execute(sql, params)
+
     def create_model(self, model: type[Model]) -> None:
         """Create a table."""
         super().create_model(model)

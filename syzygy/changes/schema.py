@@ -236,6 +236,11 @@ class TransitionalSchema:
         keys = [key for key, _ in self.entries]
         return list(dict.fromkeys(keys))
 
+    def has_only_temporary_default(self, key: ElementKey) -> bool:
+        """Return whether a default is the only temporary change of an element."""
+        kinds = {entry.key.kind for other, entry in self.entries if other == key}
+        return kinds == {Kind.TEMPORARY_DEFAULT}
+
     def get_restored_elements(self, is_ending: Callable[[Entry], bool]) -> Elements:
         """Return the elements whose temporary changes end, as they are afterwards."""
         ending_keys = set()

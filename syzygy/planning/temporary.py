@@ -26,6 +26,7 @@ from syzygy.changes.schema import AppOperation, TransitionalSchema
 from syzygy.changes.translation import TemporaryChanges, find_temporary_changes
 from syzygy.journal.records import Kind
 from syzygy.planning.alteration import Alteration
+from syzygy.planning.default_drops import drop_defaults
 from syzygy.rows import backfills
 from syzygy.rows.defaults import get_purpose
 from syzygy.rows.fields import get_field
@@ -226,6 +227,8 @@ def restore(
     Return the operations that have failed because existing rows violate them.
     """
     owners = _get_owners(schema)
+    if database.backend.drops_defaults_together:
+        yield from drop_defaults(database, schema, elements, owners)
     all_rejected = []
     for key, element in elements.items():
         restorer = _Restorer(database, schema, key, owner=owners.get(key))
@@ -260,7 +263,7 @@ class _Restorer:
         features = database.connection.features
         rejected = []
         for app_operation in self.schema.compare({self.key: element}):
-            if not self._has_only_temporary_default():
+            if not self.schema.has_only_temporary_default(self.key):
                 database.forecast.add_caveat(
                     "constraints that existing rows violate are not restored"
                 )
@@ -294,13 +297,6 @@ class _Restorer:
 
     def _get_current_field(self) -> Field:
         return get_state_field(self.schema.state, self.key)
-
-    def _has_only_temporary_default(self) -> bool:
-        kinds = set()
-        for element_key, entry in self.schema.entries:
-            if element_key == self.key:
-                kinds.add(entry.key.kind)
-        return kinds == {Kind.TEMPORARY_DEFAULT}
 
     def _reload_schema(self) -> Steps:
         """Update the journal and ``schema`` from the catalog, after a failed step."""

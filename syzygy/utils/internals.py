@@ -194,6 +194,14 @@ class EditorHooks(BaseDatabaseSchemaEditor):
         editor: Any = self
         return editor._create_unique_sql(field.model, [field], **options)
 
+    def get_drop_default_clause(
+        self, model: Any, old_field: Field, new_field: Field
+    ) -> Fragment:
+        """Return the clause of ALTER TABLE that drops the default of a column."""
+        return self._alter_column_database_default_sql(
+            model, old_field, new_field, drop=True
+        )
+
     def is_large_object(self, field: Any) -> bool:
         """Return whether MySQL stores a field as text, as a BLOB or as JSON."""
         editor: Any = self

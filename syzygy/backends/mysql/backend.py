@@ -117,6 +117,7 @@ class MySQLBackend(Backend):
     backfills_online = True
     enforces_online_ddl = True
     resumes_operations = True
+    drops_defaults_together = True
     coalesces_json_to_text = True
     has_recent_query_statistics = True
     blocking_kinds = frozenset(

@@ -1,0 +1,115 @@
+"""The steps that drop all temporary defaults of a table with one statement.
+
+Such a step needs no entry of ``steps/resume.py``, because the server runs a statement
+completely or not at all. After an interruption, the catalog shows which it was.
+"""
+
+from collections import defaultdict
+from collections.abc import Mapping
+from copy import copy
+from functools import partial
+
+from django.db.migrations.operations.base import Operation
+from django.db.models import Field
+
+from syzygy.backends.editor import EditorOptions
+from syzygy.changes.elements import ElementKey, Elements
+from syzygy.changes.recording import recorded
+from syzygy.changes.schema import TransitionalSchema
+from syzygy.planning.columns import Name, format_names
+from syzygy.rows.fields import get_field
+from syzygy.stages.graph import MigrationKey
+from syzygy.steps.database import Database
+from syzygy.steps.step import Step, StepKind, Steps
+from syzygy.utils.states import ModelKey, get_model
+
+
+def drop_defaults(
+    database: Database,
+    schema: TransitionalSchema,
+    elements: Elements,
+    owners: Mapping[ElementKey, MigrationKey],
+) -> Steps:
+    """Yield a step for each table in which some of ``elements`` only lose a default.
+
+    ``owners`` has the migration that each temporary change was made for. ``schema`` is
+    updated after each step.
+    """
+    fields_by_model: dict[ModelKey, Elements] = defaultdict(dict)
+    for key, element in elements.items():
+        if _only_loses_default(schema, key, element):
+            fields_by_model[key.model][key] = element
+    for model_key, fields in fields_by_model.items():
+        # A step names a migration only if it is the owner of all the defaults.
+        migrations = {owners[key] for key in fields}
+        owner = migrations.pop() if len(migrations) == 1 else None
+        yield from _drop_in_table(database, schema, model_key, fields, owner)
+
+
+def _only_loses_default(
+    schema: TransitionalSchema, key: ElementKey, restored: object
+) -> bool:
+    if not isinstance(restored, Field) or restored.has_db_default():
+        return False
+    differs = any(schema.compare({key: restored}))
+    return differs and schema.has_only_temporary_default(key)
+
+
+def _drop_in_table(
+    database: Database,
+    schema: TransitionalSchema,
+    model_key: ModelKey,
+    fields: Elements,
+    owner: MigrationKey | None,
+) -> Steps:
+    model = get_model(schema.state, model_key)
+    if not Operation().allow_migrate_model(database.connection.alias, model):
+        return
+    restored = copy(schema)
+    restored.assume(fields)
+    restored_model = get_model(restored.state, model_key)
+    pairs = [
+        (get_field(model, key.field_name), get_field(restored_model, key.field_name))
+        for key in fields
+    ]
+    statement = database.backend.get_drop_defaults_statement(model, pairs)
+    table = model._meta.db_table
+    columns = [str(field.column) for field, _ in pairs]
+    allow_long_locks = owner in database.allow_long_locks_in
+    options = EditorOptions(
+        is_guarded=partial(database.is_guarded, allow_long_locks=allow_long_locks)
+    )
+    recording = partial(
+        recorded, database.journal, schema.changes, restored.changes, owner=None
+    )
+
+    def run() -> None:
+        with (
+            recording(),
+            database.backend.editing(options),
+            database.connection.schema_editor() as editor,
+        ):
+            editor.execute(statement.sql, None)
+
+    yield Step(
+        kind=StepKind.SCHEMA,
+        description=_describe(table, columns),
+        run=run,
+        owner=owner,
+        table=table,
+        statements=[statement],
+        allow_long_locks=allow_long_locks,
+    )
+    if database.is_preview:
+        # The statement doesn't run, so the block is empty.
+        with recording():
+            pass
+    for column in columns:
+        database.forecast.defaults.pop((table, column), None)
+    schema.state = restored.state
+
+
+def _describe(table: str, columns: list[str]) -> str:
+    noun = "default" if len(columns) == 1 else "defaults"
+    names = format_names(Name(table, column) for column in columns)
+    return f"Drop the temporary {noun} of {names}"

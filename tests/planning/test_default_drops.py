@@ -1,0 +1,69 @@
+"""On MySQL and MariaDB, one statement drops the temporary defaults of a table."""
+
+from __future__ import annotations
+
+import uuid
+from typing import Any
+
+import pytest
+from django.db import migrations as m
+from django.db import models
+
+from tests.support.books import (
+    Books,
+    migrate,
+    migrate_with_django,
+    only_mysql,
+    query,
+    read_status,
+)
+from tests.support.fields import char, money, refer
+from tests.support.kills import run_killed
+from tests.support.planned import migrate_as_planned
+
+pytestmark = only_mysql
+
+FIELDS: dict[str, models.Field] = {
+    "stock": models.IntegerField(default=1),
+    "rating": models.IntegerField(default=2, null=True),
+    "code": char(default="5%"),
+    "price": money(8, 2, default=3),
+    "blurb": models.TextField(default="", db_comment="100% true"),
+    "notes": models.TextField(default="none"),
+    "cover": models.BinaryField(default=b""),
+    "tags": models.JSONField(default=list),
+    "token": models.UUIDField(default=uuid.UUID(int=1)),
+    "day": models.DateField(default="2001-02-03"),
+    "sequel": refer("shop.Book", default=1),
+}
+
+
+def pre_deploy(books: Books, names: list[str]) -> None:
+    books.deploy("'a'")
+    for name in names:
+        books.add(m.AddField("Book", name, FIELDS[name]))
+    migrate("--pre-deploy")
+
+
+@pytest.mark.parametrize("names", [list(FIELDS), ["sequel"]], ids=["all", "relation"])
+def test_one_instant_statement_drops_the_defaults(
+    books: Books, settings: Any, names: list[str]
+) -> None:
+    pre_deploy(books, names)
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 1
+    [step] = [step for step in migrate_as_planned("--wait", "0") if step["sql"]]
+    [sql] = step["sql"]
+    assert sql.endswith("ALGORITHM=INSTANT")
+    assert all(f"shop_book.{name}" in step["description"] for name in names)
+    books.assert_same_as_django()
+    assert read_status()["temporary"] == []
+
+
+def test_killed_command_completes_the_drop(books: Books) -> None:
+    pre_deploy(books, ["stock", "rating", "blurb"])
+    run_killed(books.project, "--wait", "0")
+    migrate_with_django()
+    definition = "SHOW CREATE TABLE shop_book"
+    assert query(definition) == query(definition, "other")
+    assert read_status()["temporary"] == []
