@@ -182,7 +182,7 @@ class Loader(MigrationLoader):
                 if later_key not in applied:
                     continue
                 later = self.get_node(later_key)
-                if not may_overtake(later, pending):
+                if not may_overtake(later, pending, self.graph):
                     return True
         return False
 

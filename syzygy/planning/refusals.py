@@ -39,12 +39,12 @@ from syzygy.planning.undo import (
     find_replacement,
     find_squashes,
 )
-from syzygy.stages.decision import judge_migrations
 from syzygy.stages.description import describe_parts
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.ordering import find_blockers, may_overtake
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_graph_key, get_key
+from syzygy.stages.unsupported import judge_for_server
 from syzygy.steps import resume
 from syzygy.steps.database import Database
 from syzygy.utils.output import format_database_options, format_migration
@@ -121,7 +121,7 @@ def refuse_undo_of_dependency(
         descendants = loader.graph.backwards_plan(get_graph_key(migration))
         for key in staying.intersection(descendants):
             dependent = loader.get_node(key)
-            if not may_overtake(dependent, migration):
+            if not may_overtake(dependent, migration, loader.graph):
                 raise CommandError(
                     f"{dependent} depends on {migration}, but isn't in "
                     f"{undo.describe()}. Nothing was undone."
@@ -183,7 +183,8 @@ def refuse_needed_migration(
     never_postponed = holds.keys() - journal.get_postponed()
     if not never_postponed:
         return
-    for judged in judge_migrations(selection.migrations, history.get_state()):
+    state = history.get_state()
+    for judged in judge_for_server(selection.migrations, state, history.connection):
         if judged.key not in never_postponed:
             continue
         verdict = judged.verdict

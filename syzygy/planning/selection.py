@@ -10,10 +10,11 @@ from syzygy.journal.loader import History, Loader
 from syzygy.planning.drop_delay import Hold
 from syzygy.planning.request import Goal, Request
 from syzygy.planning.undo import Undo, plan_undo
-from syzygy.stages.decision import JudgedMigration, judge_migrations
+from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.schedule import MigrationPlan, Schedule, make_schedule
 from syzygy.stages.split import get_key
+from syzygy.stages.unsupported import judge_for_server
 from syzygy.utils import memo
 
 
@@ -146,7 +147,7 @@ def divide_by_stage(history: History, selection: Selection) -> Schedule:
 
     def judge() -> list[JudgedMigration]:
         state = history.get_state((migration, True) for migration in migrations)
-        return list(judge_migrations(migrations, state))
+        return judge_for_server(migrations, state, history.connection)
 
     cache_key = (
         "verdicts",

@@ -26,7 +26,7 @@ from django.db.migrations.autodetector import MigrationAutodetector
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
-from django.db.models import Field, Model
+from django.db.models import Field, Model, UniqueConstraint
 from django.db.models.signals import ModelSignal
 from django.db.models.sql import Query
 
@@ -155,6 +155,22 @@ class ExecutorHooks(MigrationExecutor):
         if with_applied_migrations:
             return self.get_applied_state()
         return ProjectState(real_apps=self.loader.unmigrated_apps)
+
+
+def supports_unique_constraint(
+    connection: BaseDatabaseWrapper, constraint: UniqueConstraint
+) -> bool:
+    """Return whether Django creates a unique constraint on a server."""
+    editor: Any = connection.SchemaEditorClass(connection)
+    _, expressions, options = constraint.deconstruct()
+    is_supported = editor._unique_supported(
+        condition=options.get("condition"),
+        deferrable=options.get("deferrable"),
+        include=options.get("include"),
+        expressions=expressions,
+        nulls_distinct=options.get("nulls_distinct"),
+    )
+    return bool(is_supported)
 
 
 class EditorHooks(BaseDatabaseSchemaEditor):

@@ -5,8 +5,9 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import IntegrityError
+from django.db import IntegrityError, connection
 from django.db import migrations as m
+from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
 from django.db.models import (
     BigAutoField,
@@ -22,6 +23,7 @@ from django.db.models import (
 )
 
 from syzygy.operations import ConvertFields
+from tests.settings import VENDOR
 from tests.support.books import (
     Books,
     applied,
@@ -32,7 +34,7 @@ from tests.support.books import (
     only_servers,
 )
 from tests.support.changes import develop
-from tests.support.fields import char
+from tests.support.fields import char, refer
 from tests.support.planned import migrate_as_planned
 
 PRE = "--pre-deploy"
@@ -479,3 +481,156 @@ def test_unique_index_next_to_a_new_column_is_refused(
     books.deploy(n=IntegerField(null=True))
     books.add(*operations)
     assert_refused(reason)
+
+
+# A constraint for which the server gets no statement
+
+# MySQL and MariaDB omit both, and SQLite omits the second one.
+CONDITIONAL = UniqueConstraint(fields=["title"], condition=Q(n=1), name="one")
+DEFERRED = UniqueConstraint(
+    fields=["title"], deferrable=Deferrable.DEFERRED, name="one"
+)
+ADD_NOTE = m.AddField("Book", "note", char(null=True))
+with_omitted_constraint = pytest.mark.skipif(
+    VENDOR == "postgresql", reason="PostgreSQL creates all constraints."
+)
+
+
+@pytest.mark.parametrize("constraint", [CONDITIONAL, DEFERRED], ids=["where", "defer"])
+def test_split_is_demanded_only_if_the_server_creates_the_constraint(
+    books: Books, constraint: UniqueConstraint
+) -> None:
+    books.deploy("'a', 1", n=IntegerField(null=True))
+    books.add(ADD_NOTE, m.AddConstraint("Book", constraint))
+    is_created = VENDOR == "postgresql" or (VENDOR, constraint) == (
+        "sqlite",
+        CONDITIONAL,
+    )
+    if is_created:
+        assert_refused("has to run after the rollout")
+        return
+    migrate_as_planned(PRE)
+    assert applied() == ["0001", "0002"]
+    insert("a", 1)
+    execute("INSERT INTO shop_book (title, n) VALUES ('a', 1)", "other")
+    migrate()
+    books.assert_same_as_django()
+
+
+@with_omitted_constraint
+def test_omitted_constraint_is_removed_along_with_a_field(books: Books) -> None:
+    books.deploy(
+        "'a', 'x', 1",
+        options={"constraints": [DEFERRED]},
+        code=char(),
+        n=IntegerField(),
+    )
+    books.add(m.RemoveConstraint("Book", "one"), m.RemoveField("Book", "code"))
+    migrate_as_planned(PRE)
+    assert applied() == ["0001"]
+    migrate("--wait", "0")
+    books.assert_same_as_django()
+
+
+@with_omitted_constraint
+def test_omitted_constraint_does_not_hold_back_a_later_migration(books: Books) -> None:
+    books.deploy("'a', 1", n=IntegerField(null=True))
+    books.add(m.AddConstraint("Book", DEFERRED))
+    books.add(m.RunSQL("CREATE INDEX by_n ON shop_book (n)"))
+    migrate(PRE)
+    assert applied() == ["0001", "0002", "0003"]
+
+
+@with_omitted_constraint
+def test_omitted_constraint_that_the_rollout_removes_is_skipped(books: Books) -> None:
+    books.deploy("'a', 'x', 1", code=char(), n=IntegerField())
+    books.add(m.AddConstraint("Book", DEFERRED), m.RemoveField("Book", "code"))
+    books.add(m.RemoveConstraint("Book", "one"), ADD_NOTE)
+    migrate(PRE)
+    assert applied() == ["0001", "0003"]
+
+
+# A deletion that is declared to run before the rollout
+
+ACCEPTED = "# syzygy: ignore[wrong-stage]\n"
+RECREATE_JOB = [m.DeleteModel("Job"), m.CreateModel("Job", [ID, ("size", char())])]
+
+
+def deploy_jobs(books: Books, field: Any, *between: Any) -> None:
+    """Deploy books with a field, and write the migration that removes the field."""
+    books.deploy("'a'")
+    relations = [("book", refer("shop.Book")), ("shelf", refer("shop.Shelf"))]
+    books.add(
+        m.CreateModel("Shelf", [ID]),
+        m.CreateModel("Job", [ID, *relations]),
+        m.AddField("Book", "extra", field),
+    )
+    migrate()
+    books.add(m.RemoveField("Book", "extra"), *between)
+
+
+def add_accepted(books: Books, *operations: Any) -> None:
+    books.add_pre_deploy(*operations)
+    path = books.project.path("shop", f"{books.count:04}_step")
+    path.write_text(ACCEPTED + path.read_text())
+
+
+@pytest.mark.parametrize(
+    "field",
+    [char(default=""), refer("shop.Shelf", null=True), ManyToManyField("shop.Shelf")],
+    ids=["text", "key", "many"],
+)
+def test_declared_deletion_overtakes_the_removal_of_an_unrelated_field(
+    books: Books, field: Any
+) -> None:
+    deploy_jobs(books, field)
+    add_accepted(books, *RECREATE_JOB)
+    migrate_as_planned(PRE)
+    assert applied() == ["0001", "0002", "0004"]
+    # Later commands accept the order.
+    migrate(PRE, "--check")
+    migrate_as_planned("--wait", "0")
+    books.assert_same_as_django()
+    migrate("--undo", PRE)
+    assert applied() == ["0001", "0002", "0004"]
+    migrate("--undo", "--wait", "0")
+    assert applied() == ["0001", "0002"]
+
+
+@pytest.mark.parametrize(
+    "field",
+    [
+        refer("shop.Job", null=True, related_name="+"),
+        ManyToManyField("shop.Job", related_name="+"),
+        ManyToManyField("shop.Shelf", through="shop.Job"),
+    ],
+    ids=["key", "many", "through"],
+)
+def test_declared_deletion_waits_for_a_field_that_refers_to_the_model(
+    books: Books, field: Any
+) -> None:
+    deploy_jobs(books, field, m.RemoveField("Book", "title"))
+    add_accepted(books, *RECREATE_JOB)
+    assert_refused("Deploy shop.0003_step in a rollout before")
+
+
+def test_declared_deletion_waits_for_a_relation_to_its_earlier_name(
+    books: Books,
+) -> None:
+    deploy_jobs(books, refer("shop.Job", null=True, related_name="+"))
+    add_accepted(books, m.RenameModel("Job", "Task"), m.DeleteModel("Task"))
+    assert_refused("Deploy shop.0003_step in a rollout before")
+
+
+def test_declared_deletion_waits_for_another_deletion(books: Books) -> None:
+    deploy_jobs(books, char(default=""), m.DeleteModel("Job"))
+    add_accepted(books, m.DeleteModel("Shelf"))
+    assert_refused("Deploy shop.0003_step in a rollout before")
+
+
+def test_undeclared_deletion_keeps_its_place(books: Books) -> None:
+    deploy_jobs(books, char(default=""))
+    books.add(m.DeleteModel("Job"))
+    MigrationRecorder(connection).record_applied("shop", "0004_step")
+    with pytest.raises(CommandError, match="is applied before its dependency"):
+        migrate()

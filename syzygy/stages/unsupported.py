@@ -1,0 +1,94 @@
+"""The stage of a constraint for which a server gets no statement.
+
+The rules hold for every server. But Django silently omits a unique constraint that the
+server doesn't support, such as one with a condition on MySQL. There, adding or removing
+it is safe in both stages. It keeps its stage where nothing requires the other one.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import TypeAlias
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import AddConstraint, Migration, RemoveConstraint
+from django.db.migrations.state import ProjectState
+from django.db.models import BaseConstraint, UniqueConstraint
+
+from syzygy.stages.decision import JudgedMigration, JudgedOperation, judge_migrations
+from syzygy.stages.description import Description
+from syzygy.stages.rules.verdicts import SafeIn
+from syzygy.utils import internals
+from syzygy.utils.states import ModelKey
+
+# By their model and their name.
+_Constraints: TypeAlias = dict[tuple[ModelKey | None, str], BaseConstraint]
+
+_REASON = "This server gets no statement for the constraint."
+
+
+def judge_for_server(
+    migrations: Sequence[Migration],
+    state: ProjectState,
+    connection: BaseDatabaseWrapper,
+) -> list[JudgedMigration]:
+    """Return the result of ``judge_migrations()`` for the server of a connection.
+
+    ``state`` is the state before the migrations, and is MODIFIED.
+    """
+    # Judging advances the state, so its constraints have to be read first.
+    constraints = _get_constraints(state)
+    rollout = list(judge_migrations(migrations, state))
+    omitted = set(_find_omitted(rollout, constraints, connection))
+    return [_revise(judged, omitted) for judged in rollout]
+
+
+def _get_constraints(state: ProjectState) -> _Constraints:
+    return {
+        (model, constraint.name): constraint
+        for model, model_state in state.models.items()
+        for constraint in model_state.options.get("constraints", ())
+    }
+
+
+def _find_omitted(
+    rollout: Sequence[JudgedMigration],
+    existing: _Constraints,
+    connection: BaseDatabaseWrapper,
+) -> Iterator[Description]:
+    """Yield the operations that add or remove a constraint which Django omits."""
+    constraints = dict(existing)
+    constraint: BaseConstraint | None
+    for judged in rollout:
+        for part in judged.parts:
+            operation = part.operation
+            if isinstance(operation, AddConstraint):
+                constraint = operation.constraint
+                constraints[part.model, constraint.name] = constraint
+            elif isinstance(operation, RemoveConstraint):
+                constraint = constraints.get((part.model, operation.name))
+            else:
+                continue
+            # A subclass of either may have SQL of its own.
+            if part.is_custom or type(constraint) is not UniqueConstraint:
+                continue
+            if not internals.supports_unique_constraint(connection, constraint):
+                yield part
+
+
+def _revise(judged: JudgedMigration, omitted: set[Description]) -> JudgedMigration:
+    """Return a migration in which the ``omitted`` operations need no stage."""
+    if judged.verdict.safe:
+        # The schedule skips a constraint that the rollout both adds and removes.
+        reversals = judged.new_release.restrictions.reversals
+        removals = [reversal.lifting for reversal in reversals.values()]
+        omitted = omitted.difference(reversals, removals)
+    if omitted.isdisjoint(judged.parts):
+        return judged
+    operations = []
+    for description, verdict in judged.operations:
+        is_omitted = bool(description.parts) and omitted.issuperset(description.parts)
+        if is_omitted and verdict.needs and not verdict.is_declared:
+            revised = verdict._replace(safe_in=SafeIn.EITHER_STAGE, reason=_REASON)
+            operations.append(JudgedOperation(description, revised))
+        else:
+            operations.append(JudgedOperation(description, verdict))
+    return judged.with_operations(operations)
