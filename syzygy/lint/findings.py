@@ -23,7 +23,7 @@ class Finding:
     # source.locate() sets the remaining fields.
     operation: str = ""  # The result of Operation.describe().
     migration: str = ""
-    path: str = ""  # An absolute path.
+    path: str = ""  # An absolute path, or "" if the cause is unknown.
     line: int = 0
 
     @property
@@ -84,9 +84,9 @@ def shorten(path: str) -> str:
 
 def describe(finding: Finding) -> str:
     """Return a finding as text for a terminal."""
-    location = f"{shorten(finding.path)}:{finding.line}"
-    label = f"{finding.level}[{finding.code}]"
-    heading = f"{location}: {label} {finding.operation}"
+    heading = f"{finding.level}[{finding.code}] {finding.operation}"
+    if finding.path:
+        heading = f"{shorten(finding.path)}:{finding.line}: {heading}"
     details = indent(finding.details, "    ")
     return f"{heading}\n{details}"
 

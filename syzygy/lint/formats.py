@@ -69,8 +69,10 @@ def annotate_for_github(
     """Return a GitHub workflow command for each finding and each notice."""
     commands = []
     for finding in findings:
-        path = _escape_property(_get_repository_path(finding))
-        properties = f"file={path},line={finding.line},title={finding.code}"
+        properties = f"title={finding.code}"
+        if finding.path:
+            path = _escape_property(_get_repository_path(finding))
+            properties = f"file={path},line={finding.line},{properties}"
         message = _escape_message(finding.message)
         commands.append(f"::{finding.level} {properties}::{message}")
     for notice in notices:

@@ -181,7 +181,7 @@ def _make_range(field: "RangeField[Any]", number: int) -> object:
 def _make_geometry(field: "GeometryField[Any, Any]", number: int) -> str:
     # Any system of coordinates has room for these points.
     x = number % 1_000_000 / 100_000
-    height = " 0" if field.dim > 2 else ""  # noqa: PLR2004 - the third dimension
+    height = " 0" if field.dim > 2 else ""
     template = _GEOMETRIES[field.geom_type]
     return template.format(
         a=f"{x} 0{height}", b=f"{x + 1} 0{height}", c=f"{x} 1{height}"
@@ -194,8 +194,8 @@ def _make_raster(field: "RasterField[Any, Any]", number: int) -> dict[str, objec
 
 
 # A key is a lowercase field label, a field class, or the name of a class. Django's
-# fields are listed by name, because those for PostgreSQL and GeoDjango can't be imported
-# without their libraries.
+# fields are listed by name, because those for PostgreSQL and GeoDjango can't be
+# imported without their libraries.
 _MAKERS: dict[str | type, ValueMaker] = {
     "ArrayField": _make_array,
     "BinaryField": lambda field, number: str(number).encode(),

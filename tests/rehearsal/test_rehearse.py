@@ -44,7 +44,7 @@ from django.db.models.signals import post_migrate
 
 from syzygy.operations import ConvertFields
 from syzygy.rehearsal import run
-from syzygy.rehearsal.formats import as_text
+from syzygy.rehearsal.formats import as_github, as_text
 from syzygy.rehearsal.releases import find_deployed
 from tests.support.changes import BASE, CHANGES, Change, develop
 from tests.support.fields import char, money
@@ -227,6 +227,54 @@ def test_finding_names_the_failed_step_the_operation_and_the_fix(
     finding = rehearse(start=["shop.0001"], revert=True).findings[0]
     assert when in finding.reason
     assert (finding.operation, finding.fix) == ("Raw SQL operation", fix)
+
+
+def drop_name(apps: Any, editor: Any) -> None:
+    editor.execute("ALTER TABLE shop_product DROP COLUMN name")
+
+
+def read_rows(apps: Any, editor: Any) -> None:
+    apps.get_model("shop", "Product").objects.count()
+
+
+KEY = "id", BigAutoField(primary_key=True)
+REBUILD = [m.DeleteModel("Product"), m.CreateModel("Product", [KEY])]
+# Operations with the same table, the same column, or similar words.
+BYSTANDERS = [
+    m.AlterField("Product", "name", char(100, choices=[("a", "no such column")])),
+    m.AlterField("Product", "name", char(200)),
+    m.AddField("Brand", "product_name", char(null=True)),
+    m.AddField("Product", "column", char(null=True)),
+    m.RunSQL("UPDATE shop_product SET name = name"),
+    m.RunPython(read_rows),
+]
+
+
+@pytest.mark.parametrize(
+    ("operations", "blamed"),
+    [
+        (REBUILD, "Delete model Product"),
+        ([m.RemoveField("Product", "name")], "Remove field name from Product"),
+        ([m.RunSQL("ALTER TABLE shop_product DROP COLUMN name")], "Raw SQL operation"),
+        ([m.RunPython(drop_name, atomic=False)], "Unknown cause"),
+    ],
+    ids=["rebuilt", "removed", "sql", "python"],
+)
+def test_only_evidence_leads_to_blame(
+    operations: list[Any], blamed: str, project: Project, database: None
+) -> None:
+    develop(project, ProjectState(), BASE | {"Brand.name": char()})
+    project.add("shop", "0002_before", BYSTANDERS, stage="pre_deploy")
+    project.add("shop", "0003_cause", operations, stage="pre_deploy", atomic=False)
+    report = rehearse(start=["shop.0001"])
+    assert {finding.operation for finding in report.findings} == {blamed}
+    for finding in report.findings:
+        if blamed == "Unknown cause":
+            assert "\nerror[rehearsal] Unknown cause\n" in as_text(report)
+            assert "doesn't know which operation" in finding.fix
+            assert as_github(report).startswith("::error title=rehearsal::")
+        else:
+            assert finding.migration == "shop.0003_cause"
 
 
 # Errors of earlier versions, which stand for their kind.

@@ -1,0 +1,109 @@
+"""The tables, columns and constraints that an operation changes in the models."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from django.db.migrations.state import ProjectState
+from django.db.models import Field
+
+from syzygy.planning.columns import Name, Names
+from syzygy.stages.fields import (
+    get_column,
+    get_join_table,
+    get_table,
+    get_target,
+    has_table,
+)
+from syzygy.stages.restrictions import get_unique_sets
+from syzygy.utils.states import ModelKey
+
+
+class Reference(NamedTuple):
+    """A table with a foreign key, and the table that the key refers to."""
+
+    table: str
+    target: str
+
+
+@dataclass(frozen=True)
+class Footprint:
+    """What an operation changes. A constraint's name takes the place of a column's.
+
+    ``references`` has the foreign keys among the changed columns.
+    """
+
+    added: Names
+    removed: Names
+    altered: Names
+    references: set[Reference]
+
+    @property
+    def names(self) -> Names:
+        """Everything that is added, removed or altered."""
+        return self.added | self.removed | self.altered
+
+    @property
+    def tables(self) -> set[str]:
+        """The tables that are changed, or that a changed foreign key refers to."""
+        tables = {name.table for name in self.names}
+        return tables | {reference.target for reference in self.references}
+
+
+class _Element(NamedTuple):
+    """A part of a table. ``definition`` changes whenever an operation replaces it."""
+
+    definition: object
+    references: frozenset[Reference] = frozenset()
+
+
+def find_footprint(before: ProjectState, after: ProjectState) -> Footprint:
+    """Return the difference between the states around an operation."""
+    old = dict(_list_elements(before))
+    new = dict(_list_elements(after))
+    added = new.keys() - old.keys()
+    removed = old.keys() - new.keys()
+    altered = {name for name in old.keys() & new.keys() if old[name] != new[name]}
+    references: set[Reference] = set()
+    for name in added | removed | altered:
+        element = new.get(name) or old[name]
+        references |= element.references
+    return Footprint(added, removed, altered, references)
+
+
+def _list_elements(state: ProjectState) -> Iterator[tuple[Name, _Element]]:
+    for model, model_state in state.models.items():
+        options = model_state.options
+        if not has_table(options):
+            continue
+        table = get_table(model, state.models)
+        yield Name(table), _Element(definition=None)
+        for constraint in options.get("constraints", ()):
+            yield Name(table, constraint.name), _Element(constraint)
+        unique_sets = get_unique_sets(options.get("unique_together"))
+        for name, field in model_state.fields.items():
+            own_sets = {names for names in unique_sets if name in names}
+            # States share the objects of the fields that no operation has replaced.
+            definition = id(field), own_sets
+            place = _locate(state, model, name, field)
+            if place.table:
+                references = _find_references(state, model, field, place.table)
+                yield place, _Element(definition, frozenset(references))
+
+
+def _locate(state: ProjectState, model: ModelKey, name: str, field: Field) -> Name:
+    """Return the column of a field, or its join table, which may be ""."""
+    if field.many_to_many:
+        return Name(get_join_table(name, field, model, state.models))
+    return Name(get_table(model, state.models), get_column(name, field))
+
+
+def _find_references(
+    state: ProjectState, model: ModelKey, field: Field, table: str
+) -> Iterator[Reference]:
+    """Yield the foreign keys of a field, whose column or columns are in ``table``."""
+    if field.is_relation:
+        target = get_target(field, model, state)
+        yield Reference(table, get_table(target.model, state.models))
+    if field.many_to_many:
+        yield Reference(table, get_table(model, state.models))
