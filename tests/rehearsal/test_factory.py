@@ -89,18 +89,20 @@ def test_all_field_classes_have_values(database: None) -> None:
 
 @only_postgresql
 def test_field_classes_of_postgresql_have_values(database: None) -> None:
-    from django.contrib.postgres import fields, search, signals
+    from django.contrib.postgres import fields, search
+    from psycopg.types import TypeInfo
+    from psycopg.types.hstore import register_hstore
 
     execute("CREATE EXTENSION citext; CREATE EXTENSION hstore")
-    signals.get_hstore_oids.cache_clear()
-    signals.register_type_handlers(connection)
+    driver: Any = connection.connection
+    hstore: Any = TypeInfo.fetch(driver, "hstore")
+    register_hstore(hstore, driver)
     model = make(
         **make_fields(fields),
         query=search.SearchQueryField(),
         vector=search.SearchVectorField(),
     )
     assert_has_values(model)
-    signals.get_hstore_oids.cache_clear()
 
 
 number, text = models.IntegerField(), models.CharField(max_length=20)
