@@ -160,6 +160,17 @@ SETTINGS = {
             "they are."
         ),
     ),
+    "MIGRATION_REDUCED_STATES": _Setting(
+        default=True,
+        accepts=lambda value: isinstance(value, bool),
+        example="False",
+        text=(
+            "Whether Django's schema operations get :ref:`only the models that they "
+            "need <speed>`, which is faster. With ``False``, every operation of every "
+            "command gets all models. Turn it off if your code misses a model or a "
+            "field only when Syzygy is installed."
+        ),
+    ),
     "MIGRATION_LONG_LOCK_LIMIT": _Setting(
         default=50_000_000,
         accepts=_is_size,

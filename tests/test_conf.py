@@ -160,6 +160,7 @@ def test_quorum_backend_that_cannot_be_built_is_an_error(
         ("MIGRATION_LOCK_TIMEOUT", "1s", "'1s'"),
         ("MIGRATION_LOCK_TIMEOUT", True, "True"),
         ("MIGRATION_ONLINE_DDL", 1, "1"),
+        ("MIGRATION_REDUCED_STATES", "off", "'off'"),
     ],
 )
 def test_malformed_setting_is_named_with_its_wrong_value(

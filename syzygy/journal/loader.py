@@ -150,6 +150,7 @@ class Loader(MigrationLoader):
             state = State(real_apps=self.unmigrated_apps)
             for migration in migrations:
                 migration.mutate_state(state, preserve=False)
+            state.forget_history()
             return state
 
         key = "state", memo.identify(migrations)

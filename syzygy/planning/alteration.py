@@ -357,7 +357,12 @@ class Alteration:
         def attempt() -> None:
             # Before the first statement, so that no table is locked meanwhile.
             bound = states.bind(
-                self.migration, self.state, renders_for_python=self.database.is_in_use
+                self.migration,
+                self.state,
+                connection,
+                self.database.renderer,
+                is_backward=self.is_backward,
+                renders_for_python=self.database.is_in_use,
             )
             with internals.closing_abandoned_transaction(connection), transaction():
                 self._check_builds(online_planner)

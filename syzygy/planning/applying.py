@@ -66,6 +66,9 @@ class Applier:
                 self._note_applied(migration)
             return self.history.get_state()
         self._declared = copy_models(declared)
+        # Temporary changes don't decide which classes a RunPython gets.
+        actual = copy_models(actual)
+        actual.forget_history()
         for migration in in_order:
             actual = yield from self._apply(migration, actual)
         return actual

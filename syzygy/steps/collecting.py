@@ -5,6 +5,7 @@ from contextlib import AbstractContextManager, nullcontext
 from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
+from inspect import unwrap
 
 from django.core.exceptions import ObjectDoesNotExist
 from django.core.management import CommandError
@@ -69,7 +70,14 @@ class Collector:
         if has_own_apply(migration):
             self.forecast.add_caveat("its migration has an apply() of its own")
             migration = _without_own_code(migration)
-        bound = states.bind(migration, state, renders_for_python=False)
+        bound = states.bind(
+            migration,
+            state,
+            self.connection,
+            self.database.renderer,
+            is_backward=is_backward,
+            renders_for_python=False,
+        )
         guarded = self._guard_migration(bound.migration)
         with (
             self.backend.collecting(self.options) as editor,
@@ -205,7 +213,10 @@ class Collector:
 
 
 def _without_own_code(migration: Migration) -> Migration:
-    plain = Migration(migration.name, migration.app_label)
+    # The project may also have wrapped the methods of Django's class.
+    methods = {name: unwrap(getattr(Migration, name)) for name in ("apply", "unapply")}
+    plain_class = type("Migration", (Migration,), methods)
+    plain: Migration = plain_class(migration.name, migration.app_label)
     plain.operations = migration.operations
     return plain
 

@@ -16,6 +16,7 @@ from syzygy.changes.schema import TransitionalSchema
 from syzygy.journal.tables import DraftJournal, Journal
 from syzygy.stages.graph import MigrationKey
 from syzygy.steps.step import Step, StepKind
+from syzygy.utils.states import Renderer
 
 
 class DatabaseUse(Enum):
@@ -45,6 +46,7 @@ class Database:
         """Add the connection and its backend."""
         self.connection = self.journal.connection
         self.backend = get_backend(self.connection)
+        self.renderer = Renderer()
 
     @property
     def editor_class(self) -> type[BaseDatabaseSchemaEditor]:

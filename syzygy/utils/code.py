@@ -14,8 +14,17 @@ Here, "the project" includes its third-party apps. There are three questions:
 The layers above ``utils/`` read the first two from ``stages/description.py``.
 """
 
+import functools
+import os
+import sys
+from types import FunctionType, MethodType
+
+import django
 from django.db.migrations import Migration, RunPython
 from django.db.migrations.operations.base import Operation
+from django.utils.functional import cached_property
+
+from syzygy import conf
 
 KNOWN_PACKAGES = {"django", "syzygy"}
 # The methods that are given a state or a model.
@@ -25,6 +34,20 @@ _METHODS_OF_OPERATION = (
     "database_forwards",
     "state_forwards",
 )
+# The kinds of objects that stand for a function, and the attribute that has it.
+_HOLDERS_OF_FUNCTIONS = {
+    MethodType: "__func__",
+    cached_property: "real_func",
+    classmethod: "__func__",
+    functools.cached_property: "func",
+    property: "fget",
+    staticmethod: "__func__",
+    type(functools.cache(len)): "__wrapped__",
+}
+# As in the code objects, which differ from __file__ if only bytecode is shipped.
+_DJANGO_FOLDER = os.path.dirname(django.setup.__code__.co_filename) + os.sep
+_SYZYGY_FOLDER = os.path.dirname(conf.get.__code__.co_filename) + os.sep
+_KNOWN_FOLDERS = _DJANGO_FOLDER, _SYZYGY_FOLDER
 
 
 def is_custom(operation: Operation) -> bool:
@@ -50,23 +73,69 @@ def get_implementing_class(operation: Operation) -> str | None:
     """Return the name of Django's class that runs an operation, or ``None``."""
     if not are_djangos(operation, *_METHODS_OF_OPERATION):
         return None
-    class_name, _, _ = operation.database_forwards.__qualname__.partition(".")
+    code = operation.database_forwards.__code__
+    class_name, _, _ = code.co_qualname.partition(".")
     return class_name
 
 
 def has_own_apply(migration: Migration) -> bool:
-    """Return whether a migration overrides ``apply()`` or ``unapply()``."""
+    """Return whether ``apply()`` or ``unapply()`` is overridden or patched."""
     return not are_djangos(migration, "apply", "unapply")
 
 
-def is_djangos(class_or_method: object) -> bool:
-    """Return whether Django defines a class or a method."""
-    return get_package(class_or_method) == "django"
+def is_djangos(method: object) -> bool:
+    """Return whether the code of a method is in Django's files."""
+    return _is_in_folders(method, (_DJANGO_FOLDER,))
 
 
 def are_djangos(instance: object, *method_names: str) -> bool:
     """Return whether Django defines all these methods of an object."""
     return all(is_djangos(getattr(instance, name)) for name in method_names)
+
+
+def find_project_methods(cls: type, *names: str) -> list[object]:
+    """Return the methods that the project has given to a class or to its bases.
+
+    These are overrides and patches alike. With ``names``, other methods are ignored.
+    """
+    attributes = []
+    for base in cls.__mro__:
+        if base not in (object, type):
+            defined = vars(base)
+            attributes += [
+                defined[name] for name in names or defined if name in defined
+            ]
+    return [
+        attribute
+        for attribute in attributes
+        if _is_method(attribute) and not _is_in_folders(attribute, _KNOWN_FOLDERS)
+    ]
+
+
+def _is_method(attribute: object) -> bool:
+    if type(attribute) in _HOLDERS_OF_FUNCTIONS:
+        return True
+    return callable(attribute) and not isinstance(attribute, type)
+
+
+def _is_in_folders(method: object, folders: tuple[str, ...]) -> bool:
+    """Return whether the code of a method, and of all its decorators, is in folders.
+
+    Only the code object tells that. ``functools.wraps()`` copies ``__module__``, and a
+    proxy may even pass ``isinstance()`` for what it wraps.
+    """
+    holder = _HOLDERS_OF_FUNCTIONS.get(type(method))
+    if holder:
+        return _is_in_folders(getattr(method, holder), folders)
+    if type(method) is not FunctionType:
+        return False
+    is_inside = method.__code__.co_filename.startswith(folders)
+    wrapped = getattr(method, "__wrapped__", None)
+    if wrapped is None:
+        return is_inside
+    # Such as contextlib.contextmanager.
+    is_standard = method.__globals__.get("__name__") in sys.stdlib_module_names
+    return (is_inside or is_standard) and _is_in_folders(wrapped, folders)
 
 
 def get_package(definition: object) -> str:

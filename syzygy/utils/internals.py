@@ -25,8 +25,8 @@ from django.db.migrations import Migration
 from django.db.migrations.autodetector import MigrationAutodetector
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.recorder import MigrationRecorder
-from django.db.migrations.state import ProjectState
-from django.db.models import Field, Model, UniqueConstraint
+from django.db.migrations.state import ProjectState, StateApps
+from django.db.models import F, Field, Model, UniqueConstraint
 from django.db.models.signals import ModelSignal
 from django.db.models.sql import Query
 
@@ -61,6 +61,19 @@ def get_fetched_relations(row: Model) -> list[str]:
 def has_resolved_relations(state: ProjectState) -> bool:
     """Return whether a state keeps ``relations`` up to date, as it does once read."""
     return vars(state)["_relations"] is not None
+
+
+def get_awaited_models(apps: StateApps) -> list[tuple[str, str]]:
+    """Return the models that relations name, but that a registry doesn't have yet."""
+    return list(vars(apps)["_pending_operations"])
+
+
+def get_lookup_paths(expression: Any) -> list[tuple[str, ...]]:
+    """Return the names in an expression, or a field's name, each split at ``__``."""
+    model: Any = Model
+    if isinstance(expression, str):
+        expression = F(expression)
+    return list(model._get_expr_references(expression))
 
 
 def remove_model_field(model: Any, name: str) -> None:

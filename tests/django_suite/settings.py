@@ -1,9 +1,10 @@
-"""Settings for Django's test runner, with which all operations get reduced states.
+"""Settings for Django's test runner, with which all operations get Syzygy's states.
 
 Django's tests run an operation either in a migration, or by calling its methods. Both
-ways are patched.
+ways are patched. The states are reduced, unless ``SYZYGY_TEST_WHOLE_STATES`` is set.
 """
 
+import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import wraps
@@ -17,34 +18,55 @@ from syzygy.utils import states
 from tests import settings
 
 DATABASES = settings.DATABASES
+MIGRATION_REDUCED_STATES = not os.environ.get("SYZYGY_TEST_WHOLE_STATES")
 SECRET_KEY = "not a secret"
 USE_TZ = False
 
-_is_bound = False
+# Django's method for each class and name that is patched.
+_originals: dict[tuple[type, str], Callable[..., Any]] = {}
 
 
 @contextmanager
-def running_bound() -> Iterator[None]:
-    """Let the patched methods behave as Django's do."""
-    global _is_bound  # noqa: PLW0603
-    _is_bound = True
+def unpatched() -> Iterator[None]:
+    """Restore Django's methods, because a patched operation gets the whole state."""
+    current = {(cls, name): vars(cls)[name] for cls, name in _originals}
+    set_methods(_originals)
     try:
         yield
     finally:
-        _is_bound = False
+        set_methods(current)
+
+
+def set_methods(methods: dict[tuple[type, str], Callable[..., Any]]) -> None:
+    for (cls, name), method in methods.items():
+        setattr(cls, name, method)
+
+
+def bind(
+    migration: Migration, state: ProjectState, editor: Any, *, is_backward: bool
+) -> states.BoundMigration:
+    return states.bind(
+        migration,
+        state,
+        editor.connection,
+        states.Renderer(),
+        is_backward=is_backward,
+        renders_for_python=True,
+    )
 
 
 def patch_migration(method_name: str) -> None:
-    original = getattr(Migration, method_name)
+    original = _originals[Migration, method_name] = getattr(Migration, method_name)
+    is_backward = method_name == "unapply"
 
     @wraps(original)
-    def run(migration: Migration, state: ProjectState, *args: Any, **kw: Any) -> Any:
-        if _is_bound:
-            return original(migration, state, *args, **kw)
-        bound = states.bind(migration, state, renders_for_python=True)
-        with running_bound():
-            original(bound.migration, bound.state, *args, **kw)
-        if method_name == "apply":
+    def run(
+        migration: Migration, state: ProjectState, editor: Any, *args: Any, **kw: Any
+    ) -> ProjectState:
+        with unpatched():
+            bound = bind(migration, state, editor, is_backward=is_backward)
+            original(bound.migration, bound.state, editor, *args, **kw)
+        if not is_backward:
             # Django's method advances the state that it is given.
             migration.mutate_state(state, preserve=False)
         return state
@@ -53,7 +75,9 @@ def patch_migration(method_name: str) -> None:
 
 
 def patch_operation(operation_class: type[Operation], method_name: str) -> None:
-    original: Callable[..., None] = vars(operation_class)[method_name]
+    original = vars(operation_class)[method_name]
+    _originals[operation_class, method_name] = original
+    is_backward = method_name == "database_backwards"
 
     @wraps(original)
     def run(
@@ -63,17 +87,14 @@ def patch_operation(operation_class: type[Operation], method_name: str) -> None:
         from_state: ProjectState | None,
         to_state: ProjectState | None,
     ) -> None:
-        if _is_bound:
-            original(operation, app_label, schema_editor, from_state, to_state)
-            return
         migration = Migration("test", app_label)
         migration.operations = [operation]
-        before = from_state if method_name == "database_forwards" else to_state
+        before = to_state if is_backward else from_state
         # Some tests of RunSQL pass no states.
         before = before or ProjectState()
-        bound = states.bind(migration, before, renders_for_python=True)
-        [bound_operation] = bound.migration.operations
-        with running_bound():
+        with unpatched():
+            bound = bind(migration, before, schema_editor, is_backward=is_backward)
+            [bound_operation] = bound.migration.operations
             method = getattr(bound_operation, method_name)
             method(app_label, schema_editor, bound.state, bound.state)
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -15,31 +13,18 @@ from django.db import migrations as m
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.operations.base import Operation
 from django.db.models import CASCADE, ForeignKey, IntegerField, OneToOneField
-from django.db.models.signals import class_prepared, post_migrate, pre_migrate
+from django.db.models.signals import post_migrate, pre_migrate
 
 from syzygy.utils import output
 from tests.settings import VENDOR
 from tests.support.books import Books, applied, migrate, migrate_with_django, query
 from tests.support.fields import char
+from tests.support.relations import create, key_to, link_to, watching_renders
 from tests.support.schema import schema
 
 ALL_MODELS = {"Book", "Review", "Stranger"}
 # The names of the models that custom code has been given, for each of its calls.
 seen: list[set[str]] = []
-
-
-def create(name: str, options: Any = None, bases: Any = None, **fields: Any) -> Any:
-    if not bases and not any(field.primary_key for field in fields.values()):
-        fields = {"id": models.AutoField(primary_key=True), **fields}
-    return m.CreateModel(name, list(fields.items()), options, bases)
-
-
-def key_to(model: str, **options: Any) -> Any:
-    return OneToOneField(f"shop.{model}", CASCADE, primary_key=True, **options)
-
-
-def link_to(model: str, **options: Any) -> Any:
-    return ForeignKey(f"shop.{model}", CASCADE, **options)
 
 
 def count_models(apps: Any, editor: Any) -> None:
@@ -152,12 +137,13 @@ HISTORIES: dict[str, tuple[list[Any], list[Any]]] = {
 
 @pytest.mark.sampled
 @pytest.mark.parametrize(("first", "second"), HISTORIES.values(), ids=HISTORIES)
-@pytest.mark.parametrize("is_new", [True, False], ids=["new", "in-use"])
+@pytest.mark.parametrize("case", ["new", "in-use", "whole-states"])
 def test_related_tables_end_as_with_django(
-    books: Books, first: list[Any], second: list[Any], is_new: bool
+    books: Books, first: list[Any], second: list[Any], case: str, settings: Any
 ) -> None:
+    settings.MIGRATION_REDUCED_STATES = case != "whole-states"
     books.add(*first)
-    if not is_new:
+    if case != "new":
         migrate()
     books.add(*second)
     migrate()
@@ -353,22 +339,6 @@ def test_router_gets_all_fields_and_options(shop: Books, settings: Any) -> None:
 
 
 # What is rendered, and when.
-
-
-@contextmanager
-def watching_renders() -> Iterator[list[tuple[str, bool]]]:
-    """Provide each rendered model's name, and whether a transaction was open."""
-    renders = []
-
-    def receive(sender: Any, **arguments: Any) -> None:
-        if sender._meta.app_label == "shop":
-            renders.append((sender.__name__, connection.in_atomic_block))
-
-    class_prepared.connect(receive)
-    try:
-        yield renders
-    finally:
-        class_prepared.disconnect(receive)
 
 
 @pytest.mark.skipif(VENDOR != "postgresql", reason="It is about transactions.")

@@ -1,0 +1,42 @@
+"""Operations that create related models of the shop, and a watch on their rendering."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from django.db import connection, models
+from django.db import migrations as m
+from django.db.models import CASCADE, ForeignKey, OneToOneField
+from django.db.models.signals import class_prepared
+
+
+def create(name: str, options: Any = None, bases: Any = None, **fields: Any) -> Any:
+    if not bases and not any(field.primary_key for field in fields.values()):
+        fields = {"id": models.AutoField(primary_key=True), **fields}
+    return m.CreateModel(name, list(fields.items()), options, bases)
+
+
+def key_to(model: str, **options: Any) -> Any:
+    return OneToOneField(f"shop.{model}", CASCADE, primary_key=True, **options)
+
+
+def link_to(model: str, **options: Any) -> Any:
+    return ForeignKey(f"shop.{model}", CASCADE, **options)
+
+
+@contextmanager
+def watching_renders() -> Iterator[list[tuple[str, bool]]]:
+    """Provide each rendered model's name, and whether a transaction was open."""
+    renders = []
+
+    def receive(sender: Any, **arguments: Any) -> None:
+        if sender._meta.app_label == "shop":
+            renders.append((sender.__name__, connection.in_atomic_block))
+
+    class_prepared.connect(receive)
+    try:
+        yield renders
+    finally:
+        class_prepared.disconnect(receive)
