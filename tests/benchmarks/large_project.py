@@ -49,6 +49,15 @@ class Thing{number}(models.Model):
 FIELD = "    f{number} = models.IntegerField(null=True)"
 MIGRATION = """
 from django.db import migrations, models
+from django.db.migrations import AddField, AddIndex, RemoveField, RunPython
+from django.db.migrations.operations.base import Operation
+
+class ReadHub(Operation):
+    def state_forwards(self, app_label, state):
+        pass
+
+    def database_forwards(self, app_label, schema_editor, from_state, to_state):
+        to_state.apps.get_model("shop", "Hub")
 
 def count_rows(apps, schema_editor):
     apps.get_model("shop", "Hub").objects.count()
@@ -82,6 +91,7 @@ class Project:
         (self.folder / "shop" / "models.py").write_text("\n".join(lines))
         self.measure("makemigrations --name step --skip-checks")
 
+    def write_history(self, model_count: int) -> None:
         for number in range(HISTORY_LENGTH):
             if number % 10 == 0:
                 self.add_migration("RunPython(count_rows)")
@@ -90,6 +100,15 @@ class Project:
                     f'AddField("thing{number % model_count}", "h{number}", '
                     "models.IntegerField(null=True))"
                 )
+
+    def write_custom_operations(self, model_count: int) -> None:
+        """Write a history in which Django's operations and custom ones alternate."""
+        for number in range(HISTORY_LENGTH):
+            self.add_migration(
+                f'AddField("thing{number % model_count}", "h{number}", '
+                "models.IntegerField(null=True))",
+                "ReadHub()",
+            )
 
     def write_second_release(self) -> None:
         additions = [
@@ -105,7 +124,7 @@ class Project:
     def add_migration(self, *operations: str) -> None:
         text = MIGRATION.format(
             previous=f"{self.last_migration:04}_step",
-            operations=", ".join(f"migrations.{each}" for each in operations),
+            operations=", ".join(operations),
         )
         self.last_migration += 1
         name = f"{self.last_migration:04}_step.py"
@@ -166,6 +185,7 @@ def measure_project(
     with temporary_database(database):
         project = Project(folder, database)
         project.write_first_release(["syzygy"] if with_syzygy else [], model_count)
+        project.write_history(model_count)
         figures["new"] = project.measure("migrate")
         figures["nothing"] = min(project.measure("migrate") for _ in range(3))
         with connect(database) as connection:
@@ -183,6 +203,18 @@ def measure_project(
     return figures
 
 
+def measure_custom_operations(
+    folder: Path, model_count: int, *, with_syzygy: bool
+) -> float:
+    """Return the seconds for a new database, with a custom operation in each file."""
+    database = f"benchmark_{uuid4().hex}"
+    with temporary_database(database):
+        project = Project(folder, database)
+        project.write_first_release(["syzygy"] if with_syzygy else [], model_count)
+        project.write_custom_operations(model_count)
+        return project.measure("migrate")
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--models", type=int, default=120)
@@ -192,10 +224,17 @@ def main() -> int:
     with database_server(), TemporaryDirectory() as name:
         plain = measure_project(Path(name, "plain"), count, with_syzygy=False)
         own = measure_project(Path(name, "own"), count, with_syzygy=True)
+        plain["custom"] = measure_custom_operations(
+            Path(name, "plain-custom"), count, with_syzygy=False
+        )
+        own["custom"] = measure_custom_operations(
+            Path(name, "own-custom"), count, with_syzygy=True
+        )
 
     # The title, the seconds with Syzygy and without it, and the limit of their ratio.
     comparisons = [
         ("A new database", own["new"], plain["new"], 0.25),
+        ("The same with custom operations", own["custom"], plain["custom"], 1.0),
         ("A deployment, both stages", own["deployment"], plain["deployment"], 1.0),
         ("Nothing to do", own["nothing"], plain["nothing"], 1.15),
         ("check_migrations / new database", own["check_migrations"], plain["new"], 1.0),

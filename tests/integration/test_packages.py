@@ -12,6 +12,7 @@ from django.conf import settings
 from django.utils import timezone
 
 from tests.support import ROOT
+from tests.support.books import only_postgresql, query
 from tests.support.example_shop import Shop, follow_page, succeed
 from tests.support.plugin import require_module
 from tests.support.processes import ForkServer
@@ -39,6 +40,51 @@ def test_django_linear_migrations_records_the_last_of_the_split_migrations(
     succeed(shop, "check --fail-level WARNING")
     last = shop.folder / "shop/migrations/max_migration.txt"
     assert last.read_text() == "0003_remove_customer_phone\n"
+
+
+VIEW = """
+from django.db import models
+from django_pgviews import view
+
+class CustomerName(view.View):
+    sql = "SELECT id, name FROM shop_customer"
+    name = models.CharField(max_length=100)
+
+    class Meta:
+        managed = False
+"""
+
+
+@only_postgresql
+def test_django_pgviews_redux_sees_its_views_as_applied(
+    tmp_path: Path, processes: ForkServer, database: None
+) -> None:
+    require_module("django_pgviews")
+    shop = Shop(ROOT / "docs" / "examples" / "shop", tmp_path, processes)
+    server = settings.DATABASES["default"]
+    shop.write(
+        "config/settings.py",
+        f"DATABASES = {{'default': {server!r}}}\n"
+        "INSTALLED_APPS = ['shop', 'syzygy', 'django_pgviews']",
+    )
+    follow_page(shop, 3)
+    succeed(shop, "migrate")
+    models = shop.folder / "shop" / "models.py"
+    without_view = models.read_text()
+
+    models.write_text(without_view + VIEW)
+    assert "Register view CustomerName" in succeed(shop, "makemigrations")
+    succeed(shop, "makemigrations --check")
+    succeed(shop, "check_migrations")
+    succeed(shop, "migrate --pre-deploy")
+    assert query("SELECT name FROM shop_customername") == []
+    assert "not yet reflected" not in succeed(shop, "migrate")
+
+    models.write_text(without_view)
+    assert "Delete view CustomerName" in succeed(shop, "makemigrations")
+    succeed(shop, "makemigrations --check")
+    succeed(shop, "migrate")
+    assert query("SELECT to_regclass('shop_customername')") == [(None,)]
 
 
 # Fields, triggers and models

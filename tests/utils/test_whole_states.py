@@ -97,10 +97,14 @@ def registries(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     return found
 
 
+def is_reduced(apps: Any) -> bool:
+    """Return whether a registry is that of a reduced state, which has its own class."""
+    return isinstance(apps, StateApps) and type(apps) is not StateApps
+
+
 def has_reduced(registries: list[Any]) -> bool:
-    """Return whether any of the registries is that of a reduced state."""
     assert registries
-    return any(type(apps) is not StateApps for apps in registries)
+    return any(is_reduced(apps) for apps in registries)
 
 
 COMMANDS = [
@@ -109,6 +113,8 @@ COMMANDS = [
     ["migrate", "--plan"],
     ["migrate", "shop", "0001"],
     ["rehearse"],
+    ["check_migrations"],
+    ["backfill"],
 ]
 
 
@@ -121,7 +127,7 @@ def test_setting_turns_reduced_states_off(
     shop.add(m.RemoveField("Book", "title"))
     settings.MIGRATION_REDUCED_STATES = False
     call_command(*command, verbosity=0)
-    assert not has_reduced(registries)
+    assert not any(is_reduced(apps) for apps in registries)
 
 
 def test_states_are_reduced_by_default(shop: Books, registries: list[Any]) -> None:
@@ -222,17 +228,18 @@ def test_router_that_ignores_the_model_keeps_reduced_states(
 # Code that reads a model which no field names.
 
 
-class LikeLabel(models.Field):  # type: ignore[type-arg]
+class LikeLabel(models.Field):
     """Has the type of the stranger's label, if there is such a model."""
 
     def db_type(self, connection: Any) -> Any:
         with suppress(LookupError):
-            stranger = self.model._meta.apps.get_model("shop.Stranger")
+            apps: Any = self.model._meta.apps
+            stranger = apps.get_model("shop.Stranger")
             return stranger._meta.get_field("label").db_type(connection)
         return "integer"
 
 
-class WithStranger(IntegerField):  # type: ignore[type-arg]
+class WithStranger(IntegerField):
     """Gives its model a foreign key to the stranger."""
 
     def contribute_to_class(self, cls: Any, *args: Any, **options: Any) -> None:
@@ -240,7 +247,7 @@ class WithStranger(IntegerField):  # type: ignore[type-arg]
         cls.add_to_class("stranger", link_to("Stranger", null=True))
 
 
-class NamesTable(IntegerField):  # type: ignore[type-arg]
+class NamesTable(IntegerField):
     def contribute_to_class(self, cls: Any, *args: Any, **options: Any) -> None:
         super().contribute_to_class(cls, *args, **options)
         cls._meta.db_table = "shop_named"
@@ -297,7 +304,7 @@ def test_receiver_gets_the_fields_of_a_target(shop: Books, connect: Any) -> None
 
 def fail_if_reduced(error: type[Exception]) -> Callable[..., None]:
     def receive(sender: Any, **arguments: Any) -> None:
-        if sender.__module__ == "__fake__" and type(sender._meta.apps) is not StateApps:
+        if is_reduced(sender._meta.apps):
             raise error
 
     return receive
@@ -321,12 +328,12 @@ def test_unexpected_error_in_rendering_names_the_setting(
     compare_with_django()
 
 
-@pytest.mark.parametrize("is_reduced", [True, False], ids=["reduced", "whole"])
+@pytest.mark.parametrize("may_reduce", [True, False], ids=["reduced", "whole"])
 @pytest.mark.parametrize("migration_count", [1, 2])
 def test_key_gets_the_type_of_a_model_that_is_created_again(
-    shop: Books, is_reduced: bool, migration_count: int, settings: Any
+    shop: Books, may_reduce: bool, migration_count: int, settings: Any
 ) -> None:
-    settings.MIGRATION_REDUCED_STATES = is_reduced
+    settings.MIGRATION_REDUCED_STATES = may_reduce
     # MySQL can't drop a table that a constraint refers to.
     key = {"db_constraint": False}
     shop.add(m.AddField("Review", "by", link_to("Stranger", null=True, **key)))
@@ -411,7 +418,8 @@ def test_functions_share_classes_in_a_new_database(books: Books) -> None:
 
 
 def test_reverse_functions_share_classes(shop: Books) -> None:
-    shop.add(ADD_N, MARK, MARK)
+    shop.add(ADD_N)
+    shop.add(MARK, MARK)
     shop.add(MARK)
     compare_with_django()
     notes.clear()
