@@ -12,6 +12,7 @@ from django.core.management import call_command
 from django.core.management.base import SystemCheckError
 from django.db import connection, connections, migrations, models
 from django.db.migrations.operations.base import Operation
+from django.utils import autoreload
 
 from syzygy import Stage
 from syzygy.backends.mysql.backend import MySQLBackend
@@ -20,11 +21,13 @@ from syzygy.checks import without_stages
 from syzygy.operations import ConvertFields
 from tests.support import ROOT
 from tests.support.project import Project
+from tests.support.sources import check_migrations
 
 ID: tuple[str, Any] = ("id", models.BigAutoField(primary_key=True))
 ADD = migrations.AddField("Book", "isbn", models.CharField(max_length=13, null=True))
 REMOVE = migrations.RemoveField("Book", "title")
 MIXED = [ADD, REMOVE]
+RENAME = migrations.RenameField("Book", "title", "name")
 
 
 def check(*app_labels: str, **options: Any) -> str:
@@ -189,6 +192,56 @@ def test_baseline_still_applies_after_it_was_squashed(
     assert not check()
 
 
+@pytest.mark.parametrize("name", ["0002_rename", "0041_rename"])
+def test_baseline_is_found_through_replaces_whatever_the_names_are(
+    name: str, project: Project, settings: Any
+) -> None:
+    """The history was squashed, and its files were deleted."""
+    create = migrations.CreateModel("Book", [ID, ("title", models.TextField())])
+    project.add("shop", "0001_squashed", [create], replaces=[("shop", "0040_last")])
+    settings.MIGRATION_STAGES_BASELINE = {"shop": "0040_last"}
+    assert not check()
+    project.add("shop", name, [RENAME])
+    assert f"shop.{name}: (syzygy.E001)" in check()
+
+
+def test_baseline_inside_a_squash_does_not_exempt_later_dependencies(
+    shop: Project, settings: Any
+) -> None:
+    create = migrations.CreateModel("Writer", [ID, ("name", models.TextField())])
+    shop.add("press", "0001_initial", [create])
+    shop.add("press", "0002_rename", [migrations.RenameField("Writer", "name", "n")])
+    press = ("press", "0002_rename")
+    shop.add("shop", "0003_late", [ADD], dependencies=[("shop", "0002_pages"), press])
+    shop.add(
+        "shop",
+        "0002_squashed",
+        [ADD],
+        dependencies=[("shop", "0001_initial"), press],
+        replaces=[("shop", "0002_pages"), ("shop", "0003_late")],
+    )
+    settings.MIGRATION_STAGES_BASELINE = {"shop": "0002_pages"}
+    assert "press.0002_rename: (syzygy.E001)" in check()
+
+
+def test_squashed_baseline_exempts_the_migrations_that_it_replaces(
+    shop: Project, settings: Any, database: None
+) -> None:
+    """This database has applied some of them, so it can't use the squashed one."""
+    call_command("migrate", "shop", verbosity=0)
+    shop.add("shop", "0003_rename", [RENAME])
+    shop.add(
+        "shop",
+        "0002_squashed",
+        [RENAME],
+        dependencies=[("shop", "0001_initial")],
+        replaces=[("shop", "0002_pages"), ("shop", "0003_rename")],
+    )
+    assert "rename-field" in check_migrations()
+    settings.MIGRATION_STAGES_BASELINE = {"shop": "0002_squashed"}
+    assert "rename-field" not in check_migrations()
+
+
 MIGRATION = (
     "from django.db import migrations\nclass Migration(migrations.Migration):\n    "
 )
@@ -220,6 +273,8 @@ def test_migration_that_cannot_be_imported_is_an_error(
     found = check()
     assert found.count("syzygy.E001") == 1
     assert complaint in found
+    # Otherwise runserver wouldn't notice when the file is corrected.
+    assert shop.path("shop", "0003_new") in autoreload.iter_all_python_module_files()
 
 
 def test_check_does_not_stop_makemigrations_or_migrate(

@@ -63,7 +63,7 @@ def _refuse_all_problems(planner: PreDeployPlanner) -> None:
     loader = planner.loader
     applied = frozenset(loader.applied_migrations)
     key = "findings", memo.identify(planner.selection.migrations), applied
-    lint = partial(find_errors, loader.graph, schedule, planner.connection)
+    lint = partial(find_errors, loader, schedule, planner.connection)
     findings = memo.recall(key, lint)
     # No comment can give a migration a stage.
     problems = report_problems(schedule.problems, findings, may_ignore=False)
@@ -71,7 +71,9 @@ def _refuse_all_problems(planner: PreDeployPlanner) -> None:
     if not findings:
         return
     paragraphs = [*describe_errors(schedule, findings), *_preview_refusals(planner)]
-    paragraphs.append(describe_acceptance(loader.graph, schedule, planner.connection))
+    acceptance = describe_acceptance(loader, schedule, planner.connection)
+    if acceptance:
+        paragraphs.append(acceptance)
     paragraphs.append("Nothing was applied.")
     refusal = CommandError("\n\n".join(paragraphs))
     refusals.note_causes(refusal, planner.journal, loader, planner.selection)

@@ -5,9 +5,11 @@ from collections.abc import Iterator, Sequence
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
 from django.db.migrations.graph import MigrationGraph
+from django.db.migrations.loader import MigrationLoader
 
 from syzygy import conf
 from syzygy.constants import Stage
+from syzygy.lint.checks import ATOMIC_BACKFILL
 from syzygy.lint.copies import COPY_THEN_DROP
 from syzygy.lint.findings import group_by_migration, shorten
 from syzygy.lint.linter import lint, select_own
@@ -22,26 +24,31 @@ _PRE_DEPLOY = Verdict(DECLARED, Stage.PRE_DEPLOY, "The migration declares this s
 
 
 def describe_acceptance(
-    graph: MigrationGraph, schedule: Schedule, connection: BaseDatabaseWrapper
+    loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
 ) -> str:
     """Return all stages, comments and settings that accept the errors of a schedule.
 
     The migrations in question then run before the rollout, like a plain ``migrate``.
-    That includes the errors which only these stages cause.
+    That includes the errors which only these stages cause. Return "" if nothing can be
+    accepted.
     """
-    pre_deploy = _find_migrations_to_declare(graph, schedule)
+    pre_deploy = _find_migrations_to_declare(loader.graph, schedule)
     own_migrations = []
-    for judged in select_own(graph, schedule.judged):
+    for judged in select_own(loader, schedule.judged):
         if judged.key in pre_deploy:
             own_migrations.append(judged._replace(verdict=_PRE_DEPLOY, first_part=[]))
         else:
             own_migrations.append(judged)
     verdicts = schedule.verdicts | dict.fromkeys(pre_deploy, _PRE_DEPLOY)
     findings = lint(own_migrations, verdicts, connection)
-    errors = group_by_migration(finding for finding in findings if finding.is_error)
+    errors = group_by_migration(
+        finding
+        for finding in findings
+        if finding.is_error and finding.code != ATOMIC_BACKFILL
+    )
 
     own_keys = {judged.key for judged in own_migrations}
-    lines = ["To accept these risks instead, write the following."]
+    lines: list[str] = []
     overrides = []
     for judged in schedule.judged:
         migration = judged.migration
@@ -59,7 +66,9 @@ def describe_acceptance(
         lines += ["In MIGRATION_STAGES_OVERRIDE, in the settings:", *overrides]
     if pre_deploy:
         lines.append('Stage needs "from syzygy import Stage".')
-    return "\n".join(lines)
+    if not lines:
+        return ""
+    return "\n".join(["To accept these risks instead, write the following.", *lines])
 
 
 def _find_migrations_to_declare(

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Sequence
 
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.migrations.graph import MigrationGraph
+from django.db.migrations.loader import MigrationLoader
 
 from syzygy.exceptions import AmbiguousStage
 from syzygy.lint.findings import Finding, describe, group_by_migration
@@ -14,14 +14,14 @@ from syzygy.stages.schedule import Problem, Schedule
 
 
 def find_errors(
-    graph: MigrationGraph, schedule: Schedule, connection: BaseDatabaseWrapper
+    loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
 ) -> list[Finding]:
     """Return the errors, without warnings, in the migrations of a schedule.
 
     Skip migrations up to the baseline, and those of third-party apps, which the project
     can't fix.
     """
-    own_migrations = select_own(graph, schedule.judged)
+    own_migrations = select_own(loader, schedule.judged)
     findings = lint(own_migrations, schedule.verdicts, connection)
     return [finding for finding in findings if finding.is_error]
 

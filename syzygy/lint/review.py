@@ -4,7 +4,6 @@ from collections.abc import Collection, Mapping, Sequence
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
-from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.loader import MigrationLoader
 
 from syzygy import conf
@@ -35,7 +34,7 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
     checked = _select_migrations(loader) - applied
     # No release is using a database without any applied migration.
     has_old_release = bool(applied)
-    review = _Review(connection, loader.graph, has_old_release=has_old_release)
+    review = _Review(connection, loader, has_old_release=has_old_release)
     review.existing_tables = connection.introspection.table_names()
     if has_old_release and checked:
         review.planned_steps = locks.read_steps(connection)
@@ -51,7 +50,7 @@ def review_since(connection: BaseDatabaseWrapper, ref: str) -> Report:
     loader = MigrationLoader(None)
     own_migrations = _get_own_migrations(loader)
     checked = _select_migrations(loader) & find_new(own_migrations, ref)
-    review = _Review(connection, loader.graph, has_old_release=True)
+    review = _Review(connection, loader, has_old_release=True)
     report = review.run(checked, each_alone=False)
     report.findings.extend(find_edited_migrations(own_migrations, ref))
     return report
@@ -63,7 +62,7 @@ def review_all(connection: BaseDatabaseWrapper) -> Report:
     Sends no query.
     """
     loader = MigrationLoader(None)
-    review = _Review(connection, loader.graph, has_old_release=False)
+    review = _Review(connection, loader, has_old_release=False)
     checked = _select_migrations(loader)
     return review.run(checked, each_alone=True)
 
@@ -80,7 +79,7 @@ def _select_migrations(loader: MigrationLoader) -> set[MigrationKey]:
     """Return the project's own migrations that come after the baseline."""
     graph = loader.graph
     own_keys = {key for key in _get_own_migrations(loader) if key in graph.nodes}
-    return own_keys - find_exempt_migrations(graph)
+    return own_keys - find_exempt_migrations(loader)
 
 
 class _Review:
@@ -89,12 +88,13 @@ class _Review:
     def __init__(
         self,
         connection: BaseDatabaseWrapper,
-        graph: MigrationGraph,
+        loader: MigrationLoader,
         *,
         has_old_release: bool,
     ) -> None:
         self.connection = connection
-        self.graph = graph
+        self.loader = loader
+        self.graph = loader.graph
         # The order of the migrations matters only if an old release runs during the
         # rollout.
         self.has_old_release = has_old_release
@@ -124,8 +124,9 @@ class _Review:
         self._add_migrations(rollout, schedule.verdicts, findings)
         if any(finding.is_error for finding in findings):
             schedule = schedule._replace(problems=problems)
-            acceptance = describe_acceptance(self.graph, schedule, self.connection)
-            self.report.acceptances.append(acceptance)
+            acceptance = describe_acceptance(self.loader, schedule, self.connection)
+            if acceptance:
+                self.report.acceptances.append(acceptance)
 
     def _add_migrations(
         self,

@@ -37,10 +37,9 @@ from syzygy.planning.undo import (
     Undo,
     find_missing,
     find_replacement,
-    find_squashes,
 )
 from syzygy.stages.description import describe_parts
-from syzygy.stages.graph import MigrationKey
+from syzygy.stages.graph import MigrationKey, find_squashes
 from syzygy.stages.ordering import find_blockers, may_overtake
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_graph_key, get_key

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from django.db.migrations import Migration
+from django.db.migrations.state import ProjectState
 
 from syzygy.journal.loader import History, Loader
 from syzygy.planning.drop_delay import Hold
@@ -14,6 +15,7 @@ from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.schedule import MigrationPlan, Schedule, make_schedule
 from syzygy.stages.split import get_key
+from syzygy.stages.squashed import find_early_squashes
 from syzygy.stages.unsupported import judge_for_server
 from syzygy.utils import memo
 
@@ -145,9 +147,11 @@ def divide_by_stage(history: History, selection: Selection) -> Schedule:
     loader = history.loader
     migrations = selection.migrations
 
+    def get_state() -> ProjectState:
+        return history.get_state((migration, True) for migration in migrations)
+
     def judge() -> list[JudgedMigration]:
-        state = history.get_state((migration, True) for migration in migrations)
-        return judge_for_server(migrations, state, history.connection)
+        return judge_for_server(migrations, get_state(), history.connection)
 
     cache_key = (
         "verdicts",
@@ -157,4 +161,8 @@ def divide_by_stage(history: History, selection: Selection) -> Schedule:
     )
     judged = memo.recall(cache_key, judge)
     is_backward = selection.schedule.is_backward
-    return make_schedule(loader.graph, judged, is_backward=is_backward)
+    schedule = make_schedule(loader.graph, judged, is_backward=is_backward)
+    if not selection.applies_migrations:
+        return schedule
+    squashes = find_early_squashes(schedule, loader.disk_migrations, get_state)
+    return schedule._replace(problems=[*schedule.problems, *squashes])

@@ -12,7 +12,7 @@ from django.utils import timezone
 from syzygy.journal.loader import History, Loader
 from syzygy.journal.records import Rollout, RolloutMigration, Status
 from syzygy.journal.tables import Journal
-from syzygy.stages.graph import MigrationKey
+from syzygy.stages.graph import MigrationKey, find_squashes
 from syzygy.stages.schedule import MigrationPlan
 from syzygy.stages.split import get_graph_key, get_key, get_whole_key
 from syzygy.utils.output import format_time
@@ -161,12 +161,3 @@ def find_replacement(loader: Loader, key: MigrationKey) -> MigrationKey | None:
         if squashed_key in loader.graph.nodes:
             return squashed_key
     return None
-
-
-def find_squashes(loader: Loader, key: MigrationKey) -> list[MigrationKey]:
-    """Return the squashed migrations that replace a migration."""
-    return [
-        squashed_key
-        for squashed_key, squashed in loader.replacements.items()
-        if key in squashed.replaces
-    ]

@@ -5,6 +5,7 @@ from typing import TypeAlias, cast
 
 from django.db.migrations import Migration
 from django.db.migrations.graph import MigrationGraph
+from django.db.migrations.loader import MigrationLoader
 
 from syzygy import conf
 
@@ -28,22 +29,42 @@ def get_ancestry(
     return list(dict.fromkeys(keys))  # Without duplicates.
 
 
-def find_exempt_migrations(graph: MigrationGraph) -> set[MigrationKey]:
-    """Return the migrations that need no stage.
+def find_exempt_migrations(loader: MigrationLoader) -> set[MigrationKey]:
+    """Return the migrations of a loader's graph that the checks skip.
 
     These are the migrations up to ``MIGRATION_STAGES_BASELINE``, and squashed
-    migrations: a database that is in use applies the migrations that they replace
-    instead.
+    migrations: a database that is in use has usually applied the migrations that they
+    replace. ``stages/squashed.py`` is about the others.
     """
-    names_by_app = conf.get("MIGRATION_STAGES_BASELINE")
-    baseline = set(names_by_app.items())
-    squashed = set()
-    baseline_nodes = []
-    for key in graph.nodes:
-        replaced = get_migration(graph, key).replaces
-        if replaced:
-            squashed.add(key)
-        if key in baseline or baseline.intersection(replaced):
-            baseline_nodes.append(key)
-    up_to_baseline = get_ancestry(graph, baseline_nodes)
-    return squashed.union(up_to_baseline)
+    graph = loader.graph
+    squashed = set(graph.nodes).intersection(loader.replacements)
+    return squashed.union(get_ancestry(graph, _find_baseline_nodes(loader)))
+
+
+def _find_baseline_nodes(loader: MigrationLoader) -> set[MigrationKey]:
+    """Return the nodes of the graph that stand for the migrations of the baseline."""
+    pending: list[MigrationKey] = [*conf.get("MIGRATION_STAGES_BASELINE").items()]
+    visited = set()
+    while pending:
+        key = pending.pop()
+        if key in visited:
+            continue
+        visited.add(key)
+        if key in loader.graph.nodes:
+            continue
+        # The graph has either a squashed migration or those that it replaces.
+        if key in loader.disk_migrations:
+            migration = loader.disk_migrations[key]
+            pending += [*migration.dependencies, *migration.replaces]
+        else:
+            pending += find_squashes(loader, key)
+    return visited.intersection(loader.graph.nodes)
+
+
+def find_squashes(loader: MigrationLoader, key: MigrationKey) -> list[MigrationKey]:
+    """Return the squashed migrations that list a migration in ``replaces``."""
+    return [
+        squashed_key
+        for squashed_key, squashed in loader.replacements.items()
+        if key in squashed.replaces
+    ]

@@ -12,6 +12,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from threading import Lock, RLock, get_ident
+from traceback import extract_tb
+from types import ModuleType
 from typing import Any, TypeAlias
 from unittest.mock import patch
 
@@ -29,6 +31,7 @@ from django.db.migrations.state import ProjectState, StateApps
 from django.db.models import F, Field, Model, UniqueConstraint
 from django.db.models.signals import ModelSignal
 from django.db.models.sql import Query
+from django.utils import autoreload
 
 # A clause of a statement, and its parameters.
 Fragment: TypeAlias = tuple[str, list[Any]]
@@ -130,6 +133,23 @@ def create_empty_test_database(connection: BaseDatabaseWrapper) -> None:
     """Create the test database of a connection, without applying any migration."""
     creation: Any = connection.creation
     creation._create_test_db(verbosity=0, autoclobber=True)
+
+
+@contextmanager
+def watching_broken_files() -> Iterator[None]:
+    """Make ``runserver`` reload when a file changes that the block can't import.
+
+    The reloader knows only the imported modules, and the file of an uncaught error.
+    """
+    try:
+        yield
+    except Exception as error:
+        paths = [frame.filename for frame in extract_tb(error.__traceback__)]
+        if isinstance(error, SyntaxError) and error.filename:
+            paths.append(error.filename)
+        reloader: Any = autoreload
+        reloader._error_files.extend(paths)
+        raise
 
 
 # Private methods that Syzygy overrides. Each class offers public hooks in their place.
@@ -311,6 +331,13 @@ def using_loader(loader_class: type) -> AbstractContextManager[None]:
     from django.core.management.commands import makemigrations
 
     return _patched(makemigrations, "MigrationLoader", loader_class)
+
+
+def using_writer(
+    command_module: ModuleType, make_writer: Callable[..., object]
+) -> AbstractContextManager[None]:
+    """Replace the migration writer of one of Django's commands, which has no hook."""
+    return _patched(command_module, "MigrationWriter", make_writer)
 
 
 def rewriting_labels(

@@ -130,6 +130,7 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
         "wrong-stage",
         "nulls-not-filled",
         "copy-then-drop",
+        "atomic-backfill",
     }
     report = run("--since", "HEAD", status=int(kind == "bad" and is_error))
     found = set(re.findall(r"\[([\w-]+)\]", report)) & (
@@ -138,7 +139,7 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
     assert bool(found) == (kind == "bad")
     *findings, counts = report.strip().split("\n\n")
     assert counts.count("\n") == 1
-    if kind == "bad" and is_error:
+    if kind == "bad" and is_error and code != "atomic-backfill":
         assert findings.pop().startswith("To accept these risks")
     for finding in findings:
         assert re.match(r"shop_\w+/000\d_change\.py:\d+: (error|warning)\[", finding)
