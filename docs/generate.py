@@ -56,7 +56,7 @@ GENERATED = re.compile(
 )
 INDENT = "   "
 # The commands of Django that Syzygy overrides, in the order of the page.
-DJANGO_COMMANDS = ["migrate", "makemigrations"]
+DJANGO_COMMANDS = ["migrate", "makemigrations", "optimizemigration"]
 # The functions that create a verdict, and what the page of rules calls their results.
 RESULT_BY_FUNCTION = {
     "pre": "pre-deploy",

@@ -32,6 +32,7 @@ if VENDOR != "sqlite":  # The database makes no difference to these.
         "management/test_insert_git_hooks.py",
         "management/test_makemigrations.py",
         "management/test_options.py",
+        "management/test_rewriting.py",
         "quorum/test_quorum.py",
         "stages/test_rules.py",
         "test_checks.py",

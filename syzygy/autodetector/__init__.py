@@ -2,6 +2,7 @@
 
 Begin with ``detector.py``. Before it judges the operations, ``renames.py`` and
 ``conversions.py`` rewrite those for which a safe alternative exists.
+``rewriting.py`` is about the commands that rewrite an existing file.
 """
 
 from syzygy.autodetector.detector import MigrationAutodetector

@@ -81,6 +81,10 @@ class MigrationAutodetector(internals.AutodetectorHooks):
     written for 1.x pass it.
     """
 
+    # With --update, the operations join those of the last migration. They are neither
+    # split nor judged here, because only the merged migration shows what they do.
+    is_updating = False
+
     def __init__(self, *args: Any, style: object = None, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         questioner = self.questioner
@@ -115,6 +119,9 @@ class MigrationAutodetector(internals.AutodetectorHooks):
         detected = _sort_by_dependencies(found)
         for migration in detected:
             migration.operations = keep_tables(migration, state)
+        if self.is_updating:
+            return found
+        for migration in detected:
             migration.operations = add_conversions(migration, state)
 
         for judged in judge_migrations(detected, state):

@@ -1,0 +1,191 @@
+"""Keep what a file declares when ``--update`` or ``optimizemigration`` rewrites it.
+
+Django writes the file anew from the migration's operations and dependencies. Comments
+and the attributes that Django doesn't know are lost.
+"""
+
+import re
+from collections.abc import Mapping
+
+from django.db.migrations import Migration
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+from django.db.migrations.writer import MigrationWriter
+
+from syzygy import conf
+from syzygy.constants import Stage
+from syzygy.exceptions import Refused
+from syzygy.journal.loader import Loader
+from syzygy.lint.source import find_ignored_codes, read_lines
+from syzygy.stages.decision import JudgedMigration, judge_migrations
+from syzygy.stages.declarations import find_declared
+from syzygy.stages.description import Description, describe
+from syzygy.stages.graph import MigrationKey, get_ancestry
+from syzygy.stages.rules.verdicts import FALLBACK, Verdict
+from syzygy.stages.split import get_first_part_key, get_graph_key
+
+_CLASS_LINE = "\n\nclass Migration(migrations.Migration):\n"
+_IMPORTS = re.compile(r"(?:^(?:from|import) .*\n)+", re.MULTILINE)
+
+
+class StageWriter(MigrationWriter):
+    """Django's writer, which also writes the migration's ``stage`` and ``atomic``."""
+
+    def as_string(self) -> str:
+        """Return the content of the file."""
+        head, _, body = super().as_string().partition(_CLASS_LINE)
+        # Django 5.2 doesn't write this attribute.
+        if not self.migration.atomic and "\n    atomic = False\n" not in body:
+            body = f"\n    atomic = False\n{body}"
+        stage = _get_declared_stage(self.migration)
+        if stage:
+            head = _IMPORTS.sub(r"\g<0>from syzygy import Stage\n", head, count=1)
+            body = f"\n    stage = Stage.{stage.name}\n{body}"
+        return f"{head}{_CLASS_LINE}{body}"
+
+
+def refuse_optimization(original: Migration, optimized: Migration) -> None:
+    """Raise :class:`Refused` if the optimized file would lose a declaration."""
+    loss = _find_loss(original, optimized)
+    if loss:
+        raise Refused(
+            f"Can't optimize {original}: {loss}\n"
+            "No file was changed. Leave the migration as it is, or edit it by hand."
+        )
+
+
+def refuse_updates(
+    loader: Loader, updates: Mapping[MigrationKey, Migration], *, allows_unsafe: bool
+) -> None:
+    """Raise :class:`Refused` unless ``makemigrations --update`` may write its files.
+
+    ``updates`` maps the last migration of each app to the migration that replaces it.
+    With ``allows_unsafe``, a file that declares no stage needn't have a safe one.
+    """
+    graph = loader.graph
+    keys = get_ancestry(graph, graph.leaf_nodes())
+    state = loader.replay([loader.get_node(key) for key in keys if key not in updates])
+    for key, updated in updates.items():
+        original = loader.disk_migrations[key]
+        problem = (
+            _find_partial_application(loader, key)
+            or _find_setting(original)
+            or _find_loss(original, updated)
+            or _find_missing_dependency(loader, updates, updated)
+        )
+        if not problem and (_get_declared_stage(original) or not allows_unsafe):
+            problem = _find_conflict(_judge(original, state), _judge(updated, state))
+        if problem:
+            raise Refused(
+                f"Can't update {original}: {problem}\n"
+                "No file was changed. Run makemigrations without --update."
+            )
+
+
+def _judge(migration: Migration, state: ProjectState) -> JudgedMigration:
+    """Judge a migration as a rollout of its own, as the system check does."""
+    [judged] = judge_migrations([migration], state.clone())
+    return judged
+
+
+def _find_partial_application(loader: Loader, key: MigrationKey) -> str | None:
+    if get_first_part_key(key) in loader.applied_migrations:
+        return "Its first part is applied."
+    return None
+
+
+def _find_setting(original: Migration) -> str | None:
+    for setting, app_label, name in conf.get_named_migrations():
+        if (app_label, name) == get_graph_key(original):
+            return f"{setting} names it, and the updated file gets another name."
+    return None
+
+
+def _find_missing_dependency(
+    loader: Loader, updates: Mapping[MigrationKey, Migration], updated: Migration
+) -> str | None:
+    """Find a dependency on the changes of another app, which Django doesn't rename."""
+    existing = loader.disk_migrations.keys() - updates.keys()
+    existing.update(get_graph_key(migration) for migration in updates.values())
+    updated_apps = {app_label for app_label, _ in updates} - {updated.app_label}
+    for app_label, name in updated.dependencies:
+        if app_label not in updated_apps or name == "__first__":
+            continue
+        if (app_label, name) not in existing:
+            return f"It would depend on {app_label}, which is updated as well."
+    return None
+
+
+def _find_loss(original: Migration, rewritten: Migration) -> str | None:
+    """Return what the new file would lose, or would extend to other operations."""
+    if getattr(original, "allow_long_locks", False):
+        return "It has allow_long_locks, which was meant for its present operations."
+    if find_ignored_codes(read_lines(original.__module__)):
+        return 'Its "syzygy: ignore" comments would be lost.'
+    try:
+        text = StageWriter(rewritten).as_string()
+    except ValueError as error:  # The stage is invalid, or a function has no path.
+        return str(error)
+    # Django looks only for functions that the file imports, not for dotted paths.
+    if f"'{original.__module__}." in text:
+        return "A function that the file defines would be lost."
+    return _find_lost_stage(original, rewritten)
+
+
+def _find_lost_stage(original: Migration, rewritten: Migration) -> str | None:
+    if _get_declared_stage(original):
+        return None  # It takes precedence over the stages of the operations.
+    for description in describe(original.operations, original.app_label):
+        if description.declared_stage and _loses_stage(description, rewritten):
+            return f'The stage of "{description.operation.describe()}" would be lost.'
+    return None
+
+
+def _loses_stage(description: Description, rewritten: Migration) -> bool:
+    """Return whether the new file lacks the stage that an operation declares."""
+    operation = description.operation
+    stage = description.declared_stage
+    # Django's own AddField has the same stage as that of Syzygy 1.x.
+    if description.added and stage is Stage.PRE_DEPLOY:
+        return False
+    if not any(other is operation for other in rewritten.operations):
+        return True  # The optimizer has merged it with another one.
+    _, args, kwargs = operation.deconstruct()
+    written = type(operation)(*args, **kwargs)
+    return Description(written, description.app_label).declared_stage is not stage
+
+
+def _find_conflict(original: JudgedMigration, updated: JudgedMigration) -> str | None:
+    """Return why the new operations can't be in one file with the present ones."""
+    if not updated.verdict.safe or updated.verdict.code == FALLBACK:
+        return updated.verdict.reason
+    declared = _get_declared_stage(original.migration)
+    for judged in updated.operations:
+        verdict = judged.verdict
+        name = judged.operation.describe()
+        earlier = _find_verdict(original, judged.operation)
+        if earlier:
+            # A data migration is postponed with a new constraint that follows it.
+            is_moved = earlier.needs and verdict.needs not in {None, earlier.needs}
+            if is_moved and not find_declared(updated.migration):
+                return f'"{name}" would become {verdict.needs}.'
+        elif not verdict.safe:
+            return f"{name}: no stage is safe. {verdict.reason}"
+        elif declared and verdict.needs not in {None, declared}:
+            return f'It declares the stage {declared}, but "{name}" is {verdict.needs}.'
+    return None
+
+
+def _find_verdict(migration: JudgedMigration, operation: Operation) -> Verdict | None:
+    for judged in migration.operations:
+        if judged.operation is operation:
+            return judged.verdict
+    return None
+
+
+def _get_declared_stage(migration: Migration) -> Stage | None:
+    """Return the attribute ``stage``. Raises ``ValueError`` if it is no stage."""
+    declaration = getattr(migration, "stage", None)
+    if declaration is None:
+        return None
+    return Stage(declaration)

@@ -1,0 +1,35 @@
+"""``optimizemigration``: Django's command, which keeps the stage of the migration."""
+
+from typing import Any
+
+from django.core.management.commands import optimizemigration
+from django.db.migrations import Migration
+
+from syzygy.autodetector.rewriting import StageWriter, refuse_optimization
+from syzygy.management.base import DropIn
+from syzygy.utils import internals
+
+
+class Command(DropIn, optimizemigration.Command):
+    """Django's ``optimizemigration``, which keeps the stage that a file declares.
+
+    It refuses a file that would lose anything else that Syzygy reads, such as an ignore
+    comment.
+    """
+
+    def handle(self, *args: Any, **options: Any) -> None:
+        """Rewrite the migration. Exit with status 3 if a declaration would be lost."""
+        self._original: Migration | None = None
+        with internals.using_writer(optimizemigration, self._make_writer):
+            super().handle(*args, **options)
+
+    def _make_writer(self, migration: Migration) -> StageWriter:
+        if self._original is None:
+            # Django has replaced the operations of the instance, not of its class.
+            self._original = type(migration)(migration.name, migration.app_label)
+            refuse_optimization(self._original, migration)
+        else:
+            # Functions have to be ported by hand, so Django writes a second migration.
+            migration.stage = getattr(self._original, "stage", None)  # type: ignore[attr-defined]
+            migration.atomic = self._original.atomic  # type: ignore[misc]
+        return StageWriter(migration)
