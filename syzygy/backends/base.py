@@ -13,12 +13,13 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias, cast
 
-from django.db import NotSupportedError, transaction
+from django.db import DatabaseError, NotSupportedError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.models import Field, Model
 
 from syzygy import conf
+from syzygy.backends import errors
 from syzygy.backends.editor import PLAIN_TEMPLATES, Editor, EditorOptions, Template
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.query_statistics import BlindSpot
@@ -169,6 +170,8 @@ class Backend:
     always_waits_for_rows = False
     # Whether the server can have replicas.
     has_replication = False
+    # Whether the migration lock and the work locks are locks on files.
+    locks_files = False
 
     # The kinds of change that lock a table while the server scans or rewrites it, if
     # Django's SQL runs unchanged. check_migrations estimates locks from these when it
@@ -240,6 +243,29 @@ class Backend:
         """Return the values of a query that has a single column."""
         rows = self.query_rows(sql, *params)
         return [value for (value,) in rows]
+
+    @contextmanager
+    def optional(self) -> Iterator[None]:
+        """Run statements that the command can do without, as those of an aid.
+
+        Raises ``Declined`` in place of a ``DatabaseError``, and an open transaction
+        stays usable. The error of a cancelled statement or a lost connection is raised
+        unchanged.
+        """
+        try:
+            with self.savepoint():
+                yield
+        except DatabaseError as error:
+            if errors.is_cancellation(error):
+                raise
+            raise errors.Declined(errors.get_reason(error)) from error
+
+    def savepoint(self) -> AbstractContextManager[object]:
+        """Keep an error in the block from aborting the open transaction, if any."""
+        connection = self.connection
+        if connection.in_atomic_block and connection.features.can_rollback_ddl:
+            return transaction.atomic(connection.alias)
+        return nullcontext()
 
     def interpolate(self, sql: str, params: Sequence[object]) -> str:
         """Return SQL in which the placeholders are replaced by quoted parameters."""
@@ -492,6 +518,10 @@ class Backend:
         """
         return nullcontext()
 
+    def can_interrupt_statements(self) -> bool:
+        """Return whether Python's signal handlers run while the driver waits."""
+        return False
+
     def copy_connection(self) -> BaseDatabaseWrapper:
         """Return a second connection to the same database. The caller closes it."""
         return self.connection.copy()
@@ -698,6 +728,7 @@ class Backend:
         After a success, each further value tells whether the lock is still held.
         Closing the generator releases the lock. A lost lock may also raise Django's
         ``Error``. Confirming the lock sends no statement through this connection.
+        Raises ``CannotLock`` if the host lacks what the lock needs.
         """
         while True:
             yield True
@@ -719,7 +750,10 @@ class Backend:
         return nullcontext()
 
     def describe_migration_lock_holder(self) -> str | None:
-        """Describe the holder of the migration lock. ``None``: the lock is free."""
+        """Describe the holder of the migration lock. ``None``: the lock is free.
+
+        Raises ``DatabaseError`` if this user may not see the server's locks.
+        """
         return None
 
     def get_block_writes_sql(self, table: str) -> list[str]:
@@ -737,6 +771,10 @@ class Backend:
     def find_imitation(self) -> str | None:
         """Return the product's name if the server only poses as the vendor's server."""
         return None
+
+    def drop_scratch_database(self) -> None:
+        """Drop the database of this connection, which a rehearsal has created."""
+        self.connection.creation.destroy_test_db(verbosity=0)
 
     def read_server_id(self) -> str:
         """Return a text that two connections share only if they use the same server."""

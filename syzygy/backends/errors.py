@@ -4,7 +4,7 @@ The codes are PostgreSQL's SQLSTATEs (appendix A of its manual), and the error n
 of MySQL and MariaDB.
 """
 
-from django.db import DataError, Error, IntegrityError, OperationalError
+from django.db import DataError, Error, IntegrityError, InterfaceError, OperationalError
 
 # A trigger has raised an error: PL/pgSQL's RAISE, and SIGNAL.
 _RAISED_BY_TRIGGER = {"P0001", 1644}
@@ -21,20 +21,26 @@ _REJECTED_BY_MYSQL = {
     3819,  # A violated check constraint on MySQL.
     4025,  # A violated check constraint on MariaDB.
 }
-# The beginnings of the SQLSTATEs that don't depend on the statement or on the rows.
-_INTERRUPTIONS = (
+# The beginnings of the SQLSTATEs of a cancelled statement or a lost connection.
+_CANCELLATIONS = (
     "08",  # The connection has failed.
     "25P03",  # idle_in_transaction_session_timeout.
     "25P04",  # transaction_timeout.
+    "57",  # The statement was cancelled, or the session was ended.
+)
+# The beginnings of the SQLSTATEs that don't depend on the statement or on the rows.
+_INTERRUPTIONS = (
+    *_CANCELLATIONS,
     "40",  # A deadlock, or a serialization failure.
     "53",  # No disk space or memory.
     "55P03",  # lock_timeout.
-    "57",  # The statement was cancelled, or the session was ended.
     "58",  # An I/O error.
 )
-# On MySQL and MariaDB: a lock timeout, a deadlock, KILL QUERY, KILL CONNECTION, the
-# statement timeouts, and a lost connection.
-_INTERRUPTIONS_OF_MYSQL = {1205, 1213, 1317, 1927, 1969, 3024, 2006, 2013}
+# On MySQL and MariaDB: KILL QUERY, KILL CONNECTION, the statement timeouts, and a lost
+# connection.
+_CANCELLATIONS_OF_MYSQL = {1317, 1927, 1969, 3024, 2006, 2013}
+# The same, a lock timeout, and a deadlock.
+_INTERRUPTIONS_OF_MYSQL = {*_CANCELLATIONS_OF_MYSQL, 1205, 1213}
 _DUPLICATE_FOREIGN_KEY = 1826
 _CANNOT_CREATE_TABLE = 1005
 
@@ -52,6 +58,17 @@ LOCK_NOT_GRANTED = {"55P03", 1205, 3572, *DEADLOCK}
 ALREADY_DONE = {1050, 1051, 1060, 1061, 1091}
 # The user is missing a privilege on a table, a column, a database or the server.
 ACCESS_DENIED = {"42501", 1142, 1143, 1044, 1227}
+
+
+class Declined(Exception):
+    """The server has declined a statement that the command can do without.
+
+    The message is the server's reason. See ``Backend.optional()``.
+    """
+
+
+class CannotLock(Exception):
+    """The migration lock or a work lock can't work here. The message says why."""
 
 
 class CannotProbe(Exception):
@@ -85,6 +102,23 @@ def is_caused_by_rows(error: Error) -> bool:
         return True
     code = get_code(error)
     return code in _RAISED_BY_TRIGGER or code in _REJECTED_BY_MYSQL
+
+
+def is_cancellation(error: BaseException) -> bool:
+    """Return whether a statement was cancelled, or the connection is lost.
+
+    Such an error stops the command, even if the statement was optional.
+    """
+    if not isinstance(error, Error):
+        return False
+    code = get_code(error)
+    if isinstance(code, int):
+        return code in _CANCELLATIONS_OF_MYSQL
+    if code is not None:
+        return code.startswith(_CANCELLATIONS)
+    # A driver reports a lost connection without a code, as SQLite does every error.
+    is_from_sqlite = hasattr(error.__cause__, "sqlite_errorcode")
+    return isinstance(error, OperationalError | InterfaceError) and not is_from_sqlite
 
 
 def is_interruption(error: Error) -> bool:

@@ -14,8 +14,9 @@ from dataclasses import dataclass, field
 from threading import Thread
 from typing import TypeVar
 
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError
-from django.db import DatabaseError, Error, connections
+from django.db import Error, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.recorder import MigrationRecorder
 from django.utils.module_loading import import_string
@@ -23,7 +24,7 @@ from django.utils.module_loading import import_string
 from syzygy import conf
 from syzygy.backends import get_backend
 from syzygy.backends.base import Backend, LogPosition
-from syzygy.backends.errors import get_reason
+from syzygy.backends.errors import Declined, get_reason
 from syzygy.utils.internals import is_test_database
 from syzygy.utils.output import say
 
@@ -101,7 +102,7 @@ def query(alias: str, read: Callable[[Backend], T]) -> T:
     thread.start()
     try:
         return answer.result(timeout=ANSWER_SECONDS)
-    except (Error, TimeoutError) as error:
+    except (Error, ImproperlyConfigured, TimeoutError) as error:
         reason = get_reason(error) or f"no answer within {ANSWER_SECONDS} seconds"
         _record_failure(alias, f'Continuing without the replica "{alias}": {reason}')
         raise Unavailable(alias) from error
@@ -160,26 +161,29 @@ class _Checkpoint:
 
 def _take_checkpoint(connection: BaseDatabaseWrapper) -> _Checkpoint:
     primary = get_backend(connection)
+    try:
+        with primary.optional():
+            return _read_checkpoint(primary)
+    except Declined as reason:
+        warning = (
+            "Continuing without the replicas, because the position of the primary's "
+            f"log is unknown: {reason}"
+        )
+        _record_failure(connection.alias, warning)
+        return _Checkpoint(replicas=[])
+
+
+def _read_checkpoint(primary: Backend) -> _Checkpoint:
     primary_id = primary.read_server_id()
 
     def is_other_server(replica: Backend) -> bool:
         return replica.read_server_id() != primary_id
 
     # Another address may still lead to the primary.
-    aliases = _select(find_replicas(connection), is_other_server)
+    aliases = _select(find_replicas(primary.connection), is_other_server)
     if not aliases:
         return _Checkpoint(replicas=[])
-    try:
-        position = primary.read_log_position()
-    except DatabaseError as error:
-        if not connection.is_usable():
-            raise
-        warning = (
-            "Continuing without the replicas, because the position of the primary's "
-            f"log is unknown: {get_reason(error)}"
-        )
-        _record_failure(connection.alias, warning)
-        return _Checkpoint(replicas=[])
+    position = primary.read_log_position()
     return _Checkpoint(replicas=aliases, position=position)
 
 

@@ -269,6 +269,8 @@ class LockTimeouts:
             if blocker is not None:
                 self.backend.cancel_autovacuum(blocker.table)
         except DatabaseError as error:
+            if errors.is_cancellation(error):
+                raise
             reason = errors.get_reason(error)
             return f"The session that holds the lock is unknown: {reason}"
         return _describe_blocker(blocker)

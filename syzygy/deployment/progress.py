@@ -15,7 +15,7 @@ from django.db import Error
 from syzygy.backends import get_backend
 from syzygy.backends.base import Backend, Progress
 from syzygy.backends.errors import get_reason
-from syzygy.utils.output import format_duration, say, show_progress
+from syzygy.utils.output import format_duration, say, say_once, show_progress
 
 # Seconds between polls. If a step ends before the first poll, no second connection is
 # opened.
@@ -59,8 +59,10 @@ class _ProgressWatcher:
                     self._poll(get_backend(connection))
                     self.has_ended.wait(POLL_SECONDS)
         except Error as error:
-            reason = get_reason(error)
-            say(f"The step continues, but its progress can't be read: {reason}")
+            # A pool may answer only after the step has released its own connection.
+            if not self.has_ended.is_set():
+                message = "The step continues, but its progress can't be read"
+                say_once("progress", f"{message}: {get_reason(error)}")
 
     def _poll(self, observer: Backend) -> None:
         progress = observer.read_progress(self.work_id)

@@ -199,10 +199,12 @@ class _StatementLog:
     def __init__(self) -> None:
         self.statements: list[str] = []
 
-    def __call__(self, execute: Callable[..., T], sql: str, *args: object) -> T:
+    def __call__(self, execute: Callable[..., T], sql: object, *args: object) -> T:
         result = execute(sql, *args)
-        if self._is_worth_logging(sql):
-            self.statements.append(sql)
+        # The drivers also accept bytes, and psycopg its composed SQL.
+        text = str(sql)
+        if self._is_worth_logging(text):
+            self.statements.append(text)
         return result
 
     def _is_worth_logging(self, sql: str) -> bool:

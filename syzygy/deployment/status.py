@@ -14,6 +14,7 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.utils import timezone
 
 from syzygy.backends import get_backend
+from syzygy.backends.errors import Declined
 from syzygy.backends.replicas import find_replicas
 from syzygy.constants import Stage
 from syzygy.journal.loader import History
@@ -67,6 +68,8 @@ class StatusReport:
     malformed: list[str]
     # What to do about the entries that no migration will end, if there are any.
     stranded: str = ""
+    # Why ``lock_holder`` is unknown, if it is.
+    lock_problem: str = ""
 
     @property
     def next_step(self) -> str:
@@ -142,7 +145,14 @@ def read_status(connection: BaseDatabaseWrapper) -> StatusReport:
     last_rollout = journal.get_last()
     if last_rollout and last_rollout not in rollouts:
         rollouts.append(last_rollout)
-    lock_holder = get_backend(connection).describe_migration_lock_holder()
+    backend = get_backend(connection)
+    lock_holder = None
+    lock_problem = ""
+    try:
+        with backend.optional():
+            lock_holder = backend.describe_migration_lock_holder()
+    except Declined as reason:
+        lock_problem = f"unknown ({reason})"
     temporary = [
         entry
         for entry in journal.get_entries()
@@ -154,6 +164,7 @@ def read_status(connection: BaseDatabaseWrapper) -> StatusReport:
         postponed=postponed,
         temporary=temporary,
         lock_holder=lock_holder,
+        lock_problem=lock_problem,
         held=journal.get_held_drops(),
         warnings=list(drop_delay.find_recent_uses(journal)),
         enqueued=find_enqueued(journal),
@@ -211,7 +222,7 @@ def as_text(report: StatusReport) -> str:
     lines += [f"WARNING: {problem}" for problem in report.unreadable]
     lines += [f"WARNING: {problem}" for problem in report.malformed]
     lines += _format_section("Replicas:", report.replicas)
-    lock_holder = report.lock_holder or "free"
+    lock_holder = report.lock_holder or report.lock_problem or "free"
     lines.append(f"Migration lock: {lock_holder}")
     lines.append(f"Next: {report.next_step}")
     return "\n".join(lines)
@@ -275,7 +286,7 @@ def as_json(report: StatusReport) -> dict[str, Any]:
         "warnings": report.warnings + report.unreadable + report.malformed,
         "enqueued": [_serialize_backfill(backfill) for backfill in report.enqueued],
         "replicas": report.replicas,
-        "lock": report.lock_holder,
+        "lock": report.lock_holder or report.lock_problem or None,
         "next": report.next_step,
     }
 

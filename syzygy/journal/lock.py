@@ -17,14 +17,14 @@ from hashlib import sha256
 from typing import NamedTuple, TypeVar
 
 from django.core.management import CommandError
-from django.db import Error
+from django.db import DatabaseError, Error
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
 
 from syzygy import conf
 from syzygy.backends import get_backend
 from syzygy.backends.base import Backend
-from syzygy.backends.errors import get_reason
+from syzygy.backends.errors import CannotLock, get_reason, is_cancellation
 from syzygy.journal.loader import Recorder
 from syzygy.utils import internals, output
 
@@ -41,6 +41,10 @@ _RETRY_INTERVAL = 0.3  # Seconds.
 _NAMES_SHOWN = 3
 # Servers limit the length of a lock's name.
 _DIGEST_LENGTH = 24
+
+
+class LockUnavailable(CommandError):
+    """A lock can't work on this host. The message names the setting that omits it."""
 
 
 class _Holder(NamedTuple):
@@ -67,8 +71,20 @@ class _SessionLock:
         self.was_taken = False
 
     def try_to_take(self) -> bool:
-        """Try to take the lock without waiting, and return whether that succeeded."""
-        self.was_taken = next(self.attempts)
+        """Try to take the lock without waiting, and return whether that succeeded.
+
+        Raises :class:`LockUnavailable` if the lock can't work at all.
+        """
+        try:
+            self.was_taken = next(self.attempts)
+        except (CannotLock, DatabaseError) as error:
+            if is_cancellation(error):
+                raise
+            raise LockUnavailable(
+                f"The migration lock can't be taken. {get_reason(error)}\n"
+                "To migrate without it, set MIGRATION_LOCK = False, and make sure that "
+                "only one command runs at a time."
+            ) from error
         return self.was_taken
 
     def check(self) -> None:
@@ -134,13 +150,16 @@ def migration_lock(
     ``say`` prints a line of progress. The lock is released at the end of the block, or
     if the process dies. ``MIGRATION_LOCK = False`` turns it off.
 
-    If the lock is lost, the connection's next change or commit raises ``CommandError``.
+    Raises :class:`LockUnavailable`. If the lock is lost, the connection's next change
+    or commit raises ``CommandError``.
     """
     holder = _get_holder(connection)
     # A migration that calls "migrate" runs under the lock of the outer command.
     if holder in _migration_locks or not conf.get("MIGRATION_LOCK"):
         yield
         return
+    # A failure to connect has nothing to do with the lock.
+    connection.ensure_connection()
     backend = get_backend(connection)
     lock = _SessionLock(backend, backend.attempt_migration_lock(), _LOST)
     with lock.guarding():

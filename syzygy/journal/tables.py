@@ -7,7 +7,8 @@ on MySQL has left to run.
 """
 
 import json
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime
 from functools import cache
@@ -15,13 +16,13 @@ from typing import TypedDict
 
 from django.apps.registry import Apps
 from django.core.management import CommandError
-from django.db import models
+from django.db import DatabaseError, models
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import Model, QuerySet
 from django.utils import timezone
 
-from syzygy.backends import get_backend
+from syzygy.backends import errors, get_backend
 from syzygy.constants import Stage
 from syzygy.journal.records import (
     Definition,
@@ -39,7 +40,7 @@ from syzygy.journal.validation import (
     find_invalid_in_rollout,
 )
 from syzygy.stages.graph import MigrationKey
-from syzygy.utils.output import name_shell
+from syzygy.utils.output import name_shell, say
 
 ROLLOUTS_TABLE = "syzygy_rollout"
 ENTRIES_TABLE = "syzygy_temporary_change"
@@ -126,20 +127,33 @@ class Journal:
     def create_tables(self, statements: Sequence[str]) -> None:
         """Run the statements that :meth:`get_create_sql` has returned."""
         backend = get_backend(self.connection)
-        backend.execute_all(statements)
+        try:
+            backend.execute_all(statements)
+        except DatabaseError as error:
+            if errors.get_code(error) in errors.ACCESS_DENIED:
+                error.add_note(
+                    "To create the journal, the database user needs the privilege "
+                    "CREATE. Nothing was changed."
+                )
+            raise
 
     def get_drop_sql(self) -> list[str]:
         """Return the statements that drop the tables."""
         return [f"DROP TABLE {self.qualify(table)}" for table in self.tables]
 
     def drop_tables_if_empty(self) -> None:
-        """Drop the tables, unless they have a row."""
+        """Drop the tables, unless they have a row, or this user may not drop them."""
         if not self.exists():
             return
-        if self._rollouts().exists() or self._entries().exists():
+        if self._read(self._rollouts()) or self._read(self._entries()):
             return
         backend = get_backend(self.connection)
-        backend.execute_all(self.get_drop_sql())
+        try:
+            with backend.optional():
+                backend.execute_all(self.get_drop_sql())
+        except errors.Declined as reason:
+            say(f"The empty tables of the journal stay, and do no harm: {reason}")
+            return
         self._has_tables = False
 
     def _rollouts(self) -> QuerySet[Model]:
@@ -157,7 +171,7 @@ class Journal:
 
     def _read(self, rows: QuerySet[Model]) -> list[Row]:
         readable: list[Row] = []
-        for row in rows.values():
+        for row in self._fetch(rows):
             if problem := describe_unknown_format(row):
                 self._handle_unknown_format(problem)
             elif problem := self._describe_malformed(row):
@@ -184,6 +198,14 @@ class Journal:
             "the row. Restore it if it was changed. If it was added, delete it in "
             f"{name_shell(self.connection.alias)}:\n{self.format_sql([delete])}"
         )
+
+    def _fetch(self, rows: QuerySet[Model]) -> list[Row]:
+        """Run a query as raw SQL, which ORM caches such as django-cachalot pass on."""
+        if not self.exists():
+            return []
+        compiler = rows.query.get_compiler(connection=self.connection)
+        sql, params = compiler.as_sql()
+        return [vars(row) for row in rows.raw(sql, params)]
 
     def _handle_unknown_format(self, problem: str) -> None:
         raise CommandError(problem)
@@ -403,7 +425,8 @@ class Journal:
         with get_backend(self.connection).read_committed():
             # Unlike select_for_update(), this also takes a lock on SQLite.
             rows.update(status=entry.status.value)
-            for definition in rows.values_list("definition", flat=True):
+            for row in self._fetch(rows):
+                definition = row["definition"]
                 update(definition)
                 rows.update(definition=definition)
 
@@ -491,6 +514,21 @@ class TolerantJournal(Journal):
 
     def _handle_malformed(self, problem: str) -> None:
         self.malformed.add(problem)
+
+
+@contextmanager
+def naming_privileges() -> Iterator[None]:
+    """If the server denies access to the journal, add the privileges to its error."""
+    try:
+        yield
+    except DatabaseError as error:
+        is_denied = errors.get_code(error) in errors.ACCESS_DENIED
+        if is_denied and any(table in str(error) for table in Journal.tables):
+            error.add_note(
+                "The database user needs the privileges SELECT, INSERT, UPDATE and "
+                f"DELETE on {ROLLOUTS_TABLE} and {ENTRIES_TABLE}."
+            )
+        raise
 
 
 def describe_unknown_format(row: Row) -> str | None:

@@ -1,24 +1,14 @@
 """The base classes of Syzygy's commands."""
 
-import signal
 import sys
-from types import FrameType
 from typing import Any
 
 from django.core.management import BaseCommand, CommandParser
 
 from syzygy.checks import without_stages
 from syzygy.management.options import clean
+from syzygy.management.interrupts import handling_signals
 from syzygy.utils.diagnosis import explained, explained_in_notes
-
-_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
-
-
-def _interrupt(number: int, frame: FrameType | None) -> None:
-    # Ignore further signals, so that a second Ctrl+C can't interrupt the cleanup.
-    for stop_signal in _STOP_SIGNALS:
-        signal.signal(stop_signal, signal.SIG_IGN)
-    raise KeyboardInterrupt
 
 
 class Interruptible(BaseCommand):
@@ -26,15 +16,13 @@ class Interruptible(BaseCommand):
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Run the command."""
-        # As the first process of a container, Python would ignore SIGTERM.
-        for stop_signal in _STOP_SIGNALS:
-            signal.signal(stop_signal, _interrupt)
-        try:
-            super().run_from_argv(argv)
-        except KeyboardInterrupt as interrupt:
-            lines = ["\nInterrupted. You can run the command again."]
-            lines += getattr(interrupt, "__notes__", [])
-            sys.exit("\n".join(lines))
+        with handling_signals():
+            try:
+                super().run_from_argv(argv)
+            except KeyboardInterrupt as interrupt:
+                lines = ["\nInterrupted. You can run the command again."]
+                lines += getattr(interrupt, "__notes__", [])
+                sys.exit("\n".join(lines))
 
 
 class Validating(BaseCommand):

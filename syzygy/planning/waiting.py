@@ -16,14 +16,13 @@ from hashlib import sha256
 from typing import NamedTuple
 
 from django.core.management import CommandError
-from django.db import DatabaseError
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
 from syzygy.backends import replicas
 from syzygy.backends.base import Backend
-from syzygy.backends.errors import ACCESS_DENIED, get_code, get_reason
 from syzygy.backends.query_statistics import BlindSpot, parse_query
+from syzygy.backends.errors import Declined
 from syzygy.changes.elements import Elements
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.planning.columns import (
@@ -38,7 +37,7 @@ from syzygy.planning.columns import (
 from syzygy.stages.fields import get_join_table, get_table
 from syzygy.steps.database import Database
 from syzygy.steps.step import Step, StepKind, Steps
-from syzygy.utils.output import say
+from syzygy.utils.output import say, say_once
 from syzygy.utils.states import ModelKey
 
 # Seconds without a query that needs a column, after which the column counts as unused.
@@ -210,10 +209,9 @@ def _get_query_id(alias: str, query: str) -> str:
 def _read_all_calls(backend: Backend, table: str) -> dict[str, int]:
     """Return how often each query that mentions a table has run on one server."""
     try:
-        calls = backend.read_query_statistics(re.escape(table), _TEN_YEARS)
-    except DatabaseError as error:
-        if get_code(error) not in ACCESS_DENIED:
-            raise
+        with backend.optional():
+            calls = backend.read_query_statistics(re.escape(table), _TEN_YEARS)
+    except Declined:
         return {}
     return calls or {}
 
@@ -268,13 +266,7 @@ class _StatisticsReader:
 
     def discover_statistics(self) -> None:
         """Set ``has_statistics`` if a server has statistics that this user may read."""
-        try:
-            self.reads_primary = self._read(self.backend) is not None
-        except DatabaseError as error:
-            if get_code(error) not in ACCESS_DENIED:
-                raise
-            reason = get_reason(error)
-            say(f"Not waiting for running queries, as they can't be read: {reason}")
+        self.reads_primary = self._read_primary() is not None
         if self.reads_primary or self._poll_replicas():
             self.has_statistics = True
 
@@ -318,10 +310,19 @@ class _StatisticsReader:
         """Take a reading from each server that keeps statistics."""
         readings = []
         if self.reads_primary:
-            reading = self._read(self.backend)
+            reading = self._read_primary()
             if reading:
                 readings.append(reading)
         return readings + self._poll_replicas()
+
+    def _read_primary(self) -> _Reading | None:
+        try:
+            with self.backend.optional():
+                return self._read(self.backend)
+        except Declined as reason:
+            message = "Not waiting for running queries, as they can't be read"
+            say_once("statistics", f"{message}: {reason}")
+            return None
 
     def _poll_replicas(self) -> list[_Reading]:
         """Take a reading from each replica, and stop polling those that have none."""

@@ -8,6 +8,7 @@ from textwrap import indent
 from django.core.management import CommandError
 from django.db.migrations.exceptions import IrreversibleError
 
+from syzygy.backends.errors import Declined
 from syzygy.planning.planner import Planner
 from syzygy.planning.post_deploy import PostDeployPlanner
 from syzygy.preview.plan import LongLock, PlannedStep, make_both_plans, make_plan
@@ -100,11 +101,12 @@ def describe_postponed_locks(pre_deploy: Planner, *, has_run: bool) -> Iterator[
     if not pre_deploy.may_concern_large_table(pre_deploy.history.get_state()):
         return
     try:
-        if has_run:
-            plan = _plan_post_deploy(pre_deploy)
-        else:
-            _, plan = make_both_plans(pre_deploy)
-    except (CommandError, IrreversibleError) as error:
+        with database.backend.optional():
+            if has_run:
+                plan = _plan_post_deploy(pre_deploy)
+            else:
+                _, plan = make_both_plans(pre_deploy)
+    except (CommandError, Declined, IrreversibleError) as error:
         yield f"The steps after the rollout can't be planned yet: {error}"
         return
     postponed_keys = {get_key(migration) for migration in postponed}

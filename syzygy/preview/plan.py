@@ -15,7 +15,7 @@ from django.db.migrations.exceptions import IrreversibleError
 
 from syzygy import conf
 from syzygy.backends.base import PROBE_TABLE, UNKNOWN_WORK, Backend
-from syzygy.backends.errors import get_reason
+from syzygy.backends.errors import get_reason, is_cancellation
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
 from syzygy.changes.strategies import destroys_data
@@ -186,6 +186,8 @@ def _preview(planner: Planner, *, validates: bool) -> Generator[Step, None, None
         except (CommandError, IrreversibleError):
             raise
         except Exception as error:
+            if is_cancellation(error):
+                raise
             # The default of a field may be any function. It may write, or need the
             # result of an earlier step, which the preview hasn't run.
             has_tried_to_write = isinstance(error, WriteWhilePlanning)

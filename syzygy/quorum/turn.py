@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from hashlib import sha256
 from typing import NamedTuple
 
@@ -12,7 +12,8 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
 
 from syzygy import conf
-from syzygy.journal.lock import migration_lock
+from syzygy.backends import get_backend
+from syzygy.journal.lock import LockUnavailable, migration_lock
 from syzygy.quorum.backends.cache import CacheQuorum
 from syzygy.quorum.party import Party, QuorumFailed
 from syzygy.utils.diagnosis import summarize
@@ -56,7 +57,7 @@ def waiting_for_turn(
         message = f"--quorum has to be at least 1, not {quorum.size}."
         raise CommandError(message, returncode=2)
     if quorum.size == 1:
-        with migration_lock(connection, say):
+        with _locking_if_needed(connection, is_done, say):
             yield
         return
 
@@ -75,6 +76,23 @@ def waiting_for_turn(
             party.notify(reason)
             raise QuorumFailed(reason, returncode=4) from error
         party.notify()  # Release the parties that joined after the quorum was complete.
+
+
+@contextmanager
+def _locking_if_needed(
+    connection: BaseDatabaseWrapper,
+    is_done: Callable[[], bool],
+    say: Callable[[str], None],
+) -> Iterator[None]:
+    """Hold the migration lock. With nothing pending, do without a file to lock."""
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(migration_lock(connection, say))
+        except LockUnavailable:
+            # A server may lack a connection just because another process is migrating.
+            if not get_backend(connection).locks_files or not is_done():
+                raise
+        yield
 
 
 def _describe_error(error: Exception) -> str:

@@ -4,9 +4,11 @@ import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from django.conf import settings
 from django.core.management import CommandError
 from django.db import DatabaseError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.test.utils import override_settings
 
 from syzygy.backends import get_backend
 from syzygy.utils import internals
@@ -32,7 +34,10 @@ def scratch_database(alias: str) -> Iterator[None]:
     options.pop("pool", None)
     settings_dict["OPTIONS"] = options
 
-    with internals.only_database(alias, settings_dict, _refuse_connection):
+    with (
+        internals.only_database(alias, settings_dict, _refuse_connection),
+        _separate_cache_keys(f"syzygy_rehearsal_{suffix}"),
+    ):
         connection = connections[alias]
         # Until the database has been created, dropping it is expected to fail.
         ignored_errors: tuple[type[Exception], ...] = (DatabaseError, OSError)
@@ -42,9 +47,18 @@ def scratch_database(alias: str) -> Iterator[None]:
             yield
         finally:
             with suppress(*ignored_errors):
-                connection.creation.destroy_test_db(verbosity=0)
+                get_backend(connection).drop_scratch_database()
             # SQLite's own close() leaves the connection to an in-memory database open.
             BaseDatabaseWrapper.close(connection)
+
+
+def _separate_cache_keys(prefix: str) -> override_settings:
+    """Keep a cache of queries from mixing the scratch rows with the real ones."""
+    caches = {
+        alias: {**cache, "KEY_PREFIX": prefix}
+        for alias, cache in settings.CACHES.items()
+    }
+    return override_settings(CACHES=caches)
 
 
 def _refuse_connection(connection: BaseDatabaseWrapper, *_: object) -> None:

@@ -1,11 +1,17 @@
 """Finds the rows that violate a constraint which a pending migration adds."""
 
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, cast
 
-from django.core.exceptions import FieldDoesNotExist, FieldError
-from django.db import DatabaseError, transaction
+from django.core.exceptions import (
+    EmptyResultSet,
+    FieldDoesNotExist,
+    FieldError,
+    ValidationError,
+)
+from django.db import DatabaseError, NotSupportedError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import AddConstraint, AlterField, AlterUniqueTogether
 from django.db.migrations.operations.base import Operation
@@ -21,12 +27,13 @@ from django.db.models import (
     Model,
     OrderBy,
     Q,
+    TextField,
     UniqueConstraint,
 )
-from django.db.models.functions import Length, Round
+from django.db.models.functions import Cast, Length, Round
 
 from syzygy.backends import get_backend
-from syzygy.backends.errors import STATEMENT_TIMEOUT, get_code, get_reason
+from syzygy.backends.errors import STATEMENT_TIMEOUT, Declined, get_code, get_reason
 from syzygy.rows.fields import Rows, exclude_nulls, filter_nulls, get_field
 from syzygy.stages.column_types import can_store, get_kind
 from syzygy.stages.description import flatten
@@ -35,6 +42,16 @@ from syzygy.utils.states import model_key
 # The statement timeout of a count, in seconds, so that a large table doesn't delay the
 # rollout.
 COUNT_TIMEOUT = 3
+# How the ORM rejects a query for a schema that doesn't exist yet. Another postponed
+# operation may add a field, give it its name, or give it the type that a lookup needs.
+_INVALID_QUERY = (
+    FieldDoesNotExist,
+    FieldError,
+    NotSupportedError,
+    TypeError,
+    ValidationError,
+    ValueError,
+)
 
 
 class CannotCheck(Exception):
@@ -85,13 +102,11 @@ def _describe_operation(
     operation: Operation, model: type[Model], connection: BaseDatabaseWrapper
 ) -> Iterator[str]:
     try:
-        violations = list(_get_violations(operation, model))
-    except (FieldDoesNotExist, FieldError) as error:
-        # Another postponed operation adds the field, or gives it this name.
-        yield f"Rows that would stop this migration can't be counted yet: {error}"
-        return
-    for violation in violations:
-        yield from describe_violation(violation, connection)
+        for violation in _get_violations(operation, model):
+            yield from describe_violation(violation, connection)
+    except _INVALID_QUERY as error:
+        reason = get_reason(error)
+        yield f"Rows that would stop this migration can't be counted yet: {reason}"
 
 
 def describe_violation(
@@ -99,7 +114,10 @@ def describe_violation(
 ) -> Iterator[str]:
     """Yield a line with the number of rows and their query, unless there are none."""
     table = violation.rows.model._meta.db_table
-    query = _get_sql(violation.rows, connection)
+    try:
+        query = _get_sql(violation.rows, connection)
+    except EmptyResultSet:  # The condition matches no row.
+        return
     count = _describe_count(query, connection)
     if count is not None:
         yield (
@@ -194,9 +212,12 @@ def _get_field_violations(
         description = f"Values of {column} with more than {places} decimal places"
         yield Violation(description, rounded_keys)
 
-    is_text = get_kind(new_field) == "text"
-    if is_text and not can_store(new_field, old_field):
-        measured_rows = rows.alias(syzygy_length=Length(name))
+    is_limited_text = get_kind(new_field) == "text" and new_field.max_length
+    if is_limited_text and not can_store(new_field, old_field):
+        text: Expression | F = F(name)
+        if get_kind(old_field) != "text":
+            text = Cast(name, TextField())
+        measured_rows = rows.alias(syzygy_length=Length(text))
         long_rows = measured_rows.filter(syzygy_length__gt=new_field.max_length)
         long_keys = long_rows.values("pk")
         yield Violation(f"Values too long for {column}", long_keys)
@@ -296,13 +317,18 @@ def _describe_count(query: str, connection: BaseDatabaseWrapper) -> str | None:
     Returns ``None`` if the query finds no rows.
     """
     backend = get_backend(connection)
+    started = time.monotonic()
     try:
-        with transaction.atomic(using=connection.alias):
+        with backend.optional():
             count = backend.count_rows(query, COUNT_TIMEOUT)
+    except Declined as reason:
+        return f"not counted ({reason})"
     except DatabaseError as error:
-        if get_code(error) in STATEMENT_TIMEOUT:
-            return "not counted, because the table is large"
-        return f"not counted ({get_reason(error)})"
+        # PostgreSQL has the same code for a statement that a user has cancelled.
+        has_expired = time.monotonic() - started >= COUNT_TIMEOUT
+        if get_code(error) not in STATEMENT_TIMEOUT or not has_expired:
+            raise
+        return "not counted, because the table is large"
     if count == 0:
         return None
     return str(count)

@@ -24,6 +24,7 @@ from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.backends.dummy.base import DatabaseWrapper as DummyDatabaseWrapper
 from django.db.migrations import Migration
+from django.db.backends.utils import CursorWrapper
 from django.db.migrations.autodetector import MigrationAutodetector
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.recorder import MigrationRecorder
@@ -150,6 +151,15 @@ def watching_broken_files() -> Iterator[None]:
         reloader: Any = autoreload
         reloader._error_files.extend(paths)
         raise
+
+
+def cursor_without_database(
+    connection: BaseDatabaseWrapper,
+) -> AbstractContextManager[CursorWrapper]:
+    """Return a cursor on the same server, with which the database can be dropped."""
+    private: Any = connection
+    cursor: AbstractContextManager[CursorWrapper] = private._nodb_cursor()
+    return cursor
 
 
 # Private methods that Syzygy overrides. Each class offers public hooks in their place.

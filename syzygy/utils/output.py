@@ -35,6 +35,8 @@ class _Output:
     # Whether the last line of the terminal shows progress, and has to be overwritten.
     has_progress_line: bool = False
     last_progress_at: float = field(default_factory=time.monotonic)
+    # The topics that say_once() has printed a message about.
+    topics: set[str] = field(default_factory=set)
 
     def begin_line(self) -> None:
         """Move to the beginning of an empty line."""
@@ -117,6 +119,15 @@ def say(message: str) -> None:
         message = f"    {message}"
     output.stream.write(message)
     output.stream.flush()
+
+
+def say_once(topic: str, message: str) -> None:
+    """Print a message, unless the command has printed one about the same topic."""
+    output = _current.get()
+    if output is None or topic in output.topics:
+        return
+    output.topics.add(topic)
+    say(message)
 
 
 def show_progress(message: str) -> None:

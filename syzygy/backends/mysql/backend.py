@@ -410,10 +410,9 @@ class MySQLBackend(Backend):
                 yield False
             yield from self._confirm_session()
         finally:
-            # A closed session has already lost its locks. An open session holds the
-            # lock once for each successful GET_LOCK(), so a single RELEASE_LOCK()
-            # wouldn't be enough.
-            server.clean_up_session(self.connection, "DO RELEASE_ALL_LOCKS()")
+            # The caller may have locks of its own, which stay.
+            release = f"DO RELEASE_LOCK({_MIGRATION_LOCK})"
+            server.clean_up_session(self.connection, release)
 
     def attempt_work_locks(self, names: Sequence[str]) -> Generator[bool, None, None]:
         try:

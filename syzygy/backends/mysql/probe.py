@@ -95,7 +95,7 @@ class Prober:
                 definition = result.definition
             return self._try_once(definition, statement.sql)
         except DatabaseError as error:
-            if not self.backend.connection.is_usable():
+            if errors.is_cancellation(error):
                 raise
             reason = errors.get_reason(error).rstrip(".")
             raise errors.CannotProbe(reason) from error

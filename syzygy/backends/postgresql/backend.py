@@ -3,7 +3,7 @@
 import re
 import string
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from django.db import DatabaseError, NotSupportedError, transaction
@@ -21,6 +21,7 @@ from syzygy.backends.base import (
 )
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import (
+    advisory_locks,
     locks,
     privileges,
     tenant_schemas,
@@ -28,6 +29,7 @@ from syzygy.backends.postgresql import (
 )
 from syzygy.backends.postgresql.editor import PostgreSQLEditor
 from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
+from syzygy.utils import internals
 from syzygy.utils.internals import Constraints
 from syzygy.utils.sql.text import SQL
 
@@ -177,31 +179,7 @@ _FIND_QUERIES = """
 # The error codes if pg_stat_statements isn't installed, or isn't loaded.
 _NO_STATISTICS = {*errors.UNDEFINED_TABLE, "55000"}
 
-# The migration lock and the work locks.
-
-# Keeps the server from ending a connection that does nothing but hold a lock.
-_DISABLE_IDLE_TIMEOUTS = """
-    SELECT set_config(name, '0', true)
-    FROM (VALUES ('idle_in_transaction_session_timeout'), ('transaction_timeout'))
-        AS timeouts (name)
-    WHERE current_setting(name, true) IS NOT NULL
-"""
-_TRY_LOCKS = """
-    SELECT bool_and(pg_try_advisory_xact_lock(hashtext(name), {schema}))
-    FROM unnest(ARRAY[{names}]) AS name
-"""
 _CHANGES_ROWS = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE)\b", re.IGNORECASE)
-_NO_TRANSACTION = 0  # libpq's PQTRANS_IDLE.
-_FIND_MIGRATION_LOCK_HOLDER = """
-    SELECT concat('held by process ', pid,
-        ' of the role ' || usename,
-        ' from ' || client_addr)
-    FROM pg_locks
-    JOIN pg_stat_activity USING (pid)
-    WHERE locktype = 'advisory' AND granted AND datname = current_database()
-        AND classid = hashtext('syzygy migrate')::oid
-        AND objid = hashtext(%s)::oid
-"""
 
 # Replicas.
 
@@ -267,7 +245,10 @@ class PostgreSQLBackend(Backend):
         milliseconds = round(timeout * 1000)
         with transaction.atomic(self.connection.alias):
             self.execute(f"SET LOCAL statement_timeout = {milliseconds}")
-            return super().count_rows(query, timeout)
+            count = super().count_rows(query, timeout)
+            # Otherwise the timeout would last until the caller's transaction ends.
+            transaction.set_rollback(True, self.connection.alias)
+        return count
 
     def migration_transaction(
         self, *, sees_commits: bool
@@ -387,11 +368,13 @@ class PostgreSQLBackend(Backend):
                     self.execute(f"SET SESSION {name} = {milliseconds}")
 
     def _is_pooled(self) -> bool:
-        """Return whether the connection leads through a pooler such as PgBouncer."""
-        actual_pid = self.query_value("SELECT pg_backend_pid()")
-        # A pooler makes up the process ID that it reports to the driver.
-        reported_pid = self.connection.connection.info.backend_pid
-        return bool(actual_pid != reported_pid)
+        return advisory_locks.has_pooler(self)
+
+    def can_interrupt_statements(self) -> bool:
+        # Imported here, because the module needs one of the two drivers.
+        from django.db.backends.postgresql.psycopg_any import is_psycopg3
+
+        return bool(is_psycopg3)
 
     def copy_connection(self) -> BaseDatabaseWrapper:
         connection = self.connection.copy()
@@ -500,7 +483,11 @@ class PostgreSQLBackend(Backend):
 
     def blocks_clients(self, new_tables: Collection[str]) -> bool:
         ignored = [self.quote(table) for table in ("django_migrations", *new_tables)]
-        return bool(self.query_rows(_FIND_OWN_LOCKS, ignored))
+        try:
+            with self.optional():
+                return bool(self.query_rows(_FIND_OWN_LOCKS, ignored))
+        except errors.Declined:
+            return True  # The host hides pg_locks.
 
     def find_blocker(self, statement: str) -> Blocker | None:
         with transaction.atomic(self.connection.alias):
@@ -528,7 +515,8 @@ class PostgreSQLBackend(Backend):
         self, pattern: str, seconds: int
     ) -> dict[str, int] | None:
         try:
-            return dict(self.query_rows(_FIND_QUERIES, pattern))
+            with self.savepoint():
+                return dict(self.query_rows(_FIND_QUERIES, pattern))
         except DatabaseError as error:
             if errors.get_code(error) not in _NO_STATISTICS:
                 raise
@@ -538,40 +526,17 @@ class PostgreSQLBackend(Backend):
         return self.attempt_work_locks(["migrate"])
 
     def attempt_work_locks(self, names: Sequence[str]) -> Generator[bool, None, None]:
-        # An open transaction of a separate connection holds the lock, so that it works
-        # through PgBouncer. No process waits inside a transaction or keeps a snapshot,
-        # because CREATE INDEX CONCURRENTLY would wait for that.
-        try_locks = self._get_try_locks_sql(names)
-        connection = self.copy_connection()
-        with closing(connection), connection.cursor() as cursor:
-            while True:
-                cursor.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
-                cursor.execute(_DISABLE_IDLE_TIMEOUTS)
-                cursor.execute(try_locks)
-                has_locks = cursor.fetchone()[0]
-                if has_locks:
-                    break
-                cursor.execute("ROLLBACK")
-                yield False
-            while True:
-                yield True
-                cursor.execute("SELECT 1")  # It fails if the locks are lost.
+        # The schema is read here, because the lock's connection may have another.
+        yield from advisory_locks.attempt(self, names, self._find_history_schema())
 
     def committing_separately(self, sql: str) -> AbstractContextManager[object]:
         # DDL with a lock timeout has a transaction already. Other DDL may refuse one.
         if not _CHANGES_ROWS.match(sql):
             return nullcontext()
         # Django doesn't know of a transaction that a RunSQL has begun.
-        if self.connection.connection.info.transaction_status != _NO_TRANSACTION:
+        if advisory_locks.is_in_transaction(self):
             return nullcontext()
         return transaction.atomic(self.connection.alias)
-
-    def _get_try_locks_sql(self, names: Sequence[str]) -> str:
-        """Return the query that takes work locks, and tells whether it got them all."""
-        # The schema is read here, because the lock's connection may have another.
-        schema_hash = self.interpolate("hashtext(%s)", [self._find_history_schema()])
-        literals = ", ".join(f"'syzygy {name}'" for name in names)
-        return _TRY_LOCKS.format(schema=schema_hash, names=literals)
 
     def _find_history_schema(self) -> str:
         """Return the schema that has ``django_migrations``, or is going to get it.
@@ -582,9 +547,7 @@ class PostgreSQLBackend(Backend):
         return str(self.query_value(_FIND_BESIDE_HISTORY, [], tenant) or "")
 
     def describe_migration_lock_holder(self) -> str | None:
-        schema = self._find_history_schema()
-        description: str | None = self.query_value(_FIND_MIGRATION_LOCK_HOLDER, schema)
-        return description
+        return advisory_locks.describe_holder(self, self._find_history_schema())
 
     def get_block_writes_sql(self, table: str) -> list[str]:
         return [f"LOCK TABLE {self.quote(table)} IN SHARE ROW EXCLUSIVE MODE"]
@@ -598,6 +561,13 @@ class PostgreSQLBackend(Backend):
         if "CockroachDB" in version:
             return "CockroachDB"
         return None
+
+    def drop_scratch_database(self) -> None:
+        name = self.quote(self.connection.settings_dict["NAME"])
+        self.connection.close()
+        with internals.cursor_without_database(self.connection) as cursor:
+            # A pooler keeps its connections to the database open.
+            cursor.execute(f"DROP DATABASE {name} WITH (FORCE)")
 
     def read_server_id(self) -> str:
         # A standby has the same system identifier as its primary, but it hasn't started

@@ -8,9 +8,9 @@ PostgreSQL's manual.
 
 import time
 
-from syzygy.backends import timeouts
+from syzygy.backends import errors, timeouts
 from syzygy.backends.base import Backend
-from syzygy.utils.output import say
+from syzygy.utils.output import say, say_once
 
 _POLL_SECONDS = 0.1
 # Short transactions end all the time, so only a longer wait is reported.
@@ -68,6 +68,15 @@ def wait_for_older_transactions(backend: Backend, table: str) -> None:
 
 
 def _find_snapshots(backend: Backend) -> dict[str, str]:
-    """Return a description of each transaction with a snapshot, by its virtual ID."""
-    rows = backend.query_rows(_FIND_SNAPSHOTS)
+    """Return a description of each transaction with a snapshot, by its virtual ID.
+
+    If the host hides its sessions, there is no transaction to wait for.
+    """
+    try:
+        with backend.optional():
+            rows = backend.query_rows(_FIND_SNAPSHOTS)
+    except errors.Declined as reason:
+        message = f"Not waiting for older transactions, as they can't be read: {reason}"
+        say_once("snapshots", message)
+        return {}
     return {key: " ".join(description.split()) for key, description in rows}

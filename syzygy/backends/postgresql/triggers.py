@@ -40,10 +40,14 @@ def get_create_sql(table: str, name: str, function: str, code: str) -> list[str]
     by logical replication. Triggers fire in the order of their names, so the tilde puts
     this trigger after those of the project.
     """
+    # A string in the code may contain the delimiter.
+    tag = "syzygy"
+    while f"${tag}$" in code:
+        tag += "_"
     # The function may exist, because it outlives a table that is restored.
     return [
         f"CREATE OR REPLACE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql AS "
-        f"$syzygy$BEGIN {code}; RETURN NEW; END$syzygy$",
+        f"${tag}$BEGIN {code}; RETURN NEW; END${tag}$",
         f'CREATE TRIGGER "~{name}" BEFORE INSERT OR UPDATE ON {table} '
         f"FOR EACH ROW EXECUTE FUNCTION {function}()",
         f'ALTER TABLE {table} ENABLE ALWAYS TRIGGER "~{name}"',

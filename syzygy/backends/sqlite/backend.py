@@ -3,7 +3,6 @@
 import os
 import re
 import sqlite3
-import tempfile
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -16,7 +15,13 @@ from django.db.models import Field
 from syzygy.backends.base import Backend, Column
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.sqlite.editor import SQLiteEditor
-from syzygy.backends.sqlite.file_locks import lock_all, open_lock_file, read_file_ids
+from syzygy.backends.sqlite.file_locks import (
+    lock_all,
+    open_lock_file,
+    read_file_ids,
+    require_locks,
+)
+from syzygy.backends.sqlite.memory_locks import attempt_in_memory
 from syzygy.backends.sqlite.objects import read_objects
 from syzygy.backends.statements import Access, Statement, TableSize
 from syzygy.utils.sql.locks import Blocks, Lock, Work
@@ -64,6 +69,7 @@ class SQLiteBackend(Backend):
     editor_class = SQLiteEditor
     sql_create_triggers = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
     has_sized_types = False
+    locks_files = True
     sql_is_same = "{} IS {}"
     sql_assign = "{} = {}"
     sql_random_uuid = {"char(32)": "lower(hex(randomblob(16)))"}
@@ -186,8 +192,13 @@ class SQLiteBackend(Backend):
         return self.attempt_work_locks([_MIGRATION_LOCK])
 
     def attempt_work_locks(self, names: Sequence[str]) -> Generator[bool, None, None]:
+        database_file = self._find_file()
+        if not database_file:
+            yield from attempt_in_memory(self.connection.alias, names)
+            return
         # Each lock is a lock on a file beside the database.
-        paths = [self._get_lock_path(name) for name in names]
+        require_locks(Path(database_file).parent)
+        paths = [_get_lock_path(database_file, name) for name in names]
         while True:
             with ExitStack() as taken_locks:
                 if lock_all(paths, taken_locks):
@@ -198,8 +209,9 @@ class SQLiteBackend(Backend):
             yield False
 
     def describe_migration_lock_holder(self) -> str | None:
-        path = self._get_lock_path(_MIGRATION_LOCK)
-        if not path.exists():
+        database_file = self._find_file()
+        path = _get_lock_path(database_file, _MIGRATION_LOCK)
+        if not database_file or not path.exists():
             return None
         with open_lock_file(path, os.O_RDONLY) as file:
             is_free = locks.lock(file, locks.LOCK_SH | locks.LOCK_NB)
@@ -207,11 +219,12 @@ class SQLiteBackend(Backend):
             return None
         return f"held by the process that has {path} open"
 
-    def _get_lock_path(self, name: str) -> Path:
+    def _find_file(self) -> str:
+        """Return the path of the database, or "" if the database is in memory."""
         databases = self.query_rows("PRAGMA database_list")
-        _, _, database_path = databases[0]
-        if not database_path:
-            # The database is in memory, so only this process's threads can use it.
-            file_name = f"{os.getpid()}-{self.connection.alias}"
-            database_path = f"{tempfile.gettempdir()}/{file_name}"
-        return Path(f"{database_path}-{name}-lock")
+        _, _, path = databases[0]
+        return str(path)
+
+
+def _get_lock_path(database_file: str, name: str) -> Path:
+    return Path(f"{database_file}-{name}-lock")

@@ -4,10 +4,29 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import TextIO
 
 from django.core.files import locks
 from django.core.management import CommandError
+
+from syzygy.backends.errors import CannotLock
+
+
+def require_locks(folder: Path) -> None:
+    """Raise ``CannotLock`` unless a new file in a folder can be created and locked.
+
+    On some platforms, Django reports a file that can't be locked like one that another
+    process has locked. But no other process knows this file.
+    """
+    try:
+        with TemporaryFile(dir=folder) as file:
+            is_locked = locks.lock(file, locks.LOCK_EX | locks.LOCK_NB)
+    except OSError as error:
+        message = f"It needs to create and lock a file in {folder}: {error.strerror}."
+        raise CannotLock(message) from error
+    if not is_locked:
+        raise CannotLock(f"Files can't be locked in {folder}.")
 
 
 def lock_all(paths: Sequence[Path], taken_locks: ExitStack) -> bool:

@@ -1,0 +1,166 @@
+"""The migration lock and the work locks.
+
+An open transaction of a second connection holds the locks, so that they work through
+PgBouncer. All locks of a command share that connection: a nested lock is taken after a
+savepoint, and released by the rollback to it. No process keeps a snapshot while it
+waits, because CREATE INDEX CONCURRENTLY would wait for that.
+"""
+
+import os
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from threading import Timer
+
+from django.db import OperationalError
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from syzygy.backends import errors
+from syzygy.backends.base import Backend
+
+# Seconds for which one of the two connections waits for a pool to serve it.
+POOL_SECONDS = 10
+
+_NO_TRANSACTION = 0  # libpq's PQTRANS_IDLE.
+# Keeps the server from ending a connection that does nothing but hold a lock.
+_DISABLE_IDLE_TIMEOUTS = """
+    SELECT set_config(name, '0', true)
+    FROM (VALUES ('idle_in_transaction_session_timeout'), ('transaction_timeout'))
+        AS timeouts (name)
+    WHERE current_setting(name, true) IS NOT NULL
+"""
+_TRY_LOCKS = """
+    SELECT bool_and(pg_try_advisory_xact_lock(hashtext(name), {schema}))
+    FROM unnest(ARRAY[{names}]) AS name
+"""
+_FIND_HOLDER = """
+    SELECT pid FROM pg_locks
+    JOIN pg_database ON pg_database.oid = database
+    WHERE locktype = 'advisory' AND granted AND datname = current_database()
+        AND classid = hashtext('syzygy migrate')::oid
+        AND objid = hashtext(%s)::oid
+"""
+_DESCRIBE_PROCESS = """
+    SELECT concat(' of the role ' || usename, ' from ' || client_addr)
+    FROM pg_stat_activity WHERE pid = %s
+"""
+
+# The connection that holds the locks, by the connection that migrates. The key has the
+# ID of the process, because a forked process can't use the connection of its parent.
+_holders: dict[tuple[int, BaseDatabaseWrapper], Backend] = {}
+
+
+def attempt(
+    backend: Backend, names: Sequence[str], schema: str
+) -> Generator[bool, None, None]:
+    """See :meth:`Backend.attempt_work_locks`. The locks belong to ``schema``."""
+    schema_hash = backend.interpolate("hashtext(%s)", [schema])
+    literals = ", ".join(f"'syzygy {name}'" for name in names)
+    try_locks = _TRY_LOCKS.format(schema=schema_hash, names=literals)
+    is_pooled = has_pooler(backend)
+    with (
+        _connecting(backend, is_pooled=is_pooled) as holder,
+        # Unlike the connection, a cursor never opens a new session.
+        holder.connection.cursor() as cursor,
+    ):
+        while True:
+            with _scope_of_locks(holder):
+                if holder.query_value(try_locks):
+                    if is_pooled:
+                        _require_answer(backend, other=holder)
+                    while True:
+                        yield True
+                        cursor.execute("SELECT 1")  # It fails if the locks are lost.
+            yield False
+
+
+@contextmanager
+def _connecting(backend: Backend, *, is_pooled: bool) -> Iterator[Backend]:
+    """Provide the connection that holds the locks. The outermost block closes it."""
+    key = os.getpid(), backend.connection
+    if key in _holders:
+        yield _holders[key]
+        return
+    with closing(backend.copy_connection()) as connection:
+        holder = Backend(connection)
+        try:
+            if is_pooled:
+                _require_answer(holder, other=backend)
+            connection.ensure_connection()
+        except OperationalError as error:
+            reason = errors.get_reason(error)
+            message = f"It needs a second connection, which was refused: {reason}"
+            raise errors.CannotLock(message) from error
+        _holders[key] = holder
+        try:
+            yield holder
+        finally:
+            del _holders[key]
+
+
+@contextmanager
+def _scope_of_locks(holder: Backend) -> Iterator[None]:
+    """Release the locks that the block takes, and no others, at its end."""
+    if is_in_transaction(holder):
+        holder.execute("SAVEPOINT locks")
+        release = ["ROLLBACK TO locks", "RELEASE locks"]
+    else:
+        holder.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
+        holder.execute(_DISABLE_IDLE_TIMEOUTS)
+        release = ["ROLLBACK"]
+    session = holder.connection.connection
+    try:
+        yield
+    finally:
+        # A session that has ended has no locks. The next check or attempt reports that.
+        if not session.closed:
+            with suppress(OperationalError):
+                for statement in release:
+                    holder.execute(statement)
+
+
+def _require_answer(backend: Backend, other: Backend) -> None:
+    """Raise ``CannotLock`` if a pool can't serve a connection beside the ``other`` one.
+
+    A pooler lets the query wait until the other connection is closed. In session mode
+    that is the connection that migrates, and in transaction mode the holder.
+    """
+    session = other.connection.connection
+    timer = Timer(POOL_SECONDS, session.close)
+    timer.start()
+    try:
+        backend.execute("SELECT 1")
+    finally:
+        timer.cancel()
+        timer.join()
+    if session.closed:
+        other.connection.close()
+        raise errors.CannotLock(
+            "It needs a second connection, and the pool had none free for "
+            f"{POOL_SECONDS} seconds."
+        )
+
+
+def has_pooler(backend: Backend) -> bool:
+    """Return whether the connection leads through a pooler such as PgBouncer."""
+    actual_pid = backend.query_value("SELECT pg_backend_pid()")
+    # A pooler makes up the process ID that it reports to the driver.
+    reported_pid = backend.connection.connection.info.backend_pid
+    return bool(actual_pid != reported_pid)
+
+
+def is_in_transaction(backend: Backend) -> bool:
+    """Return whether the session has a transaction, even one unknown to Django."""
+    status = backend.connection.connection.info.transaction_status
+    return bool(status != _NO_TRANSACTION)
+
+
+def describe_holder(backend: Backend, schema: str) -> str | None:
+    """See :meth:`Backend.describe_migration_lock_holder`."""
+    pid = backend.query_value(_FIND_HOLDER, schema)
+    if pid is None:
+        return None
+    details = ""
+    # Some hosts hide pg_stat_activity.
+    with suppress(errors.Declined), backend.optional():
+        details = backend.query_value(_DESCRIBE_PROCESS, pid) or ""
+    return f"held by process {pid}{details}"
