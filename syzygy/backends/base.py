@@ -502,6 +502,14 @@ class Backend:
         )
         return [worst_case]
 
+    def find_missing_probe_privilege(self) -> str | None:
+        """Return what this user needs to try statements on a copy, or ``None``.
+
+        The result is like that of :meth:`find_missing_trigger_privilege`. Without the
+        privilege, :meth:`analyze` judges a statement by its text and the catalog.
+        """
+        return None
+
     def get_online_sql(self, statement: Statement, forecast: Forecast) -> str:
         """Return the SQL that is sent for a statement if its table is guarded.
 
@@ -610,9 +618,17 @@ class Backend:
         """Return the names of all triggers on a table."""
         raise self._unsupported("sync triggers")
 
-    def can_see_triggers(self) -> bool:
-        """Return whether the catalog shows triggers to this user."""
+    def can_see_triggers(self, table: str) -> bool:
+        """Return whether the catalog shows the triggers of a table to this user."""
         return True
+
+    def find_missing_trigger_privilege(self, table: str) -> str | None:
+        """Return what this user needs to create sync triggers, or ``None``.
+
+        The result names privileges or a setting, and can follow the word "needs". This
+        only reads. The table doesn't have to exist.
+        """
+        return None
 
     def has_sync_triggers(self, name: str) -> bool:
         """Return whether any table has one of the sync triggers of this name."""

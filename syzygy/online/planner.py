@@ -261,11 +261,20 @@ class OnlinePlanner:
                 continue
             if not swap.columns:
                 continue
+            missing = self._find_missing_trigger_privilege(table)
+            if missing:
+                self.obstacle = f"for a shadow column, the role needs {missing}"
+                self.remedy = "Grant that to the role that migrates."
+                continue
             if self._depends_on_earlier_step(swap):
                 name = unquote(table)
                 caveat = f"what depends on the columns of {name} is looked up later"
                 self.caveats.append(caveat)
             yield swap
+
+    def _find_missing_trigger_privilege(self, table: str) -> str | None:
+        current_name = unquote(self._get_current_name(table))
+        return self.backend.find_missing_trigger_privilege(current_name)
 
     def _find_retyped_tables(self) -> list[str]:
         tables = []

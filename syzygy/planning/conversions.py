@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 
 from django.db.migrations import Migration
+from django.core.management import CommandError
 from django.db.migrations.state import ProjectState
 
 from syzygy.backends import timeouts
@@ -40,7 +41,7 @@ def has_triggers(database: Database, conversion: Conversion) -> bool:
     is_planned = database.forecast.triggers.get(trigger_name)
     if is_planned is not None:  # An earlier step creates or drops the triggers.
         return is_planned
-    if database.is_preview and not database.backend.can_see_triggers():
+    if database.is_preview and not database.backend.can_see_triggers(conversion.table):
         return conversion.is_backfilled(database.journal)
     return conversion.has_triggers()
 
@@ -188,6 +189,18 @@ class Synchronizer:
             if not strategy.has_old_release_both_sides(rollout):
                 self._selected.append(operation)
 
+    def refuse_missing_privileges(self) -> None:
+        """Raise ``CommandError`` unless the selected conversions can get triggers."""
+        # A preview may run with another database role.
+        if not self._selected or self.database.is_preview:
+            return
+        state = self.history.get_state(self.schedule.migration_plan)
+        for migration in [*self.schedule.selected, *self.loader.get_unapplied()]:
+            for app_label, operation in find_conversions([migration]):
+                conversion = operation.bind(self.connection, app_label, state)
+                if conversion is not None and operation in self._selected:
+                    _require_trigger_privilege(conversion, migration)
+
     def check_rows(self) -> Steps:
         """Yield the steps that fail if a row can't be converted. They change nothing.
 
@@ -319,6 +332,17 @@ class Synchronizer:
         key = migration.app_label, migration.name
         ancestors = self.loader.graph.forwards_plan(key)
         return any(ancestor in pending for ancestor in ancestors)
+
+
+def _require_trigger_privilege(conversion: Conversion, migration: Migration) -> None:
+    missing = conversion.backend.find_missing_trigger_privilege(conversion.table)
+    if missing and not conversion.has_triggers():
+        raise CommandError(
+            f"{migration}: To create the sync triggers of {conversion.table}, the "
+            f"database user needs {missing}. Nothing was applied.\n"
+            "Ask an administrator for that, and run the command again. Or stop the "
+            "release that is running, and run the command without --pre-deploy."
+        )
 
 
 def _get_strategy(app_label: str, operation: ConvertFields) -> ConvertFieldsStrategy:

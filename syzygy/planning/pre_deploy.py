@@ -94,6 +94,7 @@ class PreDeployPlanner(Planner):
         if self._has_rollout():
             rollout = self._get_rollout(schema)
             self.synchronizer.select(rollout)
+            self.synchronizer.refuse_missing_privileges()
         yield from self.synchronizer.check_rows()
 
     def _precede_migrations(self, schema: TransitionalSchema) -> Steps:

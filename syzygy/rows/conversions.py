@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from django.core.management import CommandError
+from django.db import DatabaseError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import names_digest
 from django.db.models import BinaryField, BooleanField, Field, Model
@@ -18,8 +19,8 @@ from django.db.models.functions import Cast
 from django.db.models.sql import Query
 from django.db.models.sql.where import WhereNode
 
-from syzygy.backends import get_backend
 from syzygy.backends.base import SYNC_TRIGGER_PREFIX, Backend, SyncedSide
+from syzygy.backends import errors, get_backend
 from syzygy.journal.records import Entry, EntryStatus, Kind
 from syzygy.journal.tables import Journal
 from syzygy.rows import batches, timestamps
@@ -151,6 +152,20 @@ class Conversion:
         old, new = self._describe_sides()
         return self.backend.get_create_triggers_sql(self.table, name, old, new)
 
+    def get_drop_triggers_sql(self) -> list[str]:
+        """Return the statements that drop the sync triggers, if they may exist."""
+        # Even with IF EXISTS, MariaDB demands the privileges to create a trigger.
+        if self.backend.find_missing_trigger_privilege(self.table):
+            is_on_record = self.find_entry(Journal(self.connection)) is not None
+            if not is_on_record and not self._has_any_trigger():
+                return []
+        return self.backend.get_drop_triggers_sql(self.find_trigger_name())
+
+    def _has_any_trigger(self) -> bool:
+        prefix = self._get_trigger_prefix()
+        triggers = self.backend.find_triggers(self.table)
+        return any(trigger.startswith(prefix) for trigger in triggers)
+
     def _describe_sides(self) -> tuple[SyncedSide, SyncedSide]:
         """Return the SQL of the sync triggers for the old and the new side."""
         old_side = self.backwards
@@ -196,16 +211,24 @@ class Conversion:
         """Raise ``CommandError`` if a side can't be computed for a row.
 
         Changes nothing. The table doesn't need to have the columns of that side yet.
+        Without the privilege to create a temporary table, no row is checked.
         """
         rows = self._get_rows()
         warning = self.backend.conversion_warning
         if warning and rows.count() > batches.STRETCH:
             say(warning.format(table=self.table))
         try_batch = partial(self._store_temporarily, side)
-        # The batches may be large, because they lock no row.
-        batches.run_in_batches(
-            rows, try_batch, minimum_size=batches.STRETCH, locks_rows=False
-        )
+        try:
+            # The batches may be large, because they lock no row.
+            batches.run_in_batches(
+                rows, try_batch, minimum_size=batches.STRETCH, locks_rows=False
+            )
+        except DatabaseError as error:
+            # The backfill also finds such a row, and the verification follows it.
+            if errors.get_code(error) not in errors.ACCESS_DENIED:
+                raise
+            reason = errors.get_reason(error)
+            say(f"The rows can't be tried in a temporary table first: {reason}")
 
     def require_visible_rows(self) -> None:
         """Raise ``CommandError`` if row-level security may hide rows of the table."""

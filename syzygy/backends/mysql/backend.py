@@ -7,8 +7,7 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
-from django.core.management import CommandError
-from django.db import DatabaseError, ProgrammingError
+from django.db import ProgrammingError
 from django.db.models import CharField, Field, TextField
 
 from syzygy.backends import errors
@@ -21,7 +20,15 @@ from syzygy.backends.base import (
     Progress,
 )
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.mysql import binlog, digests, locks, online, probe, server
+from syzygy.backends.mysql import (
+    binlog,
+    digests,
+    locks,
+    online,
+    privileges,
+    probe,
+    server,
+)
 from syzygy.backends.mysql.editor import MySQLEditor
 from syzygy.backends.mysql.online import Algorithm
 from syzygy.backends.query_statistics import BlindSpot
@@ -104,7 +111,6 @@ _WORK_LOCK = "CONCAT('syzygy:', SHA2(CONCAT(DATABASE(), ' ', %s), 224))"
 # found a word in a RunSQL that isn't a table name (1064: syntax error, 1103: incorrect
 # table name).
 _NO_TABLE = {*errors.UNDEFINED_TABLE, 1064, 1103}
-_NEEDS_SUPER_PRIVILEGE = 1419
 
 
 class MySQLBackend(Backend):
@@ -262,6 +268,12 @@ class MySQLBackend(Backend):
             return []
         return [access]
 
+    def find_missing_probe_privilege(self) -> str | None:
+        missing = privileges.find_missing(self, probe.COPY, probe.PRIVILEGES)
+        if not missing:
+            return None
+        return f"the privileges {', '.join(missing)} on {probe.COPY}"
+
     def get_online_sql(self, statement: Statement, forecast: Forecast) -> str:
         sql = statement.sql
         if not online.takes_algorithm(sql) or online.checks_foreign_key(sql):
@@ -328,26 +340,25 @@ class MySQLBackend(Backend):
     def find_triggers(self, table: str) -> list[str]:
         return self.query_values(_FIND_TRIGGERS, table)
 
-    def can_see_triggers(self) -> bool:
-        for grant in self.query_values("SHOW GRANTS"):
-            if "TRIGGER" in grant or "ALL PRIVILEGES" in grant:
-                return True
-        return False
+    def can_see_triggers(self, table: str) -> bool:
+        return not privileges.find_missing(self, table, ["TRIGGER"])
+
+    def find_missing_trigger_privilege(self, table: str) -> str | None:
+        missing = []
+        if not self.can_see_triggers(table):
+            missing.append(f"the privilege TRIGGER on {table}")
+        if privileges.is_distrusted(self):
+            missing.append(
+                "the server's setting log_bin_trust_function_creators = 1, because "
+                "the server writes a binary log"
+            )
+        return " and ".join(missing) or None
 
     def has_sync_triggers(self, name: str) -> bool:
         return bool(self.query_rows(_FIND_SYNC_TRIGGERS, name))
 
     def create_triggers(self, table: str, statements: Sequence[str]) -> None:
-        try:
-            super().create_triggers(table, statements)
-        except DatabaseError as error:
-            if errors.get_code(error) != _NEEDS_SUPER_PRIVILEGE:
-                raise
-            raise CommandError(
-                "This user may not create triggers while the server writes a binary "
-                "log. Let an administrator run this, and run the command again:\n"
-                "SET GLOBAL log_bin_trust_function_creators = 1;"
-            ) from error
+        super().create_triggers(table, statements)
         account = self.query_value("SELECT current_user()")
         say(
             f"The sync triggers of {table} run as the account {account}. Don't drop "

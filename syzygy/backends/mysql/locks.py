@@ -2,7 +2,7 @@
 
 from syzygy.backends import errors
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.mysql import online, probe
+from syzygy.backends.mysql import offline, online, probe
 from syzygy.backends.mysql.online import Algorithm, Refusal
 from syzygy.backends.statements import Access, Statement
 from syzygy.utils.sql.locks import ROW_LOCKS, Blocks, Lock, Work
@@ -61,6 +61,9 @@ def _analyze_alteration(
         result = prober.probe(statement, forecast)
     except errors.CannotProbe as error:
         assumption = f"the statement can't be tried on an empty copy: {error}"
+        if offline.runs_online(prober.backend, statement, forecast):
+            work = _estimate_work_in_place(statement.sql)
+            return Access(statement.table, ONLINE, work, assumption)
         return _assume_copy(statement, assumption)
     return _interpret(statement, result)
 

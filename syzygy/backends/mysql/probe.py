@@ -24,6 +24,7 @@ from syzygy.utils.sql.text import NAME, parse
 # The name differs from PROBE_TABLE, because a temporary table hides a real table of the
 # same name.
 COPY = f"{PROBE_TABLE}_copy"
+PRIVILEGES = ("CREATE", "ALTER", "INSERT", "DROP")
 # This lock lets one process at a time use the copy. So if the new holder of the lock
 # finds a copy, that copy is a leftover.
 _LOCK = "CONCAT('syzygy?', SHA2(DATABASE(), 224))"
@@ -116,6 +117,9 @@ class Prober:
         # accident.
         if self.backend.query_rows(_FIND_READ_ONLY):
             raise errors.CannotProbe("the server or the session is read-only")
+        missing = self.backend.find_missing_probe_privilege()
+        if missing:
+            raise errors.CannotProbe(f"the account needs {missing}")
         if not re.search(r"^\) ENGINE=InnoDB\b", definition, re.MULTILINE):
             raise errors.CannotProbe("the table's engine isn't InnoDB")
         with closing(self.backend.copy_connection()) as connection:

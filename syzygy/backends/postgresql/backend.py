@@ -331,6 +331,9 @@ class PostgreSQLBackend(Backend):
     def find_obstacle(self, statement: Statement) -> Obstacle | None:
         return locks.find_obstacle(statement)
 
+    def find_missing_probe_privilege(self) -> str | None:
+        return privileges.find_missing_for_probes(self)
+
     def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
         return locks.analyze(self, statement, forecast)
 
@@ -421,6 +424,10 @@ class PostgreSQLBackend(Backend):
 
     def find_triggers(self, table: str) -> list[str]:
         return self.query_values(triggers.FIND_NAMES, self.quote(table))
+
+    def find_missing_trigger_privilege(self, table: str) -> str | None:
+        schema = self._find_history_schema()
+        return privileges.find_missing_for_triggers(self, self.quote(table), schema)
 
     def has_sync_triggers(self, name: str) -> bool:
         return bool(self.query_rows(triggers.FIND_ANYWHERE, name))

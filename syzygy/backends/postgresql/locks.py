@@ -5,7 +5,7 @@ from dataclasses import replace
 from syzygy.backends import errors
 from syzygy.backends.base import UNKNOWN_WORK, Backend
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.postgresql import probe
+from syzygy.backends.postgresql import offline, probe
 from syzygy.backends.statements import Access, Obstacle, Statement
 from syzygy.utils.sql.locks import ACCESS_EXCLUSIVE, NO_LOCK, SHARE_ROW_EXCLUSIVE, Work
 from syzygy.utils.sql.text import (
@@ -137,7 +137,7 @@ def _resolve_table(backend: Backend, statement: Statement) -> Statement:
 def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access | None:
     """Return the access of a statement that may scan or rewrite its table, or ``None``.
 
-    The statement is tried on an empty copy of the table.
+    The statement is tried on an empty copy of the table, if that is possible.
     """
     table = statement.table
     if forecast.creates(table):
@@ -147,6 +147,8 @@ def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access
         with probe.empty_copy(backend, table, forecast):
             work = probe.measure_work(backend, statement)
     except errors.CannotProbe as error:
+        if offline.keeps_rows(backend, statement, forecast):
+            return None
         assumption = f"the statement can't be tried on a temporary table: {error}"
         return Access(table, ACCESS_EXCLUSIVE, Work.REWRITE, assumption)
     if work is not Work.NONE:

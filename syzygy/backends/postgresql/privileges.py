@@ -1,7 +1,7 @@
-"""Gives Syzygy's objects the owner and the grants of the tables that they belong to.
+"""The privileges that a role needs to create Syzygy's objects, and their owners.
 
-An object belongs to the login that creates it. If logins rotate, the next login could
-neither use nor drop the object.
+An object gets the owner and the grants of its table. Otherwise it would belong to the
+login that creates it, and if logins rotate, the next one could neither use nor drop it.
 """
 
 from syzygy.backends.base import Backend
@@ -36,6 +36,40 @@ _FIND_GRANTS = """
     GROUP BY kind, grantee
     ORDER BY kind DESC, grantee
 """
+# The answer is NULL for a table or a schema that doesn't exist.
+_FIND_TRIGGER_PRIVILEGES = """
+    SELECT
+        has_table_privilege(to_regclass(%s), 'TRIGGER'),
+        has_schema_privilege(to_regnamespace(quote_ident(nullif(%s, ''))), 'CREATE'),
+        has_language_privilege('plpgsql', 'USAGE')
+"""
+
+
+def find_missing_for_triggers(backend: Backend, table: str, schema: str) -> str | None:
+    """Return what the role needs to create a trigger on a quoted table, or ``None``.
+
+    ``schema`` is that of the trigger's function.
+    """
+    [answers] = backend.query_rows(_FIND_TRIGGER_PRIVILEGES, table, schema)
+    needed = [
+        f"the privilege TRIGGER on {table}",
+        f"the privilege CREATE on the schema {schema}",
+        "the privilege USAGE on the language plpgsql",
+    ]
+    missing = [
+        privilege
+        for privilege, is_granted in zip(needed, answers, strict=True)
+        if is_granted is False
+    ]
+    return " and ".join(missing) or None
+
+
+def find_missing_for_probes(backend: Backend) -> str | None:
+    """Return what the role needs to create a temporary table, or ``None``."""
+    sql = "SELECT has_database_privilege(current_database(), 'TEMPORARY')"
+    if backend.query_value(sql):
+        return None
+    return "the privilege TEMPORARY on the database"
 
 
 def get_function_sql(backend: Backend, function: str, table: str) -> list[str]:

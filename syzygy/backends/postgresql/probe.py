@@ -61,6 +61,9 @@ def empty_copy(backend: Backend, table: str, forecast: Forecast) -> Iterator[Non
     Raises ``CannotProbe`` if the server refuses to create the copy, or to run a
     statement in the block.
     """
+    missing = backend.find_missing_probe_privilege()
+    if missing:
+        raise errors.CannotProbe(f"the role needs {missing}")
     connection = backend.connection
     current_name = forecast.get_current_name(table)
     original = backend.quote(current_name)
