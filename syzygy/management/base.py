@@ -6,9 +6,10 @@ from typing import Any
 from django.core.management import BaseCommand, CommandParser
 
 from syzygy.checks import without_stages
-from syzygy.management.options import clean
 from syzygy.management.interrupts import handling_signals
+from syzygy.management.options import clean
 from syzygy.utils.diagnosis import explained, explained_in_notes
+from syzygy.utils.output import escaping_characters
 
 
 class Interruptible(BaseCommand):
@@ -23,6 +24,11 @@ class Interruptible(BaseCommand):
                 lines = ["\nInterrupted. You can run the command again."]
                 lines += getattr(interrupt, "__notes__", [])
                 sys.exit("\n".join(lines))
+
+    def execute(self, *args: Any, **options: Any) -> Any:
+        """Run the command. Its output may name tables and quote rows in any script."""
+        with escaping_characters(options.get("stdout") or sys.stdout):
+            return super().execute(*args, **options)
 
 
 class Validating(BaseCommand):

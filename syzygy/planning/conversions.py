@@ -9,8 +9,8 @@ from collections.abc import Collection
 from dataclasses import replace
 from functools import partial
 
-from django.db.migrations import Migration
 from django.core.management import CommandError
+from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
 from syzygy.backends import timeouts

@@ -21,8 +21,8 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.backends import replicas
 from syzygy.backends.base import Backend
-from syzygy.backends.query_statistics import BlindSpot, parse_query
 from syzygy.backends.errors import Declined
+from syzygy.backends.query_statistics import BlindSpot, parse_query
 from syzygy.changes.elements import Elements
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.planning.columns import (
@@ -37,7 +37,7 @@ from syzygy.planning.columns import (
 from syzygy.stages.fields import get_join_table, get_table
 from syzygy.steps.database import Database
 from syzygy.steps.step import Step, StepKind, Steps
-from syzygy.utils.output import say, say_once
+from syzygy.utils.output import say
 from syzygy.utils.states import ModelKey
 
 # Seconds without a query that needs a column, after which the column counts as unused.
@@ -266,7 +266,11 @@ class _StatisticsReader:
 
     def discover_statistics(self) -> None:
         """Set ``has_statistics`` if a server has statistics that this user may read."""
-        self.reads_primary = self._read_primary() is not None
+        try:
+            with self.backend.optional():
+                self.reads_primary = self._read(self.backend) is not None
+        except Declined as reason:
+            say(f"Not waiting for running queries, as they can't be read: {reason}")
         if self.reads_primary or self._poll_replicas():
             self.has_statistics = True
 
@@ -310,19 +314,10 @@ class _StatisticsReader:
         """Take a reading from each server that keeps statistics."""
         readings = []
         if self.reads_primary:
-            reading = self._read_primary()
+            reading = self._read(self.backend)
             if reading:
                 readings.append(reading)
         return readings + self._poll_replicas()
-
-    def _read_primary(self) -> _Reading | None:
-        try:
-            with self.backend.optional():
-                return self._read(self.backend)
-        except Declined as reason:
-            message = "Not waiting for running queries, as they can't be read"
-            say_once("statistics", f"{message}: {reason}")
-            return None
 
     def _poll_replicas(self) -> list[_Reading]:
         """Take a reading from each replica, and stop polling those that have none."""

@@ -101,7 +101,7 @@ def describe_postponed_locks(pre_deploy: Planner, *, has_run: bool) -> Iterator[
     if not pre_deploy.may_concern_large_table(pre_deploy.history.get_state()):
         return
     try:
-        with database.backend.optional():
+        with pre_deploy.database.backend.optional():
             if has_run:
                 plan = _plan_post_deploy(pre_deploy)
             else:

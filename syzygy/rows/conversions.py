@@ -19,8 +19,8 @@ from django.db.models.functions import Cast
 from django.db.models.sql import Query
 from django.db.models.sql.where import WhereNode
 
-from syzygy.backends.base import SYNC_TRIGGER_PREFIX, Backend, SyncedSide
 from syzygy.backends import errors, get_backend
+from syzygy.backends.base import SYNC_TRIGGER_PREFIX, Backend, SyncedSide
 from syzygy.journal.records import Entry, EntryStatus, Kind
 from syzygy.journal.tables import Journal
 from syzygy.rows import batches, timestamps

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from io import TextIOWrapper
 
 from django.core.management.base import OutputWrapper
 from django.db import DEFAULT_DB_ALIAS, connections
@@ -72,6 +73,20 @@ def printing_to(stream: OutputWrapper) -> Iterator[None]:
         yield
     finally:
         _current.reset(token)
+
+
+@contextmanager
+def escaping_characters(stream: object) -> Iterator[None]:
+    """Let a text stream escape the characters that its encoding lacks, and not fail."""
+    if not isinstance(stream, TextIOWrapper):
+        yield
+        return
+    previous = stream.errors
+    stream.reconfigure(errors="backslashreplace")
+    try:
+        yield
+    finally:
+        stream.reconfigure(errors=previous)
 
 
 @contextmanager

@@ -36,6 +36,7 @@ from tests.support.books import (
     query,
 )
 from tests.support.fields import char
+from tests.support.logins import as_user
 from tests.support.planned import Step, migrate_as_planned, read_plan, recording_ddl
 
 pytestmark = only_mysql
@@ -82,23 +83,6 @@ def read_table_id() -> int:
 
 def is_mariadb() -> bool:
     return bool(getattr(connection, "mysql_is_mariadb", False))
-
-
-@contextmanager
-def as_user(books: Books, privileges: str) -> Iterator[None]:
-    """Connect as a user with only these privileges, only on the test's database."""
-    database = connection.settings_dict["NAME"]
-    user = f"user_{database}"[-32:]
-    execute(f"CREATE USER '{user}' IDENTIFIED BY 'secret'")
-    try:
-        execute(f"GRANT {privileges} ON {database}.* TO '{user}'")
-        with books.monkeypatch.context() as patch, closing(connection):
-            patch.setitem(connection.settings_dict, "USER", user)
-            patch.setitem(connection.settings_dict, "PASSWORD", "secret")
-            connection.close()
-            yield
-    finally:
-        execute(f"DROP USER '{user}'")
 
 
 def test_slow_statement_is_said_to_block_only_if_the_plan_says_so(large: Books) -> None:
@@ -216,11 +200,11 @@ def test_copy_stays_out_of_the_binary_log(large: Books) -> None:
 
 
 def test_read_only_user_gets_a_plan_that_assumes_the_worst(large: Books) -> None:
-    large.add(ADD_STOCK)
+    large.add(WIDEN)
     with as_user(large, "SELECT"):
         [step] = plan_migrations()
     assert summarize(step) == "locked rewrite"
-    assert "can't be tried on an empty copy: DROP command denied" in step["assumption"]
+    assert "can't be tried on an empty copy: the account needs" in step["assumption"]
 
 
 def test_read_only_session_creates_no_copy(large: Books) -> None:

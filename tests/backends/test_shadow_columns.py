@@ -168,7 +168,7 @@ def test_role_without_temporary_tables_is_told_about_the_lock(large: Books) -> N
             output = migrate(PRE)
     finally:
         execute(f"GRANT TEMPORARY ON DATABASE {name} TO PUBLIC")
-    assert "permission denied to create temporary tables" in output
+    assert "needs the privilege TEMPORARY" in output
     large.assert_same_as_django()
 
 

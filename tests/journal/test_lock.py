@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import os
 import signal
 import time
 from pathlib import Path
@@ -15,10 +14,9 @@ from django.db.migrations.recorder import MigrationRecorder
 from syzygy.journal.lock import migration_lock
 from tests.settings import DATABASES, VENDOR
 from tests.support.books import only_postgresql
-from tests.support.clusters import Clusters, server
+from tests.support.clusters import Clusters, pgbouncer
 from tests.support.processes import wait_until
 from tests.support.project import Project
-from tests.support.servers import free_port
 
 WAITING = "Another process is migrating this database."
 
@@ -118,8 +116,9 @@ def test_lock_file_that_was_just_removed_is_created_again(
     path, lock = Path(f"{DATABASES['default']['NAME']}-migrate-lock"), locks.lock
 
     def remove_first(*args: Any) -> bool:
-        monkeypatch.setattr(locks, "lock", lock)
-        path.unlink()
+        if path.exists():
+            monkeypatch.setattr(locks, "lock", lock)
+            path.unlink()
         return lock(*args)
 
     monkeypatch.setattr(locks, "lock", remove_first)
@@ -190,30 +189,11 @@ def test_concurrent_index_does_not_wait_for_those_who_wait(
     assert [process.end() for process in processes] == [0, 0, 0]
 
 
-POOLER = """
-[databases]
-* = host={HOST} port={PORT} user={USER} password='{PASSWORD}'
-[pgbouncer]
-listen_addr = 127.0.0.1
-listen_port = {listen}
-auth_type = any
-pool_mode = transaction
-ignore_startup_parameters = extra_float_digits,options
-unix_socket_dir =
-"""
-
-
 @only_postgresql
 def test_lock_works_through_pgbouncer(clusters: Clusters, tmp_path: Path) -> None:
     """A pooled connection serves another client after each transaction."""
-    default, port = DATABASES["default"], free_port()
-    file = tmp_path / "pgbouncer.ini"
-    file.write_text(POOLER.format(listen=port, **default))
-    user = ["-u", "nobody"] if os.getuid() == 0 else []
-    pooler = {"HOST": "127.0.0.1", "PORT": port, "DISABLE_SERVER_SIDE_CURSORS": True}
-    databases = {"default": {**default, **pooler}}
-    os.chmod(file, 0o644)
-    with server(port, "pgbouncer", *user, str(file)):
+    with pgbouncer(tmp_path) as pooler:
+        databases = {"default": {**DATABASES["default"], **pooler}}
         hold = clusters.mark("hold")
         processes = [clusters.start(DATABASES=databases) for _ in range(3)]
         wait_until(lambda: clusters.runs)

@@ -243,7 +243,7 @@ def test_nullable_unique_field_gets_a_value_for_each_row(books: Books) -> None:
 @only_postgresql
 def test_read_only_session_gets_a_plan_that_assumes_the_worst(books: Books) -> None:
     books.deploy("'a'")
-    books.add(m.AlterField("Book", "title", char(30)))
+    books.add(m.RunSQL("ALTER TABLE shop_book ADD copied text DEFAULT lower('A')"))
     assert not read_plan()[-1]["rewrites"]
     execute("SET default_transaction_read_only = on")
     try:

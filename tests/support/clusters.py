@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from tests.settings import DATABASES
 from tests.support.plugin import require_program
 from tests.support.processes import Process, wait_until
 from tests.support.project import Project
-from tests.support.servers import is_listening, running
+from tests.support.servers import free_port, is_listening, running
 
 # Notes who runs it, waits while the file "hold" exists, and fails if there is one named
 # "fail".
@@ -33,6 +35,18 @@ def run(apps, schema_editor):
 class Migration(migrations.Migration):
     initial = True
     operations = [migrations.RunPython(run, migrations.RunPython.noop)]
+"""
+POOLER = """
+[databases]
+* = host={HOST} port={PORT} user={USER} password='{PASSWORD}'
+[pgbouncer]
+listen_addr = 127.0.0.1
+listen_port = {listen}
+auth_type = any
+pool_mode = {mode}
+default_pool_size = {size}
+ignore_startup_parameters = extra_float_digits,options
+unix_socket_dir =
 """
 
 
@@ -120,3 +134,19 @@ def server(port: int, program: str, *arguments: str) -> Iterator[None]:
     """Run a server such as Redis on the port, until the end of the block."""
     with running([require_program(program), *arguments], lambda: is_listening(port)):
         yield
+
+
+@contextmanager
+def pgbouncer(
+    folder: Path, mode: str = "transaction", size: int = 20
+) -> Iterator[dict[str, object]]:
+    """Run PgBouncer, and provide the settings of a database that lead through it."""
+    port = free_port()
+    file = folder / "pgbouncer.ini"
+    file.write_text(
+        POOLER.format(listen=port, mode=mode, size=size, **DATABASES["default"])
+    )
+    file.chmod(0o644)
+    user = ["-u", "nobody"] if os.getuid() == 0 else []
+    with server(port, "pgbouncer", *user, str(file)):
+        yield {"HOST": "127.0.0.1", "PORT": port, "DISABLE_SERVER_SIDE_CURSORS": True}

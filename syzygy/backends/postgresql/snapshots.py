@@ -48,7 +48,13 @@ def wait_for_older_transactions(backend: Backend, table: str) -> None:
     """
     started = time.monotonic()
     is_reported = False
-    older = _find_snapshots(backend)
+    try:
+        with backend.optional():
+            older = _find_snapshots(backend)
+    except errors.Declined as reason:  # Some hosts hide pg_stat_activity.
+        message = f"Not waiting for older transactions, as they can't be read: {reason}"
+        say_once("snapshots", message)
+        return
     while older:
         client = next(iter(older.values()))
         seconds = time.monotonic() - started
@@ -68,15 +74,6 @@ def wait_for_older_transactions(backend: Backend, table: str) -> None:
 
 
 def _find_snapshots(backend: Backend) -> dict[str, str]:
-    """Return a description of each transaction with a snapshot, by its virtual ID.
-
-    If the host hides its sessions, there is no transaction to wait for.
-    """
-    try:
-        with backend.optional():
-            rows = backend.query_rows(_FIND_SNAPSHOTS)
-    except errors.Declined as reason:
-        message = f"Not waiting for older transactions, as they can't be read: {reason}"
-        say_once("snapshots", message)
-        return {}
+    """Return a description of each transaction with a snapshot, by its virtual ID."""
+    rows = backend.query_rows(_FIND_SNAPSHOTS)
     return {key: " ".join(description.split()) for key, description in rows}
