@@ -136,7 +136,7 @@ class LockTimeouts:
         if not self.reports_delays:
             yield
             return
-        one_line = " ".join(sql.split())
+        one_line = " ".join(str(sql).split())
         excerpt = one_line[:150]
         message = f"This statement is slow, and may block other queries: {excerpt}"
         # The timer's thread needs this thread's context variables for its output.

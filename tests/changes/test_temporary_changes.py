@@ -354,6 +354,9 @@ def test_squash_of_a_migration_that_is_applied_in_part_is_refused(books: Books) 
     )
     with pytest.raises(CommandError, match="0002_step is partially applied"):
         migrate()
+    books.project.path("shop", "0002_squashed").unlink()
+    migrate()
+    books.assert_same_as_django()
 
 
 def test_time_is_removed_without_time_zones(books: Books, settings: Any) -> None:

@@ -40,6 +40,7 @@ from django.utils import timezone
 
 from syzygy import Stage
 from syzygy.backends import get_backend
+from syzygy.backends.postgresql import advisory_locks
 from syzygy.journal.lock import migration_lock
 from syzygy.operations import AlterField, Backfill, ConvertFields
 from tests.settings import DATABASES, VENDOR
@@ -129,9 +130,7 @@ def test_two_connections_are_enough(guarded: Books) -> None:
 def test_one_connection_works_without_the_lock(guarded: Books, settings: Any) -> None:
     guarded.add(ADD_INDEX)
     with as_role(guarded, limits="CONNECTION LIMIT 1"):
-        with pytest.raises(
-            CommandError, match=f"(?s)second connection.*{WITHOUT_LOCK}"
-        ):
+        with pytest.raises(CommandError, match=f"(?s)was refused.*{WITHOUT_LOCK}"):
             migrate()
         settings.MIGRATION_LOCK = False
         migrate()
@@ -160,9 +159,7 @@ def test_pool_of_two_is_enough(guarded: Books, tmp_path: Path, mode: str) -> Non
 def test_pool_of_one_works_without_the_lock(
     shop: Books, tmp_path: Path, settings: Any, mode: str
 ) -> None:
-    shop.monkeypatch.setattr(
-        "syzygy.backends.postgresql.advisory_locks.POOL_SECONDS", 1
-    )
+    shop.monkeypatch.setattr(advisory_locks, "POOL_SECONDS", 1)
     shop.add(ADD_STOCK)
     with pgbouncer(tmp_path, mode, size=1) as pool, connecting_with(shop, pool):
         with pytest.raises(CommandError, match=f"(?s)none free.*{WITHOUT_LOCK}"):
@@ -337,7 +334,9 @@ def test_offline_rules_accept_what_takes_no_long_lock(
     [
         WIDEN,
         m.AlterField("Book", "title", char(5)),
-        m.AlterField("Book", "n", DecimalField(max_digits=20, decimal_places=2)),
+        m.AlterField(
+            "Book", "n", DecimalField(max_digits=20, decimal_places=2, null=True)
+        ),
     ],
     ids=["bigint", "shorter", "decimal"],
 )
@@ -361,9 +360,7 @@ def test_what_offline_rules_do_not_know_is_a_long_lock(
         'ALTER TABLE shop_book ALTER title TYPE varchar(20) COLLATE "C"',
     ],
 )
-def test_longer_column_is_a_long_lock_if_rows_are_read(
-    guarded: Books, sql: str
-) -> None:
+def test_longer_column_may_have_to_be_scanned(guarded: Books, sql: str) -> None:
     execute(sql)
     guarded.add(m.AlterField("Book", "title", char(60)))
     with (

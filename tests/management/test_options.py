@@ -131,3 +131,13 @@ def test_script_of_the_documentation_deploys_in_two_stages(
     assert applied() == PRE_DEPLOYED
     script["after_rollout"]()
     assert applied() == COMPLETE
+
+
+@pytest.mark.parametrize("preview", ["--plan", "--check"])
+def test_prune_runs_only_apart_from_a_preview(preview: str) -> None:
+    migrate()
+    with pytest.raises(CommandError, match="--prune can't be combined"):
+        migrate("shop", "--prune", preview)
+    migrate("shop", preview)
+    migrate("shop", "--prune")
+    assert applied() == COMPLETE

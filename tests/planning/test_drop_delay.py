@@ -1,6 +1,7 @@
 """``MIGRATION_DROP_DELAY`` keeps the data of removed columns and tables for a while."""
 
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import pytest
@@ -332,6 +333,29 @@ def test_rename_is_never_held(books: Books) -> None:
     migrate(PRE)
     with pytest.raises(CommandError, match=r"needs the rename in shop\.0002_step"):
         migrate()
+    migrate(*DROP_NOW)
+    books.assert_same_as_django()
+
+
+def test_held_migration_is_dropped_before_it_is_squashed(books: Books) -> None:
+    books.add(REMOVE_CODE)
+    roll_out()
+    squash = partial(
+        books.project.add,
+        "shop",
+        "0002_squashed",
+        [REMOVE_CODE],
+        dependencies=[("shop", "0001_step")],
+        replaces=[("shop", "0002_step")],
+    )
+    squash()
+    with pytest.raises(CommandError, match=" ".join(["migrate", *DROP_NOW])):
+        migrate()
+    books.project.path("shop", "0002_squashed").unlink()
+    migrate(*DROP_NOW)
+    squash()
+    migrate()
+    books.assert_same_as_django()
 
 
 def test_delay_begins_if_each_app_is_migrated_by_itself(books: Books) -> None:

@@ -9,10 +9,9 @@ waits, because CREATE INDEX CONCURRENTLY would wait for that.
 import os
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
-from threading import Timer
+from threading import Timer, get_ident
 
 from django.db import OperationalError
-from django.db.backends.base.base import BaseDatabaseWrapper
 
 from syzygy.backends import errors
 from syzygy.backends.base import Backend
@@ -44,9 +43,9 @@ _DESCRIBE_PROCESS = """
     FROM pg_stat_activity WHERE pid = %s
 """
 
-# The connection that holds the locks, by the connection that migrates. The key has the
-# ID of the process, because a forked process can't use the connection of its parent.
-_holders: dict[tuple[int, BaseDatabaseWrapper], Backend] = {}
+# The connection that holds the locks, by process, thread and alias. A forked process
+# can't use the connection of its parent.
+_holders: dict[tuple[int, int, str], Backend] = {}
 
 
 def attempt(
@@ -76,7 +75,7 @@ def attempt(
 @contextmanager
 def _connecting(backend: Backend, *, is_pooled: bool) -> Iterator[Backend]:
     """Provide the connection that holds the locks. The outermost block closes it."""
-    key = os.getpid(), backend.connection
+    key = os.getpid(), get_ident(), backend.connection.alias
     if key in _holders:
         yield _holders[key]
         return

@@ -44,7 +44,11 @@ def _try_to_lock(path: Path) -> Iterator[bool]:
 
     After a success, the file is removed at the end of the block.
     """
-    with open_lock_file(path, os.O_RDWR | os.O_CREAT) as file:
+    try:
+        file = open_lock_file(path, os.O_RDWR | os.O_CREAT)
+    except OSError as error:  # A process of another user may have left the file.
+        raise CannotLock(f"It needs to write to {path}: {error.strerror}.") from error
+    with file:
         is_locked = locks.lock(file, locks.LOCK_EX | locks.LOCK_NB)
         # The previous holder may have removed the file since it was opened.
         if not is_locked or _is_removed(file):
