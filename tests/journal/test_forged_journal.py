@@ -314,6 +314,20 @@ def test_prebuilt_column_is_safe_once_it_is_taken_over(
 
 
 @only_postgresql
+def test_column_that_keeps_its_mark_is_safe_while_a_model_has_it(books: Books) -> None:
+    books.deploy("'a'")
+    books.count_as_large()
+    books.add(ADD_PREQUEL)
+    call_command("backfill", verbosity=0)
+    execute("DELETE FROM syzygy_temporary_change")
+    migrate("--fake")
+    for table in ('"shop_book"', 'public"."shop_book', "shop_book"):
+        forge(Kind.PREBUILT_COLUMN, "prequel_id", table_name=table)
+        migrate()
+    assert column("prequel_id") == [None]
+
+
+@only_postgresql
 def test_column_is_not_dropped_to_make_room_for_a_new_field(books: Books) -> None:
     books.deploy("'a'")
     books.add(ADD_SIZE)

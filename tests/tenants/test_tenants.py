@@ -368,6 +368,12 @@ def test_tenant_with_a_newer_journal_is_not_skipped(shop: Shop) -> None:
     assert "acme: The journal has the format version 2" in fail(shop, "migrate")
 
 
+def test_tenant_with_a_forged_rollout_is_named(shop: Shop) -> None:
+    succeed(shop, "migrate")
+    execute("UPDATE acme.syzygy_rollout SET migrations = '[1]'")
+    assert "acme: The journal is damaged or forged" in fail(shop, "migrate")
+
+
 def test_held_drop_is_applied_when_it_is_due(shop: Shop) -> None:
     shop.write("config/settings.py", "from datetime import timedelta")
     shop.write("config/settings.py", "MIGRATION_DROP_DELAY = timedelta(days=7)")

@@ -173,22 +173,30 @@ def exists(backend: Backend, forecast: Forecast, table: str) -> bool:
 def find_column_mark(backend: Backend, table: str, column: str) -> str | None:
     """Return the comment that marks a prebuilt column, or ``None`` if it has none.
 
-    A prebuilt column has its final name, so its temporary name is its comment. Only the
-    owner of a table can set a comment. Unlike elsewhere in this module, ``table`` and
-    ``column`` are unquoted.
+    A prebuilt column has its final name, so only its comment shows that Syzygy added
+    it. Only the owner of a table can set a comment. Unlike elsewhere in this module,
+    ``table`` and ``column`` are unquoted.
     """
     comment: str | None = backend.query_value(
         _FIND_COLUMN_COMMENT, backend.quote(table), backend.quote(column)
     )
-    if comment and comment.startswith(PREBUILT_PREFIX):
+    if comment and comment.startswith(_get_mark_prefix(table, column)):
         return comment
     return None
 
 
 def get_column_mark(addition: Statement) -> str:
     """Return the mark of the column that one of Django's statements adds."""
+    table, column = addition.column_key
     # The digest includes the parameters, because the rows get the default.
-    return get_temporary_name(addition.sql)
+    digest = sha256(addition.sql.encode()).hexdigest()
+    return _get_mark_prefix(unquote(table), unquote(column)) + digest[:20]
+
+
+def _get_mark_prefix(table: str, column: str) -> str:
+    # A mark is valid for one spelling of the names. With another, a forged entry would
+    # escape the check that no model has the column.
+    return get_temporary_name(repr((table, column))) + "_"
 
 
 def get_mark_column_sql(addition: Statement) -> str:
