@@ -298,14 +298,21 @@ def test_files_that_are_no_migrations_are_ignored(shop: Project, settings: Any) 
     assert not check()
 
 
-def run_with_package(project: Project, files: dict[str, str], *options: str) -> str:
-    """Return the output of "manage.py check" with "acme" installed before this app."""
+def run_with_package(
+    project: Project, files: dict[str, str], *options: str, position: int = 0
+) -> str:
+    """Return the output of "manage.py check" with "acme" among the installed apps.
+
+    By default, its ``position`` is before this app.
+    """
     for name, text in files.items():
         path = project.folder / "site-packages/acme" / name
         path.parent.mkdir(parents=True, exist_ok=True)
         (path.parent / "__init__.py").touch()
         path.write_text(text)
-    settings = "from tests.settings import *\nINSTALLED_APPS.insert(0, 'acme')"
+    settings = (
+        f"from tests.settings import *\nINSTALLED_APPS.insert({position}, 'acme')"
+    )
     (project.folder / "acme_settings.py").write_text(settings)
     python_path = project.environment()["PYTHONPATH"]
     folders = f"{python_path}{os.pathsep}{project.folder}/site-packages"
@@ -347,6 +354,13 @@ def test_app_that_hides_the_migrate_command_gets_a_warning(
         project, {"__init__.py": "", "management/commands/migrate.py": command}
     )
     assert ("syzygy.W001" in found) == is_hidden
+
+
+def test_hidden_command_that_cannot_be_imported_is_only_a_warning(
+    project: Project,
+) -> None:
+    files = {"__init__.py": "", "management/commands/migrate.py": "import missing"}
+    assert "syzygy.W001" in run_with_package(project, files, position=1)
 
 
 def test_migrate_of_django_under_another_name_gets_a_warning(project: Project) -> None:

@@ -12,12 +12,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from django.core.cache import cache
 from django.core.files import locks
 from django.core.management import CommandError, call_command, execute_from_command_line
-from django.db import DatabaseError, connection, transaction
+from django.db import DatabaseError, connection, connections, transaction
 from django.db import migrations as m
 from django.db.models import (
     CASCADE,
@@ -41,7 +42,7 @@ from django.utils import timezone
 from syzygy import Stage
 from syzygy.backends import get_backend
 from syzygy.backends.postgresql import advisory_locks
-from syzygy.journal.lock import migration_lock
+from syzygy.journal.lock import migration_lock, work_locks
 from syzygy.operations import AlterField, Backfill, ConvertFields
 from tests.settings import DATABASES, VENDOR
 from tests.support.books import (
@@ -88,6 +89,7 @@ NO_CREATE = "CREATE ON SCHEMA public"
 ROWS = "SELECT, INSERT, UPDATE, DELETE"
 # What Django needs on MySQL for migrations that delete no model.
 NO_DROP = f"{ROWS}, CREATE, ALTER, INDEX, REFERENCES"
+CANCEL = "SELECT pg_cancel_backend(pg_backend_pid()), pg_sleep(60)"
 WITHOUT_LOCK = "set MIGRATION_LOCK = False"
 
 
@@ -135,6 +137,41 @@ def test_one_connection_works_without_the_lock(guarded: Books, settings: Any) ->
         settings.MIGRATION_LOCK = False
         migrate()
     guarded.assert_same_as_django()
+
+
+@only_postgresql
+def test_progress_without_a_connection_is_mentioned_once(shop: Books) -> None:
+    shop.count_as_large()
+    shop.monkeypatch.setattr("syzygy.deployment.progress.POLL_SECONDS", 0)
+    shop.add(ADD_INDEX)
+    shop.add(m.AddIndex("Book", Index(fields=["n"], name="by_n")))
+    output = io.StringIO()
+    message = "its progress can't be read"
+
+    def wait_for_message() -> None:
+        wait_until(lambda: message in output.getvalue())
+
+    with (
+        as_role(shop, limits="CONNECTION LIMIT 2"),
+        before("CREATE INDEX CONCURRENTLY", wait_for_message),
+    ):
+        call_command("migrate", stdout=output)
+    assert output.getvalue().count(message) == 1
+    shop.assert_same_as_django()
+
+
+@only_postgresql
+def test_work_lock_is_released_before_the_migration_lock(shop: Books) -> None:
+    count = (
+        "SELECT count(*) FROM pg_locks JOIN pg_database d ON d.oid = database "
+        "WHERE locktype = 'advisory' AND datname = current_database()"
+    )
+    default = connections["default"]
+    with migration_lock(default, print):
+        with work_locks(default, ["one", "two"]):
+            assert query(count) == [(3,)]
+        assert query(count) == [(1,)]
+    assert query(count) == [(0,)]
 
 
 @only_mysql
@@ -539,7 +576,7 @@ def run_composed_sql(apps: Any, editor: Any) -> None:
         cursor.execute(sql.SQL("UPDATE shop_book SET n = {}").format(2))
 
 
-# Counts of violating rows.
+# Counts of violating rows, previews and replicas.
 
 
 @pytest.mark.parametrize(
@@ -582,12 +619,37 @@ def test_count_leaves_no_timeout_in_the_transaction(shop: Books) -> None:
 def test_cancelled_count_stops_the_command(shop: Books) -> None:
     shop.add(m.AlterField("Book", "title", char(unique=True)))
     shop.monkeypatch.setattr("syzygy.rows.violations.COUNT_TIMEOUT", 600)
-    cancel = "SELECT pg_cancel_backend(pg_backend_pid()), pg_sleep(60)"
     with (
-        before(r"SELECT COUNT\(\*\) FROM \(", lambda: execute(cancel)),
+        before(r"SELECT COUNT\(\*\) FROM \(", lambda: execute(CANCEL)),
         pytest.raises(CommandError, match="canceling statement"),
     ):
         migrate(PRE)
+
+
+@only_postgresql
+def test_cancelled_preview_stops_the_command(shop: Books) -> None:
+    shop.count_as_large()
+    shop.add(ADD_STOCK)
+    shop.add(WIDEN)
+    with (
+        before("CREATE TEMP TABLE", lambda: execute(CANCEL)),
+        pytest.raises(CommandError, match="canceling statement"),
+    ):
+        migrate()
+    assert applied() == ["0001"]
+
+
+@only_servers
+def test_replica_without_a_driver_is_left_out(shop: Books) -> None:
+    replica = {
+        **connection.settings_dict,
+        "ENGINE": "missing.driver",
+        "HOST": "replica",
+        "TEST": {"MIRROR": "default"},
+    }
+    shop.add(ADD_STOCK)
+    with patch.dict(connections.settings, far=replica):
+        assert migrate(PRE, "--wait", "1").count("without the replica") == 1
 
 
 # Threads, signals and streams.
