@@ -7,7 +7,7 @@ from django.db.models import BaseConstraint, Field, Model
 
 from syzygy.rows.fields import get_column, get_field
 from syzygy.stages.column_types import can_store
-from syzygy.stages.field_copies import with_options
+from syzygy.stages.field_copies import with_options, with_type
 from syzygy.stages.fields import has_constraint
 from syzygy.stages.restrictions import UniqueSets, get_unique_sets
 from syzygy.utils.states import ModelKey
@@ -49,19 +49,6 @@ class ElementKey(NamedTuple):
 
 # The value is None for a constraint or an item of unique_together that is dropped.
 Elements: TypeAlias = dict[ElementKey, Element | None]
-
-# The options of a field that affect its column, apart from the column's type.
-_OPTIONS_BESIDE_TYPE = (
-    "blank",
-    "db_collation",
-    "db_column",
-    "db_comment",
-    "db_default",
-    "db_index",
-    "default",
-    "null",
-    "unique",
-)
 
 
 def field_key(model: ModelKey, name: str) -> ElementKey:
@@ -108,12 +95,6 @@ def keep_temporary_changes(declared: Field, actual: Field, altered: Field) -> Fi
     if is_foreign_key_dropped and has_constraint(altered):
         field = with_options(field, db_constraint=False)
     return field
-
-
-def with_type(field: Field, other: Field) -> Field:
-    """Return a field with the options of ``field``, and the type of ``other``."""
-    options = {name: getattr(field, name, None) for name in _OPTIONS_BESIDE_TYPE}
-    return with_options(other, **options)
 
 
 def get_element(state: ProjectState, key: ElementKey) -> Element | None:

@@ -32,6 +32,7 @@ from syzygy.journal.tables import Journal
 from syzygy.rows.defaults import get_purpose, is_null_default
 from syzygy.stages.field_copies import with_options
 from syzygy.stages.graph import MigrationKey
+from syzygy.stages.restrictions import find_restrictions
 from syzygy.utils.states import copy_models, get_model
 
 # With these statuses, the statement of an entry may or may not have run.
@@ -316,19 +317,24 @@ def _get_alterations(
         # MySQL needs the column to be nullable before it gets the default.
         nullable = with_options(current, null=True)
         yield ops.AlterField(model_name, name, nullable)
-    if _get_signature(current) != _get_signature(target):
+    if not _is_same_column(current, target):
         yield ops.AlterField(model_name, name, target)
 
 
-def _get_signature(field: Field) -> tuple[object, ...]:
-    """Return a value that is equal for two fields if their columns are the same.
+def _is_same_column(field: Field, other: Field) -> bool:
+    """Return whether two fields agree in all that a temporary change can alter.
 
-    It omits the field's ``default``, and the value of a temporary default.
+    The journal records nothing else. Any other difference, such as the class of a
+    field, would be found again by each command.
     """
-    _, path, args, options = field.deconstruct()
-    db_default = options.get("db_default")
+    if find_restrictions(field, other) or find_restrictions(other, field):
+        return False
+    return _identify_default(field) == _identify_default(other)
+
+
+def _identify_default(field: Field) -> object:
+    """Return a field's ``db_default``, without the value if it is temporary."""
     purpose = get_purpose(field)
-    if purpose is not None:
-        db_default = (purpose, is_null_default(field))
-    options = {**options, "default": None, "db_default": db_default}
-    return path, args, options
+    if purpose is None:
+        return field.db_default
+    return purpose, is_null_default(field)

@@ -21,13 +21,12 @@ from syzygy.changes.elements import (
     Elements,
     get_relaxed_field,
     get_state_field,
-    with_type,
 )
 from syzygy.journal.records import Definition, Entry, EntryKey, Kind, Purpose
 from syzygy.rows.defaults import get_purpose, is_null_default
 from syzygy.stages.column_types import WIDENED_TYPES, has_capacity_of
 from syzygy.stages.description import flatten
-from syzygy.stages.field_copies import with_options
+from syzygy.stages.field_copies import with_options, with_type
 from syzygy.stages.fields import get_column, get_table, has_constraint, has_table
 from syzygy.stages.restrictions import (
     Restriction,

@@ -1,12 +1,13 @@
 """Selects the migrations that a command applies, reverts or leaves pending."""
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
+from syzygy.constants import Stage
 from syzygy.journal.loader import History, Loader
 from syzygy.planning.drop_delay import Hold
 from syzygy.planning.request import Goal, Request
@@ -161,8 +162,29 @@ def divide_by_stage(history: History, selection: Selection) -> Schedule:
     )
     judged = memo.recall(cache_key, judge)
     is_backward = selection.schedule.is_backward
+    if not is_backward:
+        postponed = loader.journal.get_postponed_by_deployed()
+        judged = [_keep_postponed(item, postponed) for item in judged]
     schedule = make_schedule(loader.graph, judged, is_backward=is_backward)
     if not selection.applies_migrations:
         return schedule
     squashes = find_early_squashes(schedule, loader.disk_migrations, get_state)
     return schedule._replace(problems=[*schedule.problems, *squashes])
+
+
+def _keep_postponed(
+    judged: JudgedMigration, postponed: Container[MigrationKey]
+) -> JudgedMigration:
+    """Return a migration that prefers to stay postponed, if an earlier command did so.
+
+    The rules take all applied migrations for those of the old release. So after the
+    pre-deploy stage, they may see no more reason to postpone a constraint.
+    """
+    verdict = judged.verdict
+    prefers_pre_deploy = verdict.stage is Stage.PRE_DEPLOY and not verdict.required
+    if not prefers_pre_deploy or judged.key not in postponed:
+        return judged
+    reason = 'An earlier "migrate --pre-deploy" has postponed it.'
+    return judged._replace(
+        verdict=verdict._replace(stage=Stage.POST_DEPLOY, reason=reason)
+    )

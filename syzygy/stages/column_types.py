@@ -5,10 +5,9 @@ from collections.abc import Collection
 from typing import NamedTuple, cast
 
 from django.db import DEFAULT_DB_ALIAS, connections
-from django.db.models import BigIntegerField, DecimalField, Field, GeneratedField
+from django.db.models import BigIntegerField, DecimalField, Field, GeneratedField, Value
 
-from syzygy.stages.field_copies import get_class, with_options
-from syzygy.stages.fields import has_db_index
+from syzygy.stages.field_copies import get_class, with_options, with_type
 
 # The keys and members of these two are results of Field.get_internal_type().
 _INTEGER_BITS = {
@@ -186,25 +185,28 @@ def can_compute(old: Field, new: Field) -> bool:
 def widen(old: Field, new: Field) -> Field:
     """Return a field whose column accepts the writes of both fields.
 
-    Return ``old`` if there is no such field.
+    It differs from ``old`` only in ways that the journal can record. Return ``old`` if
+    there is no such field.
     """
     common = find_common(old, new)
     if common is None:
         return old
     if old.many_to_many or old.generated or old.primary_key:
         return old
-    db_default = new.db_default
-    if old.has_db_default():
-        db_default = old.db_default
+    db_default = old.db_default
+    if not old.has_db_default() and not _has_null_as_default(new):
+        db_default = new.db_default
     return with_options(
-        common,
+        with_type(old, common),
         null=old.null or new.null,
         unique=old.unique and new.unique,
-        db_index=has_db_index(old),
-        db_column=old.db_column,
         db_default=db_default,
-        db_collation=getattr(old, "db_collation", None),
     )
+
+
+def _has_null_as_default(field: Field) -> bool:
+    """Return whether ``db_default`` is NULL, which to the server means no default."""
+    return field.db_default in (None, Value(None))
 
 
 def _has_same_storage(old: Field, new: Field) -> bool:

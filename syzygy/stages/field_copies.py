@@ -8,6 +8,19 @@ from django.db.models import Field, Model
 
 from syzygy.utils import internals
 
+# The options of a field that affect its column, apart from the column's type.
+_OPTIONS_BESIDE_TYPE = (
+    "blank",
+    "db_collation",
+    "db_column",
+    "db_comment",
+    "db_default",
+    "db_index",
+    "default",
+    "null",
+    "unique",
+)
+
 
 class _WithOptions(Field):
     """A mixin for a field whose options were set without calling its constructor."""
@@ -61,6 +74,12 @@ def with_options(field: Field, **options: object) -> Field:
             if name in relation_options:
                 relation_options[name] = value
     return copy
+
+
+def with_type(field: Field, other: Field) -> Field:
+    """Return a field with the options of ``field``, and the type of ``other``."""
+    options = {name: getattr(field, name, None) for name in _OPTIONS_BESIDE_TYPE}
+    return with_options(other, **options)
 
 
 def _make_subclass(field_class: type[Field]) -> type[Field]:

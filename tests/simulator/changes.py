@@ -22,6 +22,7 @@ from tests.simulator.design import (
     SCALARS,
     TEXTS,
     THROUGH,
+    UNINDEXED_TEXTS,
     WITH_DB_DEFAULT,
     Design,
     Field,
@@ -218,6 +219,8 @@ class AddField(FieldChange):
     def apply(self, design: Design) -> None:
         if self.initial is Initial.DB_DEFAULT:
             require(self.kind in WITH_DB_DEFAULT)
+        if self.initial is Initial.DEFAULT:
+            require(self.kind in SCALARS)
         field = self.add_field(design, self.kind)
         if self.initial is Initial.NULL:
             field.null = True
@@ -436,8 +439,7 @@ class Resize(FieldChange):
         model = self.get_model(design)
         require(self.kind in get_family(field.kind) and self.kind is not field.kind)
         require(not model.is_generating(self.name))  # PostgreSQL refuses that.
-        # MySQL has neither indexes nor constant defaults for it.
-        if self.kind is Kind.TEXT:
+        if self.kind in UNINDEXED_TEXTS:
             require(
                 not field.unique and not field.db_index and field.db_default is None
             )

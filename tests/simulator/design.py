@@ -53,12 +53,43 @@ class Kind(StrEnum):
     GENERATED = auto()
     FOREIGN_KEY = auto()
     MANY_TO_MANY = auto()
+    SLUG = auto()
+    URL = auto()
+    FILE = auto()
+    FILE_PATH = auto()
+    POSITIVE_SMALL_INTEGER = auto()
+    POSITIVE_BIG_INTEGER = auto()
+    FLOAT = auto()
+    DATE = auto()
+    TIME = auto()
+    DURATION = auto()
+    IP_ADDRESS = auto()
+    BINARY = auto()
+    # A DateTimeField with auto_now_add.
+    TIMESTAMP = auto()
 
 
-CHARS = [Kind.CHAR_10, Kind.CHAR_30]
-TEXTS = [*CHARS, Kind.TEXT]
+# The less common classes of fields. Several of them imply options, which their
+# deconstruct() omits.
+RARE_CHARS = [Kind.SLUG, Kind.URL, Kind.FILE_PATH]
+RARE_INTEGERS = [Kind.POSITIVE_SMALL_INTEGER, Kind.POSITIVE_BIG_INTEGER]
+RARE_SCALARS = [Kind.FLOAT, Kind.DATE, Kind.TIME, Kind.DURATION, Kind.IP_ADDRESS]
+RARE = [
+    *RARE_CHARS,
+    *RARE_INTEGERS,
+    *RARE_SCALARS,
+    Kind.FILE,
+    Kind.BINARY,
+    Kind.TIMESTAMP,
+]
+
+CHARS = [Kind.CHAR_10, Kind.CHAR_30, *RARE_CHARS]
+# These have neither an index nor a db_default. MySQL has none for a TextField, and an
+# empty FileField is saved as "" instead of NULL, which would be a duplicate.
+UNINDEXED_TEXTS = [Kind.TEXT, Kind.FILE]
+TEXTS = [*CHARS, *UNINDEXED_TEXTS]
 SIGNED_INTEGERS = [Kind.SMALL_INTEGER, Kind.INTEGER, Kind.BIG_INTEGER]
-INTEGERS = [*SIGNED_INTEGERS, Kind.POSITIVE_INTEGER]
+INTEGERS = [*SIGNED_INTEGERS, Kind.POSITIVE_INTEGER, *RARE_INTEGERS]
 DECIMALS = [Kind.DECIMAL_8_2, Kind.DECIMAL_9_3, Kind.DECIMAL_11_1]
 SCALARS = [
     *TEXTS,
@@ -68,11 +99,22 @@ SCALARS = [
     Kind.DATETIME,
     Kind.UUID,
     Kind.JSON,
+    *RARE_SCALARS,
+    Kind.BINARY,
 ]
 RELATIONS = [Kind.FOREIGN_KEY, Kind.MANY_TO_MANY]
 # What all databases support.
-INDEXABLE = [*CHARS, *INTEGERS, *DECIMALS, Kind.DATETIME, Kind.UUID, Kind.FOREIGN_KEY]
-WITH_DB_DEFAULT = [*CHARS, *INTEGERS, *DECIMALS, Kind.BOOLEAN]
+INDEXABLE = [
+    *CHARS,
+    *INTEGERS,
+    *DECIMALS,
+    *RARE_SCALARS,
+    Kind.DATETIME,
+    Kind.TIMESTAMP,
+    Kind.UUID,
+    Kind.FOREIGN_KEY,
+]
+WITH_DB_DEFAULT = [*CHARS, *INTEGERS, *DECIMALS, *RARE_SCALARS, Kind.BOOLEAN]
 
 
 def get_family(kind: Kind) -> list[Kind]:

@@ -19,6 +19,7 @@ from tests.simulator.design import (
     INTEGERS,
     MODEL_NAMES,
     PARENTS,
+    RARE,
     SCALARS,
     SIGNED_INTEGERS,
     TEXTS,
@@ -67,6 +68,13 @@ PIPELINE_WEIGHTS = {
 }
 
 
+def _without_rare(kinds: list[Kind]) -> list[Kind]:
+    return [kind for kind in kinds if kind not in RARE]
+
+
+RESIZABLE = [*TEXTS, *INTEGERS, *DECIMALS]
+
+
 @dataclass(frozen=True)
 class Theme:
     """What the pull requests of a history are mostly about."""
@@ -79,6 +87,8 @@ class Theme:
     # The probability that a change is about the same field as the change before it.
     focus: float
     model_names: list[str] = field(default_factory=ORDINARY_MODELS.copy)
+    # The types to which fields are resized.
+    sizes: list[Kind] = field(default_factory=lambda: _without_rare(RESIZABLE))
 
 
 FIRST_RELEASE_WEIGHTS: Mapping[type[Change], float] = {
@@ -121,7 +131,7 @@ SCHEMA = Theme(
         changes.FillWithBackfill: 0.5,
         changes.Squash: 1.5,
     },
-    kinds=[*SCALARS, Kind.CHAR_10, Kind.INTEGER, Kind.INTEGER],
+    kinds=[*_without_rare(SCALARS), Kind.CHAR_10, Kind.INTEGER, Kind.INTEGER],
     pull_request_counts=[1, 1, 2, 2, 3],
     focus=0.4,
 )
@@ -147,7 +157,7 @@ DATA = Theme(
         changes.FillWithBackfill: 4,
         changes.Squash: 0.7,
     },
-    kinds=[*TEXTS, *INTEGERS, *DECIMALS],
+    kinds=_without_rare(RESIZABLE),
     pull_request_counts=[2, 3, 4],
     focus=0.75,
 )
@@ -224,6 +234,24 @@ RECIPES = Theme(
     pull_request_counts=[2, 2, 3],
     focus=0.3,
 )
+# The other classes of fields, with the options that temporary changes concern.
+CLASSES = Theme(
+    weights={
+        changes.AddField: 2,
+        changes.AllowNull: 1,
+        changes.ForbidNull: 3,
+        changes.RemoveField: 2,
+        changes.Resize: 3,
+        changes.SetDatabaseDefault: 2,
+        changes.SetDefault: 1,
+        changes.ToggleIndex: 1,
+        changes.ToggleUnique: 3,
+    },
+    kinds=[*RARE, Kind.UUID],
+    pull_request_counts=[2, 3],
+    focus=0.3,
+    sizes=RESIZABLE,
+)
 FIRST_KEYS_WEIGHTS: Mapping[type[Change], float] = {
     changes.AddCode: 1,
     changes.AddReference: 6,
@@ -241,6 +269,8 @@ def generate_history(
     theme = random.choice([SCHEMA, SCHEMA, SCHEMA, DATA, DATA, COPIES, KEYS])
     if seed % 10 == 5:  # So the seeds 5, 15, 25 and so on select this theme.
         theme = RECIPES
+    if seed % 10 == 6:
+        theme = CLASSES
     if has_partitions and theme in (KEYS, RECIPES):  # They need unique fields.
         theme = SCHEMA
     extra = random.choice(list(Extra)) if theme is COPIES else Extra.NONE
@@ -461,7 +491,7 @@ class Team:
             changes.ForbidNull: {"add_default": self.random.random() < 0.7},
             changes.SetDefault: {"value": default},
             changes.SetDatabaseDefault: {"value": default},
-            changes.Resize: {"kind": choose([*TEXTS, *INTEGERS, *DECIMALS])},
+            changes.Resize: {"kind": choose(self.theme.sizes)},
             changes.ToggleRule: {
                 "kind": choose(list(RuleKind)),
                 "other_name": other_name,
@@ -491,6 +521,6 @@ class Team:
             },
             changes.AddRelation: {"kind": Kind.MANY_TO_MANY, "to": to},
             changes.AddRelationWithThrough: {"to": to},
-            changes.Resize: {"kind": choose([*CHARS, *SIGNED_INTEGERS])},
+            changes.Resize: {"kind": choose(_without_rare(CHARS + SIGNED_INTEGERS))},
         }
         return arguments.get(change_class, {})

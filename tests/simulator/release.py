@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
+from ipaddress import IPv4Address
 from typing import Any
 from unittest import mock
 from uuid import UUID
@@ -45,6 +46,12 @@ LARGEST_VALUES = {
     Kind.DECIMAL_8_2: Decimal("999999.99"),
     Kind.DECIMAL_9_3: Decimal("999999.999"),
     Kind.DECIMAL_11_1: Decimal("9999999999.9"),
+    Kind.SLUG: "x" * 50,
+    Kind.URL: "x" * 200,
+    Kind.FILE: "x" * 100,
+    Kind.FILE_PATH: "x" * 100,
+    Kind.POSITIVE_SMALL_INTEGER: 2**15 - 1,
+    Kind.POSITIVE_BIG_INTEGER: 2**62,
 }
 # Stands for the primary key, whose cell says that the row exists.
 KEY_IDENTITY = 0
@@ -84,6 +91,12 @@ def get_value(field: Field, key: int, number: int) -> object:
         Kind.JSON: {"number": number},
         Kind.FOREIGN_KEY: key,
         Kind.MANY_TO_MANY: [key],
+        Kind.DATE: EPOCH.date() + timedelta(days=number),
+        Kind.TIME: (EPOCH + timedelta(seconds=number)).time(),
+        Kind.DURATION: timedelta(seconds=number),
+        Kind.IP_ADDRESS: str(IPv4Address(number)),
+        Kind.BINARY: str(number).encode(),
+        Kind.TIMESTAMP: EPOCH + timedelta(days=number),
     }
     return values.get(field.kind, number)
 
@@ -138,6 +151,9 @@ class Release:
                 # Applications often save a new object again. It lacks what triggers
                 # have computed.
                 row.save()
+                # In a new row, auto_now_add has replaced the value.
+                if any(field.kind is Kind.TIMESTAMP for field in model.fields.values()):
+                    rows.update(**values)
             for name, field in model.fields.items():
                 # The row of an explicit through model is written like any other.
                 if field.kind is Kind.MANY_TO_MANY and not field.has_through:

@@ -164,7 +164,10 @@ class Simulation:
     def _deploy_repeating_commands(self) -> None:
         has_postponed_migrations = not self.is_complete
         self._pre_deploy()
+        schema = self.database.read_schema()
         self._migrate("--pre-deploy")
+        if self.database.read_schema() != schema:
+            raise Stop(Outcome.COMMAND, "a second --pre-deploy has changed the schema")
         self._start("new", self.latest)
         self.traffic.serve()
         # For those, the rows would need a correction first.
@@ -316,6 +319,9 @@ class Simulation:
         if not self._migrate_unless_refused("--pre-deploy", *target):
             raise Refusal
         self.is_complete = False
+        # The new release starts only if this succeeds.
+        check = self._make_command(["migrate", "--check", "--pre-deploy", *target])
+        self._check_success(self._run(check))
 
     def _post_deploy(self) -> None:
         self._migrate()

@@ -24,6 +24,7 @@ from tests.simulator.design import (
 )
 
 MODELS_HEADER = """\
+import datetime
 import decimal
 import uuid
 
@@ -33,6 +34,7 @@ from django.utils import timezone
 """
 
 MIGRATION = """\
+import datetime
 import decimal
 import uuid
 from functools import partial
@@ -106,6 +108,19 @@ FIELD_CLASSES = {
     Kind.GENERATED: "GeneratedField",
     Kind.FOREIGN_KEY: "ForeignKey",
     Kind.MANY_TO_MANY: "ManyToManyField",
+    Kind.SLUG: "SlugField",
+    Kind.URL: "URLField",
+    Kind.FILE: "FileField",
+    Kind.FILE_PATH: "FilePathField",
+    Kind.POSITIVE_SMALL_INTEGER: "PositiveSmallIntegerField",
+    Kind.POSITIVE_BIG_INTEGER: "PositiveBigIntegerField",
+    Kind.FLOAT: "FloatField",
+    Kind.DATE: "DateField",
+    Kind.TIME: "TimeField",
+    Kind.DURATION: "DurationField",
+    Kind.IP_ADDRESS: "GenericIPAddressField",
+    Kind.BINARY: "BinaryField",
+    Kind.TIMESTAMP: "DateTimeField",
 }
 FIXED_ARGUMENTS = {
     Kind.CHAR_10: ["max_length=10"],
@@ -115,6 +130,7 @@ FIXED_ARGUMENTS = {
     Kind.DECIMAL_11_1: ["max_digits=11", "decimal_places=1"],
     Kind.GENERATED: ["output_field=models.BigIntegerField()", "db_persist=True"],
     Kind.FOREIGN_KEY: ["on_delete=models.CASCADE"],
+    Kind.TIMESTAMP: ["auto_now_add=True"],
 }
 
 
@@ -215,6 +231,11 @@ def _render_default(kind: Kind, number: int) -> str:
         Kind.UUID: f"uuid.UUID(int={number})",
         Kind.TOKEN: "uuid.uuid4",
         Kind.JSON: "dict" if number == 1 else "list",
+        Kind.DATE: f"datetime.date(1900, 1, {number})",
+        Kind.TIME: f"datetime.time(0, 0, {number})",
+        Kind.DURATION: f"datetime.timedelta(seconds={number})",
+        Kind.IP_ADDRESS: f"'0.0.0.{number}'",
+        Kind.BINARY: f"b'{number}'",
     }
     return defaults.get(kind, str(number))
 

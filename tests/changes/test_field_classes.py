@@ -1,0 +1,273 @@
+"""Each of Django's field classes, with each option that a temporary change concerns.
+
+A start script waits until ``migrate --check --pre-deploy`` succeeds, so the pre-deploy
+stage has to leave nothing to do. One table has a field of each class.
+"""
+
+import datetime as dt
+import uuid
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+from django.db import migrations, models
+from django.db.migrations.operations.base import Operation
+from django.utils import timezone
+
+from tests.settings import VENDOR
+from tests.support.planned import recording_ddl
+from tests.support.project import Project
+from tests.support.rollout import Rollout, migrate
+
+pytestmark = pytest.mark.usefixtures("database")
+
+
+@dataclass(frozen=True)
+class Sample:
+    """A field class, with a valid value and the arguments that it requires."""
+
+    field_class: type[models.Field]
+    value: object
+    arguments: dict[str, Any] = field(default_factory=dict)
+
+    @property
+    def name(self) -> str:
+        flags = [name for name, value in self.arguments.items() if value is True]
+        return "_".join([self.field_class.__name__.lower(), *flags])
+
+    def make(self, **options: Any) -> models.Field:
+        return self.field_class(**(self.arguments | options))
+
+
+NOON = dt.datetime(2020, 1, 1, 12, tzinfo=dt.UTC)
+TO_PRODUCT = {"to": "shop.Product", "related_name": "+"}
+TEXTS = [
+    Sample(models.CharField, "a", {"max_length": 20}),
+    Sample(models.EmailField, "a@example.com"),
+    Sample(models.FileField, "a.txt"),
+    Sample(models.FilePathField, "a.txt"),
+    Sample(models.ImageField, "a.png"),
+    Sample(models.SlugField, "a"),
+    Sample(models.URLField, "https://example.com"),
+]
+NUMBERS = [
+    Sample(models.BigIntegerField, 1),
+    Sample(models.IntegerField, 1),
+    Sample(models.PositiveBigIntegerField, 1),
+    Sample(models.PositiveIntegerField, 1),
+    Sample(models.PositiveSmallIntegerField, 1),
+    Sample(models.SmallIntegerField, 1),
+]
+DECIMAL = Sample(models.DecimalField, 1, {"max_digits": 5, "decimal_places": 2})
+INDEXABLE = [
+    *TEXTS,
+    *NUMBERS,
+    DECIMAL,
+    Sample(models.BooleanField, True),
+    Sample(models.DateField, NOON.date()),
+    Sample(models.DateTimeField, NOON),
+    Sample(models.DurationField, dt.timedelta(days=1)),
+    Sample(models.FloatField, 1.5),
+    Sample(models.GenericIPAddressField, "192.0.2.1"),
+    Sample(models.TimeField, NOON.time()),
+    Sample(models.UUIDField, uuid.UUID(int=1)),
+]
+# MySQL can't index these.
+LARGE_OBJECTS = [
+    Sample(models.BinaryField, b"a"),
+    Sample(models.JSONField, {"a": 1}),
+    Sample(models.TextField, "a"),
+]
+if VENDOR == "postgresql":
+    from django.contrib.postgres import fields as postgres
+    from django.contrib.postgres.search import SearchVectorField
+
+    INDEXABLE += [
+        Sample(postgres.ArrayField, ["a"], {"base_field": models.SlugField()}),
+        Sample(postgres.DateRangeField, "[2020-01-01,2020-01-02)"),
+        Sample(postgres.IntegerRangeField, (1, 2)),
+        Sample(SearchVectorField, "a"),
+    ]
+VALUES = [*INDEXABLE, *LARGE_OBJECTS]
+# On MySQL, Django can't give a db_default to an existing text or binary column.
+WITH_DB_DEFAULT = INDEXABLE if VENDOR == "mysql" else VALUES
+TIMESTAMPS = [
+    Sample(field_class, None, {option: True})
+    for field_class in (models.DateField, models.DateTimeField, models.TimeField)
+    for option in ("auto_now", "auto_now_add")
+]
+FOREIGN_KEYS = [
+    Sample(models.ForeignKey, None, {**TO_PRODUCT, "on_delete": models.CASCADE}),
+    Sample(models.OneToOneField, None, {**TO_PRODUCT, "on_delete": models.CASCADE}),
+]
+COLUMNS = [*VALUES, *TIMESTAMPS, *FOREIGN_KEYS]
+UNIQUE = [*INDEXABLE, *TIMESTAMPS, FOREIGN_KEYS[0]]
+MANY_TO_MANY = Sample(models.ManyToManyField, None, TO_PRODUCT)
+GENERATED = Sample(
+    models.GeneratedField,
+    None,
+    {
+        "expression": models.Value(1),
+        "output_field": models.IntegerField(),
+        "db_persist": True,
+    },
+)
+
+# Returns the field of one release, or None if the release has none.
+MakeField = Callable[[Sample], models.Field | None]
+
+
+def absent(sample: Sample) -> None:
+    return None
+
+
+def having(**options: Any) -> MakeField:
+    return lambda sample: sample.make(**options)
+
+
+def having_value_as(option: str, **options: Any) -> MakeField:
+    return lambda sample: sample.make(**{option: sample.value}, **options)
+
+
+def short_text(sample: Sample) -> models.Field:
+    return models.CharField(max_length=15, null=True)
+
+
+def small_number(sample: Sample) -> models.Field:
+    return models.PositiveSmallIntegerField(null=True)
+
+
+def text(sample: Sample) -> models.Field:
+    return models.TextField()
+
+
+# The classes, their field in the old release, and their field in the new release.
+CHANGES: dict[str, tuple[list[Sample], MakeField, MakeField]] = {
+    "added": (VALUES, absent, having_value_as("default")),
+    "timestamp-added": (TIMESTAMPS, absent, having(default=timezone.now)),
+    "removed": ([*COLUMNS, MANY_TO_MANY, GENERATED], having(), absent),
+    "removed-with-default": (VALUES, having_value_as("default"), absent),
+    "removed-unique": (UNIQUE, having(unique=True), absent),
+    "unique": (UNIQUE, having(), having(unique=True)),
+    "required": (COLUMNS, having(null=True), having()),
+    "required-with-duplicates": (INDEXABLE, having(null=True, unique=True), having()),
+    "unique-with-null": (INDEXABLE, having(), having(null=True, unique=True)),
+    "required-with-db-default": (
+        WITH_DB_DEFAULT,
+        having(null=True),
+        having_value_as("db_default"),
+    ),
+    "unique-with-null-as-db-default": (
+        TEXTS,
+        having(null=True),
+        having(null=True, unique=True, db_default=None),
+    ),
+    "without-db-default": (WITH_DB_DEFAULT, having_value_as("db_default"), having()),
+    "foreign-key-constraint": (FOREIGN_KEYS, having(db_constraint=False), having()),
+    "shorter": (TEXTS, having(), having(max_length=19)),
+    "longer-and-unique": (
+        TEXTS,
+        having(help_text="Before"),
+        having(max_length=255, unique=True, help_text="After", db_comment="After"),
+    ),
+    "from-a-shorter-class": (TEXTS, short_text, having()),
+    "from-a-smaller-class": (NUMBERS, small_number, having()),
+    "to-a-longer-class": (TEXTS, having(null=True, db_index=False), text),
+    "other-digits": ([DECIMAL], having(), having(max_digits=6, decimal_places=1)),
+}
+
+
+def get_operations(
+    samples: list[Sample], make_old: MakeField, make_new: MakeField
+) -> Iterator[Operation]:
+    for sample in samples:
+        old_field, new_field = make_old(sample), make_new(sample)
+        if new_field is None:
+            yield migrations.RemoveField("product", sample.name)
+        elif old_field is None:
+            yield migrations.AddField("product", sample.name, new_field)
+        else:
+            yield migrations.AlterField("product", sample.name, new_field)
+
+
+def pre_deploy(*arguments: str) -> None:
+    """Run the pre-deploy stage, and expect that it leaves nothing to do."""
+    migrate("--pre-deploy", *arguments)
+    migrate("--check", "--pre-deploy", *arguments)
+    with recording_ddl() as statements:
+        migrate("--pre-deploy", *arguments)
+    assert statements == []
+
+
+def test_each_class_has_a_sample() -> None:
+    exported = [getattr(models, name) for name in models.__all__]
+    field_classes = {
+        exported_class
+        for exported_class in exported
+        if isinstance(exported_class, type) and issubclass(exported_class, models.Field)
+    }
+    # These are primary keys, internal, or only remain for old migrations.
+    others = {
+        *(models.AutoField, models.BigAutoField, models.SmallAutoField),
+        *(models.CompositePrimaryKey, models.Field, models.ForeignObject),
+        *(models.CommaSeparatedIntegerField, models.IPAddressField),
+        *(models.NullBooleanField, models.OrderWrt),
+    }
+    sampled = {sample.field_class for sample in [*COLUMNS, MANY_TO_MANY, GENERATED]}
+    assert field_classes - others <= sampled
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("change", CHANGES)
+def test_pre_deploy_leaves_nothing_to_do(project: Project, change: str) -> None:
+    samples, make_old, make_new = CHANGES[change]
+    old_fields = {sample.name: make_old(sample) for sample in samples}
+    rollout = Rollout(project, old_fields, rows=[])
+    rollout.develop(*get_operations(samples, make_old, make_new))
+    pre_deploy()
+    rollout.end()
+    pre_deploy("--undo", rollout.time.isoformat())
+
+
+@pytest.mark.parametrize(
+    ("forwards", "backwards"),
+    [
+        (["shop"], ["shop", "0001"]),
+        (["shop", "0003"], ["--undo"]),
+        (["shop", "0003"], ["shop", "zero"]),
+    ],
+    ids=["app-and-back-to-target", "target-and-undo", "target-and-back-to-zero"],
+)
+def test_pre_deploy_with_arguments_leaves_nothing_to_do(
+    project: Project, forwards: list[str], backwards: list[str]
+) -> None:
+    old_fields = {"slug": models.SlugField(), "key": models.UUIDField(unique=True)}
+    rollout = Rollout(project, old_fields, rows=[])
+    rollout.develop(migrations.AlterField("product", "key", models.UUIDField()))
+    rollout.develop(
+        migrations.AlterField("product", "slug", models.SlugField(unique=True))
+    )
+    pre_deploy(*forwards)
+    rollout.end()
+    pre_deploy(*backwards)
+
+
+def test_postponed_constraint_stays_postponed(project: Project) -> None:
+    """Once the new field is applied, its uniqueness seems to imply the constraint."""
+    rollout = Rollout(project, {"name": models.SlugField()}, rows=[])
+    code = models.IntegerField(null=True, unique=True)
+    rollout.develop(migrations.AddField("product", "code", code))
+    constraint = models.UniqueConstraint(fields=["code", "name"], name="once")
+    rollout.develop(migrations.AddConstraint("product", constraint))
+    pre_deploy()
+    rollout.end()
+
+
+def test_abandoned_rollout_leaves_no_other_option(project: Project) -> None:
+    """Only what the journal records may change before a postponed migration runs."""
+    rollout = Rollout(project, {"slug": models.SlugField()}, rows=[])
+    longer = models.SlugField(max_length=99, unique=True, db_comment="Unique")
+    rollout.develop(migrations.AlterField("product", "slug", longer))
+    rollout.begin()
+    rollout.end_undo()
