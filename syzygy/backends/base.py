@@ -160,6 +160,8 @@ class Backend:
     drops_defaults_together = False
     # Whether the catalog reports the maximum length and the precision of a column.
     has_sized_types = True
+    # Whether Django alters a table by creating it again from its model.
+    copies_tables = False
     # Whether Django's unique constraints look like unique indexes to its introspection.
     has_unique_constraints_as_indexes = True
     # Whether COALESCE returns a JSON value as text.

@@ -253,11 +253,17 @@ class TransitionalSchema:
                 staying.append((key, entry))
         still_relaxed = self._build_elements(staying)
         elements: Elements = {}
-        # The keys are sorted as text, because a str and a tuple can't be compared.
-        for key in sorted(ending_keys, key=str):
+        for key in sorted(ending_keys, key=self._get_restoring_order):
             declared = get_element(self.models, key)
             elements[key] = still_relaxed.get(key, declared)
         return elements
+
+    def _get_restoring_order(self, key: ElementKey) -> tuple[bool, str]:
+        """Return a sort key. A foreign key comes last, as its target must be unique."""
+        declared = get_element(self.models, key)
+        is_relation = isinstance(declared, Field) and declared.is_relation
+        # The keys are sorted as text, because a str and a tuple can't be compared.
+        return is_relation, str(key)
 
     def assume(self, elements: Elements) -> None:
         """Update ``state`` as if the database had these elements."""

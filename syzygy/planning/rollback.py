@@ -4,27 +4,37 @@ Reverting a migration leaves the same transitional schema as postponing it, so b
 releases work during a rollback. ``undo.py`` selects the migrations of ``--undo``.
 """
 
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 
-from django.db.migrations import Migration, RemoveField
+from django.db.migrations import AlterField, Migration, RemoveField
 from django.db.migrations.state import ProjectState
+from django.db.models import Field, TextField
 
 from syzygy.changes import strategies
-from syzygy.changes.elements import ElementKey, Elements, field_key
+from syzygy.changes.elements import ElementKey, Elements, field_key, get_state_field
 from syzygy.changes.recording import with_origins
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.changes.strategies.adapter import Adapter
 from syzygy.changes.strategies.base import StrategyContext
+from syzygy.changes.translation import locate
 from syzygy.constants import Stage
 from syzygy.journal.loader import History
+from syzygy.journal.records import Entry
 from syzygy.operations import find_conversions
+from syzygy.planning import temporary
 from syzygy.planning.conversions import Synchronizer
 from syzygy.planning.migration_steps import make_alteration, make_fake_step
 from syzygy.planning.selection import Selection
-from syzygy.stages.split import get_first_part_key, get_graph_key
+from syzygy.stages.column_types import can_store
+from syzygy.stages.description import describe
+from syzygy.stages.fields import find_field, has_db_index
+from syzygy.stages.graph import MigrationKey
+from syzygy.stages.split import get_first_part_key, get_graph_key, get_key
 from syzygy.steps.database import Database
 from syzygy.steps.step import JournalUpdate, Steps
+from syzygy.utils.code import runs_project_code
 from syzygy.utils.states import advance
 
 
@@ -46,6 +56,8 @@ class Reverter:
         self.selection = selection
         self.synchronizer = synchronizer
         self.stage = stage
+        # The migrations that the steps so far have reverted.
+        self._reverted: set[MigrationKey] = set()
 
     def steps(self) -> Steps:
         """Revert migrations as if all that stay applied had come before them."""
@@ -62,7 +74,9 @@ class Reverter:
             if is_only_recorded(self.selection, migration):
                 yield make_fake_step(self.history, migration, is_backward=True)
             else:
+                yield from self._restore_before(migration, states)
                 yield from self._revert(migration, states[migration])
+                self._reverted.add(get_key(migration))
             applied.pop(key, None)
 
     def _get_states_before(self) -> dict[Migration, ProjectState]:
@@ -75,10 +89,57 @@ class Reverter:
             state = advance(state, migration)
         return states
 
+    def _restore_before(
+        self, migration: Migration, states: Mapping[Migration, ProjectState]
+    ) -> Steps:
+        """End the temporary changes that this command has left, if the rows allow it.
+
+        A plain ``migrate APP NAME`` then reverts ``migration`` on the schema and the
+        rows that Django would have at this point. A column or a constraint that the
+        command is going to drop stays relaxed, unless the migration relies on it.
+        """
+        selection = self.selection
+        if not self._reverted or self.stage is Stage.PRE_DEPLOY or selection.undo:
+            return
+        # The fields of a conversion stay relaxed until their rows are converted back.
+        if find_conversions(selection.migrations):
+            return
+        schema = self.database.read_schema(advance(states[migration], migration))
+        final_state = states[selection.migrations[0]]
+
+        def is_ending(entry: Entry) -> bool:
+            if entry.owner not in self._reverted:
+                return False
+            if locate(final_state, entry.key):
+                return True
+            return self._relies_on(migration, locate(schema.models, entry.key))
+
+        elements = schema.get_restored_elements(is_ending)
+        yield from temporary.backfill_unique_fields(
+            self.database, schema, elements, is_optional=False
+        )
+        # What the rows violate is tried again, and reported, after the last migration.
+        yield from temporary.restore(self.database, schema, elements)
+
+    def _relies_on(self, migration: Migration, key: ElementKey | None) -> bool:
+        """Return whether reverting a migration may need an element as declared."""
+        if self.database.backend.copies_tables:
+            return True
+        for description in describe(migration.operations, migration.app_label):
+            for part in description.running_parts:
+                operation = part.operation
+                if part.reverse_sql or runs_project_code(operation, is_backward=True):
+                    return True
+                if not isinstance(operation, AlterField) or part.model is None:
+                    continue
+                if key == field_key(part.model, operation.name):
+                    return True
+        return False
+
     def _revert(self, migration: Migration, state: ProjectState) -> Steps:
         """Revert a migration. ``state`` is the declared state before the migration.
 
-        Its columns stay relaxed. They only get stricter at the end of the command.
+        Its columns stay relaxed. Later steps make them stricter, if the rows allow it.
         """
         database = self.database
         # The schemas with the migration, and without it.
@@ -87,6 +148,8 @@ class Reverter:
 
         # Reverting the migration leaves the same schema as postponing it.
         relaxed_elements = strategies.relax([migration], earlier.state, self.connection)
+        for key in self._find_fixed_types(migration, state, relaxed_elements):
+            del relaxed_elements[key]
         earlier.assume(relaxed_elements)
         returning_fields = self._relax_returning_fields(migration, state)
         earlier.assume(returning_fields)
@@ -112,6 +175,32 @@ class Reverter:
         yield from alteration.steps()
         reverted = database.read_schema(state)
         yield JournalUpdate(reverted.settle_journal)
+
+    def _find_fixed_types(
+        self, migration: Migration, state: ProjectState, relaxed_elements: Elements
+    ) -> list[ElementKey]:
+        """Return the widened fields whose type has to be reverted with the migration.
+
+        MySQL can't index a text column, and PostgreSQL can't alter the type of a column
+        once a generated column uses it again.
+        """
+        indexes_text = self.connection.features.supports_index_on_text_field
+        models_with_generated = set()
+        for key in _find_removed_fields(migration):
+            removed = find_field(state, *key.model, key.field_name)
+            if removed and removed.generated:
+                models_with_generated.add(key.model)
+        keys = []
+        for key, relaxed in relaxed_elements.items():
+            if not isinstance(relaxed, Field):
+                continue
+            if can_store(get_state_field(state, key), relaxed):
+                continue
+            is_unindexable = isinstance(relaxed, TextField) and not indexes_text
+            blocks_index = is_unindexable and _is_indexed(state, key)
+            if blocks_index or key.model in models_with_generated:
+                keys.append(key)
+        return keys
 
     def _make_adapter(
         self,
@@ -164,3 +253,13 @@ def _find_removed_fields(migration: Migration) -> set[ElementKey]:
             model = (migration.app_label, operation.model_name_lower)
             removed.add(field_key(model, operation.name))
     return removed
+
+
+def _is_indexed(state: ProjectState, key: ElementKey) -> bool:
+    """Return whether a field has ``db_index``, or is in one of ``Meta.indexes``."""
+    if has_db_index(get_state_field(state, key)):
+        return True
+    for index in state.models[key.model].options["indexes"]:
+        if key.name in dict(index.fields_orders):
+            return True
+    return False

@@ -70,6 +70,7 @@ class SQLiteBackend(Backend):
     sql_create_triggers = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
     has_sized_types = False
     locks_files = True
+    copies_tables = True
     sql_is_same = "{} IS {}"
     sql_assign = "{} = {}"
     sql_random_uuid = {"char(32)": "lower(hex(randomblob(16)))"}

@@ -10,7 +10,7 @@ from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.models import Field, Model
 
 from syzygy.backends.base import Backend
-from syzygy.backends.editor import Editor
+from syzygy.backends.editor import Editor, EditorSQL, Params
 from syzygy.backends.sqlite.objects import read_objects
 from syzygy.utils import internals
 from syzygy.utils.internals import Fragment
@@ -55,6 +55,14 @@ class SQLiteEditor(Editor):
             BaseDatabaseSchemaEditor.__exit__(self, *exception)
         else:
             super().__exit__(*exception)
+
+    def execute(self, sql: EditorSQL, params: Params = ()) -> None:
+        """Collect or run a statement."""
+        if self.collect_sql and params == () and str(sql).startswith("INSERT INTO"):
+            # Django doesn't escape a percent sign in the default that it writes into
+            # the copy of a table. The driver accepts that, but collecting would fail.
+            sql, params = str(sql).replace("%%", "%"), None
+        super().execute(sql, params)
 
     def column_sql(
         self, model: type[Model], field: Field, include_default: bool = False

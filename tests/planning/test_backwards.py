@@ -1,0 +1,132 @@
+"""A plain ``migrate APP NAME`` leaves the schema and the rows that Django leaves."""
+
+from typing import Any
+
+import pytest
+from django.db import connections, models
+from django.db import migrations as m
+from django.db.migrations.executor import MigrationExecutor
+
+from tests.support.books import Books, column, migrate, migrate_with_django
+from tests.support.fields import char
+from tests.support.planned import migrate_as_planned
+from tests.support.schema import schema
+
+CHECK = models.CheckConstraint(condition=models.Q(title__gt=""), name="titled")
+INDEX = models.Index(fields=["-n"], name="by_n")
+DOUBLE = models.GeneratedField(
+    expression=models.F("n") * 2, output_field=models.BigIntegerField(), db_persist=True
+)
+
+
+def count_up(apps: Any, schema_editor: Any) -> None:
+    books = apps.get_model("shop", "Book").objects.using(schema_editor.connection.alias)
+    for book in books:
+        book.title = str(book.n + 1)
+        book.save()
+
+
+def add(field: models.Field) -> m.AddField:
+    return m.AddField("book", "n", field)
+
+
+def alter(field: models.Field) -> m.AlterField:
+    return m.AlterField("book", "n", field)
+
+
+REQUIRED = models.IntegerField(default=5)
+ALLOW_NULL = alter(models.IntegerField(null=True))
+
+# The operations of the target, and of each of the migrations that are reverted.
+HISTORIES: dict[str, list[list[Any]]] = {
+    "constraint-beside-the-new-field": [
+        [],
+        [add(REQUIRED), m.AddConstraint("book", CHECK)],
+        [ALLOW_NULL],
+    ],
+    "function-that-reads-the-field": [
+        [],
+        [add(REQUIRED)],
+        [m.RunPython(m.RunPython.noop, count_up)],
+        [ALLOW_NULL],
+    ],
+    "sql-that-reads-the-field": [
+        [],
+        [add(REQUIRED)],
+        [m.RunSQL("", "UPDATE shop_book SET title = n")],
+        [ALLOW_NULL],
+    ],
+    "default-that-the-target-lacks": [
+        [add(models.IntegerField())],
+        [alter(REQUIRED)],
+        [ALLOW_NULL],
+    ],
+    "default-with-a-percent-sign": [
+        [add(models.CharField(max_length=9, default="100%"))],
+        [alter(models.CharField(max_length=9, null=True))],
+    ],
+    "removed-field-of-another-type": [
+        [],
+        [add(models.IntegerField(default=1))],
+        [alter(models.CharField(max_length=9, default="1"))],
+        [m.RemoveField("book", "n")],
+    ],
+    "text-that-was-a-slug": [
+        [add(models.SlugField(null=True))],
+        [alter(models.TextField(null=True))],
+    ],
+    "text-that-had-an-index": [
+        [add(models.CharField(max_length=9, null=True)), m.AddIndex("book", INDEX)],
+        [m.RemoveIndex("book", "by_n"), alter(models.TextField(null=True))],
+    ],
+    "text-that-had-an-index-earlier": [
+        [add(models.CharField(max_length=9, null=True, db_index=True))],
+        [alter(models.CharField(max_length=9, null=True))],
+        [alter(models.TextField(null=True))],
+    ],
+    "source-of-a-generated-field": [
+        [add(models.IntegerField(null=True)), m.AddField("book", "double", DOUBLE)],
+        [m.RemoveField("book", "double"), alter(models.BigIntegerField(null=True))],
+    ],
+    "target-of-a-foreign-key": [
+        [
+            add(models.IntegerField(null=True, unique=True)),
+            m.AddField(
+                "book",
+                "author",
+                models.ForeignKey("shop.book", models.CASCADE, to_field="n", null=True),
+            ),
+        ],
+        [m.RemoveField("book", "author"), ALLOW_NULL],
+    ],
+}
+
+
+def go_back(books: Books, target: str) -> None:
+    """Apply all migrations, insert a book with only a title, and revert to a target."""
+    migrate()
+    migrate_with_django()
+    books.execute_in_both("INSERT INTO shop_book (title) VALUES ('a')")
+    MigrationExecutor(connections["other"]).migrate([("shop", target)])
+    migrate_as_planned("shop", target, verbosity=0)
+    assert schema() == schema("other")
+
+
+@pytest.mark.parametrize("history", HISTORIES)
+def test_result_is_that_of_django(books: Books, history: str) -> None:
+    books.deploy()
+    for operations in HISTORIES[history]:
+        books.add(*operations)
+    go_back(books, "0002_step")
+    assert column("title") == column("title", "other")
+    if HISTORIES[history][0]:
+        assert column("n") == column("n", "other")
+
+
+def test_table_with_null_is_dropped(books: Books) -> None:
+    books.add()
+    fields = [("id", models.AutoField(primary_key=True)), ("title", char())]
+    creation = m.CreateModel("Book", [*fields, ("n", REQUIRED)])
+    books.add(creation, m.AddConstraint("book", CHECK))
+    books.add(ALLOW_NULL)
+    go_back(books, "0001_step")
