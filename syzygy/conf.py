@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from functools import cache
 from importlib.metadata import distributions
+from importlib.util import find_spec
 from typing import Any, NamedTuple
 
 from django.apps import apps
@@ -322,7 +323,20 @@ def is_third_party(app_label: str) -> bool:
     app_config = apps.app_configs.get(app_label)
     if app_config is None:
         return False
-    app = _INSTALLED.fullmatch(app_config.path)
+    return _is_in_other_distribution(app_config.path)
+
+
+def is_third_party_package(name: str) -> bool:
+    """Return the same for a top-level package or module, without importing it."""
+    module = sys.modules.get(name)
+    spec = getattr(module, "__spec__", None) if module else find_spec(name)
+    if spec is None or spec.origin is None:
+        return False
+    return _is_in_other_distribution(spec.origin)
+
+
+def _is_in_other_distribution(path: str) -> bool:
+    app = _INSTALLED.fullmatch(path)
     if app is None:
         return False
     project = _INSTALLED.fullmatch(_get_settings_path())

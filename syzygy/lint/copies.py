@@ -3,17 +3,23 @@
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from django.db.migrations import AddField, AlterField
+from django.db.migrations import AlterField
 
 from syzygy.constants import Stage
 from syzygy.lint.mentions import read_mentions
 from syzygy.lint.source import is_ignored
 from syzygy.lint.subject import Subject
-from syzygy.operations import ConvertFields
 from syzygy.stages.column_types import can_compute
+from syzygy.stages.decision import RESTRICTION_CODES
 from syzygy.stages.drops import Drop
+from syzygy.stages.fields import find_model
+from syzygy.utils.sql.actions import find_unique_indexes
+from syzygy.utils.states import ModelKey
 
 COPY_THEN_DROP = "copy-then-drop"
+
+# Django itself replaces the NULLs of a field with "fill-nulls".
+_CONSTRAINT_CODES = RESTRICTION_CODES - {"fill-nulls", "not-null"}
 
 _SECOND_COPY = (
     "copy only the rows that have no copy yet. That misses the old release's updates "
@@ -28,10 +34,18 @@ class LostCopy(NamedTuple):
     copy: Subject
     dropping: Subject
     drop: Drop
+    # If the data migration only may use what is dropped: why Syzygy can't read it.
+    obstacle: str = ""
 
     @property
     def reason(self) -> str:
         """Which values are lost."""
+        if self.obstacle:
+            return (
+                f"Syzygy can't tell whether {self.copy.migration} copies {self.drop} "
+                f"before the rollout, because {self.obstacle}. A copy misses what the "
+                "old release writes afterwards, and the drop destroys these values."
+            )
         return (
             f"{self.copy.migration} uses {self.drop} before the rollout, so it misses "
             "what the old release writes afterwards. The drop destroys these values."
@@ -42,15 +56,22 @@ class LostCopy(NamedTuple):
         """The reason, and what a project can do that can't edit the migrations."""
         if self.dropping.stage is Stage.PRE_DEPLOY:
             return self.reason
-        return f'{self.reason}\nBefore you run "migrate", {_SECOND_COPY}'
+        when = "If it is a copy, then before" if self.obstacle else "Before"
+        return f'{self.reason}\n{when} you run "migrate", {_SECOND_COPY}'
 
     @property
     def fix(self) -> str:
         """What to write instead."""
         second_copy = (
             "a migration with stage = Stage.POST_DEPLOY before the drop, and there "
-            f"{_SECOND_COPY}"
+            f"{_SECOND_COPY} That migration has to name {self.drop} in code that "
+            "Syzygy can read."
         )
+        if self.obstacle:
+            return (
+                f"If {self.copy.migration.name} copies {self.drop}, add {second_copy}\n"
+                f'If it doesn\'t, write "# syzygy: ignore[{COPY_THEN_DROP}]" in it.'
+            )
         new_name = self._find_new_field()
         if not new_name:
             return f"Add {second_copy}"
@@ -68,65 +89,117 @@ class LostCopy(NamedTuple):
         old_field = self.drop.field
         if old_field is None:
             return ""
-        words = read_mentions(self.copy.operation).words
+        words = read_mentions(self.copy).words
+        # A later migration may have altered or removed a new field.
+        fields = self.dropping.judged.models[self.drop.model].fields
         for other in self.copy.earlier:
-            operation = other.operation
-            if not isinstance(operation, AddField) or other.model != self.drop.model:
+            added = other.description.added
+            if added is None or added.model != self.drop.model:
                 continue
-            is_mentioned = operation.name_lower in words
-            if is_mentioned and can_compute(old_field, operation.field):
-                return operation.name
+            if added.name not in fields or added.name.lower() not in words:
+                continue
+            if can_compute(old_field, fields[added.name]):
+                return added.name
         return ""
 
 
 def find_lost_copies(subject: Subject) -> Iterator[LostCopy]:
-    """Yield a lost copy for each drop of an operation that has one."""
+    """Yield the lost copies of what an operation drops, except for ignored ones."""
     for drop in subject.drops:
-        copy = _find_unrepeated(subject, drop)
-        if copy and not is_ignored(COPY_THEN_DROP, copy.migration, copy.position):
-            yield LostCopy(copy, subject, drop)
+        lost_copies = [
+            lost
+            for lost in _find_unrepeated(subject, drop)
+            if not is_ignored(COPY_THEN_DROP, lost.copy.migration, lost.copy.position)
+        ]
+        certain = [lost for lost in lost_copies if not lost.obstacle]
+        if certain:
+            yield certain[-1]
+        else:
+            # Each of them needs a decision.
+            yield from lost_copies
 
 
 def describe_missed_rows(subject: Subject) -> str | None:
-    """Return a warning if a field is backfilled in pre-deploy, and required later."""
+    """Return a warning if rows are prepared in pre-deploy for a later restriction."""
+    if subject.stage is not Stage.POST_DEPLOY:
+        return None
+    if subject.verdict.needs is not Stage.POST_DEPLOY:
+        return None
+    codes = subject.verdict.codes
+    if "fill-nulls" not in codes and codes & {"leaves-null", "not-null"}:
+        return _describe_missed_nulls(subject)
+    if codes & _CONSTRAINT_CODES:
+        return _describe_missed_violations(subject)
+    return None
+
+
+def _describe_missed_nulls(subject: Subject) -> str | None:
     operation = subject.operation
     if not isinstance(operation, AlterField) or subject.model is None:
         return None
-    codes = subject.verdict.codes
-    rejects_nulls = "fill-nulls" not in codes and codes & {"leaves-null", "not-null"}
-    if not rejects_nulls or subject.stage is not Stage.POST_DEPLOY:
-        return None
-    if not subject.table or subject.verdict.needs is not Stage.POST_DEPLOY:
-        return None
     field = Drop(subject.model, operation.name, operation.field)
-    backfill = _find_unrepeated(subject, field)
-    if backfill is None:
+    backfills = _find_unrepeated(subject, field)
+    if not backfills or not subject.table:
         return None
+    backfill = backfills[-1]
+    migration = backfill.copy.migration
+    verb = "may backfill" if backfill.obstacle else "backfills"
     return (
-        f"{backfill.migration} backfills {field} before the rollout, so it misses the "
+        f"{migration} {verb} {field} before the rollout, so it misses the "
         'rows that the old release writes afterwards. "migrate" fails on these rows.\n'
         'Before you run "migrate", backfill only the rows in which the column is NULL.'
     )
 
 
-def _find_unrepeated(subject: Subject, drop: Drop) -> Subject | None:
-    """Return the last earlier pre-deploy data migration that mentions a drop.
+def _describe_missed_violations(subject: Subject) -> str | None:
+    for model in _find_restricted_models(subject):
+        table = Drop(model)
+        preparations = _find_unrepeated(subject, table, only_copies=False)
+        if preparations:
+            return (
+                f"{preparations[-1].copy.migration} may prepare the rows of {table} "
+                "before the rollout, so it misses the rows that the old release writes "
+                'afterwards. "migrate" fails if they violate this restriction.\n'
+                'Before you run "migrate", correct these rows.'
+            )
+    return None
 
-    Return ``None`` if a post-deploy operation takes care of the remaining rows.
+
+def _find_restricted_models(subject: Subject) -> Iterator[ModelKey]:
+    """Yield the model that an operation alters, or those that its SQL makes unique."""
+    if subject.model and subject.table:
+        yield subject.model
+    for index in find_unique_indexes(subject.description.sql):
+        model = find_model(index.table, subject.judged.models)
+        if model:
+            yield model
+
+
+def _find_unrepeated(
+    subject: Subject, drop: Drop, *, only_copies: bool = True
+) -> list[LostCopy]:
+    """Return the earlier pre-deploy data migrations that may use a field or a model.
+
+    Return none if a post-deploy operation takes care of the remaining rows. A data
+    migration that Syzygy can't read may use all that its app has, and never counts as
+    that operation.
     """
-    models = subject.judged.models
-    last_copy = None
+    app_label, _ = drop.model
+    app_labels = {app_label, subject.migration.app_label}
+    copies = []
     for other in subject.earlier:
-        operation = other.operation
-        if isinstance(operation, ConvertFields):
-            if other.model == drop.model and drop.name in operation.backwards:
-                return None
+        conversion = other.description.conversion
+        if conversion:
+            if other.model == drop.model and drop.name in conversion.backwards:
+                return []
         elif other.is_data_migration:
-            mentions = read_mentions(operation, only_copies=True)
-            has_drop = mentions.has_drop(drop, models)
+            mentions = read_mentions(other, only_copies=only_copies)
+            has_drop = mentions.has_drop(drop, subject.judged.models)
             if other.stage is Stage.POST_DEPLOY:
-                if has_drop or mentions.has_model(drop.model, models):
-                    return None
+                if has_drop and not mentions.obstacle:
+                    return []
             elif has_drop:
-                last_copy = other
-    return last_copy
+                copies.append(LostCopy(other, subject, drop))
+            elif mentions.obstacle and other.migration.app_label in app_labels:
+                copies.append(LostCopy(other, subject, drop, mentions.obstacle))
+    return copies

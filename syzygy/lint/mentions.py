@@ -2,21 +2,27 @@
 
 Nothing is run. Python code is read as it is compiled, so comments and the names of
 local variables don't count. Neither do ``reverse_code`` and ``reverse_sql``.
+``unreadable.py`` recognizes the data migrations that may use more than they mention.
 """
 
 import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import cast
 
-from django.db.migrations import RunPython, RunSQL
+from django.db.migrations import RunPython
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ModelState
 from django.db.models import Model, Q
 from django.db.models.expressions import Combinable
 
+from syzygy import conf
+from syzygy.lint import unreadable
+from syzygy.lint.subject import Subject
+from syzygy.operations import Backfill
 from syzygy.stages.drops import Drop
 from syzygy.stages.fields import (
     get_column,
@@ -24,18 +30,16 @@ from syzygy.stages.fields import (
     get_related_model,
     get_table,
 )
+from syzygy.utils.code import get_package
 from syzygy.utils.sql.text import parse
 from syzygy.utils.states import ModelKey
 
 Models = Mapping[ModelKey, ModelState]
 
-# The statements that can copy values.
-_COPIES = (
-    r"^(INSERT|UPDATE|MERGE|REPLACE|WITH|SELECT|CREATE (\w+ )?TABLE\b.*\bSELECT)\b"
-)
 # These aren't the fields "order" and "group".
 _CLAUSES = re.compile(r"\b(?:ORDER|GROUP)\s+BY\b", re.IGNORECASE)
 _LIBRARIES = {"django", "syzygy", *sys.stdlib_module_names}
+_METHOD_TYPES = (FunctionType, cached_property, classmethod, property, staticmethod)
 
 
 @dataclass
@@ -48,6 +52,8 @@ class Mentions:
     strings: set[str] = field(default_factory=set)
     # The names, and the words of the strings and of lookups, in lower case.
     words: set[str] = field(default_factory=set)
+    # Why the data migration may use more than it mentions, or "" if it is readable.
+    obstacle: str = ""
 
     def has_drop(self, drop: Drop, models: Models) -> bool:
         """Return whether a dropped model is mentioned, or a field and its model."""
@@ -126,33 +132,95 @@ def _get_reverse_names(owner: ModelKey, relation: object) -> list[str]:
     return [f"{model_name}_set", model_name]
 
 
-def read_mentions(operation: Operation, *, only_copies: bool = False) -> Mentions:
+def read_mentions(subject: Subject, *, only_copies: bool = False) -> Mentions:
     """Return the text of a ``RunSQL``, a ``RunPython`` or a custom operation.
 
     With ``only_copies``, leave out the SQL statements that can't copy a value.
     """
-    reader = _Reader()
-    if isinstance(operation, RunSQL):
-        for statement in parse(operation.sql):
-            if not only_copies or statement.search(_COPIES):
-                reader.mentions.add_string(statement.sql)
-        return reader.mentions
+    operation = subject.operation
+    if subject.description.is_sql:
+        sql = subject.description.sql
+        mentions = Mentions(obstacle=unreadable.explain_sql(sql))
+        for statement in parse(sql):
+            if not only_copies or statement.search(unreadable.COPIES):
+                mentions.add_string(statement.sql)
+        return mentions
+    reader = _Reader(get_package(type(subject.migration)))
     for name, value in vars(operation).items():
         # Django keeps all arguments once more, for deconstruct().
         if name != "reverse_code" and not name.startswith("_constructor"):
             reader.read(value)
     if type(operation) is not RunPython:
         reader.read(type(operation).database_forwards)
+        reader.read(operation)
+    reader.mentions.obstacle = reader.find_obstacle(_get_field_names(subject))
+    if isinstance(operation, Backfill) and isinstance(operation.from_row, str):
+        reader.mentions.obstacle = f"it imports {operation.from_row} when it runs"
     return reader.mentions
 
 
-class _Reader:
-    """Collects the text of functions, and of the helpers and constants they use."""
+def _get_field_names(subject: Subject) -> set[str]:
+    """Return the names of all fields in the app of an operation."""
+    names: set[str] = set()
+    for (app_label, _), model_state in subject.judged.models.items():
+        if app_label == subject.migration.app_label:
+            names.update(model_state.fields)
+    return names
 
-    def __init__(self) -> None:
+
+class _Reader:
+    """Collects the text of functions, and of the helpers and constants they use.
+
+    ``package`` is the top-level package of the migration. It counts as the project's
+    code even if it is installed.
+    """
+
+    def __init__(self, package: str) -> None:
+        self.package = package
         self.mentions = Mentions()
         # By id(). The values are kept, so that no id is used again.
         self._seen: dict[int, object] = {}
+
+    def find_obstacle(self, field_names: set[str]) -> str:
+        """Return why the project's code that was read may use more than it mentions."""
+        codes: list[CodeType] = []
+        for value in self._seen.values():
+            if type(value) is FunctionType and self._is_own(value.__module__):
+                codes += _get_code_objects(value.__code__)
+        used_names = {name for code in codes for name in code.co_names}
+        for value in self._seen.values():
+            for name in self._find_unread(value, used_names):
+                return f"it uses {name}, which Syzygy doesn't read"
+        return unreadable.explain_python(codes, self._is_own, field_names)
+
+    def _find_unread(self, value: object, used_names: set[str]) -> Iterator[str]:
+        """Yield the names of the project's code in a value that :meth:`read` skips."""
+        kind = type(value)
+        if kind is ModuleType:
+            name = cast("ModuleType", value).__name__
+            if self._is_own(name):
+                yield name
+        elif kind.__module__ == "functools" and hasattr(value, "__wrapped__"):
+            # A cached function.
+            if self._is_own(value.__wrapped__.__module__):
+                yield value.__wrapped__.__name__
+        else:
+            # The methods of models, of operations, and of the base classes of helpers.
+            cls = cast("type", value) if issubclass(kind, type) else kind
+            for base in cls.__mro__:
+                for name in used_names.intersection(vars(base)):
+                    method = vars(base)[name]
+                    is_method = isinstance(method, _METHOD_TYPES)
+                    is_unread = is_method and id(method) not in self._seen
+                    if is_unread and self._is_own(base.__module__):
+                        yield f"{base.__name__}.{name}"
+
+    def _is_own(self, module_name: str | None) -> bool:
+        """Return whether a module is the project's, or is unknown."""
+        if _is_library(module_name):
+            return False
+        package, _, _ = str(module_name).partition(".")
+        return package == self.package or not conf.is_third_party_package(package)
 
     def read(self, value: object) -> None:
         if id(value) in self._seen:

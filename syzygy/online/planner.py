@@ -40,8 +40,8 @@ from syzygy.steps.step import Steps, make_check_step
 from syzygy.utils.sql.text import unquote
 
 _REMOVE_OR_CONVERT = (
-    "Remove that cause while you migrate. Or add a field of the new type, and use "
-    "ConvertFields."
+    "Remove that cause while you migrate. Or, unless the field is a key or has a "
+    "db_default, add a field of the new type, and use ConvertFields."
 )
 
 # Returns the SQL that runs in place of one of Django's statements, or None.

@@ -173,11 +173,11 @@ def _get_common_decimal(old: Field, new: Field) -> Field:
 
 
 def can_compute(old: Field, new: Field) -> bool:
-    """Return whether an SQL expression can convert the values between two fields."""
+    """Return whether ``ConvertFields`` can convert between two fields."""
     for field in (old, new):
         if field.is_relation or field.generated or field.primary_key:
             return False
-        if find_custom_classes(field, _STORAGE_METHODS):
+        if field.has_db_default() or find_custom_classes(field, _STORAGE_METHODS):
             return False
     return True
 

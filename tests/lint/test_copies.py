@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from django.db.migrations import RunSQL
 from django.db.models import IntegerField
 
 from tests.support.books import Books, column, execute, migrate, query
@@ -13,6 +14,8 @@ from tests.support.sources import check_migrations, refusal, write
 PRE = "stage = Stage.PRE_DEPLOY"
 POST = "stage = Stage.POST_DEPLOY"
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
+WITH_DB_DEFAULT = ADD.replace("null=True", "db_default=0")
+SET_DB_DEFAULT = WITH_DB_DEFAULT.replace("AddField", "AlterField")
 DROP = 'm.RemoveField("book", "pages")'
 COPY = 'm.RunSQL("UPDATE shop_book SET total = pages", "")'
 CREATE_NOTE = """m.CreateModel("Note", [
@@ -21,7 +24,7 @@ CREATE_NOTE = """m.CreateModel("Note", [
     ("size", models.IntegerField(null=True)),
 ])"""
 FUNCTIONS = '''
-from functools import partial
+from functools import cache, partial
 from django.db import transaction
 
 FIELD = "pages"
@@ -50,7 +53,90 @@ def other_field(apps, editor):
 
 def other_model(apps, editor):
     apps.get_model("shop", "Note").objects.annotate(pages=models.F("size"))
+
+def ordinary(apps, editor):
+    import json
+    from django.db.models.functions import Concat
+    from sqlparse import split
+
+    some = books(apps).filter(title__in=split("a"))
+    some.update(title=Concat("title", models.F("id")))
+    for number, book in enumerate(books(apps).only("title").order_by("-id")):
+        book.title = f"book_{book.title}-{number + 1}" + json.dumps(None)[:0]
+        book.save(update_fields=["title"])
+    print("%s books" % books(apps).values("title").count())
+
+def by_literal_names(apps, editor):
+    for name in ["title"]:
+        books(apps).update(**{name: models.F(name)})
+
+def imports(apps, editor):
+    from tests.support import fields
+
+def imports_and_copies(apps, editor):
+    from . import helpers
+    copy(apps, editor)
+
+def formats_name(apps, editor):
+    for ending in ["es"]:
+        books(apps).update(title=models.F(f"pag{ending}"))
+
+def joins_name(apps, editor, ending="es"):
+    return [getattr(book, "pag" + ending) for book in books(apps)]
+
+def formats_argument(apps, editor, language="en"):
+    books(apps).update(title=models.functions.Lower("blurb_%s" % language))
+
+def formats_sql(apps, editor, name="es"):
+    editor.execute("UPDATE shop_book SET title = pag{}".format(name))
+
+def takes_all_fields(apps, editor):
+    return [dict(**row) for row in books(apps).values()]
+
+def calls_procedure(apps, editor):
+    editor.execute("CALL move()")
+
+def imports_by_name(apps, editor):
+    __import__("moving").move(apps)
+
+@cache
+def cached(apps):
+    copy(apps, None)
+
+def uses_cached(apps, editor):
+    cached(apps)
+
+class Move(m.RunPython):
+    def __init__(self):
+        super().__init__(self.forwards)
+
+    def forwards(self, apps, editor):
+        self.move(apps)
+
+    def move(self, apps):
+        copy(apps, None)
 '''
+LOOP = (
+    "DO $$ DECLARE r record; BEGIN FOR r IN SELECT id, pages AS n FROM shop_book LOOP "
+    "INSERT INTO shop_note (item_id, size) VALUES (r.id, r.n); END LOOP; END $$"
+)
+UNREADABLE = [
+    "m.RunPython(imports)",
+    "m.RunPython(formats_name)",
+    "m.RunPython(joins_name)",
+    "m.RunPython(formats_argument)",
+    "m.RunPython(formats_sql)",
+    "m.RunPython(takes_all_fields)",
+    "m.RunPython(calls_procedure)",
+    "m.RunPython(imports_by_name)",
+    "m.RunPython(uses_cached)",
+    "Move()",
+    "Backfill('book', 'title', from_row='moving.title', stage='pre_deploy')",
+    f"m.RunSQL({LOOP!r})",
+    "m.RunSQL('CALL move()')",
+    "m.RunSQL('SELECT move()')",
+    "m.RunSQL('INSERT INTO archive SELECT * FROM shop_book')",
+]
 
 
 @pytest.fixture
@@ -88,6 +174,8 @@ def test_drop_after_a_copy_is_refused(shop: Books, copy: str, drop: str) -> None
     [
         "m.RunPython(other_field, copy)",
         "m.RunPython(other_model)",
+        "m.RunPython(ordinary)",
+        "m.RunPython(by_literal_names)",
         "m.RunSQL('UPDATE shop_book SET title = title -- pages', 'SELECT pages')",
     ],
 )
@@ -99,6 +187,68 @@ def test_unrelated_data_migration_is_not_refused(
     write(shop, 3, DROP)
     assert "0 errors" in check_migrations()
     assert "WARNING" not in migrate("--pre-deploy")
+
+
+@pytest.mark.parametrize("operation", UNREADABLE)
+def test_drop_after_unreadable_code_is_refused(shop: Books, operation: str) -> None:
+    addition = ADD.replace("total", "blurb_en")
+    write(shop, 2, addition)
+    write(shop, 3, operation, f"{PRE}; atomic = False", FUNCTIONS)
+    write(shop, 4, DROP)
+    message = refusal()
+    assert "error[copy-then-drop]" in message
+    assert "can't tell whether shop.0003_step copies shop.book.pages" in message
+
+
+def test_comment_accepts_only_its_own_unreadable_code(shop: Books) -> None:
+    write(shop, 2, f"{CREATE_NOTE}, m.RunPython(copy)", PRE, FUNCTIONS)
+    write(shop, 4, DROP)
+    comment = "# syzygy: ignore[copy-then-drop]"
+    write(shop, 3, "m.RunPython(imports)", f"{PRE}  {comment}", FUNCTIONS)
+    assert "shop.0002_step uses shop.book.pages" in refusal()
+
+    write(shop, 2, CREATE_NOTE)
+    assert "WARNING" not in migrate("--pre-deploy")
+
+
+def test_plain_do_block_is_read(shop: Books) -> None:
+    block = "DO $$ BEGIN UPDATE shop_book SET title = title; END $$"
+    write(shop, 2, f"m.RunSQL({block!r}, '')", PRE)
+    write(shop, 3, DROP)
+    assert "copy-then-drop" not in check_migrations()
+
+
+def test_unreadable_code_of_another_app_is_not_refused(shop: Books) -> None:
+    shop.project.add("press", "0001_call", [RunSQL("CALL move()", "")])
+    write(shop, 2, DROP)
+    assert "copy-then-drop" not in check_migrations()
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        "m.RunPython(other_field)",
+        "m.RunPython(imports_and_copies)",
+        "Backfill('book', 'title', '')",
+        "m.RunSQL('UPDATE shop_book SET title = trim(title)')",
+    ],
+)
+def test_other_work_is_no_second_copy(shop: Books, operation: str) -> None:
+    write(shop, 2, f"{CREATE_NOTE}, m.RunPython(copy)", PRE, FUNCTIONS)
+    write(shop, 3, operation, f"{POST}; atomic = False", FUNCTIONS)
+    write(shop, 4, DROP)
+    assert "error[copy-then-drop]" in refusal()
+
+
+@pytest.mark.parametrize("operations", [WITH_DB_DEFAULT, f"{ADD}, {SET_DB_DEFAULT}"])
+def test_conversion_is_not_recommended_for_a_db_default(
+    shop: Books, operations: str
+) -> None:
+    write(shop, 2, f"{operations}, {COPY}", PRE)
+    write(shop, 3, DROP)
+    message = refusal()
+    assert "error[copy-then-drop]" in message
+    assert "ConvertFields" not in message
 
 
 @pytest.mark.parametrize("stage", ["", PRE])
@@ -178,3 +328,23 @@ def test_third_party_app_gets_a_warning_of_the_required_field(
     execute("UPDATE shop_book SET total = pages WHERE total IS NULL")
     migrate()
     assert column("total") == [1, 2]
+
+
+@pytest.mark.parametrize(
+    "restriction",
+    [
+        'm.AddConstraint("book", models.UniqueConstraint("pages", name="once"))',
+        'm.AlterField("book", "pages", models.IntegerField(null=True, unique=True))',
+        'm.AlterUniqueTogether("book", {("title", "pages")})',
+        'm.RunSQL("CREATE UNIQUE INDEX once ON shop_book (pages)", "")',
+    ],
+)
+def test_third_party_app_gets_a_warning_of_the_constraint(
+    shop: Books, monkeypatch: pytest.MonkeyPatch, restriction: str
+) -> None:
+    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    write(shop, 2, 'm.RunSQL("DELETE FROM shop_book WHERE id > 1", "")')
+    write(shop, 3, restriction)
+    output = migrate("--pre-deploy")
+    assert "shop.0002_step may prepare the rows of shop.book before" in output
+    assert 'Before you run "migrate", correct these rows.' in output

@@ -165,6 +165,21 @@ def parse(sql: SQL, vendor: str = "") -> list[ParsedStatement]:
     return statements
 
 
+def is_fully_parsed(sql: SQL, vendor: str = "") -> bool:
+    """Return whether :func:`parse` leaves out nothing of a DO block but BEGIN and END.
+
+    It leaves out declarations, assignments, conditions, and the queries of loops.
+    """
+    vendor = vendor or connection.vendor
+    for script in get_scripts(sql):
+        for statement in _split(script, vendor):
+            for inner in _split(_get_do_body(statement) or "", vendor):
+                omitted = _SQL_IN_DO_BLOCK.sub("", inner.masked)
+                if omitted.upper() not in {"", "END"}:
+                    return False
+    return True
+
+
 def get_scripts(sql: SQL) -> Iterator[str]:
     """Yield the scripts of a ``RunSQL``, without their parameters."""
     if not isinstance(sql, (list, tuple)):
@@ -225,16 +240,24 @@ def replace_name(sql: str, quoted_name: str, replacement: str) -> str:
 def _parse_script(script: str, vendor: str) -> Sequence[ParsedStatement]:
     statements: list[ParsedStatement] = []
     for statement in _split(script, vendor):
-        block = statement.search(_DO_BLOCK)
-        body = statement.unmask(block["body"]) if block else ""
-        if not body.startswith(("$", "'")):
+        body = _get_do_body(statement)
+        if body is None:
             statements.append(statement)
             continue
-        for inner in _split(_read_string(body), vendor):
+        for inner in _split(body, vendor):
             match = _SQL_IN_DO_BLOCK.search(inner.masked)
             if match:
                 statements += _parse_script(inner.unmask(match["sql"]), vendor)
     return statements
+
+
+def _get_do_body(statement: ParsedStatement) -> str | None:
+    """Return the code of a DO block in PL/pgSQL, or ``None`` for another statement."""
+    block = statement.search(_DO_BLOCK)
+    literal = statement.unmask(block["body"]) if block else ""
+    if not literal.startswith(("$", "'")):
+        return None
+    return _read_string(literal)
 
 
 def _split(script: str, vendor: str) -> Iterator[ParsedStatement]:
