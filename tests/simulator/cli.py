@@ -115,21 +115,27 @@ def get_new_seeds(minutes: float) -> Iterator[int]:
         yield seed
 
 
+def create_databases(stack: ExitStack) -> tuple[Database, Database]:
+    """Return a database for Syzygy and one for plain Django, until the stack closes."""
+    folder = Path(stack.enter_context(TemporaryDirectory(prefix="simulator-")))
+    database = Database(f"simulator_{os.getpid()}", folder)
+    plain_database = Database(f"simulator_{os.getpid()}_plain", folder)
+    for each in (database, plain_database):
+        each.create()
+        stack.callback(each.drop)
+    # In Django 5.2, fields ask the default connection for the features of the
+    # server.
+    plain_database.connect(DEFAULT_DB_ALIAS)
+    return database, plain_database
+
+
 class Simulator:
     """Plays histories in turn in the same two databases, and prints the results."""
 
     def __init__(self, stack: ExitStack, *, keeps_files: bool) -> None:
         """Create the databases. They are dropped when the stack is closed."""
         self.keeps_files = keeps_files
-        folder = Path(stack.enter_context(TemporaryDirectory(prefix="simulator-")))
-        self.database = Database(f"simulator_{os.getpid()}", folder)
-        self.plain_database = Database(f"simulator_{os.getpid()}_plain", folder)
-        for database in (self.database, self.plain_database):
-            database.create()
-            stack.callback(database.drop)
-        # In Django 5.2, fields ask the default connection for the features of the
-        # server.
-        self.plain_database.connect(DEFAULT_DB_ALIAS)
+        self.database, self.plain_database = create_databases(stack)
 
     def play(self, history: History) -> Result:
         """Play a history in a new folder."""

@@ -93,6 +93,8 @@ class Command:
     kill_at: int | None = None
     # The setting MIGRATION_DROP_DELAY.
     drop_delay: timedelta | None = None
+    # Whether migrate may only send the DDL that --plan lists.
+    compares_plan: bool = True
 
 
 @dataclass(frozen=True)
@@ -154,9 +156,8 @@ def _execute(command: Command) -> Report:
             _set_up_project(command)
             name, *arguments = command.arguments
             is_check = "--check" in arguments
-            if name == "migrate" and not (
-                command.is_plain or command.kill_at or is_check
-            ):
+            has_plan = not (command.is_plain or command.kill_at or is_check)
+            if name == "migrate" and has_plan and command.compares_plan:
                 migrate_as_planned(*arguments)
             else:
                 call_command(name, *arguments)

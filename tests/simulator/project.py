@@ -53,8 +53,11 @@ class Project:
         paths = (self.folder / app_label / "migrations").glob("0*.py")
         return sorted(path.stem for path in paths if "_squashed_" not in path.stem)
 
-    def merge(self, pull_request: PullRequest) -> None:
-        """Apply a pull request's possible changes, unless makemigrations refuses."""
+    def merge(self, pull_request: PullRequest, *options: str) -> None:
+        """Apply a pull request's possible changes, unless makemigrations refuses.
+
+        ``options`` are for makemigrations.
+        """
         design = deepcopy(self.design)
         design.removed.clear()
         possible_changes = []
@@ -65,7 +68,7 @@ class Project:
         if not possible_changes:
             return
         logger.info("Pull request: %s", possible_changes)
-        self._write_models(design)
+        self.write_models(design)
         first = possible_changes[0]
         if isinstance(first, changes.Squash):
             self._squash(APP_LABELS[first.model], first.count)
@@ -73,12 +76,13 @@ class Project:
             first, changes.HandWritten | changes.RenameModel | changes.SaveAllRows
         ):
             self._write_migration(first)
-        elif self._make_migrations(first) is Status.DECLINED:
-            self._write_models(self.design)
+        elif self._make_migrations(first, *options) is Status.DECLINED:
+            self.write_models(self.design)
             return
         self.design = design
 
-    def _write_models(self, design: Design) -> None:
+    def write_models(self, design: Design) -> None:
+        """Write the models.py of each app."""
         for app_label in APPS:
             models = source.render_models(design, app_label)
             (self.folder / app_label / "models.py").write_text(models)
@@ -104,13 +108,13 @@ class Project:
             return change.get_field(self.design).is_key
         return isinstance(change, changes.RenameModel)
 
-    def _make_migrations(self, change: Change) -> Status:
+    def _make_migrations(self, change: Change, *options: str) -> Status:
         """Run makemigrations. Raises ``Stop`` unless it succeeds or cleanly refuses."""
         files = self.get_migration_files()
         command = Command(
             self.folder,
             self.database,
-            ["makemigrations", *APPS, "--noinput"],
+            ["makemigrations", *APPS, "--noinput", *options],
             confirms_renames=isinstance(change, changes.RenameKeepingColumn),
         )
         report = run_command(command)
