@@ -88,6 +88,20 @@ class Blocker:
     table: str = ""
 
 
+class Remedy(NamedTuple):
+    """What an administrator has to do: run a statement, follow a sentence, or both."""
+
+    sql: str = ""
+    instruction: str = ""
+
+
+class Gap(NamedTuple):
+    """A sentence that says which queries the statistics hide, and how to show them."""
+
+    cause: str
+    remedies: list[Remedy]
+
+
 class Table(NamedTuple):
     """The columns and constraints of a table by name, from Django's introspection."""
 
@@ -512,6 +526,10 @@ class Backend:
         """
         return None
 
+    def advise_on_probes(self) -> list[Remedy]:
+        """Return how to let this user try statements and conversions, if it may not."""
+        return []
+
     def get_online_sql(self, statement: Statement, forecast: Forecast) -> str:
         """Return the SQL that is sent for a statement if its table is guarded.
 
@@ -632,6 +650,10 @@ class Backend:
         """
         return None
 
+    def advise_on_triggers(self, table: str) -> list[Remedy]:
+        """Return how to grant what :meth:`find_missing_trigger_privilege` names."""
+        return []
+
     def has_sync_triggers(self, name: str) -> bool:
         """Return whether any table has one of the sync triggers of this name."""
         raise self._unsupported("sync triggers")
@@ -738,6 +760,14 @@ class Backend:
 
         Call this only if :meth:`read_query_statistics` has found statistics.
         """
+        return []
+
+    def advise_on_missing_statistics(self) -> list[Remedy]:
+        """Return how to get query statistics, if the server could have some."""
+        return []
+
+    def find_gaps_in_statistics(self, models: Sequence[type[Model]]) -> list[Gap]:
+        """Return why the statistics would hide some queries for these models."""
         return []
 
     def attempt_migration_lock(self) -> Generator[bool, None, None]:

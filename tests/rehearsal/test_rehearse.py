@@ -28,10 +28,13 @@ from django.db.models import (
     BooleanField,
     CharField,
     CheckConstraint,
+    CompositePrimaryKey,
     DateField,
     F,
+    FilePathField,
     ForeignKey,
     Func,
+    ImageField,
     IntegerField,
     JSONField,
     Model,
@@ -532,6 +535,23 @@ def test_ordinary_models_are_tested(
     ]
     project.add("shop", "0002_change", change)
     report = rehearse(start=["shop.0001"], revert=True)
+    assert not report.findings, as_text(report)
+    assert not report.notes
+
+
+def test_images_paths_and_composite_keys_are_tested(
+    project: Project, database: None
+) -> None:
+    fields: list[Any] = [
+        ("pk", CompositePrimaryKey("shelf", "path")),
+        ("shelf", IntegerField()),
+        ("path", FilePathField()),
+        ("width", IntegerField(null=True)),
+        ("image", ImageField(width_field="width", unique=True)),
+    ]
+    project.add("shop", "0001_initial", [m.CreateModel("Scan", fields)])
+    project.add("shop", "0002_size", [m.AddField("Scan", "size", char(null=True))])
+    report = rehearse(start=["shop.0001"])
     assert not report.findings, as_text(report)
     assert not report.notes
 

@@ -8,7 +8,7 @@ from functools import cached_property
 from typing import Any
 
 from django.db import ProgrammingError
-from django.db.models import CharField, Field, TextField
+from django.db.models import CharField, Field, Model, TextField
 
 from syzygy.backends import errors
 from syzygy.backends.base import (
@@ -16,8 +16,10 @@ from syzygy.backends.base import (
     Backend,
     Blocker,
     Column,
+    Gap,
     LogPosition,
     Progress,
+    Remedy,
 )
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.mysql import (
@@ -274,6 +276,19 @@ class MySQLBackend(Backend):
             return None
         return f"the privileges {', '.join(missing)} on {probe.COPY}"
 
+    def advise_on_probes(self) -> list[Remedy]:
+        remedies = []
+        if self.find_missing_probe_privilege():
+            needed = [*probe.PRIVILEGES, "INDEX"]
+            remedies.append(privileges.make_grant(self, needed, probe.COPY))
+        # For store_temporarily().
+        missing = privileges.find_missing(
+            self, PROBE_TABLE, ["CREATE TEMPORARY TABLES"]
+        )
+        if missing:
+            remedies.append(privileges.make_grant(self, missing))
+        return remedies
+
     def get_online_sql(self, statement: Statement, forecast: Forecast) -> str:
         sql = statement.sql
         if not online.takes_algorithm(sql) or online.checks_foreign_key(sql):
@@ -354,6 +369,14 @@ class MySQLBackend(Backend):
             )
         return " and ".join(missing) or None
 
+    def advise_on_triggers(self, table: str) -> list[Remedy]:
+        remedies = []
+        if not self.can_see_triggers(table):
+            remedies.append(privileges.make_grant(self, ["TRIGGER"]))
+        if privileges.is_distrusted(self):
+            remedies.append(privileges.TRUST)
+        return remedies
+
     def has_sync_triggers(self, name: str) -> bool:
         return bool(self.query_rows(_FIND_SYNC_TRIGGERS, name))
 
@@ -412,6 +435,12 @@ class MySQLBackend(Backend):
 
     def find_blind_spots(self, seconds: int) -> list[BlindSpot]:
         return list(digests.find_blind_spots(self, seconds))
+
+    def advise_on_missing_statistics(self) -> list[Remedy]:
+        return list(digests.advise_on_missing(self))
+
+    def find_gaps_in_statistics(self, models: Sequence[type[Model]]) -> list[Gap]:
+        return list(digests.find_gaps(self, models))
 
     def attempt_migration_lock(self) -> Generator[bool, None, None]:
         # The connection that migrates holds the lock itself.

@@ -5,10 +5,15 @@ keeps only the first bytes of a digest, and only a fixed number of digests. See
 "Performance Schema Statement Digests and Sampling" in the manual of MySQL.
 """
 
+import math
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
-from syzygy.backends.base import Backend
+from django.db.models import Model
+
+from syzygy.backends import errors
+from syzygy.backends.base import Backend, Gap, Remedy
+from syzygy.backends.mysql import privileges
 from syzygy.backends.query_statistics import BlindSpot
 
 DIGESTS_TABLE = "performance_schema.events_statements_summary_by_digest"
@@ -19,10 +24,13 @@ _FIND_QUERIES = f"""
     AND schema_name = database() AND digest_text REGEXP %s
 """
 # When the table is full, the server counts all other queries in a row without a digest.
-_FIND_OVERFLOW = f"""
-    SELECT 1 FROM {DIGESTS_TABLE}
-    WHERE last_seen > now() - INTERVAL %s SECOND AND digest IS NULL
-"""
+_FIND_ANY_OVERFLOW = f"SELECT 1 FROM {DIGESTS_TABLE} WHERE digest IS NULL"
+_FIND_OVERFLOW = f"{_FIND_ANY_OVERFLOW} AND last_seen > now() - INTERVAL %s SECOND"
+_COUNT_ALL_QUERIES = f"SELECT sum(count_star) FROM {DIGESTS_TABLE}"
+_ENABLE_CONSUMERS = (
+    "UPDATE performance_schema.setup_consumers SET enabled = 'YES' WHERE name IN "
+    "('global_instrumentation', 'thread_instrumentation', 'statements_digest')"
+)
 # A server may be built without the Performance Schema, and then lacks its variables.
 _FIND_VARIABLES = """
     SHOW GLOBAL VARIABLES WHERE variable_name IN (
@@ -43,7 +51,7 @@ _LONGEST_NAME_BYTES = 64
 _LAST_TOKEN = re.compile(r"(`|\?|\)|\b(ASC|DESC|NULL|FOR UPDATE|NOWAIT|LOCKED))\s*$")
 
 
-def read_max_length(backend: Backend) -> int:
+def _read_max_length(backend: Backend) -> int:
     """Return how many bytes of a digest the server keeps, or 0 if it keeps none."""
     variables = dict(backend.query_rows(_FIND_VARIABLES))
     if variables.get("performance_schema") != "ON":
@@ -58,7 +66,7 @@ def read_max_length(backend: Backend) -> int:
 
 def read_calls(backend: Backend, pattern: str, seconds: int) -> dict[str, int] | None:
     """See :meth:`Backend.read_query_statistics`."""
-    if not read_max_length(backend):
+    if not _read_max_length(backend):
         return None
     return dict(backend.query_rows(_FIND_QUERIES, seconds, pattern))
 
@@ -70,7 +78,7 @@ def find_blind_spots(backend: Backend, seconds: int) -> Iterator[BlindSpot]:
             cause="the table of digests is full",
             remedy="start the server with a larger performance_schema_digests_size",
         )
-    max_length = read_max_length(backend)
+    max_length = _read_max_length(backend)
     for query, _ in backend.query_rows(_FIND_QUERIES, seconds, "^."):
         if _is_cut_off(query, max_length):
             yield BlindSpot(
@@ -83,7 +91,80 @@ def find_blind_spots(backend: Backend, seconds: int) -> Iterator[BlindSpot]:
             )
 
 
-def measure(sql: str) -> int:
+def advise_on_missing(backend: Backend) -> Iterator[Remedy]:
+    """See :meth:`Backend.advise_on_missing_statistics`."""
+    is_enabled = _read_max_length(backend) > 0
+    if not is_enabled:
+        yield Remedy(
+            instruction=(
+                "Start the server with performance_schema = ON, and without a limit of "
+                "0 for the number or the length of digests."
+            )
+        )
+    try:
+        with backend.optional():
+            count = backend.query_value(_COUNT_ALL_QUERIES)
+    except errors.Declined:
+        account = privileges.read_account(backend)
+        yield Remedy(f"GRANT SELECT ON {DIGESTS_TABLE} TO {account}")
+        return
+    # If the server counts any queries, it has counted that one.
+    if is_enabled and backend.query_value(_COUNT_ALL_QUERIES) == count:
+        yield Remedy(
+            _ENABLE_CONSUMERS,
+            instruction="Don't disable these consumers in the server's configuration.",
+        )
+
+
+def find_gaps(backend: Backend, models: Sequence[type[Model]]) -> Iterator[Gap]:
+    """See :meth:`Backend.find_gaps_in_statistics`."""
+    max_length = _read_max_length(backend)
+    if not max_length:
+        return
+    lengths = {model._meta.label: _measure(_get_query(model)) for model in models}
+    cut_off = sorted(label for label, length in lengths.items() if length > max_length)
+    if cut_off:
+        # With room for select_related(), in whole kilobytes.
+        needed = math.ceil(2 * max(lengths.values()) / 1024) * 1024
+        instruction = (
+            f"Start the server with max_digest_length = {needed} and "
+            f"performance_schema_max_digest_length = {needed}."
+        )
+        yield Gap(
+            f"The Performance Schema keeps only {max_length} bytes of a query, which "
+            f"cuts off those for {', '.join(cut_off)}.",
+            [Remedy(instruction=instruction)],
+        )
+    if _is_full(backend):
+        instruction = "Start the server with a larger performance_schema_digests_size."
+        yield Gap(
+            "The Performance Schema's table of digests is full.",
+            [Remedy(instruction=instruction)],
+        )
+
+
+def _is_full(backend: Backend) -> bool:
+    try:
+        with backend.optional():
+            return bool(backend.query_rows(_FIND_ANY_OVERFLOW))
+    except errors.Declined:
+        return False  # advise_on_missing() names the privilege.
+
+
+def _get_query(model: type[Model]) -> str:
+    """Return the query with which the ORM gets a row, apart from any joins."""
+    options = model._meta
+    columns = [
+        f"`{field.model._meta.db_table}`.`{field.column}`"
+        for field in options.concrete_fields
+    ]
+    return (
+        f"SELECT {', '.join(columns)} FROM `{options.db_table}` "
+        f"WHERE {columns[0]} = ? LIMIT ?"
+    )
+
+
+def _measure(sql: str) -> int:
     """Return how many bytes the digest of a query needs, or a few more."""
     length = 0
     for token in _TOKEN.finditer(sql):
@@ -100,8 +181,8 @@ def _is_cut_off(digest_text: str, max_length: int) -> bool:
 
     The server doesn't mark such a digest.
     """
-    room = max_length - measure(digest_text)
+    room = max_length - _measure(digest_text)
     if _LAST_TOKEN.search(digest_text):
         # No longer name follows such a token than an alias of the ORM.
-        return room < measure("`T10`")
+        return room < _measure("`T10`")
     return room < _NAME_OVERHEAD_BYTES + _LONGEST_NAME_BYTES

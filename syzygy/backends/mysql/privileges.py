@@ -7,7 +7,7 @@ import re
 from collections.abc import Sequence
 
 from syzygy.backends import errors
-from syzygy.backends.base import Backend
+from syzygy.backends.base import Backend, Remedy
 
 _NAME = r"""\*|`(?:[^`]|``)+`|"(?:[^"]|"")+"|\w+"""
 _GRANT = re.compile(
@@ -20,6 +20,13 @@ _WILDCARDS = {"%": ".*", "_": "."}
 # two are MySQL's, before and since version 8.2.
 _TRUSTED = (_ALL, "SUPER", "SET_USER_ID", "SET_ANY_DEFINER")
 _DISTRUSTS_TRIGGERS = "SELECT @@log_bin AND NOT @@log_bin_trust_function_creators"
+TRUST = Remedy(
+    "SET GLOBAL log_bin_trust_function_creators = 1",
+    instruction=(
+        "The server writes a binary log, so add log_bin_trust_function_creators = 1 to "
+        "its configuration."
+    ),
+)
 
 
 def find_missing(backend: Backend, table: str, needed: Sequence[str]) -> list[str]:
@@ -54,6 +61,35 @@ def is_distrusted(backend: Backend) -> bool:
         if grant["database"] == "*" and _get_privileges(grant).intersection(_TRUSTED):
             return False
     return bool(grants)
+
+
+def make_grant(backend: Backend, privileges: Sequence[str], table: str = "") -> Remedy:
+    """Return the statement that grants privileges on a table, or on all tables."""
+    database = backend.query_value("SELECT database()")
+    if table:
+        target = f"{backend.quote(database)}.{backend.quote(table)}"
+    else:
+        target = f"{_get_database_pattern(backend, database)}.*"
+    names = ", ".join(privileges)
+    return Remedy(f"GRANT {names} ON {target} TO {read_account(backend)}")
+
+
+def read_account(backend: Backend) -> str:
+    """Return the current account as a GRANT statement names it."""
+    user, _, host = backend.query_value("SELECT current_user()").rpartition("@")
+    return f"{backend.quote(user)}@{backend.quote(host)}"
+
+
+def _get_database_pattern(backend: Backend, database: str) -> str:
+    """Return the quoted name or pattern by which the account has the database.
+
+    Of several grants whose patterns match a database, the server uses only one.
+    """
+    for grant in _read_grants(backend):
+        is_on_database = grant["database"] != "*" and grant["table"] == "*"
+        if is_on_database and _covers(grant, database, table=""):
+            return grant["database"]
+    return backend.quote(database)
 
 
 def _read_grants(backend: Backend) -> list[re.Match[str]]:

@@ -8,6 +8,7 @@ from typing import Any
 
 from django.db import DatabaseError, NotSupportedError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.models import Model
 
 from syzygy.backends import errors
 from syzygy.backends.base import (
@@ -15,8 +16,10 @@ from syzygy.backends.base import (
     Blocker,
     Column,
     FoundTables,
+    Gap,
     LogPosition,
     Progress,
+    Remedy,
     SyncedSide,
 )
 from syzygy.backends.forecast import Forecast
@@ -24,6 +27,7 @@ from syzygy.backends.postgresql import (
     advisory_locks,
     locks,
     privileges,
+    statistics,
     tenant_schemas,
     triggers,
 )
@@ -334,6 +338,12 @@ class PostgreSQLBackend(Backend):
     def find_missing_probe_privilege(self) -> str | None:
         return privileges.find_missing_for_probes(self)
 
+    def advise_on_probes(self) -> list[Remedy]:
+        if not self.find_missing_probe_privilege():
+            return []
+        database = self.query_value("SELECT quote_ident(current_database())")
+        return [privileges.make_grant(self, f"TEMPORARY ON DATABASE {database}")]
+
     def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
         return locks.analyze(self, statement, forecast)
 
@@ -428,6 +438,10 @@ class PostgreSQLBackend(Backend):
     def find_missing_trigger_privilege(self, table: str) -> str | None:
         schema = self._find_history_schema()
         return privileges.find_missing_for_triggers(self, self.quote(table), schema)
+
+    def advise_on_triggers(self, table: str) -> list[Remedy]:
+        schema = self._find_history_schema()
+        return list(privileges.advise_on_triggers(self, self.quote(table), schema))
 
     def has_sync_triggers(self, name: str) -> bool:
         return bool(self.query_rows(triggers.FIND_ANYWHERE, name))
@@ -528,6 +542,12 @@ class PostgreSQLBackend(Backend):
             if errors.get_code(error) not in _NO_STATISTICS:
                 raise
             return None
+
+    def advise_on_missing_statistics(self) -> list[Remedy]:
+        return list(statistics.advise_on_missing(self))
+
+    def find_gaps_in_statistics(self, models: Sequence[type[Model]]) -> list[Gap]:
+        return list(statistics.find_gaps(self))
 
     def attempt_migration_lock(self) -> Generator[bool, None, None]:
         return self.attempt_work_locks(["migrate"])

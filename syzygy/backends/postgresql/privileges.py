@@ -4,7 +4,9 @@ An object gets the owner and the grants of its table. Otherwise it would belong 
 login that creates it, and if logins rotate, the next one could neither use nor drop it.
 """
 
-from syzygy.backends.base import Backend
+from collections.abc import Iterator
+
+from syzygy.backends.base import Backend, Remedy
 
 # The owner of a table, if this session may give it an object in the table's schema, and
 # can still use the object afterwards. "ALTER TABLE" in the manual has the conditions.
@@ -62,6 +64,25 @@ def find_missing_for_triggers(backend: Backend, table: str, schema: str) -> str 
         if is_granted is False
     ]
     return " and ".join(missing) or None
+
+
+def advise_on_triggers(backend: Backend, table: str, schema: str) -> Iterator[Remedy]:
+    """Yield the grants for what :func:`find_missing_for_triggers` names."""
+    [answers] = backend.query_rows(_FIND_TRIGGER_PRIVILEGES, table, schema)
+    needed = [
+        f"TRIGGER ON {table}",
+        f"CREATE ON SCHEMA {backend.quote(schema)}",
+        "USAGE ON LANGUAGE plpgsql",
+    ]
+    for privilege, is_granted in zip(needed, answers, strict=True):
+        if is_granted is False:
+            yield make_grant(backend, privilege)
+
+
+def make_grant(backend: Backend, privilege: str) -> Remedy:
+    """Return the statement that grants a privilege or a role to the current role."""
+    role = backend.query_value("SELECT quote_ident(current_user)")
+    return Remedy(f"GRANT {privilege} TO {role}")
 
 
 def find_missing_for_probes(backend: Backend) -> str | None:
