@@ -2,11 +2,19 @@
 
 from collections.abc import Iterator
 
-from django.db.models import AutoField, BaseConstraint, F, Model, Q, UniqueConstraint
+from django.db.models import (
+    AutoField,
+    BaseConstraint,
+    CompositePrimaryKey,
+    F,
+    Model,
+    Q,
+    UniqueConstraint,
+)
 
 
 def get_constraints(model: type[Model]) -> list[BaseConstraint]:
-    """Return a model's constraints, including ``unique`` and ``unique_together``."""
+    """Return a model's constraints, including its keys and ``unique_together``."""
     options = model._meta
     unique_sets = [
         [field.name]
@@ -14,6 +22,8 @@ def get_constraints(model: type[Model]) -> list[BaseConstraint]:
         if field.unique and not isinstance(field, AutoField)
     ]
     unique_sets += [list(names) for names in options.unique_together]
+    if isinstance(options.pk, CompositePrimaryKey):
+        unique_sets.append([field.name for field in options.pk_fields])
     constraints = list(options.constraints)
     for names in unique_sets:
         name = "unique " + ", ".join(names)
