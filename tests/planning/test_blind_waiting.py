@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
+from django.core.checks import run_checks
 from django.core.management import CommandError
 from django.db import migrations as m
 from django.db.migrations.state import ProjectState
@@ -110,6 +111,10 @@ def test_full_table_of_digests_is_named_in_the_same_line(project: Project) -> No
     assert "the table of digests is full" in warning
     assert "performance_schema_digests_size" in warning
     assert CUT_OFF in warning
+    messages = run_checks(
+        tags=["database"], include_deployment_checks=True, databases=["default"]
+    )
+    assert any("table of digests is full" in message.msg for message in messages)
 
 
 def test_with_longer_digests_the_wait_sees_the_column(
