@@ -1,21 +1,19 @@
 """Write a ``ConvertFields`` for a field that gets another type and another column."""
 
-import re
 from inspect import signature
 
 from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
-from django.db.migrations.utils import field_is_referenced
 from django.db.models import Field, TextField
 from django.db.models.functions import Cast
 
 from syzygy import operations
 from syzygy.exceptions import Refused
-from syzygy.stages.column_types import can_compute, can_store, get_kind
+from syzygy.stages.column_types import can_compute, get_kind, has_same_type
 from syzygy.stages.fields import find_field, get_column
-from syzygy.utils.states import ModelKey
+from syzygy.stages.table_changes import is_referenced
 
 
 def add_conversions(migration: Migration, state: ProjectState) -> list[Operation]:
@@ -44,7 +42,7 @@ def _rewrite_alteration(
         return [operation]
     if not _needs_conversion(name, old_field, operation.field):
         return [operation]
-    if _is_referenced(name, old_field, (app_label, model_name), state):
+    if is_referenced(name, old_field, (app_label, model_name), state):
         raise Refused(
             f"{operation.describe()}: "
             "an index, a constraint or a foreign key refers to the field.\n"
@@ -56,25 +54,9 @@ def _rewrite_alteration(
 def _needs_conversion(name: str, old: Field, new: Field) -> bool:
     if get_column(name, old) == get_column(name, new):
         return False
-    has_same_type = can_store(old, new) and can_store(new, old)
-    if has_same_type:
+    if has_same_type(old, new):
         return False
     return can_compute(old, new)
-
-
-def _is_referenced(
-    name: str, field: Field, model: ModelKey, state: ProjectState
-) -> bool:
-    """Return whether an index, a constraint or a foreign key may refer to a field."""
-    options = state.models[model].options
-    # The name may be anywhere in an expression or a condition, so search their text.
-    definitions = [index.deconstruct() for index in options["indexes"]]
-    definitions += [constraint.deconstruct() for constraint in options["constraints"]]
-    unique_together = options.get("unique_together")
-    text = f"{definitions} {unique_together}"
-    if re.search(rf"\b{name}(\b|__)", text):
-        return True
-    return field_is_referenced(state, model, (name, field))
 
 
 def _make_conversion(operation: ops.AlterField, old_field: Field) -> list[Operation]:

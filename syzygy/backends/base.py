@@ -24,6 +24,7 @@ from syzygy.backends.editor import PLAIN_TEMPLATES, Editor, EditorOptions, Templ
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.query_statistics import BlindSpot
 from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
+from syzygy.stages.table_changes import TableChange
 from syzygy.utils import internals
 from syzygy.utils.internals import Constraints
 from syzygy.utils.sql.locks import NO_LOCK, Blocks, Lock, Work
@@ -189,14 +190,6 @@ class Backend:
     # Whether the migration lock and the work locks are locks on files.
     locks_files = False
 
-    # The kinds of change that lock a table while the server scans or rewrites it, if
-    # Django's SQL runs unchanged. check_migrations estimates locks from these when it
-    # has no plan. A kind is the code of a rule, or "code" for a RunPython in a
-    # transaction. For a RunSQL, see estimate().
-    blocking_kinds: frozenset[str] = frozenset()
-    # The blocking kinds for which migrate has online DDL.
-    online_kinds: frozenset[str] = frozenset()
-
     # The condition with which a trigger compares two values.
     sql_is_same = "{} IS NOT DISTINCT FROM {}"
     # The assignment with which a trigger sets a column to a value.
@@ -209,8 +202,6 @@ class Backend:
     # The warning that is shown before a conversion changes the columns and triggers of
     # a large table.
     conversion_warning: str | None = None
-    # How to change a table without a long lock, where Syzygy can't.
-    long_lock_advice = ""
     # What to do after the migration lock or a work lock was lost.
     lost_lock_advice = "Run the command again."
     # The NAME of a database for a rehearsal.
@@ -497,6 +488,14 @@ class Backend:
     def find_obstacle(self, statement: Statement) -> Obstacle | None:
         """Return why a statement blocks its table in any migration, if known."""
         return None
+
+    def predict_obstacle(self, change: TableChange) -> Obstacle | None:
+        """Return why a change may block its table in any migration. Sends no query."""
+        return None
+
+    def needs_online_ddl(self, change: TableChange) -> bool:
+        """Return whether only Syzygy's online DDL spares a change a long lock."""
+        return False
 
     def estimate(self, statement: Statement) -> Access | None:
         """Return the worst that a statement may do to its table, without a query."""

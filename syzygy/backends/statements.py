@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from syzygy.stages.table_changes import TableChange
 from syzygy.utils.sql.locks import Lock, Locking, Work, get_locking
 from syzygy.utils.sql.text import find_table, matches, unquote
 
@@ -31,6 +32,8 @@ class Statement:
     needs_no_scan: bool = False
     # The vendor of the connection, or "" for that of the default database.
     vendor: str = ""
+    # What the operation that has written the statement does to the table, if known.
+    change: TableChange | None = field(default=None, compare=False)
 
     @classmethod
     def from_template(
@@ -79,11 +82,22 @@ class Statement:
         return matches(self.sql, pattern, self.vendor)
 
 
+class Obstacle(NamedTuple):
+    """Why work on a table needs a long lock, as a clause, and how to avoid that.
+
+    ``depends_on`` names what only the server knows, if that decides on the lock.
+    """
+
+    cause: str
+    remedy: str
+    depends_on: str = ""
+
+
 @dataclass(frozen=True)
 class Access:
     """What a statement does to a table.
 
-    ``assumption`` says why ``work`` is only the worst case. ``reason`` says why the
+    ``assumption`` says why ``work`` is only the worst case. ``obstacle`` says why the
     server can't do the work without blocking.
     """
 
@@ -91,14 +105,7 @@ class Access:
     lock: Lock
     work: Work = Work.NONE
     assumption: str = ""
-    reason: str = ""
-
-
-class Obstacle(NamedTuple):
-    """Why work on a table needs a long lock, as a clause, and how to avoid that."""
-
-    cause: str
-    remedy: str
+    obstacle: Obstacle | None = None
 
 
 class TableSize(NamedTuple):

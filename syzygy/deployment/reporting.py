@@ -17,7 +17,8 @@ from syzygy.deployment import progress
 from syzygy.planning.planner import Planner
 from syzygy.preview.plan import PlannedStep
 from syzygy.rows.violations import describe_violations
-from syzygy.steps.step import Step, StepKind
+from syzygy.stages.split import get_graph_key, get_key
+from syzygy.steps.step import MigrationRun, Step, StepKind
 from syzygy.utils import output
 from syzygy.utils.sql.locks import ROW_LOCKS
 
@@ -170,15 +171,34 @@ class Reporter:
     ) -> Iterator[str]:
         code = errors.get_code(error)
         if step.migration_run and code in errors.ALREADY_DONE:
-            option = output.format_database_options(self.connection.alias)
-            command = f"migrate {migration.app_label} {migration.name} --fake{option}"
-            yield (
-                "If an interrupted run has done this already, do the rest of the "
-                f'migration by hand, and run "{command}".'
-            )
+            yield self._advise_on_existing_change(step.migration_run)
         is_running = migration in self.planner.schedule.running
         if is_running and isinstance(error, IntegrityError):
             yield from self._name_violating_rows(migration)
+
+    def _advise_on_existing_change(self, run: MigrationRun) -> str:
+        """Return what to do if the database already has a change of a migration."""
+        migration = run.migration
+        if run.is_backward or not self._can_fake_only(migration):
+            return (
+                'If this change was already made, see "Record a migration that was '
+                'applied by hand" in the documentation.'
+            )
+        option = output.format_database_options(self.connection.alias)
+        command = f"migrate {migration.app_label} {migration.name} --fake{option}"
+        return (
+            "If this change was already made, complete the operation by hand, and run "
+            f'"{command}".'
+        )
+
+    def _can_fake_only(self, migration: Migration) -> bool:
+        """Return whether faking a migration records nothing but its one operation."""
+        key = get_key(migration)
+        if len(migration.operations) > 1 or key != get_graph_key(migration):
+            return False
+        ancestry = self.loader.graph.forwards_plan(key)
+        pending = set(ancestry).difference(self.loader.applied_migrations)
+        return pending == {key}
 
     def _name_violating_rows(self, migration: Migration) -> Iterator[str]:
         try:

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 
 from django.core.management import CommandError
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -51,12 +52,12 @@ def revise_findings(
     judged: JudgedMigration, findings: Sequence[Finding], steps: Sequence[PlannedStep]
 ) -> Iterator[Finding]:
     """Yield a migration's findings, with planned instead of estimated long locks."""
-    long_locks: dict[str, LongLock] = {}
+    long_locks: dict[tuple[str, str], LongLock] = {}
     for planned in steps:
         for lock in planned.long_locks:
-            long_locks[lock.table] = lock
+            long_locks[lock.table, lock.cause] = lock
     # The tables about which the plan knows better than the estimate.
-    planned_tables = set(long_locks)
+    planned_tables = {lock.table for lock in long_locks.values()}
     has_caveats = any(planned.caveats for planned in steps)
     if not has_caveats:
         planned_tables.update(_find_affected_tables(steps))
@@ -65,9 +66,19 @@ def revise_findings(
         if finding.locked_table not in planned_tables:
             yield finding
     for lock in long_locks.values():
-        finding = _make_finding(lock)
-        position = _find_position(judged, lock.table)
-        yield from locate([finding], judged.migration, position)
+        yield from _report(lock, judged, findings)
+
+
+def _report(
+    lock: LongLock, judged: JudgedMigration, estimates: Sequence[Finding]
+) -> Iterable[Finding]:
+    """Return a planned lock as a finding at its operation, unless it is ignored."""
+    finding = _make_finding(lock)
+    for estimate in estimates:
+        if estimate.locked_table == lock.table and lock.cause in estimate.reason:
+            return [replace(estimate, reason=finding.reason, fix=finding.fix)]
+    position = _find_position(judged, lock.table)
+    return locate([finding], judged.migration, position)
 
 
 def _find_affected_tables(steps: Sequence[PlannedStep]) -> Iterator[str]:
@@ -120,11 +131,9 @@ def describe_estimated_locks(
     judged: JudgedMigration, findings: Sequence[Finding]
 ) -> list[str]:
     """Return a line for each lock that the operations and the findings suggest."""
-    long_locks = {}
-    for finding in findings:
-        if finding.locked_table:
-            long_locks[finding.locked_table] = finding.reason
-    lines = list(long_locks.values())
+    long_locks = [finding for finding in findings if finding.locked_table]
+    locked_tables = {finding.locked_table for finding in long_locks}
+    lines = [finding.reason for finding in long_locks]
     effective_operations = [
         description
         for description, verdict in judged.operations
@@ -134,7 +143,7 @@ def describe_estimated_locks(
         table = find_table(part, judged)
         if part.may_write_rows and not part.conversion:
             lines.append(UNKNOWN_LOCKS)
-        elif table and table not in long_locks:
+        elif table and table not in locked_tables:
             lines.append(f"{table}, briefly")
         if table and part.conversion:
             lines.append(

@@ -14,6 +14,7 @@ from syzygy.stages.drops import Drop
 from syzygy.stages.fields import get_table
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.rules.verdicts import NO_EFFECT, Verdict
+from syzygy.stages.table_changes import TableChange
 from syzygy.utils.sql.actions import DDLAction
 from syzygy.utils.states import ModelKey
 
@@ -35,6 +36,8 @@ class Subject:
     stage: Stage
     # What the operation drops that the old release writes to.
     drops: Sequence[Drop]
+    # What the operation adds to tables or alters in them, including new tables.
+    table_changes: Sequence[TableChange]
 
     @property
     def operation(self) -> Operation:
@@ -124,6 +127,7 @@ def get_subjects(
                     position=position,
                     stage=_get_stage(judged, position, scheduled),
                     drops=judged.drops[position] if is_last else (),
+                    table_changes=judged.table_changes[position] if is_last else (),
                 )
                 subjects.append(subject)
     return subjects

@@ -13,6 +13,11 @@ from syzygy.stages.split_advice import SuggestedFile, describe_files
 # The remedy of a lock that no change to the migration avoids.
 ACCEPT_LOCK = 'Migrate with "--allow-long-locks" while few clients use the table.'
 
+# The causes that both a plan and check_migrations find in the other operations of a
+# migration. Their remedy is suggest_separate_files().
+ALSO_RENAMES = "its migration also renames a table or a column"
+ALSO_CREATES_TARGET = "its migration also creates {table}, which it refers to"
+
 _SAME_STAGE = "Declare in each file the stage in which this migration runs."
 
 

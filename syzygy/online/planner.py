@@ -28,7 +28,7 @@ from syzygy.backends.statements import QuotedColumn, Statement
 from syzygy.constants import Stage
 from syzygy.online.building import Builder
 from syzygy.online.null_backfills import NullBackfills
-from syzygy.online.obstacles import ACCEPT_LOCK
+from syzygy.online.obstacles import ACCEPT_LOCK, ALSO_CREATES_TARGET, ALSO_RENAMES
 from syzygy.online.prebuilt import PrebuiltObjects, drop_prebuilt
 from syzygy.online.swaps import SwapSteps
 from syzygy.rows import nulls
@@ -121,7 +121,7 @@ class OnlinePlanner:
             self.obstacle = f"its SQL isn't known in advance: {collected.failure}"
             return
         if self._renames_table_or_column():
-            self.obstacle = "its migration also renames a table or a column"
+            self.obstacle = ALSO_RENAMES
             return
         self._block_replaced_tables()
         swaps = list(self._find_swaps())
@@ -421,8 +421,7 @@ class OnlinePlanner:
             return
         referenced = statement.get_placeholder("to_table")
         if referenced and self._is_created(referenced):
-            name = unquote(referenced)
-            self.obstacle = f"its migration also creates {name}, which it refers to"
+            self.obstacle = ALSO_CREATES_TARGET.format(table=unquote(referenced))
             return
         try:
             yield from self._prebuild(statement)

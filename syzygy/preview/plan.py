@@ -51,8 +51,8 @@ class TableEffect:
 
     ``size`` is ``None`` if the table doesn't exist yet. ``long_lock`` is the lock that
     blocks other clients for as long as the step scans or rewrites a table, if there is
-    one. For ``assumption`` and ``reason``, see ``Access``. ``statement`` is the first
-    one that scans or rewrites the table while the step holds a blocking lock.
+    one. For ``assumption`` and ``obstacles``, see ``Access``. ``statement`` is the
+    first one that scans or rewrites the table while the step holds a blocking lock.
     """
 
     table: str
@@ -62,7 +62,7 @@ class TableEffect:
     work: Work = Work.NONE
     long_lock: Lock | None = None
     assumption: str = ""
-    reason: str = ""
+    obstacles: tuple[Obstacle, ...] = ()
     statement: Statement | None = field(default=None, compare=False)
 
 
@@ -70,11 +70,12 @@ class TableEffect:
 class LongLock:
     """A lock that blocks clients while a step scans or rewrites a large table.
 
-    ``sentence`` names the locked table and the cause, and ``remedy`` says how to avoid
-    the lock. If ``is_refused`` is true, ``migrate`` refuses to take the lock.
+    ``sentence`` names the locked table and the ``cause``, and ``remedy`` says how to
+    avoid the lock. If ``is_refused`` is true, ``migrate`` refuses to take the lock.
     """
 
     table: str
+    cause: str
     sentence: str
     remedy: str
     is_refused: bool
@@ -346,12 +347,15 @@ class _EffectTracker:
         effect = self.effects.get(table)
         if effect is None:
             effect = self._measure(table)
+        obstacles = effect.obstacles
+        if access.obstacle and access.obstacle not in obstacles:
+            obstacles += (access.obstacle,)
         self.effects[table] = replace(
             effect,
             lock=max(effect.lock, access.lock),
             work=max(effect.work, access.work),
             assumption=effect.assumption or access.assumption,
-            reason=effect.reason or access.reason,
+            obstacles=obstacles,
         )
         held_lock = self.held_locks.get(table, NO_LOCK)
         self.held_locks[table] = max(held_lock, access.lock)
@@ -457,57 +461,62 @@ def _find_long_locks(
         return []
     locked = [effect for effect in effects if effect.long_lock and effect.size]
     scanned_and_locked = [effect for effect in scanned if effect in locked]
-    if scanned_and_locked:
-        return [
-            _make_long_lock(database, step, locked=effect, scanned=effect)
-            for effect in scanned_and_locked
-        ]
-    # A transaction keeps the locks of its earlier statements, so a scan that blocks
-    # nothing by itself still prolongs the locks on other tables.
-    return [
-        _make_long_lock(database, step, locked=effect, scanned=scanned[0])
-        for effect in locked
-    ]
+    pairs = [(effect, effect) for effect in scanned_and_locked]
+    if not pairs:
+        # A transaction keeps the locks of its earlier statements, so a scan that blocks
+        # nothing by itself still prolongs the locks on other tables.
+        pairs = [(effect, scanned[0]) for effect in locked]
+    long_locks: list[LongLock] = []
+    for locked_effect, scanned_effect in pairs:
+        long_locks += _make_long_locks(
+            database, step, locked=locked_effect, scanned=scanned_effect
+        )
+    return long_locks
 
 
-def _make_long_lock(
+def _make_long_locks(
     database: Database, step: Step, *, locked: TableEffect, scanned: TableEffect
-) -> LongLock:
-    """Return the lock on one table that lasts while it, or another one, is scanned."""
+) -> Iterator[LongLock]:
+    """Yield a lock on one table for each cause of scanning it, or another table."""
     subject = "it" if scanned is locked else scanned.table
     verb = "rewritten" if scanned.work is Work.REWRITE else "scanned"
-    cause, remedy = _find_obstacle(database.backend, step, scanned)
-    if step.owner and conf.is_third_party(step.owner[0]):
-        remedy = f"The migration belongs to a third-party app. {ACCEPT_LOCK}"
     is_accepted = database.allow_long_locks or step.allow_long_locks
-    return LongLock(
-        table=locked.table,
-        sentence=f"{locked.table} is locked while {subject} is {verb}: {cause}.",
-        remedy=remedy,
-        is_refused=not is_accepted and is_above_lock_limit(scanned.size),
-    )
+    obstacles = scanned.obstacles or [_find_obstacle(database.backend, step, scanned)]
+    for obstacle in obstacles:
+        cause = obstacle.cause
+        remedy = obstacle.remedy
+        if step.owner and conf.is_third_party(step.owner[0]):
+            remedy = f"The migration belongs to a third-party app. {ACCEPT_LOCK}"
+        yield LongLock(
+            table=locked.table,
+            cause=cause,
+            sentence=f"{locked.table} is locked while {subject} is {verb}: {cause}.",
+            remedy=remedy,
+            is_refused=not is_accepted and is_above_lock_limit(scanned.size),
+        )
 
 
 def _find_obstacle(backend: Backend, step: Step, scanned: TableEffect) -> Obstacle:
-    """Return the cause of a long lock, and its remedy."""
-    last_resort = backend.long_lock_advice or ACCEPT_LOCK
+    """Return the cause of a long lock that no access explains, and its remedy."""
     statement = scanned.statement
-    if scanned.reason:
-        return Obstacle(scanned.reason, last_resort)
     # Such a statement would also block in a migration of its own.
-    obstacle = backend.find_obstacle(statement) if statement else None
+    obstacle = None
+    if statement and statement.change:
+        obstacle = backend.predict_obstacle(statement.change)
+    if statement and not obstacle:
+        obstacle = backend.find_obstacle(statement)
     if obstacle:
         return obstacle
     is_own_sql = statement and not (statement.placeholders or statement.needs_no_scan)
     if statement and is_own_sql and statement.locking.lock.blocks >= Blocks.WRITES:
-        return Obstacle(f"it runs {_abbreviate(statement)}", last_resort)
+        return Obstacle(f"it runs {_abbreviate(statement)}", ACCEPT_LOCK)
     if step.obstacle:
         return step.obstacle
     if scanned.assumption or statement is None:
         cause = scanned.assumption or "it updates all rows in one transaction"
-        return Obstacle(cause, last_resort)
+        return Obstacle(cause, ACCEPT_LOCK)
     return Obstacle(
-        f"the server can't run {_abbreviate(statement)} online", last_resort
+        f"the server can't run {_abbreviate(statement)} online", ACCEPT_LOCK
     )
 
 

@@ -5,7 +5,14 @@ from collections.abc import Collection
 from typing import NamedTuple, cast
 
 from django.db import DEFAULT_DB_ALIAS, connections
-from django.db.models import BigIntegerField, DecimalField, Field, GeneratedField, Value
+from django.db.models import (
+    AutoField,
+    BigIntegerField,
+    DecimalField,
+    Field,
+    GeneratedField,
+    Value,
+)
 
 from syzygy.stages.field_copies import get_class, with_options, with_type
 
@@ -64,7 +71,7 @@ def _has_internal_type(field: Field) -> bool:
     return type(field).get_internal_type is not Field.get_internal_type
 
 
-def _get_internal_type(field: Field) -> str:
+def get_internal_type(field: Field) -> str:
     """Return the internal type of a field, which a mere subclass doesn't change."""
     if not _has_internal_type(field):
         for field_class in type(field).__mro__:
@@ -78,7 +85,7 @@ def _get_internal_type(field: Field) -> str:
 
 
 def _get_capacity(field: Field) -> _Capacity:
-    internal_type = _get_internal_type(field)
+    internal_type = get_internal_type(field)
     if field.generated:
         generated_field = cast("GeneratedField", field)
         field = cast("Field", generated_field.output_field)
@@ -126,6 +133,31 @@ def get_kind(field: Field) -> str:
     That is "integer", "text" or "decimal", and the internal type for other fields.
     """
     return _get_capacity(field).kind
+
+
+def get_max_length(field: Field) -> int | None:
+    """Return the length of a ``varchar`` column, or ``None`` for any other type."""
+    kind, limits = _get_capacity(field)
+    if kind != "text" or limits == (math.inf,):
+        return None
+    return int(limits[0])
+
+
+def has_check(field: Field) -> bool:
+    """Return whether Django gives a column a check that it isn't negative."""
+    return get_internal_type(field).startswith("Positive")
+
+
+def has_same_type(old: Field, new: Field) -> bool:
+    """Return whether the columns of two fields have the same type.
+
+    Two relations always do, because only the state knows the types of their targets.
+    """
+    if old.is_relation and new.is_relation:
+        return True
+    if isinstance(old, AutoField) != isinstance(new, AutoField):
+        return False
+    return can_store(old, new) and can_store(new, old)
 
 
 def can_store(field: Field, other: Field) -> bool:

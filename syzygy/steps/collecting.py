@@ -1,6 +1,6 @@
 """Lets Django write the SQL of a migration, without running any of it."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from copy import copy
 from dataclasses import dataclass, field, replace
@@ -21,6 +21,7 @@ from syzygy.backends.statements import Access, Statement
 from syzygy.operations import Backfill
 from syzygy.stages.description import Description
 from syzygy.stages.fields import get_table
+from syzygy.stages.table_changes import TableChange, find_table_changes
 from syzygy.steps.database import Database
 from syzygy.utils import internals, states
 from syzygy.utils.code import has_own_apply
@@ -156,6 +157,7 @@ class Collector:
             method = disposable.database_backwards
         else:
             method = disposable.database_forwards
+        start = len(self.result.statements)
         try:
             with self._savepoint():
                 method(app_label, schema_editor, from_state, to_state)
@@ -166,6 +168,21 @@ class Collector:
             # The operation may depend on an earlier statement, which hasn't run. If it
             # doesn't, it fails again in the migration.
             self._note_failure(operation, error)
+        if not is_backward:
+            changes = find_table_changes(Description(operation, app_label), state)
+            self._note_changes(start, changes)
+
+    def _note_changes(self, start: int, changes: Iterable[TableChange]) -> None:
+        """Give each statement from the index ``start`` on the change that it makes."""
+        # A key that refers to its own table makes two changes. The first is the cause.
+        changes_by_table: dict[str, TableChange] = {}
+        for change in changes:
+            changes_by_table.setdefault(change.table, change)
+        statements = self.result.statements
+        statements[start:] = [
+            replace(statement, change=changes_by_table.get(statement.table))
+            for statement in statements[start:]
+        ]
 
     def _is_interruption(self, error: Exception) -> bool:
         if not self.backend.backfills_online:

@@ -124,8 +124,7 @@ def test_server_tells_what_each_statement_does_after_the_earlier_ones(
     ]
     assert not any(step["assumption"] for step in steps)
     [warning] = steps[-1]["warnings"]
-    assert "Cannot change column type" in warning
-    assert "pt-online-schema-change" in warning
+    assert "copies the table to change the type of n" in warning
     assert connection.introspection.table_names() == tables
 
 
@@ -171,7 +170,7 @@ def test_two_processes_plan_at_once_and_drop_a_leftover_copy(large: Books) -> No
     assert [process.end() for process in processes] == [0, 0]
     for path in paths:
         output = path.read_text()
-        assert "Cannot change column type" in output
+        assert "to change the type of n" in output
         assert "Assumes the worst" not in output
     assert COPY not in connection.introspection.table_names()
 

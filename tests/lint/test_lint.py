@@ -16,8 +16,6 @@ from django.db import IntegrityError, connection, migrations, models
 from pytest_django.fixtures import Settings
 
 import syzygy
-from syzygy.backends.mysql.backend import MySQLBackend
-from syzygy.backends.postgresql.backend import PostgreSQLBackend
 from syzygy.lint import checks
 from syzygy.lint.checks import CHECKS
 from syzygy.stages import rules
@@ -429,7 +427,7 @@ def test_conversion_is_reported_as_split_and_batched(
         shop,
         f'operations = [{add}, {convert}, migrations.RemoveField("product", "stock")]',
     )
-    assert codes("--all") == ({"long-lock"} if connection.vendor == "mysql" else set())
+    assert codes("--all") == set()
     report = run("--since", "HEAD", "--format", "markdown")
     assert "| split: pre-deploy and post-deploy |" in report
     assert "the rows of shop_product, in batches" in report
@@ -453,9 +451,7 @@ def test_codes_that_are_compared_belong_to_a_rule() -> None:
     paths = Path(rules.__file__).parent.glob("*.py")
     source = "".join(path.read_text() for path in paths)
     known = {*re.findall(r'"([a-z-]+)"', source), CONVERT.code}
-    own = {"code", "compute", "exclude", "set-not-null"}  # Those of the checks.
-    blocking = PostgreSQLBackend.blocking_kinds | MySQLBackend.blocking_kinds
-    assert known | own >= checks.ALWAYS_BREAKING_RULES | blocking | RESTRICTION_CODES
+    assert known >= checks.ALWAYS_BREAKING_RULES | RESTRICTION_CODES
 
 
 def test_migrations_in_an_unsafe_order_are_reported(shop: Project) -> None:

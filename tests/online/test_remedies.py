@@ -140,13 +140,15 @@ def test_migration_deploys_after_the_remedy(
             ],
             "",
         ),
+        ([ADD, 'm.RenameField("book", "total", "sum")', INDEX], ""),
     ],
-    ids=["python", "concurrent", "reference"],
+    ids=["python", "concurrent", "reference", "rename"],
 )
 def test_migration_deploys_once_it_is_split_as_advised(
     shop: Books, operations: list[str], attributes: str
 ) -> None:
     write(shop, 2, ", ".join(operations), attributes)
+    assert "File 2" in check_migrations("--all")
     for _ in split_as_advised(shop, refusal(), operations):
         deploy()
 

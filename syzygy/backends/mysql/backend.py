@@ -27,6 +27,7 @@ from syzygy.backends.mysql import (
     digests,
     locks,
     online,
+    predictions,
     privileges,
     probe,
     server,
@@ -34,7 +35,8 @@ from syzygy.backends.mysql import (
 from syzygy.backends.mysql.editor import MySQLEditor
 from syzygy.backends.mysql.online import Algorithm
 from syzygy.backends.query_statistics import BlindSpot
-from syzygy.backends.statements import Access, Statement, TableSize
+from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
+from syzygy.stages.table_changes import TableChange
 from syzygy.utils.output import say
 from syzygy.utils.sql.locks import locks_table
 from syzygy.utils.sql.text import find_table
@@ -128,25 +130,9 @@ class MySQLBackend(Backend):
     drops_defaults_together = True
     coalesces_json_to_text = True
     has_recent_query_statistics = True
-    blocking_kinds = frozenset(
-        {
-            "add-constraint",
-            "alter-key",
-            "compute",
-            "convert-fields",
-            "exclude",
-            "narrow",
-            "widen",
-        }
-    )
     # A collation may ignore case.
     sql_is_same = "CAST({} AS BINARY) <=> CAST({} AS BINARY)"
     sql_create_triggers = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
-    long_lock_advice = (
-        "To copy a table without blocking writes, make the change with "
-        "pt-online-schema-change (gh-ost can't handle foreign keys), and record the "
-        'migration with "migrate --fake".'
-    )
     lost_lock_advice = (
         "Run the command again. If a migration or a signal receiver closes the "
         "connection, which holds the lock, remove that call or set "
@@ -257,6 +243,9 @@ class MySQLBackend(Backend):
             if _view_uses(definition, database, table, column):
                 views.append(name)
         return sorted(views)
+
+    def predict_obstacle(self, change: TableChange) -> Obstacle | None:
+        return predictions.find_obstacle(change)
 
     def estimate(self, statement: Statement) -> Access | None:
         return locks.analyze(statement, Forecast(), prober=None)

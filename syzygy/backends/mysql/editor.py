@@ -69,9 +69,19 @@ def _defaults_to_now(field: Field) -> bool:
     return field.default is timezone.now
 
 
-def _has_temporary_default(field: Field) -> bool:
+def has_temporary_default(field: Field) -> bool:
+    """Return whether the ``db_default`` of a field is a temporary change."""
     # Only temporary defaults have a purpose. Their classes are in a higher layer.
     return hasattr(field.db_default, "purpose")
+
+
+def is_empty_relation(field: Field) -> bool:
+    """Return whether a new field is a foreign key that is NULL in every row."""
+    if not isinstance(field, ForeignKey) or not field.null:
+        return False
+    if field.has_db_default():
+        return False
+    return not field.has_default() or field.default is None
 
 
 def _escape_percent_signs(sql: str) -> str:
@@ -116,9 +126,9 @@ class MySQLEditor(Editor):
         a default to an existing column.
         """
         default = field.db_default
-        if self._is_empty_relation(field):
+        if is_empty_relation(field):
             self._add_empty_relation(model, field)
-        elif not _has_temporary_default(field):
+        elif not has_temporary_default(field):
             super().add_field(model, field)
         elif isinstance(default, Value):
             self._add_with_constant(model, field, default.value)
@@ -126,14 +136,6 @@ class MySQLEditor(Editor):
             self._add_timestamp(model, field)
         else:
             super().add_field(model, field)
-
-    def _is_empty_relation(self, field: Field) -> bool:
-        """Return whether a new field is a foreign key that is NULL in every row."""
-        if not isinstance(field, ForeignKey) or not field.null:
-            return False
-        if field.has_db_default():
-            return False
-        return not field.has_default() or field.default is None
 
     def _add_empty_relation(self, model: type[Model], field: Field) -> None:
         """Add a column, and mark its foreign key as one that needs no check."""
@@ -231,7 +233,7 @@ class MySQLEditor(Editor):
         # After DROP DEFAULT, a column that allows NULL has no default at all, not even
         # NULL.
         sets_null = drop and new_field.null
-        sets_default = sets_null or _has_temporary_default(new_field)
+        sets_default = sets_null or has_temporary_default(new_field)
         # MySQL has no SET DEFAULT for text, BLOB and JSON columns.
         if self.is_large_object(new_field) and sets_default:
             return self._get_modify_clause(model, old_field, new_field)
@@ -260,7 +262,7 @@ class MySQLEditor(Editor):
 
     def amend_column_type(self, field: Field, definition: str) -> str:
         """Correct a temporary default that Django writes for the column's old type."""
-        if not _has_temporary_default(field):
+        if not has_temporary_default(field):
             return definition
         # MySQL accepts the default of a text column only as an expression.
         definition = _LITERAL_DEFAULT_OF_TEXT.sub(_DEFAULT_AS_EXPRESSION, definition)

@@ -2,9 +2,9 @@
 
 from syzygy.backends import errors
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.mysql import offline, online, probe
+from syzygy.backends.mysql import offline, online, predictions, probe
 from syzygy.backends.mysql.online import Algorithm, Refusal
-from syzygy.backends.statements import Access, Statement
+from syzygy.backends.statements import Access, Obstacle, Statement
 from syzygy.utils.sql.locks import ROW_LOCKS, Blocks, Lock, Work
 
 # Every ALTER TABLE takes the metadata lock for a moment. While it works, the server
@@ -13,6 +13,12 @@ from syzygy.utils.sql.locks import ROW_LOCKS, Blocks, Lock, Work
 METADATA_LOCK = Lock(Blocks.READS_AND_WRITES, "metadata lock")
 ONLINE = Lock(Blocks.NOTHING, "LOCK=NONE")
 SHARED = Lock(Blocks.WRITES, "LOCK=SHARED")
+
+_POSSIBLE_COPY = Obstacle(
+    cause="the server may copy the table for its SQL",
+    remedy=predictions.ACCEPT_COPY,
+    depends_on="the definition of the table, and on the server",
+)
 
 _ADDS_INDEX = r"^CREATE\b|\bUNIQUE\b|\bADD (INDEX|KEY|CONSTRAINT)\b"
 _CHANGES_ONLY_INDEXES_OR_NAMES = (
@@ -133,19 +139,18 @@ def _estimate(statement: Statement) -> Access:
 
 def _describe_copy(statement: Statement, detail: str) -> Access:
     """Return the access of a statement that is known to copy its table."""
-    reason = (
-        f"the server has to copy it {detail}, "
-        "which pt-online-schema-change can do online"
-    )
-    return Access(statement.table, SHARED, Work.REWRITE, reason=reason)
+    cause = f"the server copies the table {detail}"
+    obstacle = _predict_obstacle(statement) or Obstacle(cause, predictions.ACCEPT_COPY)
+    return Access(statement.table, SHARED, Work.REWRITE, obstacle=obstacle)
+
+
+def _predict_obstacle(statement: Statement) -> Obstacle | None:
+    if statement.change is None:
+        return None
+    return predictions.find_obstacle(statement.change)
 
 
 def _assume_copy(statement: Statement, assumption: str) -> Access:
     """Return the access of a statement that copies its table in the worst case."""
-    return Access(
-        table=statement.table,
-        lock=SHARED,
-        work=Work.REWRITE,
-        assumption=assumption,
-        reason=assumption,
-    )
+    obstacle = _predict_obstacle(statement) or _POSSIBLE_COPY
+    return Access(statement.table, SHARED, Work.REWRITE, assumption, obstacle)

@@ -1,14 +1,15 @@
 """Recognizes changes that run online, for an account that can't try them on a copy.
 
-The facts are from "Online DDL Operations" in the manual of MySQL. In doubt, the answer
-is no. If it is wrong, the server still refuses the statement: see ``online.py``.
+Django's operations are judged by ``predictions.py``, as in ``check_migrations``. Other
+SQL has no fields to judge, so this module reads its text. In doubt, the answer is no.
+If it is wrong, the server still refuses the statement: see ``online.py``.
 """
 
 import re
 
 from syzygy.backends.base import Backend
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.mysql import online
+from syzygy.backends.mysql import online, predictions
 from syzygy.backends.statements import Statement
 from syzygy.utils.sql.text import NAME, ParsedStatement, parse, unquote
 
@@ -43,8 +44,6 @@ _FIND_TYPE = """
     WHERE table_schema = database() AND table_name = %s AND column_name = %s
         AND coalesce(collation_name = table_collation, TRUE)
 """
-# A longer varchar needs a second byte for its length.
-_SHORT_BYTES = 255
 
 
 def runs_online(backend: Backend, statement: Statement, forecast: Forecast) -> bool:
@@ -54,6 +53,11 @@ def runs_online(backend: Backend, statement: Statement, forecast: Forecast) -> b
     table = forecast.get_current_name(statement.table)
     if backend.query_value(_FIND_ENGINE, table) != "InnoDB":
         return False
+    if statement.change is not None:
+        obstacle = predictions.find_obstacle(statement.change)
+        # The catalog has the character set, which the fields don't tell.
+        if obstacle is None or obstacle.depends_on != predictions.CHARACTER_SET:
+            return obstacle is None
     if statement.matches(_CREATES_INDEX):
         return True
     [parsed] = parse(statement.sql, "mysql")
@@ -85,8 +89,7 @@ def _keeps_type(backend: Backend, table: str, action: ParsedStatement) -> bool:
         return old_type == new_type
     old_bytes = int(lengths[1]) * bytes_per_character
     new_bytes = int(lengths[2]) * bytes_per_character
-    crosses_limit = old_bytes <= _SHORT_BYTES < new_bytes
-    return bool(old_bytes <= new_bytes and not crosses_limit)
+    return predictions.can_grow_in_place(old_bytes, new_bytes)
 
 
 def _normalize(column_type: str) -> str:

@@ -26,6 +26,7 @@ from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import (
     advisory_locks,
     locks,
+    predictions,
     privileges,
     statistics,
     tenant_schemas,
@@ -33,6 +34,7 @@ from syzygy.backends.postgresql import (
 )
 from syzygy.backends.postgresql.editor import PostgreSQLEditor
 from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
+from syzygy.stages.table_changes import TableChange
 from syzygy.utils import internals
 from syzygy.utils.internals import Constraints
 from syzygy.utils.sql.text import SQL
@@ -223,20 +225,6 @@ class PostgreSQLBackend(Backend):
     backfills_online = True
     builds_online = True
     has_unique_constraints_as_indexes = False
-    online_kinds = frozenset(
-        {
-            "add-constraint",
-            "add-index",
-            "add-unique",
-            "alter-key",
-            "code",
-            "leaves-null",
-            "narrow",
-            "not-null",
-            "widen",
-        }
-    )
-    blocking_kinds = online_kinds | {"compute", "exclude"}
     sql_assign = "NEW.{} := {}"
     sql_assignment_separator = "; "
     sql_random_uuid = {"uuid": "gen_random_uuid()"}
@@ -334,6 +322,12 @@ class PostgreSQLBackend(Backend):
 
     def find_obstacle(self, statement: Statement) -> Obstacle | None:
         return locks.find_obstacle(statement)
+
+    def predict_obstacle(self, change: TableChange) -> Obstacle | None:
+        return predictions.predict_obstacle(change)
+
+    def needs_online_ddl(self, change: TableChange) -> bool:
+        return predictions.needs_online_ddl(change)
 
     def find_missing_probe_privilege(self) -> str | None:
         return privileges.find_missing_for_probes(self)

@@ -6,6 +6,11 @@ from syzygy.backends import errors
 from syzygy.backends.base import UNKNOWN_WORK, Backend
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import offline, probe
+from syzygy.backends.postgresql.predictions import (
+    EXCLUSION,
+    STORED_COLUMN,
+    VOLATILE_DEFAULT,
+)
 from syzygy.backends.statements import Access, Obstacle, Statement
 from syzygy.utils.sql.locks import ACCESS_EXCLUSIVE, NO_LOCK, SHARE_ROW_EXCLUSIVE, Work
 from syzygy.utils.sql.text import (
@@ -36,21 +41,11 @@ _FIND_PARTITIONED_INDEX = """
     WHERE c.oid = to_regclass(%s) AND relkind = 'p' AND attname = %s
 """
 
-# The first pattern that matches a statement decides. These changes have no online form.
+# The first pattern that matches a statement decides.
 _OBSTACLES = {
-    r"\bADD\b.*\bEXCLUDE\b": Obstacle(
-        "PostgreSQL can't build an exclusion constraint concurrently",
-        "If a UniqueConstraint can express the rule, use that instead.",
-    ),
-    r"\bADD\b.*\bGENERATED\b.*\bSTORED\b": Obstacle(
-        "PostgreSQL computes a stored generated column for each row",
-        "Add an ordinary field with null=True instead, and run a Backfill on it.",
-    ),
-    r"\bADD COLUMN\b.*\b(DEFAULT .*\w\(|IDENTITY\b)": Obstacle(
-        "PostgreSQL computes the default of the new column for each row",
-        "Add the field with null=True and no db_default. Set db_default in a second "
-        "migration, and run a Backfill on the existing rows in a third.",
-    ),
+    r"\bADD\b.*\bEXCLUDE\b": EXCLUSION,
+    r"\bADD\b.*\bGENERATED\b.*\bSTORED\b": STORED_COLUMN,
+    r"\bADD COLUMN\b.*\b(DEFAULT .*\w\(|IDENTITY\b)": VOLATILE_DEFAULT,
 }
 # These are only for the project's SQL, which is never changed to its online form.
 _OBSTACLES_IN_OWN_SQL = {

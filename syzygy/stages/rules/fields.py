@@ -9,6 +9,7 @@ from django.db.models import Field, ForeignKey
 from syzygy.constants import Stage
 from syzygy.stages.column_types import can_compute, can_store, find_common, get_kind
 from syzygy.stages.fields import (
+    get_collation,
     get_column,
     get_join_table,
     get_related_model,
@@ -52,11 +53,6 @@ _COLUMN_IS_RENAMED = (
     "The old release needs the old column name, and the new release the new one."
 )
 COLLATION = post("collation", "The old release relies on the old collation.")
-
-
-# As a db_default, these functions make the database compute a value for each existing
-# row.
-_VOLATILE_FUNCTIONS = {"Random", "RandomUUID", "UUID4", "UUID7"}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -131,7 +127,7 @@ _COLUMN_PROPERTIES = [
         ),
     ),
     _ColumnProperty(
-        get_value=lambda field: getattr(field, "db_collation", None),
+        get_value=get_collation,
         added=COLLATION,
         removed=COLLATION,
     ),
@@ -192,10 +188,6 @@ def _get_new_column_codes(field: Field) -> tuple[str, ...]:
     """Return the codes for the work that a new column causes, such as an index."""
     if field.many_to_many:
         return ()
-    is_stored_generated = getattr(field, "db_persist", False)
-    has_volatile_default = type(field.db_default).__name__ in _VOLATILE_FUNCTIONS
-    if is_stored_generated or has_volatile_default:
-        return ("compute",)
     return tuple(
         column_property.added.code
         for column_property in _COLUMN_PROPERTIES

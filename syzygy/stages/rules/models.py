@@ -2,15 +2,13 @@
 
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
-from django.db.migrations.state import ProjectState
 
 from syzygy.stages.fields import (
+    find_join_tables,
     get_default_table,
     get_join_table,
-    get_related_model,
     get_table,
     has_table,
-    has_through_model,
 )
 from syzygy.stages.rules.registry import Context, rule
 from syzygy.stages.rules.verdicts import (
@@ -22,7 +20,6 @@ from syzygy.stages.rules.verdicts import (
     unsafe,
     with_renamed_tables,
 )
-from syzygy.utils.states import ModelKey
 
 TABLE_IS_RENAMED = (
     "The old release needs the old table name, and the new release the new one."
@@ -79,7 +76,7 @@ def _rename_model(operation: ops.RenameModel, context: Context) -> Verdict:
     new_name = operation.new_name
     table = get_table(context.model, context.state.models)
     keeps_table = bool(context.options.get("db_table"))
-    join_tables = _find_join_tables(context.model, context.state)
+    join_tables = find_join_tables(context.model, context.state)
     if join_tables:
         verdict = unsafe(
             "rename-model",
@@ -97,21 +94,6 @@ def _rename_model(operation: ops.RenameModel, context: Context) -> Verdict:
         "and run makemigrations again."
     )
     return with_renamed_tables(unsafe("rename-model", TABLE_IS_RENAMED, fix), table)
-
-
-def _find_join_tables(model: ModelKey, state: ProjectState) -> list[str]:
-    """Return the automatic join tables that have a model on either side."""
-    tables = []
-    for owner, model_state in state.models.items():
-        for name, field in model_state.fields.items():
-            if not field.many_to_many or has_through_model(field):
-                continue
-            if not field.remote_field:
-                continue
-            related_model = get_related_model(field, owner)
-            if model in (owner, related_model):
-                tables.append(get_join_table(name, field, owner, state.models))
-    return tables
 
 
 @rule(ops.AlterModelTable)
