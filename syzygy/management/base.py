@@ -1,18 +1,42 @@
 """The base classes of Syzygy's commands."""
 
 import sys
-from typing import Any
+from typing import Any, TextIO
 
 from django.core.management import BaseCommand, CommandParser
+from django.core.management.base import OutputWrapper
 
 from syzygy.checks import without_stages
 from syzygy.management.interrupts import handling_signals
 from syzygy.management.options import clean
 from syzygy.utils.diagnosis import explained, explained_in_notes
 from syzygy.utils.output import escaping_characters
+from syzygy.utils.terminal import Terminal
 
 
-class Interruptible(BaseCommand):
+class Printing(BaseCommand):
+    """A command that wraps its prose at a terminal, and can print any character."""
+
+    def execute(self, *args: Any, **options: Any) -> Any:
+        """Run the command. Its output may name tables and quote rows in any script."""
+        stdout = _get_stream(options.get("stdout"), default=self.stdout)
+        stderr = _get_stream(options.get("stderr"), default=self.stderr)
+        # Django would replace a stream that is still among the options.
+        if stdout.isatty() and options.get("format", "text") == "text":
+            self.stdout = Terminal(stdout)
+            options["stdout"] = None
+        if stderr.isatty():
+            self.stderr = Terminal(stderr)
+            options["stderr"] = None
+        with escaping_characters(stdout), escaping_characters(stderr):
+            return super().execute(*args, **options)
+
+
+def _get_stream(option: TextIO | None, default: OutputWrapper) -> OutputWrapper:
+    return OutputWrapper(option) if option else default
+
+
+class Interruptible(Printing):
     """A command that cleans up on SIGTERM and Ctrl+C, and exits without a traceback."""
 
     def run_from_argv(self, argv: list[str]) -> None:
@@ -23,15 +47,11 @@ class Interruptible(BaseCommand):
             except KeyboardInterrupt as interrupt:
                 lines = ["\nInterrupted. You can run the command again."]
                 lines += getattr(interrupt, "__notes__", [])
-                sys.exit("\n".join(lines))
-
-    def execute(self, *args: Any, **options: Any) -> Any:
-        """Run the command. Its output may name tables and quote rows in any script."""
-        with escaping_characters(options.get("stdout") or sys.stdout):
-            return super().execute(*args, **options)
+                self.stderr.write("\n".join(lines))
+                sys.exit(1)
 
 
-class Validating(BaseCommand):
+class Validating(Printing):
     """A command that also validates the keyword arguments of ``call_command()``."""
 
     # The "dest" of each option that Syzygy defines, unless it is true or false.

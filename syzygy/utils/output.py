@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from io import TextIOWrapper
 
 from django.core.management.base import OutputWrapper
 from django.db import DEFAULT_DB_ALIAS, connections
@@ -76,9 +75,9 @@ def printing_to(stream: OutputWrapper) -> Iterator[None]:
 
 
 @contextmanager
-def escaping_characters(stream: object) -> Iterator[None]:
+def escaping_characters(stream: OutputWrapper) -> Iterator[None]:
     """Let a text stream escape the characters that its encoding lacks, and not fail."""
-    if not isinstance(stream, TextIOWrapper):
+    if not hasattr(stream, "reconfigure"):
         yield
         return
     previous = stream.errors

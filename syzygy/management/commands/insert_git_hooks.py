@@ -8,9 +8,10 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from django.core.management import BaseCommand, CommandError
+from django.core.management import CommandError
 
 from syzygy.lint.git import run_git, top_level
+from syzygy.management.base import Printing
 
 BEGIN = "# >>> syzygy: written by insert_git_hooks. You can delete these lines.\n"
 END = "# <<< syzygy\n"
@@ -33,7 +34,7 @@ fi
 EXECUTABLE = stat.S_IXUSR | stat.S_IXGRP | stat.S_IXOTH
 
 
-class Command(BaseCommand):
+class Command(Printing):
     """Adds ``check_migrations --since HEAD`` to the repository's commit-msg hook."""
 
     help = "Install a git hook that runs check_migrations on each commit."
