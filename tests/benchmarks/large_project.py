@@ -49,7 +49,7 @@ class Thing{number}(models.Model):
 FIELD = "    f{number} = models.IntegerField(null=True)"
 MIGRATION = """
 from django.db import migrations, models
-from django.db.migrations import AddField, AddIndex, RemoveField, RunPython
+from django.db.migrations import AddField, AddIndex, CreateModel, RemoveField, RunPython
 from django.db.migrations.operations.base import Operation
 
 class ReadHub(Operation):
@@ -101,12 +101,17 @@ class Project:
                     "models.IntegerField(null=True))"
                 )
 
-    def write_custom_operations(self, model_count: int) -> None:
-        """Write a history in which Django's operations and custom ones alternate."""
+    def write_custom_operations(self) -> None:
+        """Write a history in which Django's operations and custom ones alternate.
+
+        They change a model without relations, for which Django renders no other model.
+        """
+        self.add_migration(
+            'CreateModel("Note", [("id", models.BigAutoField(primary_key=True))])'
+        )
         for number in range(HISTORY_LENGTH):
             self.add_migration(
-                f'AddField("thing{number % model_count}", "h{number}", '
-                "models.IntegerField(null=True))",
+                f'AddField("note", "h{number}", models.IntegerField(null=True))',
                 "ReadHub()",
             )
 
@@ -211,7 +216,7 @@ def measure_custom_operations(
     with temporary_database(database):
         project = Project(folder, database)
         project.write_first_release(["syzygy"] if with_syzygy else [], model_count)
-        project.write_custom_operations(model_count)
+        project.write_custom_operations()
         return project.measure("migrate")
 
 
