@@ -261,10 +261,6 @@ class Special(models.Index):
 HISTORIES: dict[str, list[Any]] = {
     "column-type": [m.AddField("Book", "alike", LikeLabel(null=True))],
     "hidden-foreign-key": [create("Note", n=WithStranger())],
-    "key-of-a-hidden-foreign-key": [
-        create("Note", n=WithStranger()),
-        m.AlterField("Stranger", "id", models.BigAutoField(primary_key=True)),
-    ],
     "field-names-the-table-of-a-target": [
         create("Shelf", n=NamesTable()),
         m.AddField("Book", "shelf", link_to("Shelf", null=True)),
@@ -286,6 +282,12 @@ if VENDOR != "mysql":  # MariaDB has no indexes on expressions.
 @pytest.mark.parametrize("operations", HISTORIES.values(), ids=HISTORIES)
 def test_code_finds_other_models(shop: Books, operations: list[Any]) -> None:
     shop.add(*operations)
+    compare_with_django()
+
+
+def test_hidden_foreign_key_is_widened_with_its_target(shop: Books) -> None:
+    shop.add(create("Note", n=WithStranger()))
+    shop.add(m.AlterField("Stranger", "id", models.BigAutoField(primary_key=True)))
     compare_with_django()
 
 
