@@ -211,8 +211,28 @@ def test_recipe_avoids_the_copy(books: Books, settings: Any, name: str) -> None:
             models.PositiveBigIntegerField(),
             models.BigIntegerField(),
         ),
+        (models.IntegerField(), models.CharField(max_length=9), None),
+        (
+            models.DecimalField(max_digits=5, decimal_places=2),
+            models.DecimalField(max_digits=9, decimal_places=2),
+            None,
+        ),
+        (
+            models.CharField(max_length=50, unique=True, null=True),
+            models.CharField(max_length=200, unique=True, null=True),
+            None,
+        ),
     ],
-    ids=["bigint", "longer", "text", "shorter", "positive"],
+    ids=[
+        "bigint",
+        "longer",
+        "text",
+        "shorter",
+        "positive",
+        "char",
+        "decimal",
+        "unique",
+    ],
 )
 def test_new_column_name_avoids_the_copy_for_a_new_type(
     books: Books, settings: Any, old: Field, new: Field, advised: Field | None
@@ -231,7 +251,7 @@ def test_new_column_name_avoids_the_copy_for_a_new_type(
     state.models["shop", "book"].fields["x"] = field
     with patch.object(ProjectState, "from_apps", return_value=state):
         call_command("makemigrations", "shop", interactive=False, verbosity=0)
-    insert = "INSERT INTO shop_book (title, x) VALUES ('old', 7)"
+    insert = "INSERT INTO shop_book (title, x) SELECT 'old', max(id) + 1 FROM shop_book"
     deploy_while_clients_write(books, insert)
 
 
