@@ -6,7 +6,7 @@ import os
 import re
 import shlex
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -25,14 +25,14 @@ from syzygy.operations import Backfill
 from tests.support import ROOT
 from tests.support.books import Books, applied, column, execute, migrate, only_mysql
 from tests.support.example_shop import find_blocks
-from tests.support.interference import other_session
+from tests.support.interference import after_each_statement, other_session
 from tests.support.plugin import require_program
 from tests.support.sources import check_migrations, refusal
 
 pytestmark = only_mysql
 
 PRE = "--pre-deploy"
-DDL = re.compile(r"(ALTER TABLE|CREATE INDEX|CREATE TRIGGER|DROP TRIGGER) ")
+DDL = "(ALTER TABLE|CREATE INDEX|CREATE TRIGGER|DROP TRIGGER) "
 
 
 def make_large(books: Books, settings: Any, **fields: Any) -> None:
@@ -47,16 +47,11 @@ def client_writing(sql: str) -> Iterator[None]:
     """Let a client write after each schema change, and repeat that in "other"."""
     with other_session() as client:
 
-        def write_afterwards(
-            run: Callable[..., Any], statement: str, *args: Any
-        ) -> Any:
-            result = run(statement, *args)
-            if DDL.match(statement) and not connection.in_atomic_block:
-                client(sql)
-                execute(sql, "other")
-            return result
+        def write() -> None:
+            client(sql)
+            execute(sql, "other")
 
-        with connection.execute_wrapper(write_afterwards):
+        with after_each_statement(DDL, write):
             yield
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -10,6 +11,7 @@ from django.db import connection, transaction
 from django.db.models import IntegerField
 
 from tests.support.books import Books, execute, migrate, only_postgresql
+from tests.support.interference import after_each_statement, other_session
 from tests.support.sources import check_migrations, refusal, split_as_advised, write
 
 pytestmark = only_postgresql
@@ -46,8 +48,13 @@ def shop(books: Books, settings: Any) -> Books:
 
 
 def deploy() -> None:
-    assert "WARNING" not in migrate("--pre-deploy")
-    migrate()
+    """Run both stages, while a client writes between their transactions."""
+    with other_session() as client:
+        client("SET lock_timeout = '10s'")
+        update = partial(client, "UPDATE shop_book SET title = md5(title)::char(9)")
+        with after_each_statement("", update):
+            assert "WARNING" not in migrate("--pre-deploy")
+            migrate()
 
 
 @pytest.mark.parametrize(

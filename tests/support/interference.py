@@ -25,6 +25,20 @@ def before_statement(pattern: str, action: Callable[[], object]) -> Iterator[Non
     assert not actions, f"No statement has matched {pattern}"
 
 
+@contextmanager
+def after_each_statement(pattern: str, action: Callable[[], object]) -> Iterator[None]:
+    """Do something after each statement outside a transaction that has this pattern."""
+
+    def wrap(run: Any, sql: str, *args: Any) -> Any:
+        result = run(sql, *args)
+        if re.match(pattern, sql) and not connection.in_atomic_block:
+            action()
+        return result
+
+    with connection.execute_wrapper(wrap):
+        yield
+
+
 def press_ctrl_c() -> None:
     raise KeyboardInterrupt
 
