@@ -219,11 +219,12 @@ class Backend:
             cursor.execute(sql, params or None)
             return int(cursor.rowcount)
 
-    def execute_ddl(self, sql: str) -> None:
-        """Run a DDL statement, and log it as Django's schema editor does."""
-        extra = {"params": None, "sql": sql}
-        internals.schema_logger.debug("%s; (params %r)", sql, None, extra=extra)
-        self.execute(sql)
+    def execute_ddl(self, sql: str, params: Sequence[Any] | None = None) -> None:
+        """Run a statement, and log it as Django's schema editor does."""
+        extra = {"params": params, "sql": sql}
+        internals.schema_logger.debug("%s; (params %r)", sql, params, extra=extra)
+        with self.connection.cursor() as cursor:
+            cursor.execute(sql, params)
 
     def execute_all(self, statements: Sequence[str]) -> None:
         """Run DDL statements, in one transaction if the server can roll back DDL."""
@@ -394,10 +395,10 @@ class Backend:
         """Return the SQL after which another session finds the same tables by name."""
         return []
 
-    def read_definition(self, statement: str) -> str:
-        """Return the definition of the table that a statement changes.
+    def read_definition(self, table: str) -> str:
+        """Return the definition of a table that is named as in SQL, or "" if missing.
 
-        A later comparison shows whether the statement has run. Raises
+        A later comparison shows whether a statement has run. Raises
         ``NotSupportedError`` unless the backend has ``resumes_operations``.
         """
         raise self._unsupported("resuming operations")
@@ -714,6 +715,26 @@ class Backend:
         The caller has begun a transaction, unless the statement can't run in one.
         """
         return nullcontext()
+
+    def set_lock_timeout(self, seconds: float, *, spans_commits: bool) -> str:
+        """Limit the lock waits of a user's SQL that has transactions of its own.
+
+        ``spans_commits`` tells that the SQL goes on after a commit. Returns the
+        statement that resets the timeout, or "" if none is needed. Sets no timeout that
+        could reach another client of a pooler.
+        """
+        return ""
+
+    def has_own_transaction(self) -> bool:
+        """Return whether the driver reports a transaction that Django hasn't begun."""
+        return False
+
+    def has_left_transaction(self) -> bool:
+        """Return whether statements commit at once, after a COMMIT in ``atomic()``."""
+        return False
+
+    def roll_back_own_transaction(self) -> None:
+        """End the transaction and the table locks of a user's SQL that has failed."""
 
     def limiting_all_lock_waits(self, seconds: float) -> AbstractContextManager[object]:
         """Also limit the waits that block no query, as in DROP INDEX CONCURRENTLY."""

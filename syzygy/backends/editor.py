@@ -111,9 +111,14 @@ class Editor(EditorHooks):
             return None
         return replace()
 
-    def _collect(self, sql: EditorSQL, params: Params) -> None:
+    def _collect(self, sql: EditorSQL, params: Params | Mapping[str, object]) -> None:
         start = len(self.collected_sql)
-        super().execute(sql, params)
+        if isinstance(params, Mapping):
+            # Django runs a statement with named parameters, but can't collect it.
+            values = {name: self.quote_value(value) for name, value in params.items()}
+            super().execute(str(sql) % values, None)
+        else:
+            super().execute(sql, params)
         # The editor of a third-party backend may send several statements for one.
         for text in self.collected_sql[start:]:
             parts = getattr(sql, "parts", {})

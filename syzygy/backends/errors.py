@@ -4,6 +4,8 @@ The codes are PostgreSQL's SQLSTATEs (appendix A of its manual), and the error n
 of MySQL and MariaDB.
 """
 
+import re
+
 from django.db import DataError, Error, IntegrityError, InterfaceError, OperationalError
 
 # A trigger has raised an error: PL/pgSQL's RAISE, and SIGNAL.
@@ -43,6 +45,9 @@ _CANCELLATIONS_OF_MYSQL = {1317, 1927, 1969, 3024, 2006, 2013}
 _INTERRUPTIONS_OF_MYSQL = {*_CANCELLATIONS_OF_MYSQL, 1205, 1213}
 _DUPLICATE_FOREIGN_KEY = 1826
 _CANNOT_CREATE_TABLE = 1005
+# MariaDB only passes on InnoDB's error number, with a text in quotes. The words before
+# the number depend on lc_messages.
+_DUPLICATE_KEY_OF_INNODB = re.compile(r'(?<!\d)121 "')
 
 # A table or a column doesn't exist.
 UNDEFINED_TABLE = {"42P01", 1146}
@@ -136,6 +141,5 @@ def is_duplicate_foreign_key(error: Error) -> bool:
     """Return whether MySQL or MariaDB already has a foreign key of that name."""
     code = get_code(error)
     if code == _CANNOT_CREATE_TABLE:
-        # MariaDB only passes on InnoDB's error number.
-        return "errno: 121" in get_reason(error)
+        return _DUPLICATE_KEY_OF_INNODB.search(get_reason(error)) is not None
     return code == _DUPLICATE_FOREIGN_KEY

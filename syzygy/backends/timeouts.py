@@ -3,6 +3,9 @@
 A statement that waits for the lock of a table blocks every query that comes after it.
 So the statement waits only briefly, and is then retried. In a transaction, the whole
 transaction is retried, unless it has run Python code of the project.
+
+A user's SQL may have transactions or table locks of its own. It gets the timeout too,
+but no transaction around it, and nothing that it may have committed is retried.
 """
 
 import random
@@ -13,7 +16,7 @@ from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
 from threading import Timer
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from django.core.management import CommandError
 from django.db import DatabaseError, OperationalError, transaction
@@ -21,8 +24,10 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from syzygy.backends import errors
 from syzygy.backends.base import Backend, Blocker
+from syzygy.utils import internals
 from syzygy.utils.output import say
-from syzygy.utils.sql.locks import locks_table, refuses_transaction
+from syzygy.utils.sql.locks import locks_shared_table, locks_table, refuses_transaction
+from syzygy.utils.sql.transactions import Control, Scope, get_control
 
 T = TypeVar("T")
 
@@ -55,8 +60,16 @@ class RunningMigration:
     new_tables: Collection[str]
     # The description of the first such code that has started, or "".
     started_code: str = ""
-    # The time.monotonic() after which no statement that follows that code is retried.
+    # Whether its SQL may have committed part of the migration.
+    has_committed: bool = False
+    # The time.monotonic() after which no statement is retried, once the migration isn't
+    # repeatable.
     deadline: float | None = None
+
+    @property
+    def is_repeatable(self) -> bool:
+        """Whether a rollback reverts all that the migration has done so far."""
+        return not self.started_code and not self.has_committed
 
     def note_code(self, description: str) -> None:
         """Note that Python code of the project is about to run."""
@@ -82,9 +95,132 @@ class LockTimeouts:
         # There are several if a migration calls "migrate".
         self._migrations: list[RunningMigration] = []
         self._is_in_callers_transaction = self.connection.in_atomic_block
+        # What users' SQL has opened on MySQL, whose drivers don't report it.
+        self._open_scopes: set[Scope] = set()
+        # The statement that resets a timeout which is set for users' SQL, or "".
+        self._reset_sql = ""
+        # Such a statement that has run in a transaction, which may yet be rolled back.
+        self._uncommitted_reset_sql = ""
 
-    def __call__(self, execute: Callable[..., T], sql: str, *args: object) -> T:
+    @property
+    def is_in_own_transaction(self) -> bool:
+        """Whether users' SQL has an open transaction, or on MySQL has locked tables."""
+        return bool(self._open_scopes) or self.backend.has_own_transaction()
+
+    @property
+    def has_locked_tables(self) -> bool:
+        """Whether users' SQL is between LOCK TABLES and UNLOCK TABLES."""
+        return Scope.TABLE_LOCKS in self._open_scopes
+
+    def __call__(self, execute: Callable[..., T], sql: str, *args: Any) -> T:
         """Run a statement of the connection."""
+        in_transaction = self.connection.in_atomic_block or self.is_in_own_transaction
+        control = get_control(
+            str(sql), self.connection.vendor, in_transaction=in_transaction
+        )
+        if self._must_run_as_written(control):
+            return self._run_as_written(control, execute, sql, *args)
+        return self._run_with_retries(execute, sql, *args)
+
+    def _must_run_as_written(self, control: Control) -> bool:
+        """Return whether SQL can't be given a transaction and be retried in it."""
+        if self.is_in_own_transaction or control.leaves_open or control.commits_midway:
+            return True
+        if not self.connection.in_atomic_block:
+            # This includes a script that is one transaction, from BEGIN to COMMIT.
+            return False
+        if control.ends_transaction:
+            return True
+        has_committed = any(migration.has_committed for migration in self._migrations)
+        return has_committed and self.backend.has_left_transaction()
+
+    def _run_as_written(
+        self, control: Control, execute: Callable[..., T], sql: str, *args: Any
+    ) -> T:
+        """Run SQL that has, or is part of, a transaction or table locks of its own."""
+        connection = self.connection
+        # A timeout would abort Django's transaction, and no caller would retry it.
+        may_time_out = self._is_retrying or not connection.in_atomic_block
+        has_timeout = may_time_out and locks_shared_table(str(sql), connection.vendor)
+        if has_timeout:
+            self.statement = sql
+            self._set_timeout(control)
+        if control.commits_midway or not connection.in_atomic_block:
+            self._note_commit()
+        run = partial(execute, sql, *args)
+        try:
+            with self._reporting_delay(sql) if has_timeout else nullcontext():
+                if connection.vendor == "mysql":
+                    result = self._run_on_mysql(
+                        control, run, context=args[-1], has_timeout=has_timeout
+                    )
+                else:
+                    result = run()
+        except DatabaseError:
+            self._reset_after_error()
+            raise
+        if control.ends_transaction:
+            self._note_commit()
+        if not self.is_in_own_transaction:
+            self._reset_timeout()
+        return result
+
+    def _run_on_mysql(
+        self,
+        control: Control,
+        run: Callable[[], T],
+        context: dict[str, Any],
+        *,
+        has_timeout: bool,
+    ) -> T:
+        """Call ``run``, and note the scopes. ``context`` is the execute wrapper's."""
+        if control.commits_midway:
+            # Any of the statements may be the one that fails.
+            self._open_scopes |= control.opens
+            result = run()
+            if has_timeout or control.opens:
+                # The driver returns after the first statement. Django would ignore
+                # that a later one has failed, or has timed out.
+                while context["cursor"].nextset():
+                    pass
+        elif has_timeout:
+            # A timeout rolls back only the statement.
+            result = self.retry(run)
+        else:
+            result = run()
+        self._open_scopes = (self._open_scopes | control.opens) - control.closes
+        return result
+
+    def _note_commit(self) -> None:
+        for migration in self._migrations:
+            migration.has_committed = True
+        if self.connection.features.can_rollback_ddl:
+            # Inside Syzygy's transaction, Django's schema editor has a savepoint.
+            internals.forget_savepoints(self.connection)
+
+    def _set_timeout(self, control: Control) -> None:
+        if self.timeout and not self._reset_sql:
+            self._reset_sql = self.backend.set_lock_timeout(
+                self.timeout, spans_commits=control.commits_midway
+            )
+
+    def _reset_timeout(self) -> None:
+        reset_sql = self._reset_sql
+        if not reset_sql:
+            return
+        self._reset_sql = ""
+        if self.connection.in_atomic_block:
+            self._uncommitted_reset_sql = reset_sql
+        self.backend.execute(reset_sql)
+
+    def _reset_after_error(self) -> None:
+        """Reset the timeout, unless that has to wait for the end of a transaction."""
+        if self.connection.in_atomic_block or self.is_in_own_transaction:
+            return
+        if self._reset_sql and self.connection.is_usable():
+            self._reset_timeout()
+
+    def _run_with_retries(self, execute: Callable[..., T], sql: str, *args: Any) -> T:
         vendor = self.connection.vendor
         if not locks_table(str(sql), vendor):
             return execute(sql, *args)
@@ -108,7 +244,8 @@ class LockTimeouts:
         if in_transaction and self.connection.features.can_rollback_ddl:
             # The caller retries the whole transaction.
             return self.limit(run)
-        if refuses_transaction(str(sql), vendor):
+        # Only PostgreSQL needs a transaction for the timeout.
+        if vendor == "mysql" or refuses_transaction(str(sql), vendor):
             return self.retry(partial(self._limit_without_transaction, run))
         return self.retry(partial(self.limit, run))
 
@@ -120,9 +257,9 @@ class LockTimeouts:
         return any(migration.may_be_slow for migration in self._migrations)
 
     def _find_unrepeatable(self) -> RunningMigration | None:
-        """Return the migration whose open transaction has run code of the project."""
+        """Return the migration whose open transaction can't be repeated."""
         for migration in self._migrations:
-            if migration.is_atomic and migration.started_code:
+            if migration.is_atomic and not migration.is_repeatable:
                 return migration
         return None
 
@@ -164,7 +301,7 @@ class LockTimeouts:
     def run_migration(
         self, run: Callable[[], None], migration: RunningMigration
     ) -> None:
-        """Call ``run``, and retry an atomic migration until its Python code starts.
+        """Call ``run``, and retry an atomic migration for as long as it is repeatable.
 
         Raises :class:`LockNotGranted` if the migration can't get a lock.
         """
@@ -172,14 +309,15 @@ class LockTimeouts:
         def attempt() -> None:
             self._migrations.append(migration)
             try:
-                run()
+                with self._cleaning_up():
+                    run()
             except LockNotGranted as error:
-                if migration.started_code:
+                if not migration.is_repeatable:
                     error.add_note(_describe_stop(migration))
                 raise
             except OperationalError as error:
                 is_about_lock = errors.get_code(error) in errors.LOCK_NOT_GRANTED
-                if not (is_about_lock and migration.started_code):
+                if not is_about_lock or migration.is_repeatable:
                     raise
                 cause = self._investigate(error)
                 message = f"Gave up waiting for a lock. {cause}"
@@ -194,6 +332,26 @@ class LockTimeouts:
         else:
             # Each statement is retried by itself.
             attempt()
+
+    @contextmanager
+    def _cleaning_up(self) -> Iterator[None]:
+        """Leave no timeout behind the block, and after an error no transaction."""
+        try:
+            yield
+        except BaseException:
+            if self.is_in_own_transaction:
+                # With Django, the end of the process does this. Here, other statements
+                # follow, which must not commit half of the transaction.
+                self._open_scopes.clear()
+                self.backend.roll_back_own_transaction()
+            self._reset_sql = self._reset_sql or self._uncommitted_reset_sql
+            self._reset_after_error()
+            raise
+        finally:
+            self._uncommitted_reset_sql = ""
+        # Python code may have ended its transaction through the driver.
+        self._open_scopes.clear()
+        self._reset_timeout()
 
     def _limit_without_transaction(self, run: Callable[[], T]) -> T:
         if not self.timeout:
@@ -234,6 +392,9 @@ class LockTimeouts:
 
     def _may_keep_waiting(self, error: OperationalError) -> bool:
         """Return whether clients can bear the locks that stay during a retry."""
+        if self.is_in_own_transaction:
+            # A deadlock has rolled back the earlier statements of the transaction.
+            return errors.get_code(error) not in errors.DEADLOCK
         migration = self._find_unrepeatable()
         if migration is None:
             return True
@@ -264,6 +425,9 @@ class LockTimeouts:
         """Cancel any autovacuum, and return why a lock wasn't granted."""
         if errors.get_code(timeout) in errors.DEADLOCK:
             return "The server has detected a deadlock with another session."
+        if self.is_in_own_transaction:
+            # A query would come between the statements of that transaction.
+            return "Another session holds it."
         try:
             blocker = self.backend.find_blocker(self.statement)
             if blocker is not None:
@@ -278,6 +442,14 @@ class LockTimeouts:
 
 def _describe_stop(migration: RunningMigration) -> str:
     """Return why a migration isn't retried, what state it is in, and what to do."""
+    if migration.has_committed:
+        return (
+            f"{migration.name} isn't retried, because its SQL has transactions of its "
+            "own. What the SQL has committed stays, and the rest was rolled back.\n"
+            "You can run the command again, which may repeat what was committed. To "
+            "avoid this error, move the statement that has waited to a migration of "
+            "its own, without BEGIN and COMMIT."
+        )
     if migration.is_atomic:
         outcome = (
             "All its changes to this database were rolled back, but no other effects "
@@ -318,6 +490,12 @@ def get_lock_timeouts(connection: BaseDatabaseWrapper) -> LockTimeouts | None:
         if isinstance(wrapper, LockTimeouts):
             return wrapper
     return None
+
+
+def is_in_own_transaction(connection: BaseDatabaseWrapper) -> bool:
+    """Return :attr:`LockTimeouts.is_in_own_transaction` for a connection."""
+    timeouts = get_lock_timeouts(connection)
+    return timeouts is not None and timeouts.is_in_own_transaction
 
 
 def retry(connection: BaseDatabaseWrapper, run: Callable[[], T]) -> T:

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 
 from django.core.management import CommandError
 from django.db.migrations import Migration
@@ -30,7 +30,7 @@ from syzygy.steps import project_code
 from syzygy.steps.collecting import CollectedSQL, Collector
 from syzygy.steps.concerned_tables import may_concern_large_table
 from syzygy.steps.database import Database
-from syzygy.steps.resume import resumed, skip_done
+from syzygy.steps.resume.resumption import Resumption
 from syzygy.steps.step import MigrationRun, Source, Step, StepKind, Steps
 from syzygy.utils import internals, states
 from syzygy.utils.states import model_key
@@ -55,6 +55,8 @@ class Alteration:
     is_destructive: bool = False
     # Whether the migration overtakes SQL that drops a column.
     precedes_dropped_column: bool = False
+    # How many operations of ``migration`` stand for each of the file's. See Adapter.
+    part_counts: list[int] | None = None
     # The next three are set only for a migration of the project.
     migration_run: MigrationRun | None = None
     # Makes sure that no other process has run the migration.
@@ -89,9 +91,11 @@ class Alteration:
         can_run_online = backend.backfills_online and obstacle is None
         is_online = has_large_table and can_run_online
         options = self._get_editor_options(is_online=is_online)
+        collect_sql = partial(self._collect_sql, options)
+        yield from self._resumption.steps(collect_sql)
         # Collecting the SQL takes as long as running it on small tables.
         if database.is_preview or has_large_table or has_leftovers(database):
-            collected = self._collect_sql(options)
+            collected = collect_sql(self._resumption.get_remaining())
         else:
             collected = CollectedSQL()
         online_planner = OnlinePlanner(database, self.owner)
@@ -130,11 +134,21 @@ class Alteration:
             ),
         )
 
-    def _collect_sql(self, options: EditorOptions) -> CollectedSQL:
+    @cached_property
+    def _resumption(self) -> Resumption:
+        return Resumption(
+            self.database,
+            self.migration_run,
+            self.owner,
+            self.migration,
+            self.part_counts,
+        )
+
+    def _collect_sql(
+        self, options: EditorOptions, migration: Migration
+    ) -> CollectedSQL:
         collector = Collector(self.database, options)
-        journal = self.database.journal
-        remaining = skip_done(journal, self.migration_run, self.migration)
-        return collector.collect(remaining, self.state, is_backward=self.is_backward)
+        return collector.collect(migration, self.state, is_backward=self.is_backward)
 
     def _analyze_expressions(self) -> Steps:
         """Collect statistics for new indexes on expressions.
@@ -413,13 +427,11 @@ class Alteration:
             # Reverse SQL and custom operations don't follow the state, so the catalog
             # has to confirm the temporary changes.
             outcome = EntryStatus.INTENDED
-        migration = project_code.watch(bound.migration, on_code)
-        originals = migration.operations
+        watched = project_code.watch(bound.migration, on_code)
         with (
             recorded(journal, self.before, self.after, self._owner_of_changes, outcome),
-            resumed(journal, self.migration_run, self.owner, originals) as operations,
+            self._resumption.tracking(watched) as migration,
         ):
-            migration.operations = list(operations)
             if self.run_and_record:
                 return self.run_and_record(bound.state, migration)
             with self.database.connection.schema_editor() as editor:

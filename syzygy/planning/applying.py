@@ -127,6 +127,7 @@ class Applier:
         adapter = Adapter(context, is_backward=False)
         adapted = adapter.adapt(historical)
         alteration.migration = adapted
+        alteration.part_counts = adapter.part_counts
         alteration.is_destructive = adapter.destroys_data
 
         if self.stage is Stage.PRE_DEPLOY:

@@ -1,6 +1,6 @@
 """The steps that drop all temporary defaults of a table with one statement.
 
-Such a step needs no entry of ``steps/resume.py``, because the server runs a statement
+Such a step needs no entry of ``steps/resume/``, because the server runs a statement
 completely or not at all. After an interruption, the catalog shows which it was.
 """
 

@@ -26,8 +26,9 @@ from syzygy.planning.selection import Selection, select
 from syzygy.planning.undo import select_rollouts
 from syzygy.planning.warnings import find_warnings
 from syzygy.stages.schedule import MigrationPlan, Schedule
-from syzygy.steps import concerned_tables, resume
+from syzygy.steps import concerned_tables
 from syzygy.steps.database import Database, DatabaseUse
+from syzygy.steps.resume.interrupted import complete_interrupted
 from syzygy.steps.step import Begin, JournalUpdate, Steps, StepsToState
 
 
@@ -140,7 +141,7 @@ class Planner(ABC):
         if validates and not only_records:
             refusals.refuse_resuming_without_column(self.loader)
         refusals.refuse_abandoned_drop(self.journal, self.loader, self.selection)
-        yield from resume.complete_interrupted(database, self.loader.applied_migrations)
+        yield from complete_interrupted(database, self.loader)
         if database.is_in_use and not only_records:
             yield from self._roll_out(state, validates=validates)
         else:

@@ -44,8 +44,8 @@ from syzygy.stages.ordering import find_blockers, may_overtake
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_graph_key, get_key
 from syzygy.stages.unsupported import judge_for_server
-from syzygy.steps import resume
 from syzygy.steps.database import Database
+from syzygy.steps.resume import interrupted
 from syzygy.utils.output import format_database_options, format_migration
 
 # The selected migrations, in either stage.
@@ -269,7 +269,7 @@ def refuse_abandoned_drop(
 ) -> None:
     """Refuse to turn back from an interrupted drop, which would lose the column."""
     withdraws = selection.request.abandons_later_migrations
-    message = resume.describe_abandoned_drop(
+    message = interrupted.describe_abandoned_drop(
         journal, loader, selection.schedule, withdraws=withdraws
     )
     if message:

@@ -27,7 +27,7 @@ from syzygy.planning.columns import Name, Names, find_declared, format_names, ge
 from syzygy.stages.description import describe
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_key
-from syzygy.steps import resume
+from syzygy.steps.resume import interrupted
 from syzygy.utils.output import format_migration, name_shell
 from syzygy.utils.sql.text import unquote
 
@@ -186,11 +186,12 @@ def describe_lost_column(loader: Loader) -> str | None:
     On MySQL, the next run would skip the operation that has added the column.
     """
     catalog = _Catalog(loader)
-    for entry in resume.find_unfinished(loader.journal):
+    for point in interrupted.find_pending(loader.journal, loader.applied_migrations):
+        entry = point.entry
         migration = loader.disk_migrations.get(entry.owner)
-        if migration is None or entry.owner in loader.applied_migrations:
+        if migration is None:
             continue
-        finished = resume.select_finished(entry, migration.operations)
+        finished = interrupted.select_finished(point, loader)
         names = _find_added(migration.app_label, finished, catalog.models)
         missing = {name for name in names if not catalog.has(name)}
         missing = catalog.select_migrated(missing)

@@ -168,6 +168,7 @@ class Reverter:
                 self.database, self.history, migration, earlier.state, is_backward=True
             ),
             migration=adapted,
+            part_counts=adapter.part_counts,
             before=before,
             after=after,
             is_destructive=adapter.destroys_data,

@@ -2,7 +2,7 @@
 
 Begin with ``step.py``. ``database.py`` describes the database that a step is for,
 ``concerned_tables.py`` tells whether a step may concern a large table,
-``collecting.py`` lets Django write the SQL of a step, ``resume.py`` continues an
+``collecting.py`` lets Django write the SQL of a step, ``resume/`` continues an
 interrupted step on MySQL, and ``project_code.py`` finds the Python code that a step
 mustn't run twice.
 """

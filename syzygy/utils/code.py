@@ -20,7 +20,7 @@ import sys
 from types import FunctionType, MethodType
 
 import django
-from django.db.migrations import Migration, RunPython
+from django.db.migrations import Migration, RunPython, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation
 from django.utils.functional import cached_property
 
@@ -76,6 +76,13 @@ def get_implementing_class(operation: Operation) -> str | None:
     code = operation.database_forwards.__code__
     class_name, _, _ = code.co_qualname.partition(".")
     return class_name
+
+
+def only_runs_nested(operation: Operation) -> bool:
+    """Return whether Django's ``SeparateDatabaseAndState`` runs an operation."""
+    operation_class = type(operation)
+    is_separate = issubclass(operation_class, SeparateDatabaseAndState)
+    return is_separate and are_djangos(operation_class, *_METHODS_OF_OPERATION)
 
 
 def has_own_apply(migration: Migration) -> bool:

@@ -496,3 +496,9 @@ def closing_abandoned_transaction(connection: BaseDatabaseWrapper) -> Iterator[N
         if connection.in_atomic_block and not is_nested:
             connection.in_atomic_block = False
             connection.close()
+
+
+def forget_savepoints(connection: BaseDatabaseWrapper) -> None:
+    """Keep ``atomic()`` from releasing savepoints that a COMMIT has destroyed."""
+    # None stands for a block without a savepoint.
+    connection.savepoint_ids = [None for _ in connection.savepoint_ids]  # type: ignore[misc]

@@ -166,6 +166,13 @@ class Books:
         self.count += 1
         self.project.add("shop", f"{self.count:04}_step", operations, **attributes)
 
+    def correct(self, *operations: Any, **attributes: Any) -> None:
+        """Write the last migration again, with other operations."""
+        name = f"{self.count:04}_step"
+        self.project.path("shop", name).unlink()
+        self.project.forget("shop", name)
+        self.project.add("shop", name, operations, **attributes)
+
     def add_pre_deploy(self, *operations: Any) -> None:
         """Write the next migration, and declare that it runs before the rollout."""
         self.add(*operations)

@@ -28,6 +28,11 @@ if TYPE_CHECKING:
 # once.
 TABLES = "ALTER", "COMMENT", "CREATE", "DROP", "RENAME"
 ROWS = "DELETE", "INSERT", "REPLACE", "UPDATE"
+# Numbers, temporary names, and what the journal notes about a statement on MySQL before
+# it is sent, which the next command writes again in another form.
+INCIDENTAL = re.compile(
+    r'_[0-9a-f]{12,}|\d|"(attempt|tables)": \{[^}]*\}|"signature": "[^"]*"'
+)
 
 
 @contextmanager
@@ -44,7 +49,7 @@ def before_each_change(see: Callable[[str], None]) -> Iterator[None]:
     def run(execute: Callable[..., Any], sql: str, params: Any, *rest: Any) -> Any:
         if sql.startswith(TABLES + ROWS):
             whole = " ".join(map(str, [sql, *(params or ())]))
-            statements.append(re.sub(r"_[0-9a-f]{12,}|\d", "", whole))
+            statements.append(INCIDENTAL.sub("", whole))
             is_lasting = connection.vendor == "mysql" and sql.startswith(TABLES)
             if is_lasting or not connection.in_atomic_block:
                 finish()

@@ -6,6 +6,7 @@ import importlib
 import itertools
 import json
 import os
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from subprocess import CompletedProcess
@@ -41,6 +42,13 @@ class Project:
         """Write a migration as text."""
         self.path(app_label, name).write_text(source)
         importlib.invalidate_caches()
+
+    def forget(self, app_label: str, name: str) -> None:
+        """Make the next command import a migration again, because it was edited."""
+        sys.modules.pop(f"{self.packages[app_label]}.{name}", None)
+        # Python can't tell two versions apart that have the same size and second.
+        for path in self.folder.glob(f"*/__pycache__/{name}.*"):
+            path.unlink()
 
     def add(
         self,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from io import StringIO
@@ -34,10 +33,7 @@ def write(
         head=head, attributes=attributes, previous=number - 1, operations=operations
     )
     books.project.write("shop", name, source)
-    sys.modules.pop(f"{books.project.packages['shop']}.{name}", None)
-    # Python can't tell two versions apart that have the same size and second.
-    for path in books.project.folder.glob(f"*/__pycache__/{name}.*"):
-        path.unlink()
+    books.project.forget("shop", name)
 
 
 def check_migrations(*arguments: str) -> str:

@@ -38,8 +38,6 @@ from syzygy.backends.query_statistics import BlindSpot
 from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
 from syzygy.stages.table_changes import TableChange
 from syzygy.utils.output import say
-from syzygy.utils.sql.locks import locks_table
-from syzygy.utils.sql.text import find_table
 
 _FIND_COLUMN = """
     SELECT is_nullable = 'YES', column_default,
@@ -173,12 +171,12 @@ class MySQLBackend(Backend):
             sql = f"SELECT /*+ MAX_EXECUTION_TIME({milliseconds}) */ {count}"
         return int(self.query_value(sql))
 
-    def read_definition(self, statement: str) -> str:
-        table = find_table(statement, self.connection.vendor)
-        if not table or not locks_table(statement, self.connection.vendor):
-            return ""
+    def read_definition(self, table: str) -> str:
+        # The name may come from the journal, so each of its parts is quoted again.
+        parts = re.findall(r"`[^`]+`|[\w$]+", table)
+        name = ".".join(self.quote(part) for part in parts)
         try:
-            [row] = self.query_rows(f"SHOW CREATE TABLE {table}")
+            [row] = self.query_rows(f"SHOW CREATE TABLE {name}")
         except ProgrammingError as error:
             if errors.get_code(error) not in _NO_TABLE:
                 raise
@@ -391,6 +389,18 @@ class MySQLBackend(Backend):
             server.clean_up_session(self.connection, reset_sql)
             raise
         self.execute(reset_sql)
+
+    def set_lock_timeout(self, seconds: float, *, spans_commits: bool) -> str:
+        # The timeout for rows stays, because a user's transaction can't be retried.
+        self.execute(f"SET SESSION lock_wait_timeout = {max(1, round(seconds))}")
+        return "SET SESSION lock_wait_timeout = DEFAULT"
+
+    def roll_back_own_transaction(self) -> None:
+        # In this order, because the last two statements commit.
+        for sql in ("ROLLBACK", "UNLOCK TABLES"):
+            server.clean_up_session(self.connection, sql)
+        if self.connection.autocommit:
+            server.clean_up_session(self.connection, "SET autocommit = 1")
 
     def find_work_id(self, table: str) -> int | None:
         return int(self.query_value("SELECT connection_id()"))

@@ -21,6 +21,7 @@ from django.utils import timezone
 from syzygy.backends.base import Backend
 from syzygy.backends.editor import Editor, EditorSQL, Params
 from syzygy.backends.mysql import online, server
+from syzygy.backends.timeouts import get_lock_timeouts
 from syzygy.stages.column_types import get_kind
 from syzygy.utils import internals
 from syzygy.utils.internals import Fragment
@@ -99,12 +100,18 @@ class MySQLEditor(Editor):
             return
         text = str(sql)
         table = unquote(find_table(text, self.connection.vendor))
-        is_guarded = self.syzygy_options.is_guarded
         with online.session_for(self.connection, text):
-            if online.takes_algorithm(text) and is_guarded(table):
+            if online.takes_algorithm(text) and self._is_guarded(table):
                 self._execute_online(text, params, table)
             else:
                 super().execute(sql, params)
+
+    def _is_guarded(self, table: str) -> bool:
+        timeouts = get_lock_timeouts(self.connection)
+        # A user's SQL that has locked its tables blocks writes to them anyway.
+        if timeouts is not None and timeouts.has_locked_tables:
+            return False
+        return self.syzygy_options.is_guarded(table)
 
     def _execute_online(self, sql: str, params: Params, table: str) -> None:
         """Run a statement online, or raise the error by which the server refuses."""

@@ -38,6 +38,7 @@ from syzygy.stages.table_changes import TableChange
 from syzygy.utils import internals
 from syzygy.utils.internals import Constraints
 from syzygy.utils.sql.text import SQL
+from syzygy.utils.sql.transactions import Control, get_control
 
 # The catalog.
 
@@ -186,6 +187,7 @@ _FIND_QUERIES = """
 _NO_STATISTICS = {*errors.UNDEFINED_TABLE, "55000"}
 
 _CHANGES_ROWS = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE)\b", re.IGNORECASE)
+_IN_TRANSACTION = {2, 3}  # libpq's PQTRANS_INTRANS and PQTRANS_INERROR.
 
 # Replicas.
 
@@ -475,6 +477,39 @@ class PostgreSQLBackend(Backend):
         # After an error, the rollback resets the timeout.
         self.execute("SET LOCAL lock_timeout = DEFAULT")
 
+    def set_lock_timeout(self, seconds: float, *, spans_commits: bool) -> str:
+        assignment = f"lock_timeout = {_to_milliseconds(seconds)}"
+        in_transaction = self.has_own_transaction() or (
+            self.connection.in_atomic_block and not self.has_left_transaction()
+        )
+        lasts_long_enough = in_transaction and not spans_commits
+        if not lasts_long_enough and not self._is_pooled():
+            original = self.query_value("SHOW lock_timeout")
+            self.execute(f"SET SESSION {assignment}")
+            return f"SET SESSION lock_timeout = '{original}'"
+        if in_transaction:
+            self.execute(f"SET LOCAL {assignment}")
+        return ""
+
+    def has_own_transaction(self) -> bool:
+        connection = self.connection
+        if connection.connection is None or not connection.autocommit:
+            return False
+        return connection.connection.info.transaction_status in _IN_TRANSACTION
+
+    def has_left_transaction(self) -> bool:
+        # psycopg 3 begins another transaction. psycopg2 doesn't notice the COMMIT.
+        driver_connection = self.connection.connection
+        if not type(driver_connection).__module__.startswith("psycopg2"):
+            return False
+        return driver_connection.info.transaction_status not in _IN_TRANSACTION
+
+    def roll_back_own_transaction(self) -> None:
+        # Django's cursor may send other statements first, such as a tenant's search
+        # path, which a failed transaction refuses.
+        with self.connection.connection.cursor() as cursor:
+            cursor.execute("ROLLBACK")
+
     @contextmanager
     def limiting_all_lock_waits(self, seconds: float) -> Iterator[None]:
         if self._is_pooled():
@@ -554,8 +589,8 @@ class PostgreSQLBackend(Backend):
         # DDL with a lock timeout has a transaction already. Other DDL may refuse one.
         if not _CHANGES_ROWS.match(sql):
             return nullcontext()
-        # Django doesn't know of a transaction that a RunSQL has begun.
-        if advisory_locks.is_in_transaction(self):
+        # Nor may Django's transaction enclose those of a RunSQL.
+        if self.has_own_transaction() or get_control(sql, "postgresql") != Control():
             return nullcontext()
         return transaction.atomic(self.connection.alias)
 

@@ -12,6 +12,7 @@ from syzygy.changes.strategies.base import Strategy, StrategyContext
 from syzygy.changes.translation import TemporaryChanges, find_temporary_changes
 from syzygy.constants import Stage
 from syzygy.stages.description import Description
+from syzygy.utils.code import only_runs_nested
 from syzygy.utils.states import copy_models, model_key
 
 
@@ -19,7 +20,9 @@ class Adapter:
     """Adapts one migration that is about to be applied or reverted.
 
     ``context`` has the states before the migration. The adapter advances its own copies
-    of them. After :meth:`adapt`, ``destroys_data`` is whether the migration loses data.
+    of them. After :meth:`adapt`, ``destroys_data`` is whether the migration loses data,
+    and ``part_counts`` has the number of operations that run in place of each one.
+    The database operations of a ``SeparateDatabaseAndState`` count one by one.
     """
 
     def __init__(self, context: StrategyContext, *, is_backward: bool) -> None:
@@ -30,6 +33,7 @@ class Adapter:
         )
         self.is_backward = is_backward
         self.destroys_data = False
+        self.part_counts: list[int] = []
         # The temporary changes from the database operations of a
         # SeparateDatabaseAndState. The states don't show them.
         self._database_only: TemporaryChanges = {}
@@ -64,6 +68,9 @@ class Adapter:
                     self.destroys_data = True
                 strategy = get_strategy(operation, app_label)
                 replacements = self._get_replacements(strategy, context)
+                # A strategy uses SeparateDatabaseAndState only to change the state.
+                parts = [each for each in replacements if not only_runs_nested(each)]
+                self.part_counts.append(len(parts))
 
             operation.state_forwards(app_label, context.declared)
             for replacement in replacements:
@@ -88,6 +95,8 @@ class Adapter:
         self, operation: SeparateDatabaseAndState, app_label: str
     ) -> Operation:
         """Adapt the database operations, and note their temporary changes."""
+        if not only_runs_nested(operation):
+            self.part_counts.append(1)
         if not operation.database_operations:
             return operation
         # As in Django, the database operations have a state of their own.
@@ -102,4 +111,6 @@ class Adapter:
                 self._database_only[key] = change
         if inner.destroys_data:
             self.destroys_data = True
+        if only_runs_nested(operation):
+            self.part_counts += inner.part_counts
         return adapted

@@ -90,7 +90,7 @@ _STATEMENTS = {
     # MariaDB's "SET STATEMENT ... FOR" runs another statement.
     r"SET\b(?! STATEMENT .* FOR (?!SELECT))": _UNLOCKED,
     r"(RESET|SHOW|EXPLAIN|COPY|VACUUM)\b": _UNLOCKED,
-    r"(BEGIN|START|COMMIT|END|SAVEPOINT|RELEASE|ROLLBACK)\b": _UNLOCKED,
+    r"(BEGIN|START|COMMIT|END|SAVEPOINT|RELEASE|ROLLBACK|ABORT|XA|UNLOCK)\b": _UNLOCKED,
     r"(ALTER|CREATE|DROP) (DATABASE|SUBSCRIPTION|SYSTEM|TABLESPACE)\b": _UNLOCKED,
     r"CREATE (\w+ )?TABLE\b.*\bSELECT\b": Locking(ACCESS_EXCLUSIVE, runs_query=True),
     r"CREATE MATERIALIZED VIEW\b": Locking(NO_LOCK, runs_query=True),
@@ -123,6 +123,7 @@ _MAY_REWRITE = (
 _REFUSES_TRANSACTION = (
     rf"^({_VACUUM_FULL}|CLUSTER( VERBOSE)?$|{_REINDEX}(SCHEMA|DATABASE|SYSTEM)\b)"
 )
+_CREATES_TEMPORARY_TABLE = r"^CREATE (\w+ )?TEMP(ORARY)? TABLE\b"
 # The queries of Django and of django-tenants, which are too many to parse each.
 _SINGLE_QUERY = re.compile(r"\s*(SELECT|INSERT|UPDATE|DELETE|SET search_path)\s[^;]*")
 
@@ -144,11 +145,29 @@ def get_locking(sql: SQL, vendor: str = "") -> Locking:
     )
 
 
+def is_single_query(sql: SQL) -> bool:
+    """Return whether SQL obviously is one statement that reads or writes rows."""
+    return isinstance(sql, str) and _SINGLE_QUERY.fullmatch(sql) is not None
+
+
 def locks_table(sql: SQL, vendor: str = "") -> bool:
     """Return whether queries may queue up behind the SQL while it waits for a lock."""
-    if isinstance(sql, str) and _SINGLE_QUERY.fullmatch(sql):
+    if is_single_query(sql):
         return False
     return get_locking(sql, vendor).has_timeout
+
+
+def locks_shared_table(sql: str, vendor: str) -> bool:
+    """Like :func:`locks_table`, but ignore the temporary tables that SQL creates."""
+    temporary_tables = set()
+    for statement in parse(sql, vendor):
+        if statement.search(_CREATES_TEMPORARY_TABLE):
+            temporary_tables.add(statement.table)
+        if statement.table in temporary_tables:
+            continue
+        if any(locking.has_timeout for locking in _apply_rules(statement)):
+            return True
+    return False
 
 
 def refuses_transaction(sql: str, vendor: str) -> bool:

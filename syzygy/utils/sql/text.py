@@ -180,6 +180,11 @@ def is_fully_parsed(sql: SQL, vendor: str = "") -> bool:
     return True
 
 
+def split(script: str, vendor: str) -> list[ParsedStatement]:
+    """Return the statements of a script. Unlike in :func:`parse`, a DO block stays."""
+    return list(_split(script, vendor))
+
+
 def get_scripts(sql: SQL) -> Iterator[str]:
     """Yield the scripts of a ``RunSQL``, without their parameters."""
     if not isinstance(sql, (list, tuple)):

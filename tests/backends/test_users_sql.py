@@ -1,0 +1,311 @@
+"""A user's SQL runs as it is written, with its own transactions and table locks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from io import StringIO
+from typing import Any
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import DatabaseError, connection
+from django.db import migrations as m
+from django.db.backends.utils import CursorWrapper
+from django.db.models import IntegerField
+
+from syzygy.backends import errors
+from syzygy.backends.postgresql.backend import PostgreSQLBackend
+from tests.settings import VENDOR
+from tests.support.books import (
+    Books,
+    applied,
+    column,
+    execute,
+    migrate,
+    only_mysql,
+    only_postgresql,
+    only_servers,
+    query,
+)
+from tests.support.moments import client
+
+pytestmark = only_servers
+
+INSERT = "INSERT INTO shop_book (title) VALUES ('new')"
+NOTE = "INSERT INTO notes VALUES (1)"
+ALTER = "ALTER TABLE shop_book ADD extra integer"
+FAIL = "INSERT INTO shop_book (title) VALUES (NULL)"
+LOCK = "LOCK TABLES shop_book WRITE"
+UNLOCK = "UNLOCK TABLES"
+READER = "BEGIN", "SELECT * FROM shop_book"
+SHOW_TIMEOUT = (
+    "SHOW lock_timeout" if VENDOR == "postgresql" else "SELECT @@lock_wait_timeout"
+)
+both_atomicities = pytest.mark.parametrize("atomic", [True, False])
+
+
+@pytest.fixture(autouse=True)
+def _deployed(books: Books, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Deploy the books, and check that the test leaves no timeout in the session."""
+    books.deploy("'a'")
+    books.execute_in_both("CREATE TABLE notes (n integer)")
+    monkeypatch.setattr("syzygy.backends.timeouts.GIVE_UP_AFTER_CODE", 60)
+    timeout = query(SHOW_TIMEOUT)
+    session = connection.connection
+    yield
+    assert connection.connection is session
+    assert query(SHOW_TIMEOUT) == timeout
+
+
+def add_each(books: Books, scripts: list[str], **attributes: object) -> None:
+    """Write a migration in which each script is an operation, and is sent whole."""
+    books.add(*(m.RunSQL([script]) for script in scripts), **attributes)
+
+
+def migrate_behind_a_reader() -> None:
+    """Run "migrate" while a client reads the books, until the command waits for it."""
+    with client(*READER) as reader:
+
+        class Output(StringIO):
+            def write(self, text: str) -> int:
+                if "Waiting for a lock" in text:
+                    reader.execute("COMMIT")
+                return super().write(text)
+
+        output = Output()
+        call_command("migrate", stdout=output, short_errors=True)
+    assert "Waiting for a lock" in output.getvalue()
+
+
+@contextmanager
+def recording(books: Books) -> Iterator[list[str]]:
+    """Provide the statements that the server gets, with their parameters."""
+    sent = []
+    send: Callable[..., Any] = CursorWrapper._execute  # type: ignore[attr-defined]
+
+    def record(cursor: CursorWrapper, sql: str, params: Any, *args: Any) -> Any:
+        sent.append(f"{sql} {params}" if params else str(sql))
+        return send(cursor, sql, params, *args)
+
+    with books.monkeypatch.context() as patch:
+        patch.setattr(CursorWrapper, "_execute", record)
+        yield sent
+
+
+@pytest.mark.parametrize(
+    "scripts",
+    [
+        ["BEGIN", INSERT, ALTER, "COMMIT"],
+        [f"BEGIN; {INSERT}; {ALTER}", "COMMIT"],
+        [f"BEGIN; {INSERT}; COMMIT; BEGIN; {ALTER}; COMMIT"],
+        [f"BEGIN; {ALTER}; COMMIT", "BEGIN", INSERT, "ROLLBACK"],
+        [f"BEGIN; {ALTER}; {INSERT}", "ROLLBACK"],
+    ],
+)
+@both_atomicities
+def test_own_transactions(books: Books, scripts: list[str], atomic: bool) -> None:
+    add_each(books, scripts, atomic=atomic)
+    migrate()
+    books.assert_same_as_django()
+
+
+@pytest.mark.parametrize(
+    "scripts",
+    [
+        ["BEGIN", INSERT, FAIL, "COMMIT"],
+        [f"BEGIN; {INSERT}; {FAIL}; COMMIT"],
+    ],
+)
+def test_failed_transaction_is_rolled_back(books: Books, scripts: list[str]) -> None:
+    add_each(books, scripts, atomic=False)
+    with pytest.raises(CommandError, match=r"(?i)null"):
+        migrate()
+    assert column("title") == ["a"]
+
+
+def test_named_parameters(books: Books) -> None:
+    sql = "INSERT INTO shop_book (title) VALUES (%(title)s)"
+    books.add(m.RunSQL([(sql, {"title": "it's 100%"})]))
+    assert "100%" in migrate("--plan", "--verbosity", "2")
+    migrate()
+    books.assert_same_as_django()
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+def test_script_that_has_committed_is_not_retried(books: Books, atomic: bool) -> None:
+    script = f"BEGIN; {NOTE}; COMMIT; BEGIN; {ALTER}; COMMIT"
+    add_each(books, [script], atomic=atomic)
+    with client(*READER), pytest.raises(CommandError, match="isn't retried"):
+        migrate()
+    assert query("SELECT count(*) FROM notes") == [(1,)]
+    assert applied() == ["0001"]
+    # The advice.
+    books.correct(m.RunSQL(f"BEGIN; {NOTE}; COMMIT"), atomic=atomic)
+    books.add(m.RunSQL(ALTER))
+    migrate_behind_a_reader()
+
+
+@both_atomicities
+def test_retry_does_not_repeat_an_earlier_commit(books: Books, atomic: bool) -> None:
+    books.add(
+        m.RunSQL(f"BEGIN; {NOTE}; COMMIT;"),
+        m.AddField("Book", "stock", IntegerField(null=True)),
+        atomic=atomic,
+    )
+    migrate_behind_a_reader()
+    assert query("SELECT count(*) FROM notes") == [(1,)]
+
+
+@both_atomicities
+def test_single_transaction_is_retried(books: Books, atomic: bool) -> None:
+    books.add(m.RunSQL(f"BEGIN; {NOTE}; {ALTER}; COMMIT;"), atomic=atomic)
+    migrate_behind_a_reader()
+    assert query("SELECT count(*) FROM notes") == [(1,)]
+
+
+@only_postgresql
+@pytest.mark.parametrize("commit", ["COMMIT", "CALL save()"])
+def test_block_that_commits(books: Books, commit: str) -> None:
+    books.execute_in_both(
+        "CREATE OR REPLACE PROCEDURE save() LANGUAGE plpgsql AS 'BEGIN COMMIT; END'"
+    )
+    block = f"DO $$ BEGIN {NOTE}; {commit}; {ALTER}; END $$"
+    books.add(m.RunSQL(block), atomic=False)
+    with client(*READER), pytest.raises(CommandError, match="isn't retried"):
+        migrate()
+    assert query("SELECT count(*) FROM notes") == [(1,)]
+    migrate()
+    books.assert_same_as_django()
+
+
+@only_postgresql
+def test_batches_that_lock_no_table_have_no_timeout(books: Books) -> None:
+    block = """
+        DO $$ BEGIN
+            CREATE TEMP TABLE todo (n integer);
+            COMMIT;
+            UPDATE shop_book SET title = current_setting('lock_timeout');
+            DROP TABLE todo;
+        END $$
+    """
+    books.add(m.RunSQL(block), atomic=False)
+    migrate()
+    books.assert_same_as_django()
+
+
+@only_postgresql
+def test_timeout_in_a_transaction_of_several_operations(books: Books) -> None:
+    add_each(books, ["BEGIN", NOTE, ALTER, "COMMIT"], atomic=False)
+    with client(*READER), pytest.raises(CommandError, match="Gave up waiting"):
+        migrate()
+    assert query("SELECT count(*) FROM notes") == [(0,)]
+
+
+@only_postgresql
+@both_atomicities
+def test_pooled_session_gets_no_setting(books: Books, atomic: bool) -> None:
+    books.monkeypatch.setattr(PostgreSQLBackend, "_is_pooled", lambda backend: True)
+    add_each(books, [f"BEGIN; {NOTE}; COMMIT; BEGIN; {ALTER}; COMMIT"], atomic=atomic)
+    with recording(books) as sent:
+        migrate()
+    assert not any("SET SESSION" in sql for sql in sent)
+
+
+@only_mysql
+@pytest.mark.parametrize(
+    "scripts",
+    [
+        [LOCK, INSERT, ALTER, UNLOCK],
+        ["START TRANSACTION", INSERT, "SAVEPOINT a", "ROLLBACK TO a", NOTE, "COMMIT"],
+        ["SET autocommit = 0", INSERT, "COMMIT", NOTE, "COMMIT", "SET autocommit = 1"],
+    ],
+)
+def test_nothing_comes_between_the_statements(books: Books, scripts: list[str]) -> None:
+    add_each(books, scripts)
+    with recording(books) as sent:
+        migrate()
+    start = sent.index(scripts[0])
+    assert sent[start : start + len(scripts)] == scripts
+    books.assert_same_as_django()
+
+
+@only_mysql
+def test_operation_of_django_between_table_locks(books: Books) -> None:
+    stock = m.AddField("Book", "stock", IntegerField(default=1))
+    books.add(m.RunSQL(LOCK), stock, m.RunSQL(UNLOCK))
+    migrate_behind_a_reader()
+    books.assert_same_as_django()
+
+
+@only_mysql
+def test_script_sees_the_result_of_its_previous_statement(books: Books) -> None:
+    books.add(
+        m.RunSQL(
+            "INSERT INTO shop_book (title) VALUES ('b'), ('c');"
+            "INSERT INTO shop_book (title) VALUES (row_count());"
+        ),
+        m.RunSQL("INSERT INTO shop_book (title) VALUES (last_insert_id())"),
+    )
+    migrate()
+    books.assert_same_as_django()
+
+
+@only_mysql
+@pytest.mark.parametrize(
+    ("opening", "closing", "titles"),
+    [
+        ("START TRANSACTION", "COMMIT", ["a", "new"]),
+        (LOCK, UNLOCK, ["a", "new", "new"]),
+    ],
+)
+def test_own_transaction_is_not_resumed_in_the_middle(
+    books: Books, opening: str, closing: str, titles: list[str]
+) -> None:
+    add_each(books, [NOTE, opening, INSERT, FAIL, closing])
+    with pytest.raises(CommandError, match="cannot be null"):
+        migrate()
+    books.correct(*(m.RunSQL([sql]) for sql in (NOTE, opening, INSERT, closing)))
+    migrate()
+    assert column("title") == titles
+    assert query("SELECT count(*) FROM notes") == [(1,)]
+
+
+@only_mysql
+def test_procedure_has_no_transaction_around_it(books: Books) -> None:
+    execute("DROP PROCEDURE IF EXISTS fill")
+    execute(f"CREATE PROCEDURE fill() BEGIN {INSERT}; {FAIL}; END")
+    books.add(m.RunSQL("CALL fill()"))
+    with pytest.raises(CommandError, match="cannot be null"):
+        migrate()
+    assert column("title") == ["a", "new"]
+
+
+@only_mysql
+@pytest.mark.parametrize("is_one_operation", [True, False])
+def test_cost_grows_with_the_length(books: Books, is_one_operation: bool) -> None:
+    sizes = []
+    for count in (10, 40):
+        if is_one_operation:
+            books.add(m.RunSQL([INSERT] * count))
+        else:
+            add_each(books, [INSERT] * count)
+        with recording(books) as sent:
+            migrate()
+        saves = [sql for sql in sent if sql.startswith("UPDATE `syzygy_temporary")]
+        assert len(saves) <= count + 2
+        assert not any("VALUES" in sql for sql in saves)
+        sizes.append(max(map(len, saves)))
+    assert sizes[1] < sizes[0] + 10
+
+
+@only_mysql
+def test_duplicate_foreign_key_is_recognized_in_german() -> None:
+    execute("ALTER TABLE notes MODIFY n bigint")
+    add = "ALTER TABLE notes ADD CONSTRAINT k FOREIGN KEY (n) REFERENCES shop_book (id)"
+    with (
+        client("SET lc_messages = 'de_DE'", add) as cursor,
+        pytest.raises(DatabaseError) as caught,
+    ):
+        cursor.execute(add)
+    assert errors.is_duplicate_foreign_key(caught.value)

@@ -1,0 +1,453 @@
+"""On MySQL, a migration fails halfway, and is corrected, or its entry is forged."""
+
+from __future__ import annotations
+
+import json
+import re
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import pytest
+from django.core.management import CommandError
+from django.db import OperationalError, connection
+from django.db import migrations as m
+from django.db.migrations.operations.base import Operation
+from django.db.models import (
+    BigAutoField,
+    CheckConstraint,
+    Index,
+    Q,
+    UUIDField,
+)
+
+from tests.support.books import (
+    Books,
+    applied,
+    column,
+    execute,
+    migrate,
+    migrate_with_django,
+    only_mysql,
+    query,
+)
+from tests.support.fields import char, refer
+from tests.support.moments import before
+from tests.support.planned import read_plan
+from tests.support.schema import schema
+
+pytestmark = only_mysql
+
+PRE = "--pre-deploy"
+ENTRIES = "syzygy_temporary_change"
+UNFINISHED = "kind = 'unfinished statement'"
+UPDATE = "UPDATE shop_book SET title = concat(title, '+')"
+FAIL = "INSERT INTO missing VALUES (1)"
+FAILING = m.RunSQL(FAIL, m.RunSQL.noop)
+ADD_A = m.AddField("Book", "a", char(10, default="x"))
+ADD_B = m.AddField("Book", "b", char(10, null=True))
+ADD_X = "ALTER TABLE shop_book ADD x integer"
+
+
+@pytest.fixture(autouse=True)
+def _deployed(books: Books) -> None:
+    books.deploy("'a', 1", sequel=refer("shop.Book", db_column="sequel"))
+
+
+def allow_null(**options: Any) -> Operation:
+    """Django drops the foreign key, alters the column, and adds the key again."""
+    field = refer("shop.Book", null=True, db_column="sequel", **options)
+    return m.AlterField("Book", "sequel", field)
+
+
+def create_link(length: int, indexed: str) -> Operation:
+    """Return an operation whose second statement fails for a long indexed field."""
+    fields = [
+        ("id", BigAutoField(primary_key=True)),
+        ("kind", char(10)),
+        ("url", char(length)),
+    ]
+    index = Index(fields=["id", indexed], name="by_field")
+    return m.CreateModel("Link", fields, {"indexes": [index]})
+
+
+def fail(*arguments: str) -> str:
+    with pytest.raises(CommandError) as caught:
+        migrate(*arguments)
+    return str(caught.value)
+
+
+def cancel_at(statement: str, *arguments: str) -> None:
+    def cancel() -> None:
+        raise OperationalError(1317, "Query execution was interrupted")
+
+    with before(statement, cancel):
+        fail(*arguments)
+
+
+def refuse(*arguments: str) -> str:
+    """Return the message of a command that is refused before any change."""
+    state = schema(), column("title"), applied()
+    message = fail(*arguments)
+    assert "can't be" in message or "forged" in message
+    assert (schema(), column("title"), applied()) == state
+    return message
+
+
+def run_printed_sql(message: str) -> None:
+    [statement] = re.findall(r"(?m)^\w.*;$", message)
+    execute(statement)
+
+
+def read_entry() -> Any:
+    [(definition,)] = query(f"SELECT definition FROM {ENTRIES} WHERE {UNFINISHED}")
+    return json.loads(definition)
+
+
+def write_entry(definition: object) -> None:
+    with connection.cursor() as cursor:
+        sql = f"UPDATE {ENTRIES} SET definition = %s WHERE {UNFINISHED}"
+        cursor.execute(sql, [json.dumps(definition)])
+
+
+@contextmanager
+def replaying_entry() -> Iterator[None]:
+    """Copy the entry, and put the copy into the journal after the block."""
+    [row] = query(f"SELECT * FROM {ENTRIES} WHERE {UNFINISHED}")
+    yield
+    with connection.cursor() as cursor:
+        cursor.execute(f"INSERT INTO {ENTRIES} VALUES %s", [row])
+
+
+def assert_finished(books: Books) -> None:
+    books.assert_same_as_django()
+    assert not query(f"SELECT kind FROM {ENTRIES}")
+
+
+# Corrections.
+
+
+@pytest.mark.parametrize(
+    "corrected",
+    [
+        [ADD_A, m.RunSQL(UPDATE)],
+        [ADD_A, m.RunSQL(UPDATE), m.RunSQL(ADD_X), ADD_B],
+        [ADD_A, m.RunSQL(f"{UPDATE}; -- Once.\n{ADD_X}"), ADD_B],
+        [
+            m.AddField("Book", "a", char(10, default="x", help_text="New.")),
+            m.RunSQL(UPDATE, "DO 1"),
+        ],
+    ],
+    ids=["removed", "inserted", "appended", "without-sql"],
+)
+def test_correction_of_what_has_not_run(books: Books, corrected: list[Any]) -> None:
+    books.add(
+        ADD_A, m.RunSQL(UPDATE), FAILING, m.AddField("Book", "c", char(default=""))
+    )
+    fail(PRE)
+    books.correct(*corrected)
+    planned = [sql for step in read_plan(PRE) for sql in step["sql"]]
+    assert not any("concat" in sql or "`a`" in sql for sql in planned)
+    migrate(PRE)
+    migrate()
+    assert_finished(books)
+
+
+@pytest.mark.parametrize(
+    "edited",
+    [
+        [m.AddField("Book", "a", char(20, default="x")), ADD_B],
+        [ADD_B, ADD_A],
+        [ADD_B],
+        [],
+        [m.RunSQL(UPDATE), ADD_A, ADD_B],
+    ],
+    ids=["edited", "reordered", "removed", "empty", "inserted"],
+)
+def test_edit_of_what_has_run_is_refused(books: Books, edited: list[Any]) -> None:
+    books.add(ADD_A, ADD_B, FAILING)
+    fail(PRE)
+    books.correct(*edited)
+    # This migration would run first.
+    books.project.add(
+        "shop",
+        "0001_other",
+        [m.RunSQL(UPDATE)],
+        dependencies=[("shop", "0001_step")],
+        run_before=[("shop", "0002_step")],
+    )
+    message = refuse(PRE)
+    assert "ADD COLUMN `a` varchar(10)" in message
+    assert "ADD COLUMN `b`" in message
+    execute("ALTER TABLE shop_book DROP a, DROP b")
+    run_printed_sql(message)
+    migrate(PRE)
+    migrate()
+    assert_finished(books)
+
+
+def test_restored_file_is_resumed(books: Books) -> None:
+    longer = char(20, default="x")
+    books.add(ADD_A, FAILING)
+    fail()
+    books.correct(m.AddField("Book", "a", longer))
+    assert "restore that part of the file" in refuse()
+    books.correct(ADD_A, m.AlterField("Book", "a", longer))
+    migrate()
+    assert_finished(books)
+
+
+def test_correction_of_the_rest_of_an_operation(books: Books) -> None:
+    books.add(ADD_B, create_link(4000, "url"))
+    assert "too long" in fail()
+    assert "these statements of one of its operations remain" in fail()
+    books.correct(ADD_B, create_link(4000, "kind"))
+    migrate()
+    assert_finished(books)
+
+
+def test_half_of_an_edited_operation_is_reverted_by_hand(books: Books) -> None:
+    books.add(ADD_B, create_link(4000, "url"))
+    fail()
+    books.correct(ADD_B, create_link(200, "url"))
+    message = refuse()
+    assert "CREATE TABLE `shop_link`" in message
+    assert "revert by hand only the last 1 statement" in message
+    execute("DROP TABLE shop_link")
+    migrate()
+    assert_finished(books)
+
+
+def test_edited_operation_does_not_lose_its_foreign_key(books: Books) -> None:
+    books.add(allow_null())
+    cancel_at("ALTER TABLE .shop_book. MODIFY")
+    books.correct(allow_null(default=1))
+    assert "DROP FOREIGN KEY" in refuse()
+    books.correct(allow_null())
+    migrate()
+    assert_finished(books)
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_correction_of_a_script(books: Books, is_nested: bool) -> None:
+    def script(*statements: str) -> Operation:
+        operation = m.RunSQL("; ".join(statements))
+        if is_nested:
+            return m.SeparateDatabaseAndState([ADD_B, operation], [ADD_B])
+        return operation
+
+    books.add(script(UPDATE, ADD_X, FAIL))
+    fail()
+    assert "UPDATE" not in json.dumps(read_entry())
+    for edited in (script(UPDATE, f"{ADD_X} DEFAULT 1", "DO 1"), script(UPDATE)):
+        books.correct(edited)
+        assert "the first 2 statements of the file's own SQL" in refuse()
+    books.correct(script(UPDATE, ADD_X, UPDATE))
+    migrate()
+    assert_finished(books)
+
+
+def test_prepared_statement_is_prepared_again(books: Books) -> None:
+    books.add(
+        m.RunSQL(f"{UPDATE}; SET @sql = '{ADD_X}'; PREPARE s FROM @sql; EXECUTE s")
+    )
+    cancel_at("EXECUTE")
+    connection.close()
+    migrate()
+    assert_finished(books)
+
+
+def test_correction_while_reverting(books: Books) -> None:
+    books.add(m.RunSQL("DO 1", FAIL), m.RunSQL("DO 2", UPDATE), ADD_B)
+    migrate()
+    migrate_with_django()
+    fail("shop", "0001")
+    books.correct(m.RunSQL("DO 1", "DO 1"), m.RunSQL("DO 2", "DO 2"), ADD_B)
+    assert "Reverting shop.0002_step was interrupted" in refuse("shop", "0001")
+    books.correct(m.RunSQL("DO 1", "DO 1"), m.RunSQL("DO 2", UPDATE), ADD_B)
+    migrate("shop", "0001")
+    assert (applied(), column("title")) == (["0001"], ["a+"])
+
+
+def first_function(apps: Any, editor: Any) -> None:
+    execute(UPDATE, editor.connection.alias)
+
+
+def second_function(apps: Any, editor: Any) -> None:
+    pass
+
+
+def test_python_functions_are_told_apart(books: Books) -> None:
+    books.add(m.RunPython(first_function), FAILING)
+    fail()
+    books.correct(m.RunPython(second_function), m.RunPython(first_function))
+    refuse()
+    books.correct(m.RunPython(first_function), m.RunPython(second_function))
+    migrate()
+    assert_finished(books)
+
+
+class Fill(Operation):
+    """Alters a table through the editor, and then uses it through a cursor."""
+
+    def state_forwards(self, *arguments: Any) -> None:
+        pass
+
+    def database_forwards(self, app_label: str, editor: Any, *states: Any) -> None:
+        editor.execute(ADD_X)
+        execute("UPDATE shop_book SET x = 1", editor.connection.alias)
+        editor.execute("ALTER TABLE shop_book ADD y integer")
+
+
+def test_custom_operation_runs_as_written_and_is_resumed(books: Books) -> None:
+    books.add(Fill(), stage="pre_deploy")
+    cancel_at("ALTER TABLE shop_book ADD y")
+    migrate()
+    assert_finished(books)
+
+
+def test_another_process_recognizes_the_operations(books: Books) -> None:
+    books.add(
+        m.AddField("Book", "token", UUIDField(default=uuid.uuid4, null=True)),
+        m.AddConstraint(
+            "Book", CheckConstraint(condition=Q(sequel__in={1, 2}), name="known")
+        ),
+        m.AlterUniqueTogether("Book", {("title", "id"), ("token", "id")}),
+        m.RunPython(second_function),
+        m.RunSQL([("DO %s", [1]), FAIL]),
+        stage="pre_deploy",
+    )
+    assert books.project.run("migrate", PYTHONHASHSEED="1").returncode == 1
+    execute("CREATE TABLE missing (n integer)")
+    done = books.project.run("migrate", PYTHONHASHSEED="2")
+    assert done.returncode == 0, done.stderr
+
+
+# SECRET_KEY.
+
+
+@pytest.mark.parametrize("key", ["", "another key"])
+def test_most_migrations_are_resumed_without_the_key(
+    books: Books, settings: Any, key: str
+) -> None:
+    books.add(ADD_A, m.RunSQL(UPDATE), create_link(200, "url"))
+    cancel_at("CREATE INDEX")
+    settings.SECRET_KEY = key
+    books.add(allow_null())
+    migrate()
+    assert_finished(books)
+
+
+@pytest.mark.parametrize("is_temporary", [False, True])
+def test_stored_sql_needs_the_old_key(
+    books: Books, settings: Any, is_temporary: bool
+) -> None:
+    books.add(m.RemoveField("Book", "sequel") if is_temporary else allow_null())
+    cancel_at("ALTER TABLE .shop_book. MODIFY", PRE)
+    old_key = settings.SECRET_KEY
+    settings.SECRET_KEY = "another key"
+    message = refuse(PRE)
+    assert "untrusted" in message
+    assert "SECRET_KEY_FALLBACKS" in message
+    settings.SECRET_KEY_FALLBACKS = [old_key]
+    migrate(PRE)
+    migrate()
+    assert_finished(books)
+
+
+# Forged entries.
+
+ATTACK = "DROP TABLE victim"
+
+
+@pytest.fixture
+def victim() -> Iterator[None]:
+    execute("CREATE TABLE victim (n integer)")
+    yield
+    execute(ATTACK)  # It fails if the attack has succeeded.
+
+
+def test_forged_statement_of_a_migration_does_not_run(
+    books: Books, victim: None
+) -> None:
+    books.add(create_link(200, "url"))
+    cancel_at("CREATE INDEX")
+    entry = read_entry()
+    entry["current"]["remaining"] = [ATTACK]
+    entry["attempt"]["table"] = f"shop_book; {ATTACK}"
+    entry["attempt"]["table_digest"] = "x"
+    write_entry(entry)
+    # The first command doesn't run the migration, and mustn't sign the entry.
+    migrate("shop", "0001")
+    entry["attempt"]["table"] = ""
+    write_entry(entry)
+    migrate("shop", "0001")
+    migrate()
+    assert any("by_field" in line for line in schema())
+
+
+def test_forged_temporary_change_is_untrusted(books: Books, victim: None) -> None:
+    books.add(m.RemoveField("Book", "sequel"))
+    cancel_at("ALTER TABLE .shop_book. MODIFY", PRE)
+    entry = read_entry()
+    entry["current"]["remaining"] = [f"DO 1;\n{ATTACK};"]
+    write_entry(entry)
+    message = refuse(PRE)
+    assert "untrusted" in message
+    run_printed_sql(message)
+    migrate(PRE)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"position": 2}, {"position": -1}, {"log": "x"}, {"allow_long_locks": True}],
+    ids=str,
+)
+def test_forged_progress_is_refused(books: Books, change: dict[str, Any]) -> None:
+    books.add(ADD_B, m.RunSQL(ADD_X))
+    cancel_at(ADD_X)
+    write_entry(read_entry() | change)
+    message = refuse()
+    assert "untrusted" in message
+    execute("ALTER TABLE shop_book DROP b")
+    run_printed_sql(message)
+    migrate()
+    assert_finished(books)
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["apply shop.0009_other", "unapply shop.0001_step", "alter a temporary change"],
+)
+def test_signature_is_valid_only_for_its_migration(books: Books, name: str) -> None:
+    books.add(create_link(200, "url"))
+    cancel_at("CREATE INDEX")
+    execute(f"UPDATE {ENTRIES} SET column_name = '{name}' WHERE {UNFINISHED}")
+    with suppress(CommandError):
+        migrate("shop", "0001")
+    assert not any("by_field" in line for line in schema())
+
+
+@pytest.mark.parametrize("is_reverted", [False, True])
+def test_copy_of_an_old_entry_runs_nothing(books: Books, is_reverted: bool) -> None:
+    books.add(allow_null())
+    cancel_at("ALTER TABLE .shop_book. MODIFY")
+    with replaying_entry():
+        migrate()
+        if is_reverted:
+            migrate("shop", "0001")
+        execute(ADD_X)
+    expected = schema()
+    migrate("shop", "0001" if is_reverted else "0002")
+    assert schema() == expected
+
+
+def test_copy_of_an_old_temporary_change_runs_nothing(books: Books) -> None:
+    books.add(m.RemoveField("Book", "sequel"))
+    cancel_at("ALTER TABLE .shop_book. MODIFY", PRE)
+    with replaying_entry():
+        migrate(PRE)
+        migrate("--undo")
+        execute(ADD_X)
+    assert "untrusted" in refuse(PRE)
