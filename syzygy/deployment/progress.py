@@ -72,7 +72,7 @@ class _ProgressWatcher:
         if blocker_id and blocker_id not in self.reported_blocker_ids:
             self.reported_blocker_ids.add(blocker_id)
             say(f"Waiting for an older transaction to end. {progress.blocker}")
-        show_progress(self._describe(progress))
+        show_progress(self._describe(progress), progress.fraction)
 
     def _describe(self, progress: Progress) -> str:
         """Return a line such as "shop_book: building index, 40%, 0:00:12 so far"."""

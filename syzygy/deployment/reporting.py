@@ -17,6 +17,7 @@ from syzygy.deployment import progress
 from syzygy.planning.planner import Planner
 from syzygy.preview.plan import PlannedStep
 from syzygy.rows.violations import describe_violations
+from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_graph_key, get_key
 from syzygy.steps.step import MigrationRun, Step, StepKind
 from syzygy.utils import output
@@ -40,6 +41,8 @@ _RECORDS = re.compile(
 )
 # A batch of a backfill has at most this many statements.
 _STATEMENTS_PER_BATCH = 3
+# The output has the duration of each step that takes longer.
+SLOW_STEP_SECONDS = 3
 
 
 class Reporter:
@@ -63,6 +66,9 @@ class Reporter:
         self.progress_callback = progress_callback
         self.stdout = stdout
         self.sender = sender
+        # The migrations that have run, and the number of the last one that has begun.
+        self._finished: set[MigrationKey] = set()
+        self._announced_number = 0
 
     @contextmanager
     def reporting(self, step: Step, planned: PlannedStep | None) -> Iterator[None]:
@@ -99,24 +105,73 @@ class Reporter:
     @contextmanager
     def _printing(self, step: Step) -> Iterator[None]:
         """Print a line for a step. For a migration, print Django's own line."""
-        run = step.migration_run
-        report = self.progress_callback
-        # In a new database, the output stays as it is in Django.
+        # A new database has the journal only while the command runs.
         is_silent = step.kind is StepKind.JOURNAL and not self.database.is_in_use
-        if run and report:
-            verb = "unapply" if run.is_backward else "apply"
-            report(f"{verb}_start", run.migration, run.is_fake)
-            with output.below_open_line():
+        if self.stdout is None or is_silent:
+            with self._calling_back(step):
                 yield
-            report(f"{verb}_success", run.migration, run.is_fake)
-        elif self.stdout and not is_silent:
-            self.stdout.write(f"  {step.description}...", ending="")
+            return
+        prefix = self._announce_migration(self.stdout, step)
+        if prefix:
+            self.stdout.write(prefix, ending="")
+        run = step.migration_run
+        start = time.monotonic()
+        if run and self.progress_callback:
+            verb = "Unapplying" if run.is_backward else "Applying"
+            line = f"{prefix}  {verb} {run.migration}..."
+            with self._calling_back(step), output.below_open_line(line):
+                yield
+            self._finished.add(get_graph_key(run.migration))
+        else:
+            line = f"  {step.description}..."
+            self.stdout.write(line, ending="")
             self.stdout.flush()
-            with output.below_open_line():
+            with output.below_open_line(prefix + line):
                 yield
             self.stdout.write(" OK")
-        else:
+        duration = time.monotonic() - start
+        if duration > SLOW_STEP_SECONDS:
+            self.stdout.write(f"    Took {output.format_duration(duration)}.")
+
+    @contextmanager
+    def _calling_back(self, step: Step) -> Iterator[None]:
+        """Tell Django's command when a migration begins, and when it has succeeded."""
+        run = step.migration_run
+        if run is None or self.progress_callback is None:
             yield
+            return
+        verb = "unapply" if run.is_backward else "apply"
+        self.progress_callback(f"{verb}_start", run.migration, run.is_fake)
+        yield
+        self.progress_callback(f"{verb}_success", run.migration, run.is_fake)
+
+    def _announce_migration(self, stdout: OutputWrapper, step: Step) -> str:
+        """Say which of several migrations a step belongs to.
+
+        At a terminal, return a prefix for the line of the step, such as "  [2/30]". A
+        log gets a line of its own, because scripts read Django's lines.
+        """
+        running = self.planner.schedule.running
+        # The command "backfill" has no callback, because it applies no migration.
+        if len(running) < 2 or self.progress_callback is None:
+            return ""
+        if not step.migration_run and not self._prepares_next_migration(step):
+            return ""
+        number = len(self._finished) + 1
+        total = len(running)
+        if stdout.isatty():
+            return f"  [{number:{len(str(total))}}/{total}]"
+        if number != self._announced_number:
+            self._announced_number = number
+            stdout.write(f"  Migration {number} of {total}:")
+        return ""
+
+    def _prepares_next_migration(self, step: Step) -> bool:
+        """Return whether a step does slow work for the migration that runs next."""
+        for migration in self.planner.schedule.running:
+            if get_graph_key(migration) not in self._finished:
+                return step.owner == get_key(migration)
+        return False
 
     @contextmanager
     def _logging(self, step: Step) -> Iterator[None]:

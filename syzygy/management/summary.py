@@ -1,38 +1,48 @@
-"""The end of the output of ``migrate``: the remaining work, and the next command."""
+"""What ``migrate`` prints after Django's lines: the plan, and the remaining work."""
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
+from django.core.management import CommandError
 from django.core.management.base import OutputWrapper
 from django.core.management.color import Style
 from django.db.migrations import Migration
+from django.db.migrations.exceptions import IrreversibleError
 from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
 
+from syzygy import conf
+from syzygy.backends.errors import Declined
 from syzygy.changes.translation import locate
 from syzygy.constants import Stage
 from syzygy.deployment.executor import Executor
 from syzygy.journal.records import Entry, Kind
 from syzygy.journal.tables import Journal
+from syzygy.management.next_commands import NextCommands
 from syzygy.planning.planner import Planner
 from syzygy.planning.undo import LAST, Undo
-from syzygy.preview.long_locks import describe_postponed_locks
+from syzygy.preview import reports
+from syzygy.preview.long_locks import describe_postponed_locks, find_postponed_locks
+from syzygy.preview.plan import PlannedStep, find_destructive_operations
 from syzygy.rows.violations import describe_violations
 from syzygy.stages.rules.verdicts import FALLBACK, describe_failure
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.skipping import Skipped
-from syzygy.stages.split import get_key
+from syzygy.steps.concerned_tables import may_concern_large_table
 from syzygy.utils.output import format_migration, format_time
+
+# A longer name of a migration doesn't move the descriptions of the others.
+_WIDEST_ALIGNED_NAME = 40
 
 
 @dataclass(frozen=True)
 class Summary:
     """Prints the summary of one run of ``migrate``, or of ``migrate --plan``.
 
-    ``options`` are the options of the command. ``database_option`` is appended to each
-    suggested command to select the same database, and is empty for the default
-    database.
+    ``options`` are the options of the command.
     """
 
     stdout: OutputWrapper
@@ -40,7 +50,6 @@ class Summary:
     planner: Planner
     executor: Executor
     options: Mapping[str, Any]
-    database_option: str
 
     @property
     def _schedule(self) -> Schedule:
@@ -54,8 +63,48 @@ class Summary:
     def _is_pre_deploy(self) -> bool:
         return self.planner.stage is Stage.PRE_DEPLOY
 
+    @property
+    def _is_complete(self) -> bool:
+        """Whether nothing is shortened."""
+        return bool(self.options["verbosity"] > 1)
+
+    def print_plan(self, plan: Sequence[PlannedStep]) -> None:
+        """Print the steps of a plan, the remaining work, and the totals."""
+        if plan:
+            self.stdout.write("Steps:", self.style.MIGRATE_LABEL)
+            self._print_lines(reports.as_text(plan, is_complete=self._is_complete))
+        if self.options["verbosity"] and not self.options["check_unapplied"]:
+            self.print_outcome()
+            self.warn_of_risks()
+            self.warn_of_postponed_locks()
+        postponed = self._destructive_by_postponed
+        if not plan and not postponed:
+            return
+        if not self._is_complete:
+            self.stdout.write("Add -v 2 to see all operations and locks, and the SQL.")
+        locks, error = self._postponed_locks
+        when = self._describe_later_stage()
+        self._print_lines(reports.summarize(plan, postponed, locks, when))
+        if error:
+            self.stdout.write(f"    (The locks {when} aren't known yet.)")
+
+    def _describe_later_stage(self) -> str:
+        """Return when the postponed migrations run, or "" if no stage follows."""
+        if not self._is_pre_deploy:
+            return "after the drop delay" if self._schedule.postponed else ""
+        if self._schedule.is_backward or self.planner.selection.undo:
+            return "after the rollback"
+        return "after the rollout"
+
+    def _print_lines(self, lines: Iterable[str]) -> None:
+        for line in lines:
+            if line.lstrip().startswith("WARNING") or reports.DESTROYS_DATA in line:
+                self._print_warning(line)
+            else:
+                self.stdout.write(line)
+
     def print_outcome(self) -> None:
-        """Print the work that remains, and the command that undoes this run."""
+        """Print the work that remains."""
         is_preview = self.options["plan"]
         undo = self.planner.selection.undo
         if undo:
@@ -75,8 +124,6 @@ class Summary:
             self._print_changes_of_newer_release()
             self._print_orphaned_migrations()
             self._print_holds()
-        if not is_preview and not self.options["prune"]:
-            self._print_opposite_command()
 
     def print_unrestored(self) -> None:
         """Print the unrestored columns and constraints, and the rows at fault."""
@@ -103,11 +150,24 @@ class Summary:
 
     def warn_of_postponed_locks(self) -> None:
         """Before the rollout, print the long locks of the post-deploy stage."""
-        if not self._is_pre_deploy:
-            return
-        has_run = not self.options["plan"]
-        for warning in describe_postponed_locks(self.planner, has_run=has_run):
+        locks, error = self._postponed_locks
+        if error:
+            self._print_warning(
+                f"WARNING: The steps after the rollout can't be planned yet: {error}"
+            )
+        for warning in describe_postponed_locks(locks):
             self._print_warning(f"WARNING: {warning}")
+
+    @cached_property
+    def _postponed_locks(self) -> tuple[list[PlannedStep], Exception | None]:
+        """The post-deploy steps that take long locks, or why they are unknown."""
+        if not self._is_pre_deploy:
+            return [], None
+        has_run = not self.options["plan"]
+        try:
+            return find_postponed_locks(self.planner, has_run=has_run), None
+        except (CommandError, Declined, IrreversibleError) as error:
+            return [], error
 
     def _print_heading(self, text: str) -> None:
         self.stdout.write(text, self.style.MIGRATE_HEADING)
@@ -115,9 +175,9 @@ class Summary:
     def _print_warning(self, text: str) -> None:
         self.stdout.write(text, self.style.WARNING)
 
-    def _format_command(self, arguments: str) -> str:
-        """Return a ``migrate`` command for the same database as this run."""
-        return f"migrate {arguments}{self.database_option}"
+    @property
+    def _commands(self) -> NextCommands:
+        return NextCommands(self.executor, self.options)
 
     def _print_selected_rollouts(self, undo: Undo) -> None:
         for rollout in undo.rollouts:
@@ -140,10 +200,6 @@ class Summary:
         rollouts = undo.describe()
         self.stdout.write(f"No migration of {rollouts} is applied.")
         if self._is_pre_deploy and undo.migrations:
-            command = self._format_command(f"--undo {first_id}")
-            self.stdout.write(
-                f"When only the old release is running, finish the undo: {command}"
-            )
             return
         earlier = self._journal.get_last(before=first_id)
         if earlier and undo.argument == LAST:
@@ -197,46 +253,62 @@ class Summary:
 
     def _print_postponed_migrations(self) -> None:
         """Print the migrations that the next ``migrate`` applies or reverts."""
-        postponed = self._find_postponed_migrations()
+        postponed = self._destructive_by_postponed
         if not postponed:
             return
         is_backward = self._schedule.is_backward
         if is_backward:
-            command = self._get_final_undo_command()
-            self._print_heading(
-                f"When only the old release is running, finish the undo: {command}"
-            )
+            command = self._commands.format_second_stage()
+            self._print_heading(f'After the rollback, "{command}" will revert:')
         else:
             self._print_heading('After the rollout, "migrate" will apply:')
-        names = [str(migration) for migration in postponed]
-        width = max(len(name) for name in names)
-        for name, migration in zip(names, postponed, strict=True):
-            description = _describe_operations(migration)
-            self.stdout.write(f"  {name:{width}}    {description}")
+        widths = [len(str(migration)) for migration in postponed]
+        width = max(
+            (each for each in widths if each <= _WIDEST_ALIGNED_NAME), default=0
+        )
+        is_shortened = False
+        for migration, destructive in postponed.items():
+            operations = [operation.describe() for operation in migration.operations]
+            shown = reports.shorten(operations, destructive)
+            if shown != operations and self._may_shorten(migration):
+                operations = shown
+                is_shortened = True
+            self.stdout.write(f"  {migration!s:{width}}    {', '.join(operations)}")
             if not is_backward:
                 self._print_violations(migration.app_label, migration.operations)
+        if is_shortened and not self.options["plan"]:
+            self.stdout.write("  With -v 2, all operations are listed.")
+        has_drops = not is_backward and any(postponed.values())
+        if has_drops and conf.get("MIGRATION_DROP_DELAY"):
+            self.stdout.write(
+                "  MIGRATION_DROP_DELAY holds back those that drop a column or a table."
+            )
 
-    def _find_postponed_migrations(self) -> list[Migration]:
-        """Return the postponed migrations, except those whose drops are held back."""
-        postponed = self._schedule.postponed
-        if not postponed:
-            return []
-        held = self._journal.get_held_migrations()
-        return [migration for migration in postponed if get_key(migration) not in held]
+    def _may_shorten(self, migration: Migration) -> bool:
+        if self._is_complete:
+            return False
+        state = self._state_without_postponed
+        return not may_concern_large_table(self.planner.database, [migration], state)
 
-    def _get_final_undo_command(self) -> str:
-        """Return the command that reverts the postponed migrations."""
-        undo = self.planner.selection.undo
-        if undo:
-            first_id = undo.rollouts[0].id
-            arguments = f"--undo {first_id}"
+    @cached_property
+    def _destructive_by_postponed(self) -> dict[Migration, list[str]]:
+        """The migrations that run later, with their operations that destroy data."""
+        if self._is_pre_deploy:
+            postponed = self._commands.find_postponed()
         else:
-            app_label = self.options["app_label"]
-            migration_name = self.options["migration_name"]
-            arguments = f"{app_label} {migration_name}"
-        if self.options["fake"]:
-            arguments += " --fake"
-        return self._format_command(arguments)
+            postponed = self._schedule.postponed
+        return {
+            migration: find_destructive_operations(
+                self.planner, migration, self._state_without_postponed
+            )
+            for migration in postponed
+        }
+
+    @cached_property
+    def _state_without_postponed(self) -> ProjectState:
+        schedule = self._schedule
+        omitted = [(migration, True) for migration in schedule.postponed]
+        return self.planner.history.get_state([*schedule.migration_plan, *omitted])
 
     def _print_violations(
         self, app_label: str, operations: Sequence[Operation]
@@ -259,7 +331,7 @@ class Summary:
             for entry in entries:
                 self.stdout.write(f"  {entry.describe()}")
             for _, last_name in graph.leaf_nodes(app_label):
-                command = self._format_command(f"{app_label} {last_name}")
+                command = self._commands.format(app_label, last_name)
                 self.stdout.write(
                     f'If you have abandoned that release, run "{command}".'
                 )
@@ -297,26 +369,3 @@ class Summary:
         self._print_heading("Held back by MIGRATION_DROP_DELAY:")
         for hold in holds:
             self.stdout.write(f"  {hold.describe()}")
-
-    def _print_opposite_command(self) -> None:
-        """Print how to undo this run, or how to reapply the migrations it reverted."""
-        if self._schedule.is_backward and self._schedule.running:
-            command = self._format_command("--pre-deploy")
-            self.stdout.write(f"To go forward again: {command}")
-            return
-        rollout = self.executor.rollout_recorder.rollouts.current
-        if rollout is None or not self.executor.has_changed_database:
-            return
-        # "--undo ID" also undoes the rollouts after that one.
-        affected_rollouts = self._journal.get_since(rollout.id)
-        if len(affected_rollouts) == 1:
-            scope = "it"
-        else:
-            scope = f"rollout {rollout.id}, and with it ALL LATER ROLLOUTS"
-        command = self._format_command(f"--pre-deploy --undo {rollout.id}")
-        self.stdout.write(f"To undo {scope}: {command}")
-
-
-def _describe_operations(migration: Migration) -> str:
-    descriptions = [operation.describe() for operation in migration.operations]
-    return ", ".join(descriptions)

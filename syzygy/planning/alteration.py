@@ -1,6 +1,6 @@
 """The steps that run one migration, or one operation of a temporary change."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
@@ -52,7 +52,7 @@ class Alteration:
     before: TemporaryChanges = field(default_factory=dict)
     after: TemporaryChanges = field(default_factory=dict)
     only_ends_changes: bool = False
-    is_destructive: bool = False
+    destructive_operations: Sequence[str] = ()
     # Whether the migration overtakes SQL that drops a column.
     precedes_dropped_column: bool = False
     # How many operations of ``migration`` stand for each of the file's. See Adapter.
@@ -268,7 +268,9 @@ class Alteration:
             statements=statements,
             accesses=collected.accesses,
             is_atomic=is_atomic,
-            is_destructive=self.is_destructive and bool(collected.statements),
+            destructive_operations=(
+                self.destructive_operations if collected.statements else ()
+            ),
             runs_python=collected.runs_python,
             allow_long_locks=self._allow_long_locks,
             caveats=[*collected.caveats, *online_planner.caveats],

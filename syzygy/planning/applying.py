@@ -128,7 +128,7 @@ class Applier:
         adapted = adapter.adapt(historical)
         alteration.migration = adapted
         alteration.part_counts = adapter.part_counts
-        alteration.is_destructive = adapter.destroys_data
+        alteration.destructive_operations = adapter.destructive_operations
 
         if self.stage is Stage.PRE_DEPLOY:
             alteration.state = yield from self._set_early_defaults(

@@ -171,7 +171,7 @@ class Reverter:
             part_counts=adapter.part_counts,
             before=before,
             after=after,
-            is_destructive=adapter.destroys_data,
+            destructive_operations=adapter.destructive_operations,
         )
         yield from alteration.steps()
         reverted = database.read_schema(state)

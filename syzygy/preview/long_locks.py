@@ -8,7 +8,6 @@ from textwrap import indent
 from django.core.management import CommandError
 from django.db.migrations.exceptions import IrreversibleError
 
-from syzygy.backends.errors import Declined
 from syzygy.planning.planner import Planner
 from syzygy.planning.post_deploy import PostDeployPlanner
 from syzygy.preview.plan import LongLock, PlannedStep, make_both_plans, make_plan
@@ -89,30 +88,34 @@ def describe_refused_locks(plan: Sequence[PlannedStep]) -> str:
     )
 
 
-def describe_postponed_locks(pre_deploy: Planner, *, has_run: bool) -> Iterator[str]:
-    """Yield a warning for each long lock that the post-deploy stage is going to take.
+def find_postponed_locks(pre_deploy: Planner, *, has_run: bool) -> list[PlannedStep]:
+    """Return the steps of the postponed migrations that are going to take long locks.
 
     ``pre_deploy`` is the planner of a ``migrate --pre-deploy`` that ``has_run``, or
-    else has only been previewed.
+    else has only been previewed. Raises ``CommandError``, ``Declined`` and
+    ``IrreversibleError`` if the post-deploy stage can't be planned yet.
     """
     postponed = pre_deploy.schedule.postponed
     if not postponed:
-        return
+        return []
     if not pre_deploy.may_concern_large_table(pre_deploy.history.get_state()):
-        return
-    try:
-        with pre_deploy.database.backend.optional():
-            if has_run:
-                plan = _plan_post_deploy(pre_deploy)
-            else:
-                _, plan = make_both_plans(pre_deploy)
-    except (CommandError, Declined, IrreversibleError) as error:
-        yield f"The steps after the rollout can't be planned yet: {error}"
-        return
+        return []
+    with pre_deploy.database.backend.optional():
+        if has_run:
+            plan = _plan_post_deploy(pre_deploy)
+        else:
+            _, plan = make_both_plans(pre_deploy)
     postponed_keys = {get_key(migration) for migration in postponed}
+    return [
+        planned
+        for planned in plan
+        if planned.long_locks and planned.step.owner in postponed_keys
+    ]
+
+
+def describe_postponed_locks(plan: Sequence[PlannedStep]) -> Iterator[str]:
+    """Yield a warning for each long lock that :func:`find_postponed_locks` returns."""
     for planned in plan:
-        if planned.step.owner not in postponed_keys:
-            continue
         for lock in planned.long_locks:
             description = _describe(lock, planned.step)
             warning = f"After the rollout, {description}"

@@ -12,6 +12,7 @@ from django.db import DatabaseError, connections
 from django.db.backends.signals import connection_created
 from django.db.migrations import Migration
 from django.db.migrations.exceptions import IrreversibleError
+from django.db.migrations.state import ProjectState
 
 from syzygy import conf
 from syzygy.backends.base import PROBE_TABLE, UNKNOWN_WORK, Backend
@@ -23,7 +24,7 @@ from syzygy.changes.strategies.base import StrategyContext
 from syzygy.online.obstacles import ACCEPT_LOCK
 from syzygy.planning.planner import Planner
 from syzygy.planning.post_deploy import PostDeployPlanner
-from syzygy.stages.description import describe_parts
+from syzygy.stages.description import describe
 from syzygy.stages.split import get_key
 from syzygy.steps.database import Database, is_above_lock_limit
 from syzygy.steps.step import JournalUpdate, MigrationRun, Step, StepKind
@@ -97,6 +98,11 @@ class PlannedStep:
     def is_refused(self) -> bool:
         """Whether ``migrate`` refuses the step, because of a long lock."""
         return any(lock.is_refused for lock in self.long_locks)
+
+    @property
+    def concerns_large_table(self) -> bool:
+        """Whether the step locks, reads or changes a large table."""
+        return any(effect.is_large for effect in self.effects)
 
     @property
     def is_non_blocking(self) -> bool:
@@ -246,13 +252,6 @@ def _list_remaining_migrations(planner: Planner, reason: str) -> Iterator[Step]:
     """Yield a step without SQL for each migration that the preview hasn't reached."""
     caveats = [f"it can't be planned before the earlier steps have run: {reason}"]
     state = planner.history.get_state()
-    context = StrategyContext(
-        connection=planner.connection,
-        stage=planner.stage,
-        declared=state,
-        actual=state,
-        conversions=(),
-    )
     for migration, is_backward in planner.schedule.migration_plan:
         key = migration.app_label, migration.name
         is_applied = key in planner.loader.applied_migrations
@@ -265,7 +264,9 @@ def _list_remaining_migrations(planner: Planner, reason: str) -> Iterator[Step]:
             description="; ".join(descriptions),
             run=_do_nothing,
             owner=get_key(migration),
-            is_destructive=_destroys_data(migration, context, is_backward=is_backward),
+            destructive_operations=find_destructive_operations(
+                planner, migration, state
+            ),
             caveats=caveats,
             migration_run=MigrationRun(migration, is_backward),
         )
@@ -277,13 +278,26 @@ def _list_remaining_migrations(planner: Planner, reason: str) -> Iterator[Step]:
     )
 
 
-def _destroys_data(
-    migration: Migration, context: StrategyContext, *, is_backward: bool
-) -> bool:
-    return any(
-        destroys_data(part, context, is_backward=is_backward)
-        for part in describe_parts(migration)
+def find_destructive_operations(
+    planner: Planner, migration: Migration, state: ProjectState
+) -> list[str]:
+    """Describe the operations that destroy data in a migration that has no steps yet.
+
+    ``state`` has the models without the migration.
+    """
+    context = StrategyContext(
+        connection=planner.connection,
+        stage=planner.stage,
+        declared=state,
+        actual=state,
+        conversions=(),
     )
+    return [
+        part.operation.describe()
+        for description in describe(migration.operations, migration.app_label)
+        for part in description.running_parts
+        if destroys_data(part, context, is_backward=planner.schedule.is_backward)
+    ]
 
 
 def _do_nothing() -> None:

@@ -1,13 +1,15 @@
 """The plan as text for people, and as JSON for programs."""
 
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Container, Iterator, Mapping, Sequence
 
 from django.db.migrations import Migration
+from django.utils.text import capfirst
 
 from syzygy.backends.statements import TableSize
 from syzygy.preview.plan import PlannedStep, TableEffect
 from syzygy.steps.step import Step, StepKind
-from syzygy.utils.output import format_bytes
+from syzygy.utils.output import format_bytes, pluralize
 from syzygy.utils.sql.locks import NO_LOCK, Blocks, Work
 
 _BLOCKS = {
@@ -17,27 +19,132 @@ _BLOCKS = {
     Blocks.READS_AND_WRITES: "reads and writes",
 }
 _WORK = {Work.SCAN: "scans the table", Work.REWRITE: "rewrites the table"}
+# A shortened list has this many operations, apart from those that destroy data.
+_FIRST_OPERATIONS = 2
+DESTROYS_DATA = "DESTROYS DATA"
 
 
-def as_text(plan: Sequence[PlannedStep], *, shows_sql: bool) -> Iterator[str]:
-    """Yield the lines of a plan. With ``shows_sql``, they include the statements."""
+def as_text(plan: Sequence[PlannedStep], *, is_complete: bool) -> Iterator[str]:
+    """Yield the lines of a plan's steps.
+
+    Unless ``is_complete`` is true, the statements are left out, and a step takes one
+    line if it concerns no large table. The caveats of such steps follow the last step.
+    """
     number_width = len(str(len(plan)))
     indent = " " * (number_width + 6)
+    numbers_by_caveat = defaultdict(list)
     for number, planned in enumerate(plan, start=1):
         step = planned.step
-        title = _get_title(step)
-        yield f"  {number:{number_width}}. {title}"
+        label = f"  {number:{number_width}}."
+        if not is_complete and not planned.concerns_large_table:
+            yield f"{label} {_get_short_title(step)}"
+            for caveat in planned.caveats:
+                numbers_by_caveat[caveat].append(number)
+            continue
+        yield f"{label} {_get_title(step, step.description)}"
         for line in _describe_step(planned):
             yield indent + line
-        if shows_sql:
+        if is_complete:
             for line in _format_statements(step):
                 yield indent + line
+    for caveat, numbers in numbers_by_caveat.items():
+        yield f"  The SQL may differ, because {caveat} ({_name_steps(numbers)})."
 
 
-def _get_title(step: Step) -> str:
-    if step.migration and step.description:
-        return f"{step.migration}: {step.description}"
-    return step.migration or step.description
+def _get_title(step: Step, description: str) -> str:
+    if step.migration and description:
+        return f"{step.migration}: {description}"
+    return step.migration or description
+
+
+def _get_short_title(step: Step) -> str:
+    clauses = shorten(step.description.split("; "), step.destructive_operations)
+    title = _get_title(step, "; ".join(clauses))
+    if step.is_destructive:
+        return f"{title} ({DESTROYS_DATA})"
+    return title
+
+
+def shorten(operations: Sequence[str], destructive: Container[str]) -> list[str]:
+    """Return the first operations, the ``destructive`` ones, and "and 7 more"."""
+    kept = [
+        operation
+        for position, operation in enumerate(operations)
+        if position < _FIRST_OPERATIONS or operation in destructive
+    ]
+    omitted_count = len(operations) - len(kept)
+    if omitted_count <= 1:
+        return list(operations)
+    return [*kept, f"and {omitted_count} more"]
+
+
+def _name_steps(numbers: Sequence[int]) -> str:
+    noun = "step" if len(numbers) == 1 else "steps"
+    names = ", ".join(str(number) for number in numbers)
+    return f"{noun} {names}"
+
+
+def summarize(
+    plan: Sequence[PlannedStep],
+    postponed: Mapping[Migration, Sequence[str]],
+    postponed_locks: Sequence[PlannedStep],
+    when: str,
+) -> Iterator[str]:
+    """Yield the lines that end a plan: its size, the lost data, and the long locks.
+
+    ``postponed`` has the migrations that run later, each with its destructive
+    operations, and ``postponed_locks`` has their steps that take long locks. ``when``
+    says when they run, such as "after the rollout".
+    """
+    counts = f"{pluralize(len(plan), 'step')} now"
+    if when:
+        counts += f", and {pluralize(len(postponed), 'migration')} {when}"
+    yield f"Summary: {counts}."
+    losses = [*_describe_losses(plan)]
+    for migration, destructive in postponed.items():
+        if destructive:
+            losses.append(f"{capfirst(when)}, {migration}: {'; '.join(destructive)}")
+    yield from _format_section("Destroys data", losses)
+    if any(planned.step.runs_python for planned in plan):
+        yield "    (Syzygy can't tell what Python code does.)"
+    locks = [*_describe_locked_tables(plan)]
+    locks += [
+        f"{lock.table} ({when}, {planned.step.migration})"
+        for planned in postponed_locks
+        for lock in planned.long_locks
+    ]
+    yield from _format_section("Locks large tables for long", locks)
+    if any(planned.is_refused for planned in plan):
+        yield "  WARNING: migrate refuses this plan without --allow-long-locks."
+
+
+def _describe_losses(plan: Sequence[PlannedStep]) -> Iterator[str]:
+    for number, planned in enumerate(plan, start=1):
+        step = planned.step
+        if not step.is_destructive:
+            continue
+        operations = "; ".join(step.destructive_operations)
+        if step.migration_run and step.migration_run.is_backward:
+            operations = f"Revert: {operations}"
+        yield f"Step {number}, {step.migration}: {operations}"
+
+
+def _describe_locked_tables(plan: Sequence[PlannedStep]) -> Iterator[str]:
+    numbers_by_table = defaultdict(list)
+    for number, planned in enumerate(plan, start=1):
+        for lock in planned.long_locks:
+            numbers_by_table[lock.table].append(number)
+    for table, numbers in numbers_by_table.items():
+        yield f"{table} ({_name_steps(numbers)})"
+
+
+def _format_section(heading: str, items: Sequence[str]) -> Iterator[str]:
+    if not items:
+        yield f"  {heading}: no"
+        return
+    yield f"  {heading}:"
+    for item in items:
+        yield f"    {item}"
 
 
 def _describe_step(planned: PlannedStep) -> Iterator[str]:
@@ -52,7 +159,7 @@ def _describe_step(planned: PlannedStep) -> Iterator[str]:
     if planned.is_refused:
         yield "WARNING: migrate refuses this step without --allow-long-locks."
     if step.is_destructive:
-        yield "DESTROYS DATA"
+        yield DESTROYS_DATA
     for effect in planned.effects:
         if effect.assumption:
             yield f"Assumes the worst for {effect.table}, because {effect.assumption}."

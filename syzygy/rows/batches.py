@@ -148,7 +148,7 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
 
     while position != last_key:
         pause = poll_pause(connection)
-        show_progress(progress.describe(pause))
+        show_progress(progress.describe(pause), progress.done / total)
         if pause:
             time.sleep(pause)
             continue

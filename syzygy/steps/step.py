@@ -61,7 +61,8 @@ class Step:
     accesses: Sequence[Access] = ()
     # Whether the step holds each lock until its end.
     is_atomic: bool = False
-    is_destructive: bool = False
+    # The descriptions of the operations by which the step destroys data.
+    destructive_operations: Sequence[str] = ()
     # An optional step doesn't count for "migrate --check".
     is_optional: bool = False
     # Whether the step calls code of the project, which may take any amount of time.
@@ -85,6 +86,11 @@ class Step:
         if self.owner and all(self.owner):
             return format_migration(self.owner)
         return None
+
+    @property
+    def is_destructive(self) -> bool:
+        """Whether the step destroys data. Python code isn't examined."""
+        return bool(self.destructive_operations)
 
     @property
     def is_pending_work(self) -> bool:

@@ -18,6 +18,7 @@ from typing import Any, TypeAlias
 from unittest.mock import patch
 
 from asgiref.local import Local
+from django.core.management.base import OutputWrapper
 from django.db import connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
@@ -356,6 +357,19 @@ def rewriting_labels(
     """Rewrite the headings that Django's ``migrate`` command prints."""
     label = style.MIGRATE_LABEL
     return _patched(style, "MIGRATE_LABEL", lambda text: label(rewrite(text)))
+
+
+def filtering_lines(
+    stream: OutputWrapper, is_printed: Callable[[str], bool]
+) -> AbstractContextManager[None]:
+    """Let a command's stream omit some of the lines that Django's command writes."""
+    write = stream.write
+
+    def write_if_printed(msg: str = "", *args: Any, **options: Any) -> None:
+        if is_printed(msg):
+            write(msg, *args, **options)
+
+    return _patched(stream, "write", write_if_printed)
 
 
 def using_editor(

@@ -20,6 +20,7 @@ _BYTES_PER_UNIT = {
     "GB": 10**9,
     "MB": 10**6,
 }
+_BAR_WIDTH = 20
 _ERASE_LINE = "\r\x1b[K"
 
 
@@ -89,10 +90,12 @@ def escaping_characters(stream: OutputWrapper) -> Iterator[None]:
 
 
 @contextmanager
-def below_open_line() -> Iterator[None]:
-    """Indent messages below an unfinished line such as "Applying shop.0002...".
+def below_open_line(line: str) -> Iterator[None]:
+    """Indent messages below an unfinished ``line`` such as "Applying shop.0002...".
 
-    If the block fails, end that line, so that the error begins on a line of its own.
+    After any message, the line is written again, so that its "OK" is in the same line,
+    where scripts look for it. If the block fails, the line is ended, so that the error
+    begins on a line of its own.
     """
     output = _current.get()
     if output is None:
@@ -106,6 +109,10 @@ def below_open_line() -> Iterator[None]:
     except BaseException:
         output.begin_line()
         raise
+    else:
+        if not output.is_line_open:
+            output.erase_progress()
+            output.stream.write(line, ending="")
     finally:
         output.erase_progress()
         output.is_in_step = False
@@ -144,11 +151,11 @@ def say_once(topic: str, message: str) -> None:
     say(message)
 
 
-def show_progress(message: str) -> None:
+def show_progress(message: str, fraction: float | None = None) -> None:
     """Show the progress of a step, unless the last report is too recent.
 
-    On a terminal, each report overwrites the previous one. In a log, each report is a
-    new line.
+    On a terminal, each report overwrites the previous one, and has a bar if the
+    ``fraction`` of the work that is done is known. In a log, each report is a new line.
     """
     output = _current.get()
     if output is None:
@@ -159,10 +166,18 @@ def show_progress(message: str) -> None:
     if elapsed < interval:
         return
     output.last_progress_at = time.monotonic()
-    if is_terminal:
+    if not is_terminal:
+        say(message)
+    elif fraction is None:
         output.write_progress(message)
     else:
-        say(message)
+        output.write_progress(f"{_format_bar(fraction)} {message}")
+
+
+def _format_bar(fraction: float) -> str:
+    # The total is an estimate, and clients may add rows.
+    filled = "#" * int(min(fraction, 1) * _BAR_WIDTH)
+    return f"[{filled:-<{_BAR_WIDTH}}]"
 
 
 def format_database_options(alias: str) -> str:

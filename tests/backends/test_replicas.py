@@ -134,7 +134,7 @@ def site(project: Project, replication: Replication) -> Iterator[Site]:
 def test_pre_deploy_ends_when_the_replica_has_the_column(site: Site) -> None:
     site.project.add("shop", "0002_pages", [ADD_PAGES])
     site.replication.pause()
-    assert site.run("migrate", "--pre-deploy", "--plan").endswith(f"{WAITING}\n")
+    assert f"{WAITING}\nAdd -v 2" in site.run("migrate", "--pre-deploy", "--plan")
 
     process = site.start("migrate", "--pre-deploy")
     wait_until(lambda: WAITING in site.log.read_text() or process.is_over())

@@ -91,8 +91,8 @@ def test_asking_records_nothing(books: Books, option: str) -> None:
 def test_each_step_prints_the_command_that_undoes_it(books: Books) -> None:
     books.deploy(code=char())
     books.add(m.RemoveField("Book", "code"))
-    assert migrate(PRE).endswith("To undo it: migrate --pre-deploy --undo 1\n")
-    assert migrate().endswith("To undo it: migrate --pre-deploy --undo 1\n")
+    assert "To undo it:\n  migrate --pre-deploy --undo 1\n" in migrate(PRE)
+    assert "To undo it:\n  migrate --pre-deploy --undo 1\n" in migrate()
     assert "--undo" not in migrate()
 
 

@@ -93,7 +93,8 @@ def insert(**values: Any) -> None:
 
 def without_steps(plan: str) -> list[str]:
     """Return a plan's lines about migrations. preview/test_plan.py tests the others."""
-    return re.sub(r"Steps:\n(  .*\n)+", "", plan).splitlines()
+    details, _, _ = plan.partition("Add -v 2")
+    return re.sub(r"Steps:\n(  .*\n)+", "", details).splitlines()
 
 
 def test_plan_shows_the_stages_and_what_is_postponed(
@@ -118,7 +119,7 @@ def test_plan_shows_the_stages_and_what_is_postponed(
         "shop.0002_remove",
         "    Undo Remove field old from Product",
         "        pre-deploy: The old release uses the column.",
-        "When only the old release is running, finish the undo: migrate shop 0001",
+        'After the rollback, "migrate shop 0001" will revert:',
         "  shop.0003_add    Add field size to Product",
     ]
 
@@ -239,7 +240,8 @@ def test_tables_that_a_router_excludes_are_not_queried(
     assert undo
     migrate(PRE, undo=undo[1], database="other", verbosity=1)
     assert re.search(
-        "finish the undo: migrate --undo .* --database other", capsys.readouterr().out
+        r"finish the undo:\n  migrate --undo .* --database other",
+        capsys.readouterr().out,
     )
 
 
@@ -583,7 +585,7 @@ def test_undo_reverts_the_migrations_since_a_time_or_says_why_it_cannot(
         migrate(PRE, undo=start)
     assert applied() == ["0001", "0002", "0003", "0004"]
     migrate(PRE, undo=start, fake=True, verbosity=1)
-    assert "finish the undo: migrate --undo 1 --fake" in capsys.readouterr().out
+    assert "finish the undo:\n  migrate --undo 1 --fake" in capsys.readouterr().out
     insert(name="x")
     migrate(undo=start, fake=True)
     assert applied() == ["0001"]

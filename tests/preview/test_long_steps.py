@@ -161,7 +161,11 @@ def test_terminal_gets_one_line_of_progress(
     huge.add(Backfill("book", "stock", 1), atomic=False)
     stdout = Terminal()
     call_command("migrate", stdout=stdout, no_color=True)
-    assert "0003_step...\n    shop_book: 0 of 2 rows\r\x1b[K OK\n" in stdout.getvalue()
+    assert (
+        "  [2/2]  Applying shop.0003_step...\n"
+        "    [--------------------] shop_book: 0 of 2 rows\r\x1b[K"
+        "  [2/2]  Applying shop.0003_step... OK\n"
+    ) in stdout.getvalue()
 
 
 @only_postgresql

@@ -190,7 +190,8 @@ def test_both_releases_use_all_tenants_during_a_rollout_and_its_undo(
 ) -> None:
     start = timezone.now().isoformat()
     output = succeed(shop, "migrate_schemas --pre-deploy --executor=multiprocessing")
-    assert "To undo it: migrate --pre-deploy --undo 1 --schema acme" in output
+    assert "  migrate --pre-deploy --undo 1 --schema acme\n" in output
+    assert output.rstrip().endswith("After the rollout, run:\n  migrate")
     assert "Traceback" not in output
     assert find_tenants("name, phone") == find_tenants("name, email") == TENANTS
     code = (

@@ -20,9 +20,10 @@ class Adapter:
     """Adapts one migration that is about to be applied or reverted.
 
     ``context`` has the states before the migration. The adapter advances its own copies
-    of them. After :meth:`adapt`, ``destroys_data`` is whether the migration loses data,
-    and ``part_counts`` has the number of operations that run in place of each one.
-    The database operations of a ``SeparateDatabaseAndState`` count one by one.
+    of them. After :meth:`adapt`, ``destructive_operations`` describes the operations
+    that lose data, and ``part_counts`` has the number of operations that run in place
+    of each one. The database operations of a ``SeparateDatabaseAndState`` count one by
+    one.
     """
 
     def __init__(self, context: StrategyContext, *, is_backward: bool) -> None:
@@ -32,8 +33,8 @@ class Adapter:
             actual=copy_models(context.actual),
         )
         self.is_backward = is_backward
-        self.destroys_data = False
         self.part_counts: list[int] = []
+        self.destructive_operations: list[str] = []
         # The temporary changes from the database operations of a
         # SeparateDatabaseAndState. The states don't show them.
         self._database_only: TemporaryChanges = {}
@@ -65,7 +66,7 @@ class Adapter:
             else:
                 description = Description(operation, app_label)
                 if destroys_data(description, context, is_backward=self.is_backward):
-                    self.destroys_data = True
+                    self.destructive_operations.append(operation.describe())
                 strategy = get_strategy(operation, app_label)
                 replacements = self._get_replacements(strategy, context)
                 # A strategy uses SeparateDatabaseAndState only to change the state.
@@ -109,8 +110,7 @@ class Adapter:
         for key, change in inner.changes.items():
             if key not in changes_before:
                 self._database_only[key] = change
-        if inner.destroys_data:
-            self.destroys_data = True
         if only_runs_nested(operation):
             self.part_counts += inner.part_counts
+        self.destructive_operations += inner.destructive_operations
         return adapted

@@ -14,10 +14,12 @@ from syzygy.backends.timeouts import lock_timeouts
 from syzygy.deployment import work_locks
 from syzygy.deployment.backfill import BackfillPlanner, Job
 from syzygy.deployment.executor import Executor
+from syzygy.journal.loader import History
 from syzygy.journal.tables import Journal
 from syzygy.management.base import Interruptible, Validating
 from syzygy.management.options import read_name
 from syzygy.operations import Backfill
+from syzygy.stages.split import get_key
 from syzygy.utils.diagnosis import explained
 from syzygy.utils.output import format_database_options, pluralize, printing_to
 
@@ -82,6 +84,7 @@ class Command(Interruptible, Validating):
         self.connection = connections[options["database"]]
         self.is_post_deploy = options["post_deploy"]
         self.queue = options["enqueue"]
+        self.has_enqueued = False
         if self.queue:
             _check_workers(self.connection, self.queue)
         backend = get_backend(self.connection)
@@ -99,6 +102,22 @@ class Command(Interruptible, Validating):
                 next_action = self._run_with_locks(job)
                 if next_action is _Next.STOP:
                     break
+            if jobs and not self.has_enqueued:
+                self._print_next_command()
+
+    def _print_next_command(self) -> None:
+        """Print the stage of ``migrate`` that takes over the work."""
+        option = format_database_options(self.connection.alias)
+        loader = History(self.connection).loader
+        pending = {get_key(migration) for migration in loader.get_unapplied()}
+        if not pending:
+            return
+        if self.is_post_deploy or pending <= loader.journal.get_postponed_by_deployed():
+            self.stdout.write("When only the new release is running, run:")
+            self.stdout.write(f"  migrate{option}")
+        else:
+            self.stdout.write("Before the rollout, run:")
+            self.stdout.write(f"  migrate --pre-deploy{option}")
 
     def _make_planner(self) -> BackfillPlanner:
         """Return a planner for the current state of the database."""
@@ -139,6 +158,7 @@ class Command(Interruptible, Validating):
                 task_count = self._enqueue(planner, job, position)
                 self._print_task_count(operation, task_count)
                 if task_count:
+                    self.has_enqueued = True
                     return _Next.STOP
             else:
                 executor.run_backfill(planner.backfill(job, position))

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from django.core.management import CommandError, CommandParser
-from django.db import transaction
+from django.db import DEFAULT_DB_ALIAS, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django_tenants import utils
 from django_tenants.management.commands import SyncCommon, migrate_schemas
@@ -26,6 +26,7 @@ from syzygy.constants import Stage
 from syzygy.journal.loader import Loader
 from syzygy.journal.rollouts import RolloutTracker
 from syzygy.journal.tables import Journal
+from syzygy.management import next_commands
 from syzygy.management.base import DropIn, Interruptible
 from syzygy.management.commands import migrate
 from syzygy.planning import waiting
@@ -40,7 +41,7 @@ from syzygy.tenants.options import (
     get_schema_command_class,
 )
 from syzygy.tenants.schema import get_connection
-from syzygy.tenants.survey import Schema, Survey, list_tenants, make_survey
+from syzygy.tenants.survey import Schema, SchemaState, Survey, list_tenants, make_survey
 from syzygy.utils import internals, memo
 from syzygy.utils.output import format_time, printing_to
 
@@ -170,13 +171,40 @@ class Command(Interruptible, DropIn, migrate_schemas.Command):  # type: ignore[m
             self._show_plans(self._survey())
             migrate.confirm_undo()
             options["interactive"] = False
+        # Waiting for the quorum changes the options.
+        next_command = self._format_second_stage()
         self._wait_for_quorum()
         if options["stage"] is Stage.PRE_DEPLOY:
             with self._waiting_for_replicas():
                 self._migrate_all()
+            if options["verbosity"]:
+                self._print_next_command(next_command)
         else:
             self._wait_until_unused()
             self._migrate_all()
+
+    def _format_second_stage(self) -> str:
+        """Return the command that completes ``--pre-deploy`` in the same schemas."""
+        options = self.options
+        arguments = next_commands.get_goal_arguments(options)
+        if options["database"] != DEFAULT_DB_ALIAS:
+            arguments += ["--database", options["database"]]
+        if not self.sync_public:
+            arguments.append("--tenant")
+        return next_commands.format_command(options, *arguments)
+
+    def _print_next_command(self, command: str) -> None:
+        states = {record.state for record in self._survey().records.values()}
+        if states <= {SchemaState.CURRENT, SchemaState.NEWER}:
+            return
+        if self.options["undo"]:
+            self.stdout.write(next_commands.AFTER_ROLLBACK)
+        elif self.options["migration_name"]:
+            # The target may lie ahead of some schemas, and behind others.
+            self.stdout.write("After the rollout or the rollback, run:")
+        else:
+            self.stdout.write(next_commands.AFTER_ROLLOUT)
+        self.stdout.write(f"  {command}")
 
     def _migrate_all(self) -> None:
         # If the public schema fails, no tenant is touched.

@@ -1,0 +1,182 @@
+"""The last lines of ``migrate``: how to undo the run, and the next command."""
+
+import shlex
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from django.db.migrations import Migration
+from django.utils import timezone
+
+from syzygy.constants import Stage
+from syzygy.deployment.executor import Executor
+from syzygy.journal.records import Entry, Rollout, Status
+from syzygy.planning.drop_delay import get_due_time
+from syzygy.planning.request import Goal
+from syzygy.stages.split import get_key
+from syzygy.utils.output import format_database_options, format_time
+
+AFTER_ROLLOUT = "Next, roll out the new release. After the rollout, run:"
+AFTER_ROLLBACK = "When only the old release is running, finish the undo:"
+
+
+def format_command(options: Mapping[str, Any], *arguments: str) -> str:
+    """Return a ``migrate`` command that waits for the same quorum as a run.
+
+    Without the quorum, one cluster would drop columns that the others still use.
+    """
+    words = ["migrate", *arguments]
+    if options["quorum"] > 1:
+        words += ["--quorum", str(options["quorum"])]
+    return shlex.join(words)
+
+
+def get_goal_arguments(options: Mapping[str, Any]) -> list[str]:
+    """Return the arguments of a run that its other stage needs too."""
+    if options["undo"]:
+        arguments = ["--undo", options["undo"]]
+    else:
+        names = options["app_label"], options["migration_name"]
+        arguments = [name for name in names if name]
+    if options["fake"]:
+        arguments.append("--fake")
+    return arguments
+
+
+class NextCommands:
+    """The commands that follow the run of an executor, with the run's ``options``."""
+
+    def __init__(self, executor: Executor, options: Mapping[str, Any]) -> None:
+        self.executor = executor
+        self.options = options
+        self.planner = executor.planner
+        self.journal = executor.journal
+        self.schedule = executor.planner.schedule
+        self.undo = executor.planner.selection.undo
+        self.rollout = executor.rollout_recorder.rollouts.current
+
+    def format(self, *arguments: str) -> str:
+        """Return a ``migrate`` command for the same database as the run."""
+        command = format_command(self.options, *arguments)
+        return command + format_database_options(self.planner.connection.alias)
+
+    def format_second_stage(self) -> str:
+        """Return the command that completes a run of ``migrate --pre-deploy``."""
+        options = dict(self.options)
+        if self.undo and self.undo.rollouts:
+            options["undo"] = str(self.undo.rollouts[0].id)
+        return self.format(*get_goal_arguments(options))
+
+    def find_postponed(self) -> list[Migration]:
+        """Return the postponed migrations, except those whose drops are held back."""
+        postponed = self.schedule.postponed
+        if not postponed:
+            return []
+        held = self.journal.get_held_migrations()
+        return [migration for migration in postponed if get_key(migration) not in held]
+
+    def describe(self) -> Iterator[str]:
+        """Yield the lines for a run that has succeeded. The next command comes last."""
+        yield from self._describe_opposite()
+        if self.options.get("progress_file"):
+            # The command for many tenants names the next command for all of them.
+            return
+        if self.planner.stage is Stage.PRE_DEPLOY:
+            yield from self._describe_second_stage()
+        else:
+            yield from self._describe_remaining_work()
+
+    def _describe_opposite(self) -> Iterator[str]:
+        """Yield how to undo the run, or how to reapply the migrations it reverted."""
+        is_pre_deploy = self.planner.stage is Stage.PRE_DEPLOY
+        if self.schedule.is_backward and self.schedule.running:
+            # After "--fake", applying the migrations would repeat their changes.
+            if self.undo or (is_pre_deploy and not self.options["fake"]):
+                yield f"To go forward again: {self.format('--pre-deploy')}"
+            return
+        rollout = self.rollout
+        if rollout is None or not self.executor.has_changed_database:
+            return
+        if not is_pre_deploy and not _has_two_stages(rollout):
+            return
+        # "--undo ID" also undoes the rollouts after that one.
+        if len(self.journal.get_since(rollout.id)) == 1:
+            yield "To undo it:"
+        else:
+            yield f"To undo rollout {rollout.id}, and with it ALL LATER ROLLOUTS:"
+        yield f"  {self.format('--pre-deploy', '--undo', str(rollout.id))}"
+        yield "  # When only the old release is running:"
+        yield f"  {self.format('--undo', str(rollout.id))}"
+
+    def _describe_second_stage(self) -> Iterator[str]:
+        heading = self._get_heading_of_second_stage()
+        if heading:
+            yield heading
+            yield f"  {self.format_second_stage()}"
+
+    def _get_heading_of_second_stage(self) -> str:
+        """Return when to run the second stage, or "" if nothing is left for it."""
+        if self.undo:
+            return AFTER_ROLLBACK if self.undo.migrations else ""
+        changes = self._find_temporary_changes()
+        if self.find_postponed() or changes:
+            return AFTER_ROLLBACK if self._is_reverting(changes) else AFTER_ROLLOUT
+        if self.schedule.is_backward:
+            return ""
+        due_times = [get_due_time(drop.since) for drop in self.journal.get_held_drops()]
+        has_due_drop = any(due_time <= timezone.now() for due_time in due_times)
+        # If nothing else is left, "migrate" still has to record the rollout's end.
+        if has_due_drop or self.rollout or self._has_expanded_rollout():
+            return AFTER_ROLLOUT
+        return ""
+
+    def _find_temporary_changes(self) -> list[Entry]:
+        """Return the temporary changes of this release that its second stage ends."""
+        entries = self.journal.get_entries()
+        if not entries:
+            return []
+        owners = self.planner.loader.get_known() - self.journal.get_held_migrations()
+        app_label = self.planner.request.app_label
+        return [
+            entry
+            for entry in entries
+            if entry.key.kind.is_transitional
+            and entry.owner in owners
+            and app_label in {None, entry.owner[0]}
+        ]
+
+    def _is_reverting(self, changes: list[Entry]) -> bool:
+        """Return whether the run, or an earlier one that it repeats, goes backwards."""
+        if self.schedule.selected or self.planner.request.goal is not Goal.MIGRATION:
+            return self.schedule.is_backward
+        applied = self.planner.loader.applied_migrations
+        return any(change.owner not in applied for change in changes)
+
+    def _has_expanded_rollout(self) -> bool:
+        """Return whether the last rollout is this release's, and awaits ``migrate``."""
+        last = self.journal.get_last()
+        if last is None or last.status is not Status.EXPANDED:
+            return False
+        return self.planner.loader.get_known().issuperset(last.migrations)
+
+    def _describe_remaining_work(self) -> Iterator[str]:
+        """Yield the command for the work that a plain ``migrate`` has left."""
+        due_times = [hold.until for hold in self.planner.selection.holds if hold.until]
+        if self.planner.violated:
+            yield "Correct the rows, and then run:"
+            yield f"  {self.format_second_stage()}"
+        elif self.planner.request.goal is Goal.APP and self._has_expanded_rollout():
+            yield "To finish the rollout in the other apps, run:"
+            yield f"  {self.format()}"
+        elif due_times:
+            yield f"After {format_time(min(due_times))}, to drop what is held, run:"
+            yield f"  {self.format()}"
+
+
+def _has_two_stages(rollout: Rollout) -> bool:
+    """Return whether ``--pre-deploy`` has begun the rollout of a plain ``migrate``.
+
+    ``rollout`` is the record as the command has found or added it.
+    """
+    if rollout.status is Status.APPLYING:
+        return False
+    return all(migration.stage for migration in rollout.migrations.values())

@@ -1,0 +1,267 @@
+"""What ``migrate`` prints for a large release: the plan, progress, and last lines."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from datetime import timedelta
+from io import StringIO
+from typing import Any
+
+import pytest
+from django.core.management import call_command
+from django.db import migrations as m
+from django.db.models import CheckConstraint, DecimalField, IntegerField, Q
+
+from syzygy.deployment import reporting
+from syzygy.operations import Backfill
+from syzygy.utils import output
+from tests.support.books import (
+    Books,
+    applied,
+    column,
+    execute,
+    migrate,
+    migrate_with_django,
+    only_postgresql,
+    read_status,
+)
+from tests.support.fields import char
+from tests.support.schema import snapshot
+
+PRE = "--pre-deploy"
+ADD_SIZE = m.AddField("Book", "size", IntegerField(default=3))
+REMOVE_CODE = m.RemoveField("Book", "code")
+NO_MIGRATIONS = "No migrations to apply."
+
+
+def add_fields(count: int) -> list[Any]:
+    return [m.AddField("Book", f"n{n}", IntegerField(null=True)) for n in range(count)]
+
+
+def find_commands(text: str) -> list[list[str]]:
+    """Return the arguments of each command that has a line of its own."""
+    return [shlex.split(line) for line in re.findall(r"(?m)^  migrate(.*)$", text)]
+
+
+def run_next_command(text: str) -> str:
+    """Run the last line of an output, and return the new output."""
+    (arguments,) = find_commands(text.splitlines()[-1])
+    return migrate(*arguments)
+
+
+# The plan.
+
+
+def test_step_on_a_small_table_takes_one_line(books: Books) -> None:
+    books.deploy("'a', 'x'", code=char())
+    books.add(*add_fields(6), REMOVE_CODE)
+    books.add(m.RunPython(m.RunPython.noop))
+    steps = json.loads(migrate("--plan", "--format", "json"))["steps"]
+    assert "n5" in steps[1]["description"]
+    _, _, plan = migrate("--plan").partition("Steps:\n")
+    lines = plan.splitlines()
+    assert [line[:4] for line in lines[: len(steps)]] == ["  1.", "  2.", "  3."]
+    assert lines[1] == (
+        "  2. shop.0002_step: Add field n0 to Book; Add field n1 to Book; "
+        "Remove field code from Book; and 4 more (DESTROYS DATA)"
+    )
+    assert "-v 2" in plan
+    assert (
+        "Summary: 3 steps now.\n"
+        "  Destroys data:\n"
+        "    Step 2, shop.0002_step: Remove field code from Book\n"
+    ) in plan
+    _, _, complete = migrate("--plan", "-v", "2").partition("Steps:\n")
+    assert steps[1]["description"] in complete
+    assert "shop_book (" in complete
+    assert "-v 2" not in complete
+
+
+def test_postponed_operations_that_destroy_data_are_never_left_out(
+    books: Books,
+) -> None:
+    books.deploy(code=char(), price=DecimalField(max_digits=9, decimal_places=2))
+    constraints = [
+        m.AddConstraint("Book", CheckConstraint(condition=Q(id__gt=-n), name=f"c{n}"))
+        for n in range(5)
+    ]
+    rounded = DecimalField(max_digits=8, decimal_places=1)
+    books.add(*constraints, m.AlterField("Book", "price", rounded), REMOVE_CODE)
+    plan = migrate(PRE, "--plan")
+    assert "now, and 1 migration after the rollout." in plan
+    assert (
+        "After the rollout, shop.0002_step: "
+        "Alter field price on Book; Remove field code from Book\n"
+    ) in plan
+    text = migrate(PRE)
+    assert "Alter field price on Book, Remove field code from Book, and 3 more" in text
+    assert "-v 2" in text
+    assert "constraint c4" in migrate(PRE, "-v", "2")
+
+
+@only_postgresql
+def test_plan_has_everything_about_large_tables(books: Books) -> None:
+    books.deploy("'a'")
+    books.count_as_large()
+    books.add(*add_fields(6), m.RunSQL("CLUSTER shop_book USING shop_book_pkey"))
+    _, _, plan = migrate("--plan").partition("Steps:\n")
+    assert "Add field n5" in plan
+    assert "WARNING: shop_book is locked" in plan
+    assert plan.endswith("  Locks large tables for long:\n    shop_book (step 2)\n")
+
+
+# Progress.
+
+
+def test_log_counts_the_migrations_and_keeps_the_lines_of_django(
+    books: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    books.deploy("'a'")
+    books.add(*add_fields(1))
+    books.add(Backfill("book", "n0", 1), atomic=False)
+    monkeypatch.setattr(output, "LOG_PROGRESS_EVERY", 0)
+    monkeypatch.setattr(reporting, "SLOW_STEP_SECONDS", -1)
+    text = migrate()
+    assert "\n  Migration 1 of 2:\n  Applying shop.0002_step... OK\n    Took " in text
+    assert (
+        "  Migration 2 of 2:\n"
+        "  Applying shop.0003_step...\n"
+        "    shop_book: 0 of 1 rows\n"
+        "  Applying shop.0003_step... OK\n"
+    ) in text
+    assert "Migration 2 of 2:\n  Unapplying shop.0002" in migrate("shop", "0001")
+
+
+# The last lines.
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [REMOVE_CODE, ADD_SIZE, *add_fields(1)],
+    ids=["postponed", "temporary-change", "only-the-record"],
+)
+def test_printed_commands_finish_a_rollout_and_undo_it(
+    books: Books, operation: Any
+) -> None:
+    books.deploy(code=char(null=True))
+    before = snapshot()
+    books.add(operation)
+    first = migrate(PRE)
+    text = run_next_command(migrate(PRE))
+    migrate_with_django()
+    assert snapshot() == snapshot("other")
+    assert read_status()["next"] == "Nothing."
+    assert find_commands(first)[-1] == []
+
+    begin, finish = find_commands(text) or find_commands(first)[:2]
+    assert find_commands(migrate(*begin)) == [finish]
+    migrate(*finish)
+    assert snapshot() == before
+    assert read_status()["next"] == "Nothing."
+
+
+def test_next_command_keeps_the_target_and_the_database(books: Books) -> None:
+    books.deploy(code=char())
+    books.add(ADD_SIZE)
+    books.add(REMOVE_CODE)
+    text = migrate(PRE, "shop", "0002", "--database", "other")
+    assert find_commands(text) == [
+        [PRE, "--undo", "1", "--database", "other"],
+        ["--undo", "1", "--database", "other"],
+        ["shop", "0002", "--database", "other"],
+    ]
+    run_next_command(text)
+    assert column("code", "other") == []
+    assert applied() == ["0001"]
+
+
+def test_next_command_waits_for_the_same_quorum(books: Books, settings: Any) -> None:
+    settings.MIGRATION_QUORUM_BACKEND = "syzygy.quorum.backends.cache.CacheQuorum"
+    books.deploy()
+    books.add(ADD_SIZE)
+    migrate(PRE)
+    # With nothing pending, the command doesn't wait for the other cluster.
+    assert find_commands(migrate(PRE, "--quorum=2")) == [["--quorum", "2"]]
+
+
+def test_next_command_finishes_migrating_backwards(books: Books) -> None:
+    books.deploy(code=char())
+    before = snapshot()
+    books.add(REMOVE_CODE)
+    migrate()
+    assert "finish the undo" in migrate(PRE, "shop", "0001")
+    text = migrate(PRE, "shop", "0001")
+    assert "finish the undo" in text
+    run_next_command(text)
+    assert snapshot() == before
+
+
+def test_next_command_restores_a_constraint_once_the_rows_are_corrected(
+    books: Books,
+) -> None:
+    positive = CheckConstraint(condition=Q(n__gt=0), name="positive")
+    books.deploy(n=IntegerField(), options={"constraints": [positive]})
+    before = snapshot()
+    books.add(m.RemoveConstraint("Book", "positive"))
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title, n) VALUES ('new', -1)")
+    text = migrate("--undo")
+    execute("DELETE FROM shop_book")
+    run_next_command(text)
+    assert snapshot() == before
+
+
+def test_next_command_drops_what_is_held(books: Books, settings: Any) -> None:
+    settings.MIGRATION_DROP_DELAY = timedelta(days=1)
+    books.deploy(code=char())
+    books.add(REMOVE_CODE)
+    text = run_next_command(migrate(PRE))
+    assert "to drop what is held" in text
+    assert not find_commands(migrate(PRE))
+    settings.MIGRATION_DROP_DELAY = timedelta(microseconds=1)
+    run_next_command(text)
+    assert applied() == ["0001", "0002"]
+
+
+def test_next_command_finishes_the_other_apps(books: Books) -> None:
+    books.deploy(code=char())
+    books.add(REMOVE_CODE)
+    books.project.add("press", "0001_empty", [])
+    migrate(PRE)
+    run_next_command(migrate("press"))
+    assert read_status()["next"] == "Nothing."
+
+
+def test_backfill_names_the_next_command(books: Books) -> None:
+    books.deploy("'a', NULL", n=IntegerField(null=True))
+    books.add(Backfill("book", "n", 1), atomic=False)
+    for command in ("migrate --pre-deploy", "migrate"):
+        stdout = StringIO()
+        call_command("backfill", stdout=stdout)
+        assert stdout.getvalue().endswith(f"\n  {command}\n")
+        run_next_command(stdout.getvalue())
+    assert applied() == ["0001", "0002"]
+
+
+def test_no_migrations_is_printed_only_if_nothing_changes(books: Books) -> None:
+    books.deploy(code=char())
+    text = migrate(PRE)
+    assert f"Running migrations:\n  {NO_MIGRATIONS}\n" in text
+    assert not find_commands(text)
+    books.add(ADD_SIZE)
+    migrate(PRE)
+    assert NO_MIGRATIONS in migrate(PRE)
+    assert NO_MIGRATIONS not in migrate()
+    assert NO_MIGRATIONS in migrate()
+    books.add(REMOVE_CODE)
+    assert NO_MIGRATIONS not in migrate(PRE)
+
+
+def test_plain_migrate_alone_prints_no_hint_on_undoing(books: Books) -> None:
+    books.deploy()
+    books.add(ADD_SIZE)
+    assert migrate().endswith("Applying shop.0002_step... OK\n")
+    assert read_status()["rollouts"][0]["id"] == 1
+    assert migrate("shop", "0001").endswith("Unapplying shop.0002_step... OK\n")
