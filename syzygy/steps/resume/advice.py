@@ -11,6 +11,10 @@ _UNTRUSTED = (
     "The journal's entry has no valid signature. Either SECRET_KEY has changed, or the "
     "entry is forged. Its SQL is untrusted, so don't run it."
 )
+_RESTORE_KEY = (
+    "If you have rotated SECRET_KEY, add the old key to SECRET_KEY_FALLBACKS, and run "
+    "the command again."
+)
 
 
 class CannotResume(CommandError):
@@ -40,8 +44,7 @@ def refuse_untrusted_temporary_change(point: ResumePoint) -> CannotResume:
         "A temporary change was interrupted, and can't be completed. " + reason,
         "According to the entry, these statements remain:",
         *_format_statements(point.progress.current.remaining),
-        "If you have rotated SECRET_KEY, add the old key to SECRET_KEY_FALLBACKS, and "
-        "run the command again.",
+        _RESTORE_KEY,
         "Otherwise compare the tables with the models, and restore by hand any foreign "
         f"key or index that is missing. {_advise_deletion(point)}",
     ]
@@ -65,7 +68,7 @@ def refuse_current_operation(point: ResumePoint, *, is_edited: bool) -> CannotRe
         fixes = ["To keep these changes, restore that operation in the file."]
     else:
         problem = "Django can't write the remaining statements again"
-        fixes = ["If you have rotated SECRET_KEY, add it to SECRET_KEY_FALLBACKS."]
+        fixes = [_RESTORE_KEY]
     current = point.progress.current
     if point.is_trusted and current.tables:
         statements = pluralize(len(current.ran), "statement")
