@@ -156,6 +156,37 @@ def test_baseline_is_offered_to_a_project_with_history(
     assert "BASELINE" not in found
 
 
+def test_first_check_has_the_baseline_and_a_line_for_each_migration(
+    shop: Project, settings: Any
+) -> None:
+    shop.add("shop", "0003_old", MIXED)
+    shop.add("shop", "0004_old", [migrations.RenameField("Book", "price", "cost")])
+    _, _, errors = check(tags=["syzygy"]).partition("ERRORS:\n")
+    lines = errors.strip().splitlines()
+    assert lines[1].startswith("If all migrations up to these are deployed")
+    assert lines[2] == 'MIGRATION_STAGES_BASELINE = {"shop": "0004_old"}'
+    assert lines[4:7] == [
+        '"check_migrations --all" says how.',
+        "shop.0003_old: (syzygy.E001) No stage is safe: ambiguous-stage.",
+        "shop.0004_old: (syzygy.E001) No stage is safe: rename-field.",
+    ]
+    assert "HINT" not in errors
+    details = check_migrations("--all")
+    assert 'add db_column="price"' in details
+    assert details.count("To accept these risks") == 1
+
+    settings.MIGRATION_STAGES_BASELINE = {"shop": "0003_old"}
+    assert 'add db_column="price"' in check()
+
+
+def test_all_fixes_come_before_the_way_to_accept_the_risks(shop: Project) -> None:
+    rename = migrations.RenameField("Book", "price", "cost")
+    shop.add("shop", "0003_new", [RENAME, rename])
+    fixes, _, acceptance = check().partition("To accept these risks")
+    assert fixes.count("HINT") == 2
+    assert "The old release may fail" in acceptance
+
+
 def test_baseline_exempts_its_ancestors_but_no_branch_merged_later(
     shop: Project, settings: Any
 ) -> None:

@@ -13,7 +13,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.exceptions import InconsistentMigrationHistory
 
 from syzygy.exceptions import StageError
-from syzygy.lint.accepting import describe_acceptance
+from syzygy.lint.accepting import describe_acceptances, find_acceptances
 from syzygy.lint.problems import describe_errors, find_errors, report_problems
 from syzygy.planning import refusals
 from syzygy.planning.pre_deploy import PreDeployPlanner
@@ -70,10 +70,10 @@ def _refuse_all_problems(planner: PreDeployPlanner) -> None:
     findings = [*findings, *problems]
     if not findings:
         return
-    paragraphs = [*describe_errors(schedule, findings), *_preview_refusals(planner)]
-    acceptance = describe_acceptance(loader, schedule, planner.connection)
-    if acceptance:
-        paragraphs.append(acceptance)
+    paragraphs = [describe_errors(schedule, findings), *_preview_refusals(planner)]
+    acceptances = find_acceptances(loader, schedule, planner.connection)
+    if acceptances:
+        paragraphs.append(describe_acceptances(acceptances))
     paragraphs.append("Nothing was applied.")
     refusal = CommandError("\n\n".join(paragraphs))
     refusals.note_causes(refusal, planner.journal, loader, planner.selection)

@@ -1,9 +1,8 @@
 """Say what a project has to write to deploy a rollout despite its errors."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.migrations import Migration
 from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.loader import MigrationLoader
 
@@ -11,9 +10,10 @@ from syzygy import conf
 from syzygy.constants import Stage
 from syzygy.lint.checks import ATOMIC_BACKFILL
 from syzygy.lint.copies import COPY_THEN_DROP
-from syzygy.lint.findings import group_by_migration, shorten
+from syzygy.lint.findings import Acceptance, Finding, group_by_migration, shorten
 from syzygy.lint.linter import lint, select_own
 from syzygy.lint.source import get_path
+from syzygy.stages.decision import RESTRICTION_CODES, JudgedMigration
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.ordering import find_blockers
 from syzygy.stages.rules.verdicts import DECLARED, Verdict
@@ -22,15 +22,31 @@ from syzygy.stages.split import get_whole_key
 
 _PRE_DEPLOY = Verdict(DECLARED, Stage.PRE_DEPLOY, "The migration declares this stage.")
 
+_OLD_RELEASE_FAILS = "The old release may fail until it is replaced."
+_NEW_RELEASE_FAILS = 'The new release may fail until "migrate" has run.'
+_DROPPED_IN_USE = (
+    "A column or table is dropped while the old release uses it. "
+    "The old release fails on it until it is replaced."
+)
+_WRITES_REJECTED = "The database may reject writes of the old release."
+# What a project gives up by ignoring an error that isn't about an operation's stage.
+_RISKS_BY_CODE = {
+    COPY_THEN_DROP: "What the old release writes after a data migration is lost.",
+    "nulls-not-filled": '"migrate" fails if the old release has inserted a NULL.',
+    "undeclared-stage": (
+        "The preceding data migration misses the rows that the old release writes "
+        "after it."
+    ),
+}
 
-def describe_acceptance(
+
+def find_acceptances(
     loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
-) -> str:
+) -> list[Acceptance]:
     """Return all stages, comments and settings that accept the errors of a schedule.
 
     The migrations in question then run before the rollout, like a plain ``migrate``.
-    That includes the errors which only these stages cause. Return "" if nothing can be
-    accepted.
+    That includes the errors which only these stages cause.
     """
     pre_deploy = _find_migrations_to_declare(loader.graph, schedule)
     own_migrations = []
@@ -48,27 +64,28 @@ def describe_acceptance(
     )
 
     own_keys = {judged.key for judged in own_migrations}
-    lines: list[str] = []
-    overrides = []
+    acceptances = []
     for judged in schedule.judged:
         migration = judged.migration
-        codes = sorted({finding.code for finding in errors.get(str(migration), [])})
-        needs_stage = judged.key in pre_deploy
+        ignored = errors.get(str(migration), [])
+        is_declared = judged.key in pre_deploy
         # A stage in the file would have no effect next to an override.
         is_editable = judged.key in own_keys and not conf.get_override(*judged.key)
-        if needs_stage and not is_editable:
-            overrides.append(f'    "{migration}": Stage.PRE_DEPLOY,')
-            needs_stage = False
-            codes = [code for code in codes if code == COPY_THEN_DROP]
-        if codes or needs_stage:
-            lines += _describe_edit(migration, codes, needs_stage=needs_stage)
-    if overrides:
-        lines += ["In MIGRATION_STAGES_OVERRIDE, in the settings:", *overrides]
-    if pre_deploy:
-        lines.append('Stage needs "from syzygy import Stage".')
-    if not lines:
-        return ""
-    return "\n".join(["To accept these risks instead, write the following.", *lines])
+        needs_override = is_declared and not is_editable
+        codes = {finding.code for finding in ignored}
+        if needs_override:
+            codes &= {COPY_THEN_DROP}
+        if codes or is_declared:
+            acceptance = Acceptance(
+                migration=str(migration),
+                path=get_path(migration.__module__),
+                codes=sorted(codes),
+                needs_stage=is_declared and is_editable,
+                needs_override=needs_override,
+                risks=_find_risks(judged, verdicts[judged.key].stage, ignored),
+            )
+            acceptances.append(acceptance)
+    return acceptances
 
 
 def _find_migrations_to_declare(
@@ -92,12 +109,63 @@ def _find_migrations_to_declare(
     return pre_deploy
 
 
-def _describe_edit(
-    migration: Migration, codes: Sequence[str], *, needs_stage: bool
-) -> Iterator[str]:
-    path = shorten(get_path(migration.__module__))
-    yield f"In the class Migration of {path}:"
-    if codes:
-        yield f"    # syzygy: ignore[{', '.join(codes)}] Your reason."
-    if needs_stage:
+def _find_risks(
+    judged: JudgedMigration, stage: Stage | None, ignored: Iterable[Finding]
+) -> dict[str, list[str]]:
+    """Return the ``risks`` of an :class:`Acceptance` for a migration in a stage."""
+    is_pre_deploy = stage is not Stage.POST_DEPLOY
+    failure = _OLD_RELEASE_FAILS if is_pre_deploy else _NEW_RELEASE_FAILS
+    risks: dict[str, list[str]] = {}
+    for (_, verdict), drops in zip(judged.operations, judged.drops, strict=True):
+        if verdict.safe and verdict.needs in {None, stage}:
+            continue
+        if drops and is_pre_deploy:
+            risks.setdefault(_DROPPED_IN_USE, []).extend(str(drop) for drop in drops)
+        elif verdict.safe and verdict.codes & RESTRICTION_CODES and is_pre_deploy:
+            risks[_WRITES_REJECTED] = []
+        else:
+            risks.setdefault(failure, []).extend(verdict.renamed_tables)
+    for finding in ignored:
+        if finding.code in _RISKS_BY_CODE:
+            risks[_RISKS_BY_CODE[finding.code]] = []
+    return risks or {failure: []}
+
+
+def describe_acceptances(acceptances: Sequence[Acceptance]) -> str:
+    """Return what to write to accept errors, and then what the project gives up."""
+    lines = ["To accept these risks instead, write the following."]
+    overrides = []
+    for acceptance in acceptances:
+        if acceptance.codes or acceptance.needs_stage:
+            lines += _describe_edit(acceptance)
+        if acceptance.needs_override:
+            overrides.append(f'    "{acceptance.migration}": Stage.PRE_DEPLOY,')
+    if overrides:
+        lines += ["In MIGRATION_STAGES_OVERRIDE, in the settings:", *overrides]
+    if overrides or any(acceptance.needs_stage for acceptance in acceptances):
+        lines.append('Stage needs "from syzygy import Stage".')
+    lines += _describe_risks(acceptances)
+    return "\n".join(lines)
+
+
+def _describe_edit(acceptance: Acceptance) -> Iterator[str]:
+    yield f"In the class Migration of {shorten(acceptance.path)}:"
+    if acceptance.codes:
+        yield f"    # syzygy: ignore[{', '.join(acceptance.codes)}] Your reason."
+    if acceptance.needs_stage:
         yield "    stage = Stage.PRE_DEPLOY"
+
+
+def _describe_risks(acceptances: Iterable[Acceptance]) -> Iterator[str]:
+    places: dict[str, list[str]] = {}
+    for acceptance in acceptances:
+        for risk, names in acceptance.risks.items():
+            place = acceptance.migration
+            if names:
+                place += f": {', '.join(dict.fromkeys(names))}"  # Without duplicates.
+            places.setdefault(risk, []).append(place)
+    yield "You then accept these consequences:"
+    for risk, migrations in places.items():
+        yield f"  {risk}"
+        for migration in migrations:
+            yield f"    {migration}"

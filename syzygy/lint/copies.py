@@ -62,14 +62,22 @@ class LostCopy(NamedTuple):
     @property
     def fix(self) -> str:
         """What to write instead."""
+        return self._describe_fix(self.copy.migration.name, str(self.drop))
+
+    @property
+    def general_fix(self) -> str:
+        """The fix, in words that also suit other lost copies."""
+        return self._describe_fix("the data migration", "what is dropped")
+
+    def _describe_fix(self, copy: str, dropped: str) -> str:
         second_copy = (
             "a migration with stage = Stage.POST_DEPLOY before the drop, and there "
-            f"{_SECOND_COPY} That migration has to name {self.drop} in code that "
+            f"{_SECOND_COPY} That migration has to name {dropped} in code that "
             "Syzygy can read."
         )
         if self.obstacle:
             return (
-                f"If {self.copy.migration.name} copies {self.drop}, add {second_copy}\n"
+                f"If {copy} copies {dropped}, add {second_copy}\n"
                 f'If it doesn\'t, write "# syzygy: ignore[{COPY_THEN_DROP}]" in it.'
             )
         new_name = self._find_new_field()

@@ -1,9 +1,11 @@
 """What ``check_migrations`` and ``rehearse`` find, and how a finding reads as text."""
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from textwrap import indent
+from operator import attrgetter
+
+from syzygy.utils.advice import Place, group_places
 
 
 @dataclass(frozen=True)
@@ -19,6 +21,10 @@ class Finding:
     # The identifier for "--explain" and for ignore comments, such as "long-lock". The
     # linter sets the check's identifier, unless the check has set another one.
     code: str = ""
+    # The reason and the fix with general terms in place of names, if these exist. A
+    # text report uses them to give one piece of advice for several findings.
+    general_reason: str = ""
+    general_fix: str = ""
 
     # source.locate() sets the remaining fields.
     operation: str = ""  # The result of Operation.describe().
@@ -55,13 +61,28 @@ class MigrationSummary:
 
 
 @dataclass(frozen=True)
+class Acceptance:
+    """What a project has to write to accept the errors of one migration."""
+
+    migration: str
+    path: str
+    # The finding codes for an ignore comment.
+    codes: list[str]
+    # Whether the migration has to become pre-deploy: in its file, or in the settings.
+    needs_stage: bool
+    needs_override: bool
+    # Each consequence, with the fields and tables that it concerns, if they are known.
+    risks: dict[str, list[str]]
+
+
+@dataclass(frozen=True)
 class Report:
     """The result of ``check_migrations``, with a summary of each checked migration."""
 
     findings: list[Finding]
     summaries: list[MigrationSummary]
-    # For each rollout with errors, what has to be written to accept them.
-    acceptances: list[str] = field(default_factory=list)
+    # What has to be written to accept the errors.
+    acceptances: list[Acceptance] = field(default_factory=list)
 
     @property
     def errors(self) -> list[Finding]:
@@ -82,13 +103,29 @@ def shorten(path: str) -> str:
     return relative_path
 
 
-def describe(finding: Finding) -> str:
-    """Return a finding as text for a terminal."""
+def describe_by_cause(findings: Iterable[Finding]) -> Iterator[str]:
+    """Yield paragraphs with all findings, and with each piece of advice only once.
+
+    The errors come last, where a terminal leaves them in sight.
+    """
+    causes: dict[tuple[bool, str], list[Finding]] = {}
+    for finding in sorted(findings, key=attrgetter("is_error", "path", "line")):
+        causes.setdefault((finding.is_error, finding.code), []).append(finding)
+    for similar in causes.values():
+        is_general = len({finding.fix for finding in similar}) > 1
+        places = [_get_place(finding, is_general=is_general) for finding in similar]
+        for texts in group_places(places):
+            yield "\n".join(texts)
+
+
+def _get_place(finding: Finding, *, is_general: bool) -> Place:
     heading = f"{finding.level}[{finding.code}] {finding.operation}"
     if finding.path:
         heading = f"{shorten(finding.path)}:{finding.line}: {heading}"
-    details = indent(finding.details, "    ")
-    return f"{heading}\n{details}"
+    if is_general and finding.general_fix:
+        reason = finding.general_reason or finding.reason
+        return Place(heading, reason, finding.general_fix)
+    return Place(heading, finding.reason, finding.fix)
 
 
 def group_by_migration(findings: Iterable[Finding]) -> dict[str, list[Finding]]:

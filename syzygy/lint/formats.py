@@ -5,22 +5,16 @@ import json
 import os
 from collections.abc import Callable, Sequence
 
-from syzygy.lint.findings import (
-    Finding,
-    MigrationSummary,
-    Report,
-    describe,
-    group_by_migration,
-)
+from syzygy.lint.accepting import describe_acceptances
+from syzygy.lint.findings import Finding, MigrationSummary, Report, describe_by_cause
 from syzygy.utils.output import pluralize
 
 
 def as_text(report: Report) -> str:
-    """Return the findings of each migration, and then the totals."""
-    paragraphs = []
-    for findings in group_by_migration(report.findings).values():
-        paragraphs += [describe(finding) for finding in findings]
-    paragraphs += report.acceptances
+    """Return the findings by cause, how to accept the errors, and the totals."""
+    paragraphs = list(describe_by_cause(report.findings))
+    if report.acceptances:
+        paragraphs.append(describe_acceptances(report.acceptances))
     paragraphs.append(_describe_totals(report))
     return "\n\n".join(paragraphs)
 

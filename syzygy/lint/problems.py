@@ -1,16 +1,21 @@
 """All problems of a rollout: the findings of the checks, and those of its schedule."""
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import Migration
 from django.db.migrations.loader import MigrationLoader
 
 from syzygy.exceptions import AmbiguousStage
-from syzygy.lint.findings import Finding, describe, group_by_migration
+from syzygy.lint.findings import Finding, describe_by_cause, group_by_migration
 from syzygy.lint.linter import lint, select_own
 from syzygy.lint.source import locate
 from syzygy.stages.rules.verdicts import AMBIGUOUS
 from syzygy.stages.schedule import Problem, Schedule
+
+# The headline of a refusal names up to this many migrations.
+_NAMES_IN_HEADLINE = 3
 
 
 def find_errors(
@@ -39,17 +44,36 @@ def report_problems(
         if (str(problem.migration), error.fix) in reported:
             continue
         code = AMBIGUOUS if isinstance(error, AmbiguousStage) else "ambiguous-plan"
-        finding = Finding(error.reason, error.fix, is_error=True, code=code)
+        finding = Finding(
+            error.reason,
+            error.fix,
+            is_error=True,
+            code=code,
+            general_reason=_generalize(error.reason, problem.migration),
+            general_fix=_generalize(error.fix, problem.migration),
+        )
         yield from locate([finding], problem.migration, may_ignore=may_ignore)
 
 
-def describe_errors(schedule: Schedule, errors: Iterable[Finding]) -> Iterator[str]:
-    """Yield a paragraph for each error, under a heading for each migration."""
-    groups = group_by_migration(errors)
+def _generalize(text: str, migration: Migration) -> str:
+    """Return a text about a migration without the name of that migration."""
+    name = re.escape(str(migration)) + r"\b( \(first part\))?"
+    text = re.sub(rf"^{name}", "This migration", text)
+    text = re.sub(rf"\b{name}", "this migration", text)
+    # Each piece of advice needs a line of its own.
+    return text.replace(". If ", ".\nIf ")
+
+
+def describe_errors(schedule: Schedule, errors: Sequence[Finding]) -> str:
+    """Return the headline of a refusal, followed by the errors by cause."""
+    names = group_by_migration(errors)
+    outcomes = []
     for judged in schedule.judged:
-        name = str(judged.migration)
-        if name not in groups:
-            continue
-        outcome = "refused" if judged.verdict.safe else "no stage is safe"
-        paragraphs = "\n\n".join(describe(finding) for finding in groups[name])
-        yield f"{name}: {outcome}.\n{paragraphs}"
+        if str(judged.migration) in names:
+            outcome = "refused" if judged.verdict.safe else "no stage is safe"
+            outcomes.append(f"{judged.migration}: {outcome}.")
+    headline = " ".join(outcomes)
+    if len(outcomes) > _NAMES_IN_HEADLINE:
+        headline = f"{len(outcomes)} migrations are refused, with {len(errors)} errors."
+    paragraphs = "\n\n".join(describe_by_cause(errors))
+    return f"{headline}\n{paragraphs}"

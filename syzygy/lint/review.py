@@ -10,7 +10,7 @@ from syzygy import conf
 from syzygy.backends import get_backend
 from syzygy.constants import Stage
 from syzygy.lint import locks
-from syzygy.lint.accepting import describe_acceptance
+from syzygy.lint.accepting import find_acceptances
 from syzygy.lint.edited import find_edited_migrations
 from syzygy.lint.findings import Finding, MigrationSummary, Report, group_by_migration
 from syzygy.lint.git import find_new
@@ -124,9 +124,8 @@ class _Review:
         self._add_migrations(rollout, schedule.verdicts, findings)
         if any(finding.is_error for finding in findings):
             schedule = schedule._replace(problems=problems)
-            acceptance = describe_acceptance(self.loader, schedule, self.connection)
-            if acceptance:
-                self.report.acceptances.append(acceptance)
+            acceptances = find_acceptances(self.loader, schedule, self.connection)
+            self.report.acceptances.extend(acceptances)
 
     def _add_migrations(
         self,

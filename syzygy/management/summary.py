@@ -145,8 +145,7 @@ class Summary:
         from syzygy.lint.linter import find_warnings
 
         for warning in find_warnings(schedule, self.planner.connection):
-            text = warning.replace("\n", "\n  ")
-            self._print_warning(f"WARNING: {text}")
+            self._print_warning(f"WARNING: {warning}")
 
     def warn_of_postponed_locks(self) -> None:
         """Before the rollout, print the long locks of the post-deploy stage."""

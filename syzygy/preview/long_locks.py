@@ -3,7 +3,6 @@
 from collections.abc import Iterator, Sequence
 from copy import copy
 from dataclasses import replace
-from textwrap import indent
 
 from django.core.management import CommandError
 from django.db.migrations.exceptions import IrreversibleError
@@ -15,7 +14,10 @@ from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_key
 from syzygy.steps.database import Database
 from syzygy.steps.step import Step
+from syzygy.utils.advice import Place, describe_places
 from syzygy.utils.output import say
+
+_WILL_REFUSE = '"migrate" will refuse the lock without --allow-long-locks.'
 
 
 class LongLockGuard:
@@ -42,8 +44,7 @@ class LongLockGuard:
             # The command is about to fail with this error, if the preview is right.
             return
         self._raise_if_refused(plan, outcome="Nothing was applied.")
-        for planned in plan:
-            self._warn(planned)
+        self._warn(plan)
 
     def check_step(self, planned: PlannedStep) -> None:
         """Raise ``CommandError`` if the next step takes a refused lock.
@@ -51,40 +52,41 @@ class LongLockGuard:
         That can happen after :meth:`check_plan`, as the result of an earlier step.
         """
         self._raise_if_refused([planned], outcome="The steps before this one have run.")
-        self._warn(planned)
+        self._warn([planned])
 
     def _raise_if_refused(self, plan: Sequence[PlannedStep], outcome: str) -> None:
         locks = describe_refused_locks(plan)
         if locks:
             raise CommandError(f"{locks}\n{outcome}")
 
-    def _warn(self, planned: PlannedStep) -> None:
-        step = planned.step
-        for lock in planned.long_locks:
-            key = step.owner, lock.table
-            if key not in self._warned_of:
-                self._warned_of.add(key)
-                description = _describe(lock, step)
-                say(f"  WARNING: {description}")
+    def _warn(self, plan: Sequence[PlannedStep]) -> None:
+        places = []
+        for planned in plan:
+            for lock in planned.long_locks:
+                key = planned.step.owner, lock.table
+                if key not in self._warned_of:
+                    self._warned_of.add(key)
+                    places.append(_get_place("  WARNING: ", lock, planned.step))
+        for text in describe_places(places):
+            say(text)
 
 
 def describe_refused_locks(plan: Sequence[PlannedStep]) -> str:
     """Return the message about the locks above the limit, or "" if there are none."""
-    refusals = []
+    places = []
     for planned in plan:
-        for lock in planned.long_locks:
-            if lock.is_refused:
-                description = _describe(lock, planned.step)
-                refusals.append(f"  {description}")
-    if not refusals:
+        refused = [lock for lock in planned.long_locks if lock.is_refused]
+        places += [_get_place("  ", lock, planned.step) for lock in refused]
+    if not places:
         return ""
-    locks = "\n".join(refusals)
+    locks = "\n".join(describe_places(places))
     return (
         "A step would block a table that is larger than MIGRATION_LONG_LOCK_LIMIT:\n"
         f"{locks}\n"
         'To accept the lock, run the command with "--allow-long-locks" while few '
         'clients use the table, or add "allow_long_locks = True" to the class of '
-        "the migration."
+        "the migration. Queries that the lock blocks then wait until the step has "
+        "finished."
     )
 
 
@@ -115,15 +117,14 @@ def find_postponed_locks(pre_deploy: Planner, *, has_run: bool) -> list[PlannedS
 
 def describe_postponed_locks(plan: Sequence[PlannedStep]) -> Iterator[str]:
     """Yield a warning for each long lock that :func:`find_postponed_locks` returns."""
+    places = []
     for planned in plan:
         for lock in planned.long_locks:
-            description = _describe(lock, planned.step)
-            warning = f"After the rollout, {description}"
+            place = _get_place("After the rollout, ", lock, planned.step)
             if lock.is_refused:
-                warning += (
-                    '\n    "migrate" will refuse the lock without --allow-long-locks.'
-                )
-            yield warning
+                place = place._replace(advice=f"{place.advice}\n{_WILL_REFUSE}")
+            places.append(place)
+    yield from describe_places(places)
 
 
 def _plan_post_deploy(pre_deploy: Planner) -> list[PlannedStep]:
@@ -134,7 +135,6 @@ def _plan_post_deploy(pre_deploy: Planner) -> list[PlannedStep]:
     return make_plan(post_deploy, validates=False)
 
 
-def _describe(lock: LongLock, step: Step) -> str:
+def _get_place(prefix: str, lock: LongLock, step: Step) -> Place:
     title = step.migration or step.description
-    remedy = indent(lock.remedy, "    ")
-    return f"{title}: {lock.sentence}\n{remedy}"
+    return Place(f"{prefix}{title}: {lock.sentence}", advice=lock.remedy)

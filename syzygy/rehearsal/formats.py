@@ -1,6 +1,6 @@
 """The formats in which ``rehearse`` reports its result."""
 
-from syzygy.lint.findings import describe
+from syzygy.lint.findings import describe_by_cause
 from syzygy.lint.formats import annotate_for_github
 from syzygy.rehearsal.releases import NOT_TESTED
 from syzygy.rehearsal.run import Rehearsal, count_problems
@@ -15,8 +15,8 @@ def as_text(rehearsal: Rehearsal) -> str:
         lines.append("Rehearsal:")
         lines += [f"  {line}" for line in rehearsal.log]
         lines.append("")
-    for finding in rehearsal.findings:
-        lines += [describe(finding), ""]
+    for paragraph in describe_by_cause(rehearsal.findings):
+        lines += [paragraph, ""]
     lines += rehearsal.notes
     lines.append(_describe_total(rehearsal))
     return "\n".join(lines)

@@ -32,7 +32,7 @@ def find_errors(message: str) -> list[tuple[str, str]]:
     return re.findall(r"(\d+)_step\.py:\d+: error\[([\w-]+)\]", message)
 
 
-def test_all_problems_are_reported_by_migration(shop: Books) -> None:
+def test_all_problems_are_reported_by_cause(shop: Books) -> None:
     write(shop, 2, DROP_VIEW)
     write(shop, 3, f"{ADD}, {DROP}")
     write(shop, 4, VIEW)
@@ -40,8 +40,8 @@ def test_all_problems_are_reported_by_migration(shop: Books) -> None:
     for message in (check_migrations(), refusal()):
         assert find_errors(message) == [
             ("0002", "ambiguous-stage"),
-            ("0003", "undeclared-stage"),
             ("0003", "ambiguous-stage"),
+            ("0003", "undeclared-stage"),
             ("0004", "ambiguous-plan"),
             ("0005", "rename-field"),
             ("0005", "rename-table"),

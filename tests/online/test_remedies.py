@@ -232,3 +232,13 @@ def test_plan_announces_no_rewrite_of_a_column_that_is_already_wide(
     assert migrate("--pre-deploy", "--plan").count("is rewritten") == 1
     migrate("--pre-deploy", "--allow-long-locks")
     migrate()
+
+
+def test_remedy_for_several_locks_is_given_once(shop: Books, settings: Any) -> None:
+    for number in (2, 3, 4):
+        write(shop, number, INDEX.replace("by_title", f"index_{number}"), NOT_ATOMIC)
+    message = refusal()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 10**9
+    for text in (message, check_migrations(), migrate()):
+        assert text.count("Remove atomic = False") == 1
+        assert all(f"000{number}_step" in text for number in (2, 3, 4))

@@ -1,0 +1,110 @@
+"""A report on many migrations gives each piece of advice once."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+import pytest
+from django.db.models import IntegerField
+
+from tests.support.books import Books, migrate
+from tests.support.sources import check_migrations, refusal, write
+
+NAMES = ["a", "b", "c", "d"]
+
+
+@pytest.fixture
+def shop(books: Books) -> Books:
+    fields: dict[str, Any] = {name: IntegerField(null=True) for name in NAMES}
+    books.deploy("'a', 1, 2, 3, 4", **fields)
+    return books
+
+
+def write_each(shop: Books, operations: str, attributes: str = "") -> None:
+    """Write a migration for each field, with its name in place of X."""
+    for number, name in enumerate(NAMES, start=2):
+        write(shop, number, operations.replace("X", name), attributes)
+
+
+def add(name: str) -> str:
+    return f'm.AddField("book", "{name}", models.IntegerField(null=True))'
+
+
+COPY = f'{add("new_X")}, m.RunSQL("UPDATE shop_book SET new_X = X", "")'
+DROP = 'm.RemoveField("book", "X")'
+
+
+@pytest.mark.parametrize(
+    ("operations", "attributes", "code", "advice"),
+    [
+        (DROP, "stage = Stage.PRE_DEPLOY", "wrong-stage", "Move the operation"),
+        ('m.RenameField("book", "X", "X2")', "", "rename-field", "To rename the"),
+        (f"{add('X2')}, {DROP}", "", "ambiguous-stage", "Split the migration"),
+        (
+            f"{COPY}, {DROP}",
+            "stage = Stage.PRE_DEPLOY",
+            "copy-then-drop",
+            "Don't run the first copy again",
+        ),
+    ],
+)
+def test_advice_appears_once_and_machines_get_it_for_each_place(
+    shop: Books, operations: str, attributes: str, code: str, advice: str
+) -> None:
+    write_each(shop, operations, attributes)
+    message = refusal()
+    assert message.startswith("4 migrations are refused, with ")
+    for text in (message, check_migrations()):
+        assert text.count(advice) == 1
+        assert text.index(advice) < text.index("To accept these risks")
+        numbers = re.findall(rf"000(\d)_step.py:\d+: error\[{code}\]", text)
+        assert numbers == ["2", "3", "4", "5"]
+    issues = json.loads(check_migrations("--format", "gitlab"))
+    descriptions = [
+        item["description"] for item in issues if item["check_name"] == code
+    ]
+    assert [advice in description for description in descriptions] == [True] * 4
+
+
+def test_each_place_keeps_its_own_advice(shop: Books) -> None:
+    write_each(shop, 'm.RenameField("book", "X", "X2")')
+    pattern = (
+        r"Rename field (\w) on book to \w2\n    Keep the column: add db_column=\"\1\""
+    )
+    assert re.findall(pattern, refusal()) == NAMES
+
+
+def test_migrations_with_the_same_dependency_share_the_advice(shop: Books) -> None:
+    write(shop, 2, DROP.replace("X", "a"))
+    for number in (3, 4, 5):
+        view = f'm.RunSQL("CREATE VIEW view_{number} AS SELECT 1 AS n", "")'
+        write(shop, number, view)
+    assert refusal().count("Deploy shop.0002_step in a rollout before") == 1
+
+
+def test_errors_come_last(shop: Books) -> None:
+    write(shop, 2, 'm.RenameField("book", "a", "a2")')
+    write(shop, 3, 'm.RunSQL("UPDATE shop_book SET c = 1")')
+    report = check_migrations()
+    assert report.rindex("warning[") < report.index("error[")
+
+
+def test_acceptance_says_what_it_gives_up(shop: Books) -> None:
+    write(shop, 2, f"{COPY}, {DROP}".replace("X", "a"))
+    _, _, consequences = refusal().partition("You then accept these consequences:")
+    assert "dropped while the old release uses it" in consequences
+    assert "shop.0002_step: shop.book.a\n" in consequences
+    assert "writes after a data migration is lost" in consequences
+
+
+def test_warnings_of_migrate_give_their_advice_once(
+    shop: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    write(shop, 2, ", ".join(COPY.replace("X", name) for name in NAMES))
+    write(shop, 3, ", ".join(DROP.replace("X", name) for name in NAMES))
+    output = migrate("--pre-deploy")
+    assert output.count("The drop destroys these values.") == 4
+    assert output.count("Don't run the first copy again") == 1
