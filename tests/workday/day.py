@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Callable
 from contextlib import closing
 from copy import deepcopy
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 
@@ -48,6 +49,12 @@ EVERYDAY = Theme(
     kinds=[*SCALARS, Kind.CHAR_10, Kind.INTEGER, Kind.INTEGER],
     pull_request_counts=[1],
     focus=0.5,
+)
+# Changes of both stages, which "makemigrations --update" is asked to put in one file.
+SECOND_THOUGHTS = replace(
+    EVERYDAY,
+    weights={changes.AddField: 3, changes.RemoveField: 3, changes.ToggleUnique: 1},
+    focus=0,
 )
 
 
@@ -135,9 +142,14 @@ class Day:
 
     def update_migration(self) -> None:
         """Add a second change to a migration that isn't applied yet."""
+        models = self.project.design.get_models()
+        if not models:
+            return
+        model = self.random.choice(models)
+        theme = replace(SECOND_THOUGHTS, model_names=[model.name])
         self._start_branch()
-        self._change_models()
-        self._change_models("--update")
+        self._change_models(theme=theme)
+        self._change_models("--update", theme=theme)
         self._run("migrate")
 
     def regenerate_migration(self) -> None:
@@ -150,7 +162,7 @@ class Day:
         self.work()
 
     def switch_branch(self) -> None:
-        """Check out a recent branch, with or without reverting this one first."""
+        """Go on with a recent branch, with or without reverting this one first."""
         if not self.branches:
             return
         other = self.random.choice(self.branches[-4:])
@@ -159,6 +171,7 @@ class Day:
         self.branches.append(self.project)
         self.project = other
         self._run("migrate")
+        self.work()
 
     def merge_branch(self) -> None:
         """Merge the branch of a colleague, who has added a field."""
@@ -216,16 +229,19 @@ class Day:
         self.branches.append(self.project)
         self.project = self._copy(self.project)
 
-    def _change_models(self, *options: str) -> None:
+    def _change_models(self, *options: str, theme: Theme = EVERYDAY) -> None:
         """Invent a change, and write its migration with these options."""
+        self.team.theme = theme
         self.team.design = deepcopy(self.project.design)
         [pull_request] = self.team.invent_release()
         self._merge(pull_request, *options)
 
     def _merge(self, pull_request: PullRequest, *options: str) -> None:
         self.project.merge(pull_request, *options)
-        # runserver and test run the checks, too.
-        self._run_with_syzygy("check")
+        # runserver and test run the checks, too. This tag has only those of Syzygy.
+        report = self._execute("check", "--tag", "migrations", is_plain=False)
+        if report.status is not Status.SUCCEEDED:
+            raise Stop(Outcome.COMMAND, f"check: {report.error}")
 
     def _revert_to(self, other: Project) -> None:
         """Revert the migrations that another branch doesn't have."""

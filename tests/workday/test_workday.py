@@ -7,7 +7,7 @@ from tests.support import ROOT
 
 
 def test_day_is_the_same_with_and_without_syzygy() -> None:
-    command = [sys.executable, "-m", "tests.workday", "--seeds", "0,1"]
+    command = [sys.executable, "-m", "tests.workday", "--seeds", "0,3"]
     process = subprocess.run(
         command, cwd=ROOT, capture_output=True, text=True, check=False
     )
