@@ -7,7 +7,7 @@ from django.db.migrations import Migration
 from django.utils.text import capfirst
 
 from syzygy.backends.statements import TableSize
-from syzygy.preview.plan import PlannedStep, TableEffect
+from syzygy.preview.plan import LongLock, PlannedStep, TableEffect
 from syzygy.steps.step import Step, StepKind
 from syzygy.utils.output import format_bytes, pluralize
 from syzygy.utils.sql.locks import NO_LOCK, Blocks, Work
@@ -33,6 +33,8 @@ def as_text(plan: Sequence[PlannedStep], *, is_complete: bool) -> Iterator[str]:
     number_width = len(str(len(plan)))
     indent = " " * (number_width + 6)
     numbers_by_caveat = defaultdict(list)
+    # The number of the step that shows each remedy. Later steps refer to that step.
+    shown_remedies: dict[str, int] = {}
     for number, planned in enumerate(plan, start=1):
         step = planned.step
         label = f"  {number:{number_width}}."
@@ -42,8 +44,10 @@ def as_text(plan: Sequence[PlannedStep], *, is_complete: bool) -> Iterator[str]:
                 numbers_by_caveat[caveat].append(number)
             continue
         yield f"{label} {_get_title(step, step.description)}"
-        for line in _describe_step(planned):
+        for line in _describe_step(planned, shown_remedies):
             yield indent + line
+        for lock in planned.long_locks:
+            shown_remedies.setdefault(lock.remedy, number)
         if is_complete:
             for line in _format_statements(step):
                 yield indent + line
@@ -147,15 +151,15 @@ def _format_section(heading: str, items: Sequence[str]) -> Iterator[str]:
         yield f"    {item}"
 
 
-def _describe_step(planned: PlannedStep) -> Iterator[str]:
+def _describe_step(
+    planned: PlannedStep, shown_remedies: Mapping[str, int]
+) -> Iterator[str]:
     step = planned.step
     if step.kind is not StepKind.JOURNAL:
         for effect in planned.effects:
             yield describe_effect(effect)
     for lock in planned.long_locks:
-        yield f"WARNING: {lock.sentence}"
-        for line in lock.remedy.splitlines():
-            yield f"  {line}"
+        yield from _describe_long_lock(lock, shown_remedies)
     if planned.is_refused:
         yield "WARNING: migrate refuses this step without --allow-long-locks."
     if step.is_destructive:
@@ -166,6 +170,17 @@ def _describe_step(planned: PlannedStep) -> Iterator[str]:
     if planned.caveats:
         reasons = ", and ".join(planned.caveats)
         yield f"The SQL may differ, because {reasons}."
+
+
+def _describe_long_lock(
+    lock: LongLock, shown_remedies: Mapping[str, int]
+) -> Iterator[str]:
+    yield f"WARNING: {lock.sentence}"
+    if lock.remedy in shown_remedies:
+        yield f"  See step {shown_remedies[lock.remedy]} for the remedy."
+        return
+    for line in lock.remedy.splitlines():
+        yield f"  {line}"
 
 
 def _format_statements(step: Step) -> Iterator[str]:

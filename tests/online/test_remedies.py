@@ -239,6 +239,6 @@ def test_remedy_for_several_locks_is_given_once(shop: Books, settings: Any) -> N
         write(shop, number, INDEX.replace("by_title", f"index_{number}"), NOT_ATOMIC)
     message = refusal()
     settings.MIGRATION_LONG_LOCK_LIMIT = 10**9
-    for text in (message, check_migrations(), migrate()):
+    for text in (message, check_migrations(), migrate("--plan"), migrate()):
         assert text.count("Remove atomic = False") == 1
         assert all(f"000{number}_step" in text for number in (2, 3, 4))
