@@ -21,13 +21,13 @@ from syzygy.changes.strategies.base import StrategyContext
 from syzygy.changes.translation import locate
 from syzygy.constants import Stage
 from syzygy.journal.loader import History
-from syzygy.journal.records import Entry
+from syzygy.journal.records import Entry, Kind
 from syzygy.operations import find_conversions
 from syzygy.planning import temporary
 from syzygy.planning.conversions import Synchronizer
 from syzygy.planning.migration_steps import make_alteration, make_fake_step
 from syzygy.planning.selection import Selection
-from syzygy.stages.column_types import can_store
+from syzygy.stages.column_types import can_store, get_kind
 from syzygy.stages.description import describe
 from syzygy.stages.fields import find_field, has_db_index
 from syzygy.stages.graph import MigrationKey
@@ -96,7 +96,8 @@ class Reverter:
 
         A plain ``migrate APP NAME`` then reverts ``migration`` on the schema and the
         rows that Django would have at this point. A column or a constraint that the
-        command is going to drop stays relaxed, unless the migration relies on it.
+        command is going to drop stays relaxed, unless the migration relies on it. The
+        old release may be running, so its INSERTs can still omit such a column.
         """
         selection = self.selection
         if not self._reverted or self.stage is Stage.PRE_DEPLOY or selection.undo:
@@ -112,7 +113,13 @@ class Reverter:
                 return False
             if locate(final_state, entry.key):
                 return True
-            return self._relies_on(migration, locate(schema.models, entry.key))
+            key = locate(schema.models, entry.key)
+            if self.database.backend.copies_tables:
+                return True
+            if key and key.is_field and self._lets_inserts_omit(entry, key):
+                # The server may be unable to convert the default with the column.
+                return _changes_type(key, states[migration], schema.models)
+            return _relies_on(migration, key)
 
         elements = schema.get_restored_elements(is_ending)
         yield from temporary.backfill_unique_fields(
@@ -121,20 +128,12 @@ class Reverter:
         # What the rows violate is tried again, and reported, after the last migration.
         yield from temporary.restore(self.database, schema, elements)
 
-    def _relies_on(self, migration: Migration, key: ElementKey | None) -> bool:
-        """Return whether reverting a migration may need an element as declared."""
-        if self.database.backend.copies_tables:
+    def _lets_inserts_omit(self, entry: Entry, key: ElementKey) -> bool:
+        """Return whether a temporary change is for a release that lacks a field."""
+        if entry.key.kind is Kind.TEMPORARY_DEFAULT:
             return True
-        for description in describe(migration.operations, migration.app_label):
-            for part in description.running_parts:
-                operation = part.operation
-                if part.reverse_sql or runs_project_code(operation, is_backward=True):
-                    return True
-                if not isinstance(operation, AlterField) or part.model is None:
-                    continue
-                if key == field_key(part.model, operation.name):
-                    return True
-        return False
+        migrations = self.selection.migrations
+        return any(key in _find_removed_fields(migration) for migration in migrations)
 
     def _revert(self, migration: Migration, state: ProjectState) -> Steps:
         """Revert a migration. ``state`` is the declared state before the migration.
@@ -245,6 +244,28 @@ def is_only_recorded(selection: Selection, migration: Migration) -> bool:
         return True
     is_reversible = all(operation.reversible for operation in migration.operations)
     return is_fake and not is_reversible
+
+
+def _relies_on(migration: Migration, key: ElementKey | None) -> bool:
+    """Return whether reverting a migration may need an element as declared."""
+    for description in describe(migration.operations, migration.app_label):
+        for part in description.running_parts:
+            operation = part.operation
+            if part.reverse_sql or runs_project_code(operation, is_backward=True):
+                return True
+            if not isinstance(operation, AlterField) or part.model is None:
+                continue
+            if key == field_key(part.model, operation.name):
+                return True
+    return False
+
+
+def _changes_type(key: ElementKey, before: ProjectState, after: ProjectState) -> bool:
+    """Return whether a field has another kind of values in one state than the other."""
+    earlier = find_field(before, *key.model, key.field_name)
+    if earlier is None:
+        return False
+    return get_kind(earlier) != get_kind(get_state_field(after, key))
 
 
 def _find_removed_fields(migration: Migration) -> set[ElementKey]:

@@ -7,7 +7,14 @@ from django.db import connections, models
 from django.db import migrations as m
 from django.db.migrations.executor import MigrationExecutor
 
-from tests.support.books import Books, column, migrate, migrate_with_django
+from tests.support.books import (
+    Books,
+    column,
+    execute,
+    migrate,
+    migrate_with_django,
+    only_servers,
+)
 from tests.support.fields import char
 from tests.support.planned import migrate_as_planned
 from tests.support.schema import schema
@@ -130,3 +137,33 @@ def test_table_with_null_is_dropped(books: Books) -> None:
     books.add(creation, m.AddConstraint("book", CHECK))
     books.add(ALLOW_NULL)
     go_back(books, "0001_step")
+
+
+def insert_as_old_release(apps: Any, schema_editor: Any) -> None:
+    execute("INSERT INTO shop_book (title) VALUES ('old')")
+
+
+@only_servers
+@pytest.mark.parametrize(
+    "later",
+    [
+        [ALLOW_NULL],
+        [m.RemoveField("book", "n")],
+        [alter(models.IntegerField(default=6)), m.RemoveField("book", "n")],
+        [alter(models.IntegerField()), m.RemoveField("book", "n")],
+    ],
+    ids=["nullable", "removed", "altered", "without-default"],
+)
+def test_old_release_inserts_during_the_second_command(
+    books: Books, later: list[Any]
+) -> None:
+    books.deploy()
+    books.add(add(REQUIRED))
+    books.add(m.RunPython(m.RunPython.noop, insert_as_old_release))
+    for operation in later:
+        books.add(operation)
+    migrate()
+    migrate("shop", "0001_step", "--pre-deploy")
+    migrate("shop", "0001_step")
+    assert column("title") == ["old"]
+    assert schema() == schema("other")
