@@ -258,6 +258,70 @@ def test_prepared_statement_is_prepared_again(books: Books) -> None:
     assert_finished(books)
 
 
+@pytest.mark.parametrize("is_one_operation", [True, False])
+def test_variables_are_set_again(books: Books, is_one_operation: bool) -> None:
+    head = f"SET @x = 7; SET @old = @@time_zone, time_zone = '+05:00'; {UPDATE};"
+    tail = (
+        "UPDATE shop_book SET title = concat(title, @x, hour(from_unixtime(0)));"
+        "SET time_zone = @old"
+    )
+
+    def divide(rest: str) -> list[Operation]:
+        if is_one_operation:
+            return [m.RunSQL(head + rest)]
+        return [m.RunSQL(head), m.RunSQL(rest)]
+
+    books.add(*divide(f"{FAIL}; {tail}"))
+    fail()
+    connection.close()
+    books.correct(*divide(tail))
+    migrate()
+    assert column("title") == ["a+75"]
+
+
+@pytest.mark.parametrize(
+    ("head", "value"),
+    [
+        ("SELECT max(id) INTO @x FROM shop_book", "@x"),
+        (f"SET @y = (SELECT max(id) FROM shop_book); SET @x = @y; {UPDATE}", "@x"),
+        ("INSERT INTO shop_book (title, sequel) VALUES ('b', 1)", "LAST_INSERT_ID()"),
+    ],
+)
+def test_value_of_the_lost_session_is_not_read(
+    books: Books, head: str, value: str
+) -> None:
+    tail = "UPDATE shop_book SET title = {} WHERE id = 1"
+    books.add(m.RunSQL(f"{head}; {FAIL}; {tail.format(value)}"))
+    fail()
+    connection.close()
+    books.correct(m.RunSQL(f"{head}; {tail.format(value)}"))
+    assert f"reads {value}, which was lost" in refuse()
+    books.correct(m.RunSQL(f"{head}; SET @x = 3; {tail.format('@x')}"))
+    migrate()
+    assert column("title")[0] == "3"
+
+
+@pytest.mark.parametrize(
+    ("operation", "reversal"),
+    [
+        (m.AddIndex("Book", Index(fields=["title"], name="i")), "DROP INDEX i"),
+        (m.AlterField("Book", "title", char(90)), "MODIFY title varchar(20) NOT NULL"),
+        (m.RunSQL(ADD_X), "DROP x"),
+    ],
+)
+def test_operation_that_was_reverted_by_hand_is_not_skipped(
+    books: Books, operation: Operation, reversal: str
+) -> None:
+    books.add(operation, FAILING)
+    fail()
+    fail()
+    execute(f"ALTER TABLE shop_book {reversal}")
+    books.correct(operation)
+    run_printed_sql(refuse())
+    migrate()
+    assert_finished(books)
+
+
 def test_correction_while_reverting(books: Books) -> None:
     books.add(m.RunSQL("DO 1", FAIL), m.RunSQL("DO 2", UPDATE), ADD_B)
     migrate()

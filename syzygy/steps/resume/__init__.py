@@ -8,5 +8,5 @@ Begin with ``progress.py``, which has the entry and its signature. ``outline.py`
 numbers the operations of a file, and ``fingerprints.py`` shows whether they were
 edited. ``tracking.py`` runs the operations and records the progress. The next command
 begins with ``interrupted.py``, and ``resumption.py`` continues the migration itself.
-``advice.py`` has the refusals.
+``sessions.py`` restores the variables of a user's SQL. ``advice.py`` has the refusals.
 """

@@ -61,6 +61,23 @@ def refuse_edited(point: ResumePoint) -> CannotResume:
     return _refuse(point, problem, [fix])
 
 
+def refuse_reverted(point: ResumePoint) -> CannotResume:
+    """Return the error for a table that has lost the changes of the migration."""
+    problem = "its changes to a table were reverted since"
+    fix = "To continue, make these changes again by hand, and run the command again."
+    return _refuse(point, problem, [fix])
+
+
+def refuse_lost_value(point: ResumePoint, name: str) -> CannotResume:
+    """Return the error for SQL that reads a value of the interrupted session."""
+    problem = f"its SQL reads {name}, which was lost with the session"
+    fix = (
+        "To continue, let the statements that haven't run compute that value again, "
+        "and run the command again."
+    )
+    return _refuse(point, problem, [fix])
+
+
 def refuse_current_operation(point: ResumePoint, *, is_edited: bool) -> CannotResume:
     """Return the error for one of Django's operations that has run in part."""
     if is_edited:

@@ -127,6 +127,9 @@ class Progress:
     has_dropped: bool = False
     current: Current = field(default_factory=Current)
     attempt: Attempt = field(default_factory=Attempt)
+    # After a failure: the digest of each table that the finished statements have
+    # altered, from before the migration.
+    altered_tables: dict[str, str] = field(default_factory=dict)
     # For messages: the last of Django's statements that have run, and the numbers of
     # all of Django's and of the user's statements.
     log: list[str] = field(default_factory=list)
@@ -215,6 +218,8 @@ class ResumePoint:
         self.is_trusted = True
         if entry.id is not None:
             self._load()
+        # The digest of each table from before the migration's first statement on it.
+        self._original_tables = dict(self.progress.altered_tables)
 
     @classmethod
     def find(
@@ -265,6 +270,28 @@ class ResumePoint:
     def read_table(self, table: str) -> str:
         """Return a digest of the definition of a table, which is named as in SQL."""
         return make_digest(self.backend.read_definition(table))
+
+    def read_table_before_statement(self, table: str) -> str:
+        """Like :meth:`read_table`, and remember the first digest of each table."""
+        digest = self.read_table(table)
+        self._original_tables.setdefault(table, digest)
+        return digest
+
+    def save_altered_tables(self) -> None:
+        """Record the tables that differ from what they were before the migration."""
+        altered = {}
+        for table, digest in self._original_tables.items():
+            # Half of an operation may be reverted by hand, and then runs again.
+            before_operation = self.progress.current.tables.get(table)
+            if digest not in {before_operation, self.read_table(table)}:
+                altered[table] = digest
+        if altered != self.progress.altered_tables:
+            self.save(replace(self.progress, altered_tables=altered))
+
+    def has_reverted_table(self) -> bool:
+        """Return whether an altered table is again as it was before the migration."""
+        tables = self.progress.altered_tables.items()
+        return any(self.read_table(table) == digest for table, digest in tables)
 
     def _get_signed_value(self, stored: dict[str, Any]) -> str:
         # With the name, the signature is valid for no other migration or direction.

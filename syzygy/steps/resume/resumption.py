@@ -18,6 +18,7 @@ from syzygy.steps.resume.fingerprints import add_statement
 from syzygy.steps.resume.interrupted import complete
 from syzygy.steps.resume.outline import Outline, Place
 from syzygy.steps.resume.progress import Progress, ResumePoint, Subject, read_history
+from syzygy.steps.resume.sessions import Script, Session
 from syzygy.steps.resume.tracking import Author, Tracker, drops_data, get_author
 from syzygy.steps.step import JournalUpdate, MigrationRun, Steps
 from syzygy.utils.sql.text import matches
@@ -77,6 +78,7 @@ class Resumption:
             return
         point = self._point
         self._check_file()
+        self._check_database()
         current = point.progress.current
         is_edited = not self.outline.has_current_operation(point.progress)
         may_run_stored_sql = point.is_trusted and not is_edited
@@ -121,6 +123,39 @@ class Resumption:
         if progress.current.count and not self._has_finished_statements():
             raise advice.refuse_edited(point)
 
+    def _check_database(self) -> None:
+        """Raise ``CannotResume`` if an effect of what has run is gone."""
+        point = self._point
+        if point.has_reverted_table():
+            raise advice.refuse_reverted(point)
+        skipped, remaining = self._divide_scripts()
+        lost_value = Session(skipped).find_lost_value(remaining)
+        if lost_value:
+            raise advice.refuse_lost_value(point, lost_value)
+
+    def _divide_scripts(self) -> tuple[Script, Script]:
+        """Return the statements of all ``RunSQL`` that have run, and the others.
+
+        Both lists are empty unless the migration is resumed.
+        """
+        progress = self._point.progress
+        skipped: Script = []
+        remaining: Script = []
+        if progress.is_empty:
+            return skipped, remaining
+        for position, operation in enumerate(self.outline.operations):
+            if get_author(operation) is not Author.SCRIPT:
+                continue
+            statements = self._list_statements(operation)
+            if position < progress.position:
+                skipped += statements
+            elif position == progress.position:
+                skipped += statements[: progress.current.count]
+                remaining += statements[progress.current.count :]
+            else:
+                remaining += statements
+        return skipped, remaining
+
     def _has_finished_statements(self) -> bool:
         """Return whether the current operation may begin with the SQL that has run."""
         progress = self._point.progress
@@ -134,7 +169,7 @@ class Resumption:
             digest = add_statement(digest, sql, params)
         return digest == progress.current.digest
 
-    def _list_statements(self, script: Operation) -> list[tuple[str, Params]]:
+    def _list_statements(self, script: Operation) -> Script:
         """Return the statements that a ``RunSQL`` sends, each with its parameters."""
         statements = []
 
@@ -206,21 +241,26 @@ class Resumption:
         if point.entry.id is None:
             # Later, the INSERT would change the LAST_INSERT_ID() of a user's SQL.
             point.save(point.progress)
+        skipped, _ = self._divide_scripts()
+        for sql, params in Session(skipped).settings:
+            self.database.backend.execute_ddl(sql, params)
         tracker = Tracker(point, self.outline)
         try:
             yield self.outline.replace_parts(bound, tracker.track)
         except Exception:
             is_usable = self.connection.is_usable() and tracker.may_save
             if is_usable and not self.connection.needs_rollback:
-                self._forget_if_nothing_is_left()
+                self._record_failure()
             raise
         point.forget()
 
-    def _forget_if_nothing_is_left(self) -> None:
+    def _record_failure(self) -> None:
         progress = self._point.progress
         is_temporary = self.subject.key is None
         if progress.is_empty or (is_temporary and not progress.current.remaining):
             self._point.forget()
+        else:
+            self._point.save_altered_tables()
 
 
 def _in_state_only(operation: Operation) -> Operation:

@@ -274,7 +274,7 @@ class Tracker:
                 self.point.backend.execute_ddl(text, params)
                 self.point.save(finished)
         elif table := _find_altered_table(text):
-            table_digest = self.point.read_table(table)
+            table_digest = self.point.read_table_before_statement(table)
             attempt = replace(attempt, table=table, table_digest=table_digest)
             with _attempting(self.point, replace(self.progress, attempt=attempt)):
                 execute(sql, params)
@@ -336,7 +336,7 @@ def _run_next_statement(point: ResumePoint) -> None:
     progress = point.progress
     sql = progress.current.remaining[0]
     if table := _find_altered_table(sql):
-        attempt = Attempt(table, point.read_table(table))
+        attempt = Attempt(table, point.read_table_before_statement(table))
         tables = {table: attempt.table_digest, **progress.current.tables}
         progress = replace(progress.with_current(tables=tables), attempt=attempt)
     with _attempting(point, progress), point.connection.schema_editor() as editor:
