@@ -86,12 +86,12 @@ def _may_reach_any_table(part: Description, state: ProjectState) -> bool:
     """Return whether only Django's SQL tells which tables an operation concerns.
 
     Django alters the keys that refer to a renamed model or to an altered field, and the
-    keys that refer to those.
+    keys that refer to those. A renamed field may be altered under its new name.
     """
     operation = part.operation
     if isinstance(operation, ops.RenameModel):
         return True
-    if isinstance(operation, ops.AlterField) and part.model:
+    if isinstance(operation, ops.AlterField | ops.RenameField) and part.model:
         fields = _find_fields(part, part.model, state)
         return any(_may_be_referenced(name, field, state) for name, field in fields)
     return part.effect is Effect.KNOWN and not part.model and not part.added

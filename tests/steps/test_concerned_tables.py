@@ -110,6 +110,27 @@ def test_long_lock_on_a_table_that_is_reached_is_refused(
 
 
 @only_postgresql
+def test_long_lock_through_a_renamed_target_of_a_key_is_refused(
+    shop: Books, settings: Any
+) -> None:
+    key = models.ForeignKey(
+        "shop.Book", models.CASCADE, to_field="n", null=True, related_name="+"
+    )
+    unique = models.IntegerField(null=True, unique=True)
+    shop.add(m.AlterField("Book", "n", unique), m.AddField("Review", "other", key))
+    migrate()
+    shop.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 0
+    shop.add_pre_deploy(
+        m.RenameField("Book", "n", "code"),
+        m.AlterField("Book", "code", models.BigIntegerField(null=True, unique=True)),
+    )
+    with pytest.raises(CommandError, match="shop_review"):
+        migrate()
+    assert applied() == ["0001", "0002", "0003"]
+
+
+@only_postgresql
 def test_long_lock_on_a_table_that_the_command_has_filled_is_refused(
     shop: Books, settings: Any
 ) -> None:
