@@ -85,6 +85,39 @@ def test_procedure_that_drops_a_table_is_created_before_the_rollout(
     execute("CALL tidy()")
 
 
+@only_mysql
+def test_drop_in_a_procedure_that_is_called_is_postponed(books: Books) -> None:
+    procedure = f"CREATE PROCEDURE once() BEGIN IF 1 THEN {DROP_SQL}; END IF; END"
+    books.add(m.RunSQL([procedure, "CALL once()", "DROP PROCEDURE once"], ""))
+    migrate(PRE)
+    assert column("code") == ["abc"]
+    migrate()
+    books.assert_same_as_django()
+
+
+@pytest.mark.parametrize(
+    "archive",
+    [
+        "CREATE TABLE archive AS (SELECT code FROM shop_book)",
+        "CREATE TABLE archive AS TABLE shop_book",
+        "CREATE TABLE archive (LIKE shop_book)",
+        "CREATE TABLE archive LIKE shop_book",
+    ],
+)
+def test_archive_is_postponed_with_the_drop(books: Books, archive: str) -> None:
+    books.add(m.RunSQL([archive, DROP_SQL], "", state_operations=[REMOVE]))
+    migrate(PRE)
+    assert applied() == ["0001"]
+
+
+def test_view_is_replaced_by_nested_operations(books: Books) -> None:
+    drop = m.RunSQL("DROP VIEW IF EXISTS titles", "")
+    create = m.RunSQL("CREATE VIEW titles AS SELECT title FROM shop_book", "")
+    books.add(m.SeparateDatabaseAndState([drop, REMOVE, create], [REMOVE]))
+    migrate(PRE)
+    assert applied() == ["0001"]
+
+
 # Syzygy's own operations, or Django's, have attributes of these names.
 ATTRIBUTES = """
     backwards constraint database_operations field forwards index is_schema_only

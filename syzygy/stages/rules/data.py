@@ -27,9 +27,11 @@ from syzygy.stages.rules.verdicts import (
 from syzygy.utils.sql.actions import (
     DDLKind,
     UniqueIndex,
+    find_additions,
     find_unique_indexes,
     only_adds_unique_indexes,
 )
+from syzygy.utils.sql.text import get_scripts
 
 _ADDING_CODES = {ADD_FIELD.code, "create-model"}
 _DROPPING_CODES = {DELETE_MODEL.code, DROP_BY_SQL.code, REMOVE_FIELD.code}
@@ -119,12 +121,13 @@ def _name_sql_additions(
     parts: Iterable[Description], context: Context
 ) -> Iterator[str]:
     """Yield what SQL adds that wasn't there before, except for archives."""
-    for part in parts:
-        for addition in part.sql_additions:
-            model = find_model(addition.name.lower(), context.state.models)
-            is_archive = addition.is_copy and model is None
-            if not (addition.is_replacement or is_archive):
-                yield _join_names(addition.name, addition.column)
+    # One part may drop a view, and a later one create it again.
+    scripts = [script for part in parts for script in get_scripts(part.sql)]
+    for addition in find_additions(scripts):
+        model = find_model(addition.name.lower(), context.state.models)
+        is_archive = addition.is_copy and model is None
+        if not (addition.is_replacement or is_archive):
+            yield _join_names(addition.name, addition.column)
 
 
 def _name_drops(parts: Sequence[Description]) -> list[str]:

@@ -16,6 +16,7 @@ from syzygy.utils.sql.text import (
     ParsedStatement,
     get_scripts,
     parse,
+    parse_with_calls,
     unquote,
 )
 
@@ -58,7 +59,7 @@ class Addition(NamedTuple):
     column: str = ""
     # Whether it takes the place of one with the same name.
     is_replacement: bool = False
-    # Whether it is a table that a query fills, such as an archive of dropped values.
+    # Whether it is a copy of rows or of a table, such as an archive of dropped values.
     is_copy: bool = False
 
 
@@ -122,6 +123,7 @@ _CREATE_OBJECT = (
     rf"^CREATE (?P<options>(?:(?!TRIGGER |INDEX |RULE |EVENT )\S+ )*?){_OBJECT} "
     rf"(?:IF NOT EXISTS )?(?P<name>{QUALIFIED_NAME})(?P<definition>.*)"
 )
+_SOURCE_OF_COPY = re.compile(r"\bSELECT\b|^ ?\(? ?(?:AS|LIKE)\b", re.IGNORECASE)
 _DROP_OBJECTS = rf"^DROP (?:\w+ )?{_OBJECT} (?:IF EXISTS )?(?P<names>.+)"
 _ADD_ENUM_VALUE = rf"^ALTER TYPE (?P<name>{QUALIFIED_NAME}) ADD VALUE\b"
 _ADD_COLUMN_LIST = r"^ADD(?: COLUMN)? ?\((?P<columns>.*)\)"
@@ -138,7 +140,7 @@ _DESTRUCTIVE_KEYWORD = re.compile(r"\b(?:DROP|RENAME|TRUNCATE)\b", re.IGNORECASE
 def find_ddl_actions(sql: SQL) -> list[DDLAction]:
     """Return the actions of a ``RunSQL`` on the tables that it doesn't create."""
     actions: list[DDLAction] = []
-    for statement in parse(sql):
+    for statement in parse_with_calls(sql):
         actions.extend(_find_actions(statement))
     created_tables = find_created_tables(sql)
     return [action for action in actions if action.table not in created_tables]
@@ -148,7 +150,7 @@ def find_created_tables(sql: SQL) -> set[str]:
     """Return the plain names of the tables that a ``RunSQL`` creates."""
     return {
         get_plain_name(statement.table)
-        for statement in parse(sql)
+        for statement in parse_with_calls(sql)
         if statement.search(r"^CREATE (\w+ )?TABLE\b")
     }
 
@@ -173,7 +175,7 @@ def find_additions(sql: SQL) -> list[Addition]:
 
 def _parse_with_dynamic_sql(sql: SQL) -> Iterator[ParsedStatement]:
     """Yield the statements of a ``RunSQL``, and those in the strings that it runs."""
-    for statement in parse(sql):
+    for statement in parse_with_calls(sql):
         yield statement
         if statement.search(_DYNAMIC):
             for string in statement.strings:
@@ -196,11 +198,11 @@ def _find_additions(statement: ParsedStatement) -> Iterator[Addition]:
     creation = statement.search(_CREATE_OBJECT)
     if creation and "TEMP" not in creation["options"].upper():
         is_table = statement.search(r"^CREATE (\w+ )?TABLE\b") is not None
-        has_query = "SELECT" in creation["definition"].upper().split()
+        has_source = _SOURCE_OF_COPY.search(creation["definition"]) is not None
         yield Addition(
             name=get_plain_name(statement.unmask(creation["name"])),
             is_replacement="OR REPLACE" in creation["options"].upper(),
-            is_copy=is_table and has_query,
+            is_copy=is_table and has_source,
         )
     enum_value = statement.search(_ADD_ENUM_VALUE)
     if enum_value:

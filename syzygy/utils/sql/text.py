@@ -70,6 +70,10 @@ _CREATE_ROUTINE = re.compile(
     r"(?:FUNCTION|PROCEDURE|TRIGGER)\b",
     re.IGNORECASE,
 )
+_CREATE_PROCEDURE = (
+    rf"^CREATE [^(]*\bPROCEDURE (?:IF NOT EXISTS )?(?P<name>{NAME}) ?\("
+    r".*?\bBEGIN\b(?P<body>.*)"
+)
 # The keywords that open and close the blocks of such a body. IF and the loops lie
 # inside of a block, and needn't be counted.
 _BLOCK_KEYWORD = re.compile(
@@ -165,6 +169,22 @@ def parse(sql: SQL, vendor: str = "") -> list[ParsedStatement]:
     return statements
 
 
+def parse_with_calls(sql: SQL) -> Iterator[ParsedStatement]:
+    """Like :func:`parse`, but follow a CALL with the body that the same SQL gives it.
+
+    MySQL has no DO block, so a script creates a procedure and calls it instead.
+    """
+    bodies = {}
+    for statement in parse(sql):
+        yield statement
+        if procedure := statement.search(_CREATE_PROCEDURE):
+            name = unquote(statement.unmask(procedure["name"])).lower()
+            bodies[name] = statement.unmask(procedure["body"])
+        elif call := statement.search(rf"^CALL ({NAME})"):
+            name = unquote(statement.unmask(call[1])).lower()
+            yield from _parse_block(bodies.get(name, ""), connection.vendor)
+
+
 def is_fully_parsed(sql: SQL, vendor: str = "") -> bool:
     """Return whether :func:`parse` leaves out nothing of a DO block but BEGIN and END.
 
@@ -248,12 +268,17 @@ def _parse_script(script: str, vendor: str) -> Sequence[ParsedStatement]:
         body = _get_do_body(statement)
         if body is None:
             statements.append(statement)
-            continue
-        for inner in _split(body, vendor):
-            match = _SQL_IN_DO_BLOCK.search(inner.masked)
-            if match:
-                statements += _parse_script(inner.unmask(match["sql"]), vendor)
+        else:
+            statements += _parse_block(body, vendor)
     return statements
+
+
+def _parse_block(body: str, vendor: str) -> Iterator[ParsedStatement]:
+    """Yield the SQL statements in a block of procedural code."""
+    for inner in _split(body, vendor):
+        match = _SQL_IN_DO_BLOCK.search(inner.masked)
+        if match:
+            yield from _parse_script(inner.unmask(match["sql"]), vendor)
 
 
 def _get_do_body(statement: ParsedStatement) -> str | None:
