@@ -1,6 +1,7 @@
 """Find the data migrations that miss the rows which the old release writes later."""
 
 from collections.abc import Iterator
+from difflib import get_close_matches
 from typing import NamedTuple
 
 from django.db.migrations import AlterField
@@ -100,6 +101,7 @@ class LostCopy(NamedTuple):
         words = read_mentions(self.copy).words
         # A later migration may have altered or removed a new field.
         fields = self.dropping.judged.models[self.drop.model].fields
+        candidates = []
         for other in self.copy.earlier:
             added = other.description.added
             if added is None or added.model != self.drop.model:
@@ -107,8 +109,10 @@ class LostCopy(NamedTuple):
             if added.name not in fields or added.name.lower() not in words:
                 continue
             if can_compute(old_field, fields[added.name]):
-                return added.name
-        return ""
+                candidates.append(added.name)
+        # A data migration may copy several fields, usually to similar names.
+        closest = get_close_matches(self.drop.name, candidates, n=1, cutoff=0)
+        return closest[0] if closest else ""
 
 
 def find_lost_copies(subject: Subject) -> Iterator[LostCopy]:
