@@ -7,6 +7,7 @@ message, such as "it imports shop.moving inside a function", or "" for readable 
 import dis
 import re
 from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import pairwise
 from types import CodeType
 
 from syzygy.utils.sql.text import SQL, is_fully_parsed, parse
@@ -33,6 +34,8 @@ _RUN_OTHER_CODE = {
     *("__import__", "import_module", "import_string"),
     *("call_command", "callproc", "eval", "exec"),
 }
+# Django's functions that reach all models, or all fields, without naming them.
+_REACH_ALL = {"get_models", "serialize"}
 # The functions and attributes that provide strings which aren't in the code.
 _PROVIDE_STRINGS = {
     *("format", "join", "removeprefix", "removesuffix", "replace"),
@@ -91,9 +94,12 @@ def explain_python(
             return f"it imports {module} inside a function"
 
     names = {name for code in codes for name in code.co_names}
-    runners = names & _RUN_OTHER_CODE
-    if runners:
-        return f"it calls {min(runners)}()"
+    functions = names & (_RUN_OTHER_CODE | _REACH_ALL)
+    if functions:
+        return f"it calls {min(functions)}()"
+    for loading, call in pairwise(instructions):
+        if loading.argval == "values_list" and call.opname in {"CALL", "PRECALL"}:
+            return "it selects whole rows"
 
     constants = [value for code in codes for value in code.co_consts]
     strings = [value for value in constants if isinstance(value, str)]

@@ -93,6 +93,17 @@ def formats_sql(apps, editor, name="es"):
 def takes_all_fields(apps, editor):
     return [dict(**row) for row in books(apps).values()]
 
+def takes_whole_rows(apps, editor):
+    return [row[2] for row in books(apps).values_list()]
+
+def serializes(apps, editor):
+    from django.core import serializers
+    return serializers.serialize("json", books(apps))
+
+def takes_all_models(apps, editor):
+    for model in apps.get_app_config("shop").get_models():
+        model.objects.values("pages")
+
 def calls_procedure(apps, editor):
     editor.execute("CALL move()")
 
@@ -127,6 +138,9 @@ UNREADABLE = [
     "m.RunPython(formats_argument)",
     "m.RunPython(formats_sql)",
     "m.RunPython(takes_all_fields)",
+    "m.RunPython(takes_whole_rows)",
+    "m.RunPython(serializes)",
+    "m.RunPython(takes_all_models)",
     "m.RunPython(calls_procedure)",
     "m.RunPython(imports_by_name)",
     "m.RunPython(uses_cached)",
