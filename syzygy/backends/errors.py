@@ -54,6 +54,8 @@ UNDEFINED_TABLE = {"42P01", 1146}
 UNDEFINED_COLUMN = {"42703", 1054}
 # The statement timeout has expired: on PostgreSQL, MySQL and MariaDB.
 STATEMENT_TIMEOUT = {"57014", 3024, 1969}
+# PostgreSQL can't run a statement in a transaction, or at this point of one.
+ACTIVE_TRANSACTION = {"25001"}
 # The server has ended a deadlock by failing this session's statement.
 DEADLOCK = {"40P01", 1213}
 # A lock timeout, MySQL's answer to NOWAIT, or a deadlock.
@@ -99,6 +101,12 @@ def get_reason(error: BaseException) -> str:
     text = str(message).strip()
     first_line, _, _ = text.partition("\n")
     return first_line
+
+
+def is_late_isolation_level(error: Error) -> bool:
+    """Return whether PostgreSQL has refused a new isolation level after a query."""
+    # Other statements have the same code. No translation changes the keywords.
+    return get_code(error) in ACTIVE_TRANSACTION and "ISOLATION LEVEL" in str(error)
 
 
 def is_caused_by_rows(error: Error) -> bool:

@@ -19,14 +19,14 @@ from threading import Timer
 from typing import Any, TypeVar
 
 from django.core.management import CommandError
-from django.db import DatabaseError, OperationalError, transaction
+from django.db import DatabaseError, InternalError, OperationalError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from syzygy.backends import errors
 from syzygy.backends.base import Backend, Blocker
 from syzygy.utils import internals
 from syzygy.utils.output import say
-from syzygy.utils.sql.locks import locks_shared_table, locks_table, refuses_transaction
+from syzygy.utils.sql.locks import locks_shared_table, locks_table
 from syzygy.utils.sql.transactions import Control, Scope, get_control
 
 T = TypeVar("T")
@@ -245,9 +245,15 @@ class LockTimeouts:
             # The caller retries the whole transaction.
             return self.limit(run)
         # Only PostgreSQL needs a transaction for the timeout.
-        if vendor == "mysql" or refuses_transaction(str(sql), vendor):
-            return self.retry(partial(self._limit_without_transaction, run))
-        return self.retry(partial(self.limit, run))
+        if vendor == "postgresql":
+            try:
+                return self.retry(partial(self.limit, run))
+            except InternalError as error:
+                # Only the server knows all statements that refuse a transaction. They
+                # depend on the kind of the table, and on extensions.
+                if errors.get_code(error) not in errors.ACTIVE_TRANSACTION:
+                    raise
+        return self.retry(partial(self._limit_without_transaction, run))
 
     def _may_be_slow(self) -> bool:
         """Return whether the open transaction may include code of the project."""

@@ -6,12 +6,13 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 
 from django.core.management import CommandError
+from django.db import DatabaseError
 from django.db.migrations import Migration
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 from django.db.models import Expression
 
-from syzygy.backends import timeouts
+from syzygy.backends import errors, timeouts
 from syzygy.backends.editor import EditorOptions
 from syzygy.backends.statements import Obstacle, Statement
 from syzygy.changes.elements import get_state_field
@@ -23,7 +24,7 @@ from syzygy.online.planner import OnlinePlanner
 from syzygy.online.prebuilt import forget_taken_over_columns, has_leftovers
 from syzygy.operations import find_conversions
 from syzygy.rows.defaults import get_purpose
-from syzygy.stages.description import flatten
+from syzygy.stages.description import describe, flatten
 from syzygy.stages.fields import get_table
 from syzygy.stages.graph import MigrationKey
 from syzygy.steps import project_code
@@ -33,7 +34,13 @@ from syzygy.steps.database import Database
 from syzygy.steps.resume.resumption import Resumption
 from syzygy.steps.step import MigrationRun, Source, Step, StepKind, Steps
 from syzygy.utils import internals, states
+from syzygy.utils.sql.transactions import find_isolation_level
 from syzygy.utils.states import model_key
+
+_LATE_ISOLATION_LEVEL = (
+    "Syzygy runs queries at the start of an atomic migration. Set the isolation level "
+    "in a RunSQL that is the first operation to run."
+)
 
 
 @dataclass
@@ -250,7 +257,7 @@ class Alteration:
         refresh_sql = self._get_refresh_sql()
         prologue = []
         if is_atomic:
-            prologue = lock_sql + refresh_sql
+            prologue = self._get_isolation_sql() + lock_sql + refresh_sql
         statements = [Statement(sql, needs_no_scan=True) for sql in prologue]
         statements += online_planner.replace(collected.statements)
         options = replace(options, replacements=online_planner.get_replacements())
@@ -287,6 +294,22 @@ class Alteration:
             if key and key in models:
                 return get_table(key, models)
         return ""
+
+    def _get_isolation_sql(self) -> list[str]:
+        """Return the SQL for the isolation level that the migration begins by setting.
+
+        PostgreSQL can't change the level after Syzygy's first query, but it accepts a
+        repetition. A conversion keeps its own level. See ``_begin_transaction()``.
+        """
+        migration = self.migration
+        descriptions = describe(migration.operations, migration.app_label)
+        if not descriptions or self.database.connection.vendor != "postgresql":
+            return []
+        sql = descriptions[-1].reverse_sql if self.is_backward else descriptions[0].sql
+        level = find_isolation_level(sql)
+        if not level or find_conversions([migration]):
+            return []
+        return [f"SET TRANSACTION ISOLATION LEVEL {level}"]
 
     def _get_refresh_sql(self) -> list[str]:
         """Return the SQL that refreshes the sync triggers, if there are any."""
@@ -390,8 +413,13 @@ class Alteration:
 
         if self._new_changes:
             self.database.journal.ensure_tables()
-        with backend.editing(options):
-            timeouts.run_migration(connection, attempt, running)
+        try:
+            with backend.editing(options):
+                timeouts.run_migration(connection, attempt, running)
+        except DatabaseError as error:
+            if is_atomic and errors.is_late_isolation_level(error):
+                error.add_note(_LATE_ISOLATION_LEVEL)
+            raise
 
     def _begin_transaction(self) -> AbstractContextManager[object]:
         # With an older snapshot, a conversion would neither copy nor verify the rows

@@ -38,6 +38,8 @@ ALTER = "ALTER TABLE shop_book ADD extra integer"
 FAIL = "INSERT INTO shop_book (title) VALUES (NULL)"
 LOCK = "LOCK TABLES shop_book WRITE"
 UNLOCK = "UNLOCK TABLES"
+SERIALIZABLE = "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"
+STORE_LEVEL = "UPDATE shop_book SET title = current_setting('transaction_isolation')"
 READER = "BEGIN", "SELECT * FROM shop_book"
 SHOW_TIMEOUT = (
     "SHOW lock_timeout" if VENDOR == "postgresql" else "SELECT @@lock_wait_timeout"
@@ -210,6 +212,67 @@ def test_pooled_session_gets_no_setting(books: Books, atomic: bool) -> None:
     with recording(books) as sent:
         migrate()
     assert not any("SET SESSION" in sql for sql in sent)
+
+
+@pytest.mark.parametrize("is_one_script", [True, False])
+@both_atomicities
+def test_own_lock_timeout_outlasts_a_statement_with_syzygys(
+    books: Books, is_one_script: bool, atomic: bool
+) -> None:
+    if VENDOR == "postgresql":
+        assignment = "SET lock_timeout = {}".format
+        value = "current_setting('lock_timeout')"
+    else:
+        assignment = (
+            "SET lock_wait_timeout = {0}, innodb_lock_wait_timeout = {0}".format
+        )
+        value = "concat(@@lock_wait_timeout, @@innodb_lock_wait_timeout)"
+    scripts = [assignment(77), ALTER]
+    books.add(
+        m.RunSQL(";".join(scripts) if is_one_script else scripts),
+        m.RunSQL(f"UPDATE shop_book SET title = {value}"),
+        m.RunSQL(assignment("DEFAULT")),
+        atomic=atomic,
+    )
+    migrate()
+    books.assert_same_as_django()
+
+
+@only_postgresql
+def test_isolation_level_of_an_atomic_migration(books: Books) -> None:
+    books.add(
+        m.RunSQL(f"{SERIALIZABLE}; {NOTE}", reverse_sql=STORE_LEVEL),
+        m.AddField("Book", "stock", IntegerField(default=1)),
+        m.RunSQL(STORE_LEVEL, reverse_sql="BEGIN ISOLATION LEVEL REPEATABLE READ"),
+    )
+    migrate()
+    books.assert_same_as_django()
+    migrate("shop", "0001")
+    assert column("title") == ["repeatable read"]
+
+
+@only_postgresql
+@pytest.mark.parametrize("sql", ["DISCARD ALL", "REINDEX TABLE parts"])
+def test_statement_that_refuses_a_transaction(books: Books, sql: str) -> None:
+    execute("CREATE TABLE parts (n integer PRIMARY KEY) PARTITION BY RANGE (n)")
+    books.add(m.RunSQL(sql), atomic=False)
+    migrate()
+    assert applied() == ["0001", "0002"]
+
+
+def set_isolation_level(apps: Any, editor: Any) -> None:
+    editor.execute(SERIALIZABLE)
+    editor.execute(STORE_LEVEL)
+
+
+@only_postgresql
+def test_isolation_level_in_python_code(books: Books) -> None:
+    books.add(m.RunPython(set_isolation_level))
+    with pytest.raises(CommandError, match="in a RunSQL that is the first operation"):
+        migrate()
+    books.correct(m.RunSQL(SERIALIZABLE), m.RunPython(set_isolation_level))
+    migrate()
+    books.assert_same_as_django()
 
 
 @only_mysql

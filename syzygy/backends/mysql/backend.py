@@ -88,9 +88,8 @@ _RANDOM_UUID = (
     "substr(hex(random_bytes(8)), 2)"
     "))"
 )
-_SET_LOCK_TIMEOUTS = (
-    "SET SESSION lock_wait_timeout = {timeout}, innodb_lock_wait_timeout = {timeout}"
-)
+_READ_LOCK_TIMEOUTS = "SELECT @@lock_wait_timeout, @@innodb_lock_wait_timeout"
+_SET_LOCK_TIMEOUTS = "SET SESSION lock_wait_timeout = {}, innodb_lock_wait_timeout = {}"
 # ``old`` and ``new`` are each a SyncedSide.
 _CREATE_INSERT_TRIGGER = (
     "CREATE TRIGGER {name} BEFORE INSERT ON {table} FOR EACH ROW "
@@ -381,8 +380,10 @@ class MySQLBackend(Backend):
 
     @contextmanager
     def _using_lock_timeout(self, whole_seconds: int) -> Iterator[None]:
-        reset_sql = _SET_LOCK_TIMEOUTS.format(timeout="DEFAULT")
-        self.execute(_SET_LOCK_TIMEOUTS.format(timeout=whole_seconds))
+        # An init_command or a user's SQL may have changed them from their defaults.
+        [originals] = self.query_rows(_READ_LOCK_TIMEOUTS)
+        reset_sql = _SET_LOCK_TIMEOUTS.format(*originals)
+        self.execute(_SET_LOCK_TIMEOUTS.format(whole_seconds, whole_seconds))
         try:
             yield
         except BaseException:
@@ -391,9 +392,10 @@ class MySQLBackend(Backend):
         self.execute(reset_sql)
 
     def set_lock_timeout(self, seconds: float, *, spans_commits: bool) -> str:
+        original = self.query_value("SELECT @@lock_wait_timeout")
         # The timeout for rows stays, because a user's transaction can't be retried.
         self.execute(f"SET SESSION lock_wait_timeout = {max(1, round(seconds))}")
-        return "SET SESSION lock_wait_timeout = DEFAULT"
+        return f"SET SESSION lock_wait_timeout = {original}"
 
     def roll_back_own_transaction(self) -> None:
         # In this order, because the last two statements commit.

@@ -471,11 +471,20 @@ class PostgreSQLBackend(Backend):
             with self.limiting_all_lock_waits(seconds):
                 yield
             return
+        original = self._read_lock_timeout()
+        milliseconds = _to_milliseconds(seconds)
         # The setting is local, because a pooler may give the session to another client.
-        self.execute(f"SET LOCAL lock_timeout = {_to_milliseconds(seconds)}")
+        self.execute(f"SET LOCAL lock_timeout = {milliseconds}")
         yield
-        # After an error, the rollback resets the timeout.
-        self.execute("SET LOCAL lock_timeout = DEFAULT")
+        # After an error, the rollback resets the timeout. One that a user's script has
+        # set stays.
+        if self._read_lock_timeout() == milliseconds:
+            self.execute(f"SET LOCAL lock_timeout = {original}")
+
+    def _read_lock_timeout(self) -> int:
+        """Return the session's lock timeout in milliseconds, or 0 for no limit."""
+        setting = self.query_value("SHOW lock_timeout")
+        return round(_parse_seconds(setting) * 1000)
 
     def set_lock_timeout(self, seconds: float, *, spans_commits: bool) -> str:
         assignment = f"lock_timeout = {_to_milliseconds(seconds)}"
@@ -484,9 +493,9 @@ class PostgreSQLBackend(Backend):
         )
         lasts_long_enough = in_transaction and not spans_commits
         if not lasts_long_enough and not self._is_pooled():
-            original = self.query_value("SHOW lock_timeout")
+            original = self._read_lock_timeout()
             self.execute(f"SET SESSION {assignment}")
-            return f"SET SESSION lock_timeout = '{original}'"
+            return f"SET SESSION lock_timeout = {original}"
         if in_transaction:
             self.execute(f"SET LOCAL {assignment}")
         return ""
@@ -516,13 +525,13 @@ class PostgreSQLBackend(Backend):
             # A setting of the session could reach another client.
             yield
             return
-        original = self.query_value("SHOW lock_timeout")
+        original = self._read_lock_timeout()
         self.execute(f"SET SESSION lock_timeout = {_to_milliseconds(seconds)}")
         try:
             yield
         finally:
             if self.connection.is_usable():
-                self.execute(f"SET SESSION lock_timeout = '{original}'")
+                self.execute(f"SET SESSION lock_timeout = {original}")
 
     def limit_idle_time(self, seconds: int) -> None:
         # Unlike SELECT, these statements take no snapshot. With REPEATABLE READ, a

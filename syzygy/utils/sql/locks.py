@@ -120,9 +120,6 @@ _MAY_REWRITE = (
     r"^ALTER (COLUMN )?\S+ ((SET DATA )?TYPE|SET EXPRESSION)\b"
     r"|^ADD (?!CONSTRAINT\b).*\b(DEFAULT .*\w\(|STORED\b|\w*SERIAL\b|IDENTITY\b)"
 )
-_REFUSES_TRANSACTION = (
-    rf"^({_VACUUM_FULL}|CLUSTER( VERBOSE)?$|{_REINDEX}(SCHEMA|DATABASE|SYSTEM)\b)"
-)
 _CREATES_TEMPORARY_TABLE = r"^CREATE (\w+ )?TEMP(ORARY)? TABLE\b"
 # The queries of Django and of django-tenants, which are too many to parse each.
 _SINGLE_QUERY = re.compile(r"\s*(SELECT|INSERT|UPDATE|DELETE|SET search_path)\s[^;]*")
@@ -168,12 +165,6 @@ def locks_shared_table(sql: str, vendor: str) -> bool:
         if any(locking.has_timeout for locking in _apply_rules(statement)):
             return True
     return False
-
-
-def refuses_transaction(sql: str, vendor: str) -> bool:
-    """Return whether SQL that locks a table can't run in a transaction."""
-    statements = parse(sql, vendor)
-    return any(statement.search(_REFUSES_TRANSACTION) for statement in statements)
 
 
 def _apply_rules(statement: ParsedStatement) -> Iterator[Locking]:

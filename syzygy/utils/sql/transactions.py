@@ -75,6 +75,10 @@ _MYSQL_SCOPES = {
 }
 # A procedure that the block calls may commit, too.
 _COMMITS_IN_BLOCK = r"(?<!\bON )\b(COMMIT|ROLLBACK|CALL)\b"
+_SETS_ISOLATION_LEVEL = (
+    r"^(SET TRANSACTION|BEGIN|START TRANSACTION)\b.*\bISOLATION LEVEL "
+    r"(?P<level>SERIALIZABLE|REPEATABLE READ|READ (UN)?COMMITTED)\b"
+)
 _DEFINES_ROUTINE = r"^CREATE\b[^(]*\b(TRIGGER|PROCEDURE|FUNCTION|EVENT)\b"
 # These ask about the previous statement, or apply to the next one.
 _CONCERNS_NEIGHBOR = (
@@ -148,6 +152,15 @@ def _may_commit(statement: ParsedStatement) -> bool:
             if inner.search(_COMMITS_IN_BLOCK):
                 return True
     return False
+
+
+def find_isolation_level(sql: SQL) -> str:
+    """Return the level that the first statement of a PostgreSQL script sets, or ""."""
+    statements = parse(sql, "postgresql")
+    if not statements:
+        return ""
+    match = statements[0].search(_SETS_ISOLATION_LEVEL)
+    return match["level"] if match else ""
 
 
 def has_adjacent_statements(sql: SQL) -> bool:
