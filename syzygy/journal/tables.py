@@ -133,7 +133,7 @@ class Journal:
             if errors.get_code(error) in errors.ACCESS_DENIED:
                 error.add_note(
                     "To create the journal, the database user needs the privilege "
-                    "CREATE. Nothing was changed."
+                    "CREATE."
                 )
             raise
 

@@ -3,15 +3,22 @@
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from django.db import DatabaseError
+
+from syzygy.backends import errors
 from syzygy.backends.statements import Statement
+from syzygy.constants import Stage
 from syzygy.journal.loader import Recorder
 from syzygy.journal.tables import ROLLOUTS_TABLE
 from syzygy.stages.schedule import Schedule
 from syzygy.steps.database import Database
 from syzygy.steps.step import Step, StepKind, Steps
+from syzygy.utils.output import say
 
 
-def create_tables(database: Database, recorder: Recorder, schedule: Schedule) -> Steps:
+def create_tables(
+    database: Database, recorder: Recorder, schedule: Schedule, stage: Stage
+) -> Steps:
     """Yield the steps that create ``django_migrations`` and the journal, if needed."""
     journal = database.journal
     if schedule.migration_plan and not recorder.has_table():
@@ -19,8 +26,34 @@ def create_tables(database: Database, recorder: Recorder, schedule: Schedule) ->
         yield _make_step("Create django_migrations", recorder.ensure_schema, sql)
     if _needs_journal(database, schedule) and not journal.exists():
         sql = journal.get_create_sql()
-        create = partial(journal.create_tables, sql)
+        if _is_journal_optional(database, schedule, stage):
+            create = partial(_try_to_create_journal, database, sql)
+        else:
+            create = partial(journal.create_tables, sql)
         yield _make_step("Create the journal", create, sql)
+
+
+def _is_journal_optional(database: Database, schedule: Schedule, stage: Stage) -> bool:
+    """Return whether the journal is created only to record the rollout for --undo.
+
+    If a later step needs an entry after all, it fails before it changes anything.
+    Online work is then left to Django's statement, within the limit on long locks.
+    """
+    if database.backend.resumes_operations:
+        # Besides, MySQL hides an existing journal from a user who may not read it.
+        return False
+    return stage is Stage.POST_DEPLOY and not schedule.postponed
+
+
+def _try_to_create_journal(database: Database, sql: Sequence[str]) -> None:
+    try:
+        database.journal.create_tables(sql)
+    except DatabaseError as error:
+        if errors.get_code(error) not in errors.ACCESS_DENIED:
+            raise
+        database.lacks_journal = True
+        reason = errors.get_reason(error)
+        say(f"The journal can't be created, so --undo can't revert this run: {reason}")
 
 
 def _needs_journal(database: Database, schedule: Schedule) -> bool:

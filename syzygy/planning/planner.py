@@ -173,8 +173,9 @@ class Planner(ABC):
         refusals.check_database(schema, self.history, self.selection)
 
     def _begin(self) -> Steps:
-        recorder = self.history.recorder
-        yield from journal_steps.create_tables(self.database, recorder, self.schedule)
+        yield from journal_steps.create_tables(
+            self.database, self.history.recorder, self.schedule, self.stage
+        )
         yield Begin()
 
     def _run_migrations(

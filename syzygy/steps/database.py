@@ -41,6 +41,8 @@ class Database:
     allow_long_locks_in: Collection[MigrationKey] = ()
     # What the earlier steps of a preview would have changed.
     forecast: Forecast = field(default_factory=Forecast)
+    # Whether the command goes on although it may not create the journal.
+    lacks_journal: bool = False
 
     def __post_init__(self) -> None:
         """Add the connection and its backend."""
@@ -61,7 +63,9 @@ class Database:
     @property
     def is_rollout(self) -> bool:
         """Whether the command is a deployment, which the journal records."""
-        return self.use is DatabaseUse.LIVE and not self.connection.in_atomic_block
+        if self.lacks_journal or self.connection.in_atomic_block:
+            return False
+        return self.use is DatabaseUse.LIVE
 
     def for_preview(self) -> "Database":
         """Return a copy with a draft of the journal, and with an empty forecast."""

@@ -227,7 +227,7 @@ def test_own_lock_timeout_outlasts_a_statement_with_syzygys(
             "SET lock_wait_timeout = {0}, innodb_lock_wait_timeout = {0}".format
         )
         value = "concat(@@lock_wait_timeout, @@innodb_lock_wait_timeout)"
-    scripts = [assignment(77), ALTER]
+    scripts: list[Any] = [assignment(77), ALTER]
     books.add(
         m.RunSQL(";".join(scripts) if is_one_script else scripts),
         m.RunSQL(f"UPDATE shop_book SET title = {value}"),

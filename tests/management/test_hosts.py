@@ -10,6 +10,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -207,6 +208,26 @@ def test_pool_of_one_works_without_the_lock(
 
 
 @only_postgresql
+@pytest.mark.parametrize("atomic", [True, False])
+def test_no_timeout_stays_in_a_pool(shop: Books, tmp_path: Path, atomic: bool) -> None:
+    add = "ALTER TABLE shop_book ADD {} integer".format
+    scripts: list[Any] = [
+        add("a"),
+        f"BEGIN; {add('b')}; COMMIT; BEGIN; {add('c')}; COMMIT",
+        *("BEGIN", add("d"), "COMMIT"),
+        add("e"),
+    ]
+    shop.add(m.RunSQL(scripts), atomic=atomic)
+    shop.add(m.RunSQL(f"DO $$ BEGIN COMMIT; {add('f')}; END $$"), atomic=False)
+    with pgbouncer(tmp_path, size=2) as pool, connecting_with(shop, pool):
+        migrate()
+        # The open transaction keeps one session of the pool, so this sees both.
+        with client("BEGIN", "SHOW lock_timeout") as cursor:
+            assert cursor.fetchall() == query("SHOW lock_timeout") == [("0",)]
+    shop.assert_same_as_django()
+
+
+@only_postgresql
 def test_rehearsal_through_a_pool_drops_its_database(
     shop: Books, tmp_path: Path
 ) -> None:
@@ -279,11 +300,47 @@ def test_privilege_to_create_the_journal_is_named(shop: Books) -> None:
         restricted(shop, NO_CREATE, f"{ROWS}, ALTER"),
         pytest.raises(CommandError, match="needs the privilege CREATE"),
     ):
-        migrate()
+        migrate(PRE)
     assert applied() == ["0001"]
     with restricted(shop, NO_TEMPORARY, f"{ROWS}, ALTER, CREATE"):
+        migrate(PRE)
+    shop.assert_same_as_django()
+
+
+@only_postgresql
+def test_plain_command_goes_on_without_the_journal(shop: Books) -> None:
+    shop.add(m.AddField("Book", "stock", IntegerField(default=1)))
+    shop.add(m.RemoveField("Book", "n"))
+    with as_role(shop, NO_CREATE):
+        assert migrate().count("The journal can't be created") == 1
+        migrate("shop", "0001")
         migrate()
     shop.assert_same_as_django()
+
+
+@only_postgresql
+def test_missing_journal_allows_no_long_lock(guarded: Books) -> None:
+    guarded.add(m.AlterField("Book", "n", IntegerField()))
+    original = schema()
+    with (
+        as_role(guarded, NO_CREATE),
+        pytest.raises(CommandError, match=r"(?s)would block.*permission denied"),
+    ):
+        migrate()
+    assert schema() == original
+
+
+@only_postgresql
+def test_drop_is_not_held_without_the_journal(shop: Books, settings: Any) -> None:
+    settings.MIGRATION_DROP_DELAY = timedelta(days=1)
+    shop.add(ADD_STOCK)
+    shop.add(m.RemoveField("Book", "n"))
+    with (
+        as_role(shop, NO_CREATE),
+        pytest.raises(CommandError, match="needs the privilege CREATE"),
+    ):
+        migrate()
+    assert applied() == ["0001"]
 
 
 @only_postgresql
