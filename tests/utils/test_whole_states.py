@@ -21,8 +21,8 @@ from django.db.models import IntegerField
 from django.db.models.functions import Lower
 from django.db.models.signals import class_prepared, post_migrate
 
+from syzygy.conf import NEWEST_TESTED_DJANGO
 from syzygy.journal.loader import Loader
-from syzygy.utils.states.doubts import NEWEST_TESTED_DJANGO
 from tests.settings import VENDOR
 from tests.support import ROOT
 from tests.support.books import (

@@ -25,9 +25,6 @@ from syzygy.utils import internals
 from syzygy.utils.code import find_project_methods
 from syzygy.utils.states.references import affects_referrers, get_fields, get_own_key
 
-# Raise this only after tests/django_suite/ has passed with the new version.
-NEWEST_TESTED_DJANGO = (6, 1)
-
 # The methods of a field that Django calls while it renders a model.
 _RENDERING_METHODS = ("contribute_to_class", "contribute_to_related_class")
 # The methods of a field that Django calls while it writes the SQL for a column.
@@ -52,14 +49,14 @@ def may_reduce_states() -> bool:
     """
     if not conf.get("MIGRATION_REDUCED_STATES"):
         return False
-    if django.VERSION[:2] > NEWEST_TESTED_DJANGO:
+    if django.VERSION[:2] > conf.NEWEST_TESTED_DJANGO:
         return False
     classes = [ProjectState, ModelState, StateApps, ModelBase]
-    if any(find_project_methods(each) for each in classes):
+    if any(find_project_methods(cls) for cls in classes):
         return False
     if find_project_methods(Options, "contribute_to_class"):
         return False
-    return not any(_may_read_model_hint(each) for each in router.routers)
+    return not any(map(_may_read_model_hint, router.routers))
 
 
 def has_custom_editor(connection: BaseDatabaseWrapper) -> bool:
@@ -186,13 +183,13 @@ def select_custom_rendering(fields: Iterable[Field]) -> set[type[Field]]:
     Such a field may add other fields, also to the model that it refers to.
     """
     classes = {type(field) for field in fields}
-    return {each for each in classes if find_project_methods(each, *_RENDERING_METHODS)}
+    return {cls for cls in classes if find_project_methods(cls, *_RENDERING_METHODS)}
 
 
 def has_custom_relation(fields: Iterable[Field]) -> bool:
     """Return whether the class of any relation has methods of the project."""
     classes = {type(field) for field in fields if field.is_relation}
-    return any(find_project_methods(each) for each in classes)
+    return any(find_project_methods(cls) for cls in classes)
 
 
 def has_custom_column(fields: Iterable[Field]) -> bool:
