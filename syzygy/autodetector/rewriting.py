@@ -1,7 +1,7 @@
 """Keep what a file declares when ``--update`` or ``optimizemigration`` rewrites it.
 
-Django writes the file anew from the migration's operations and dependencies. Comments
-and the attributes that Django doesn't know are lost.
+Django rewrites the file from the migration's operations and dependencies. Comments and
+the attributes that Django doesn't know are lost.
 """
 
 import re

@@ -4,7 +4,7 @@ The other packages ask :func:`get_backend` for a ``Backend``. Begin with ``base.
 whose methods document the questions that each server has to answer. ``postgresql/``,
 ``mysql/`` and ``sqlite/`` answer them. The other modules serve all three, such as
 ``editor.py``, which extends Django's schema editor, and ``timeouts.py``, which retries
-a statement after a lock timeout.
+a statement after a lock timeout. ``readiness.py`` is ``check --deploy``.
 """
 
 from django.db.backends.base.base import BaseDatabaseWrapper

@@ -4,4 +4,7 @@ Begin with ``checks.py``, which has the checks on an operation. ``edited.py`` an
 ``missing.py`` are the two checks on files. ``review.py`` selects the migrations, with
 the help of ``git.py``, ``linter.py`` runs the checks on them, and ``formats.py`` prints
 the findings. Django's system checks are in ``syzygy/checks.py``.
+
+``long_locks.py`` predicts long locks. ``copies.py`` finds a copy that a drop makes
+incomplete, with the help of ``mentions.py`` and ``unreadable.py``.
 """

@@ -1,4 +1,4 @@
-"""Reads the options that ``call_command()`` passes on without asking the parser.
+"""Validates the keyword arguments of ``call_command()``, which bypass the parser.
 
 ``call_command()`` parses only its positional arguments. The value of a keyword argument
 reaches the command as it is, under the option's ``dest``.
@@ -13,7 +13,7 @@ from django.core.management import CommandError, CommandParser
 from syzygy.constants import Stage
 from syzygy.utils import internals
 
-# Python takes any other text for true as well, including "false".
+# The texts that a flag accepts. Any other text, such as "false", would count as true.
 _TRUE_TEXTS = {"1", "true", "yes"}
 
 

@@ -14,9 +14,9 @@ The steps of the migrations
     ``applying.py`` and ``rollback.py``. Both use ``migration_steps.py``, and end in
     ``alteration.py``.
 The steps around the migrations
-    ``waiting.py``, ``journal_steps.py``, ``conversions.py`` and ``temporary.py``.
-    ``ownership.py`` decides which temporary changes end, and ``obsolete_prebuilt.py``
-    which prebuilt objects are dropped.
+    ``waiting.py``, ``journal_steps.py``, ``conversions.py``, ``temporary.py`` and
+    ``default_drops.py``. ``ownership.py`` decides which temporary changes end, and
+    ``obsolete_prebuilt.py`` which prebuilt objects are dropped.
 
 ``columns.py`` names the columns and tables of a state for all of these.
 """

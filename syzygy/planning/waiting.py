@@ -85,13 +85,13 @@ def find_removals(
     owners = _find_owners(after, {name.table for name in columns_before})
     columns_after = find_columns(after, changed | owners).keys()
     tables_after = {name.table for name in columns_after}
+    dropped_columns = columns_before - columns_after
     dropped = set()
-    for name in columns_before - columns_after:
+    for name in dropped_columns:
         if name.table in tables_after:
             dropped.add(name)
         else:
             dropped.add(Name(name.table))
-    dropped_columns = columns_before - columns_after
     newly_required = required_after - required_before
     return Removals(dropped=dropped, defaults=newly_required - dropped_columns)
 

@@ -1,7 +1,8 @@
 """Tells whether migrations may concern a large table, before their SQL is known.
 
 Only then is it worth writing their SQL in advance, for the online steps and the limit
-on long locks. No other table is measured: that would wait for its locks.
+on long locks. Unrelated tables aren't measured, because measuring a table waits for its
+locks.
 """
 
 from collections.abc import Iterable, Iterator

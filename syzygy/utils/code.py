@@ -11,7 +11,7 @@ Here, "the project" includes its third-party apps. There are three questions:
     May the operation read other models than its own? A subclass of the project that
     overrides none of Django's methods doesn't.
 
-The layers above ``utils/`` read the first two from ``stages/description.py``.
+A ``Description`` of ``stages/description.py`` also answers the first two questions.
 """
 
 import functools

@@ -183,6 +183,6 @@ def _is_cut_off(digest_text: str, max_length: int) -> bool:
     """
     room = max_length - _measure(digest_text)
     if _LAST_TOKEN.search(digest_text):
-        # No longer name follows such a token than an alias of the ORM.
+        # The longest name that can follow such a token is an alias of the ORM.
         return room < _measure("`T10`")
     return room < _NAME_OVERHEAD_BYTES + _LONGEST_NAME_BYTES

@@ -121,7 +121,7 @@ def _require_answer(backend: Backend, other: Backend) -> None:
     """Raise ``CannotLock`` if a pool can't serve a connection beside the ``other`` one.
 
     A pooler lets the query wait until the other connection is closed. In session mode
-    that is the connection that migrates, and in transaction mode the holder.
+    the other connection is the one that migrates, and in transaction mode the holder.
     """
     session = other.connection.connection
     timer = Timer(POOL_SECONDS, session.close)

@@ -86,18 +86,18 @@ def _find_type(
     current_name = forecast.get_current_name(table)
     if current_name != table:
         return None
-    found: str | None = backend.query_value(
+    column_type: str | None = backend.query_value(
         _FIND_PLAIN_TYPE, backend.quote(table), column
     )
     for action in _find_actions(forecast.get_statements(table), column):
         change = action.search(_NEW_COLUMN)
-        if found and not change:
+        if column_type and not change:
             change = action.search(_NEW_TYPE)
         if change and action.unmask(change["column"]) == column:
-            found = change["type"]
+            column_type = change["type"]
         elif not action.search(_SETS_DEFAULT_OR_NULL):
             return None
-    return found
+    return column_type
 
 
 def _find_actions(

@@ -185,6 +185,6 @@ def _format_statements(statements: Iterable[str]) -> list[str]:
     lines = []
     for sql in statements:
         # A forged statement must not add a line of its own to a message.
-        characters = [each if each.isprintable() else " " for each in sql]
+        characters = [char if char.isprintable() else " " for char in sql]
         lines.append(f"  -- {''.join(characters)}")
     return lines

@@ -58,7 +58,7 @@ def add_statement(digest: str, sql: object, params: object) -> str:
 def get_fingerprint(operation: Operation, *, is_backward: bool) -> str:
     """Return a digest of what an operation does to the database in one direction."""
     if code.is_custom(operation):
-        # These are the arguments of its constructor. Its own method may not work.
+        # Take the arguments of its constructor. Its own deconstruct() may not work.
         _, args, options = Operation.deconstruct(operation)
     else:
         _, args, options = operation.deconstruct()

@@ -127,7 +127,7 @@ class Outline:
             return separate
 
         migration = copy(adapted)
-        migration.operations = [replace_nested(each) for each in adapted.operations]
+        migration.operations = list(map(replace_nested, adapted.operations))
         return migration
 
 

@@ -42,7 +42,7 @@ class Subject:
 
     @classmethod
     def of(cls, run: MigrationRun | None) -> "Subject":
-        """Return the subject of a step, which has no ``run`` for a temporary change."""
+        """Return the subject of a step. ``run`` is ``None`` for a temporary change."""
         if run is None:
             return cls(None)
         return cls(get_graph_key(run.migration), run.is_backward)
@@ -342,7 +342,7 @@ def find_unfinished(journal: Journal) -> list[ResumePoint]:
 def read_history(journal: Journal) -> str:
     """Return a digest that changes when a migration is recorded, or a rollout advances.
 
-    It tells the entry of the last command from a signed copy of an older entry.
+    It distinguishes the last command's entry from a signed copy of an older entry.
     """
     recorder = MigrationRecorder(journal.connection)
     records = None

@@ -56,7 +56,8 @@ class Resumption:
         if not self.database.backend.resumes_operations:
             return False
         # A transaction of the caller protects a migration that only changes rows.
-        has_ddl = any(each.reduces_to_sql for each in self.adapted.operations)
+        operations = self.adapted.operations
+        has_ddl = any(operation.reduces_to_sql for operation in operations)
         return has_ddl or not self.connection.in_atomic_block
 
     @cached_property

@@ -29,7 +29,7 @@ _LAST_INSERT_ID = "LAST_INSERT_ID()"
 class Session:
     """The session in which the ``skipped`` statements have run.
 
-    ``settings`` are those of them that restore its variables, if they run again.
+    ``settings`` has the skipped statements that only set variables, and can run again.
     """
 
     def __init__(self, skipped: Script) -> None:

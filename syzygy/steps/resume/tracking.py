@@ -51,11 +51,12 @@ _PREPARES_SESSION = r"^(SET(?! STATEMENT\b)|PREPARE)\b"
 class Author(Enum):
     """Who writes the statements of an operation, which decides how it is resumed."""
 
-    # Its statements are collected first, and are stored.
+    # Django's operation. Its statements are collected and stored before they run.
     DJANGO = auto()
     # A RunSQL. The statements that have run are skipped.
     SCRIPT = auto()
-    # So are those of a custom operation, unless it now begins with another statement.
+    # A custom operation. It is resumed like a RunSQL, unless it now begins with another
+    # statement.
     CUSTOM = auto()
     # Python code that reads and writes rows. It runs again from its beginning.
     PYTHON = auto()
@@ -70,7 +71,8 @@ def get_author(operation: Operation) -> Author:
     # The class is asked, because the methods of a running operation are wrapped.
     operation_class = type(operation)
     methods = operation_class.database_forwards, operation_class.database_backwards
-    is_known = all(code.get_package(each) in code.KNOWN_PACKAGES for each in methods)
+    packages = {code.get_package(method) for method in methods}
+    is_known = packages <= code.KNOWN_PACKAGES
     if not is_known or isinstance(operation, SeparateDatabaseAndState):
         return Author.CUSTOM
     if not isinstance(operation, RunSQL):
@@ -94,7 +96,7 @@ class Tracker:
         self.connection = point.connection
         # Where the interrupted run has stopped.
         self.start = point.progress
-        # It may be ahead of the entry.
+        # The progress of this run, which may be ahead of the entry.
         self.progress = point.progress
         # The digest of the statements that the current operation has sent so far, and
         # how many more of them are skipped.
