@@ -226,6 +226,9 @@ class LockTimeouts:
             return execute(sql, *args)
 
         in_transaction = self.connection.in_atomic_block
+        if vendor == "postgresql" and not self.connection.autocommit:
+            # Code may have called set_autocommit(False) in place of atomic().
+            in_transaction = True
         # The server can't tell a process that is frozen from code that is slow.
         may_be_idle = in_transaction and self._may_be_slow()
 
@@ -244,8 +247,12 @@ class LockTimeouts:
         if in_transaction and self.connection.features.can_rollback_ddl:
             # The caller retries the whole transaction.
             return self.limit(run)
+        return self._retry_statement(run)
+
+    def _retry_statement(self, run: Callable[[], T]) -> T:
+        """Call ``run`` with the lock timeout, for a statement that commits at once."""
         # Only PostgreSQL needs a transaction for the timeout.
-        if vendor == "postgresql":
+        if self.connection.vendor == "postgresql":
             try:
                 return self.retry(partial(self.limit, run))
             except InternalError as error:

@@ -65,19 +65,19 @@ def add_each(books: Books, scripts: list[str], **attributes: object) -> None:
     books.add(*(m.RunSQL([script]) for script in scripts), **attributes)
 
 
-def migrate_behind_a_reader() -> None:
-    """Run "migrate" while a client reads the books, until the command waits for it."""
+def migrate_behind_a_reader(message: str = "Waiting for a lock") -> None:
+    """Run "migrate" while a client reads the books, until the command reports that."""
     with client(*READER) as reader:
 
         class Output(StringIO):
             def write(self, text: str) -> int:
-                if "Waiting for a lock" in text:
+                if message in text:
                     reader.execute("COMMIT")
                 return super().write(text)
 
         output = Output()
         call_command("migrate", stdout=output, short_errors=True)
-    assert "Waiting for a lock" in output.getvalue()
+    assert message in output.getvalue()
 
 
 @contextmanager
@@ -163,6 +163,22 @@ def test_retry_does_not_repeat_an_earlier_commit(books: Books, atomic: bool) -> 
 def test_single_transaction_is_retried(books: Books, atomic: bool) -> None:
     books.add(m.RunSQL(f"BEGIN; {NOTE}; {ALTER}; COMMIT;"), atomic=atomic)
     migrate_behind_a_reader()
+    assert query("SELECT count(*) FROM notes") == [(1,)]
+
+
+def alter_without_autocommit(apps: Any, editor: Any) -> None:
+    editor.connection.set_autocommit(False)
+    with editor.connection.cursor() as cursor:
+        cursor.execute(NOTE)
+        cursor.execute(ALTER)
+    editor.connection.commit()
+    editor.connection.set_autocommit(True)
+
+
+@only_postgresql
+def test_code_that_turns_autocommit_off(books: Books) -> None:
+    books.add(m.RunPython(alter_without_autocommit), atomic=False)
+    migrate_behind_a_reader("This statement is slow")
     assert query("SELECT count(*) FROM notes") == [(1,)]
 
 
