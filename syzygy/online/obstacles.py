@@ -7,7 +7,7 @@ from django.db.migrations.operations.base import Operation
 
 from syzygy import conf
 from syzygy.backends.statements import Obstacle
-from syzygy.stages.description import is_schema_only
+from syzygy.stages.description import describe, is_schema_only
 from syzygy.stages.split_advice import SuggestedFile, describe_files
 
 # The remedy of a lock that no change to the migration avoids.
@@ -40,6 +40,18 @@ def find_obstacle(migration: Migration) -> Obstacle | None:
     if migration.atomic:
         return Obstacle("its migration also runs Python code or SQL", remedy)
     return Obstacle("its migration has atomic = False", remedy)
+
+
+def find_obstacle_in_reverse(migration: Migration) -> Obstacle | None:
+    """Return an obstacle if a migration runs Python code when it is reverted.
+
+    The code may correct the rows for a constraint, which can't be built before that.
+    """
+    descriptions = describe(migration.operations, migration.app_label)
+    if not any(description.runs_project_code for description in descriptions):
+        return None
+    remedy = "Move the change to the schema to a migration of its own."
+    return Obstacle("reverting its migration also runs Python code", remedy)
 
 
 def _separate_schema_changes(migration: Migration) -> list[SuggestedFile]:

@@ -19,7 +19,11 @@ from syzygy.changes.elements import get_state_field
 from syzygy.changes.recording import recorded
 from syzygy.changes.translation import TemporaryChanges, locate
 from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
-from syzygy.online.obstacles import find_obstacle, suggest_separate_files
+from syzygy.online.obstacles import (
+    find_obstacle,
+    find_obstacle_in_reverse,
+    suggest_separate_files,
+)
 from syzygy.online.planner import OnlinePlanner
 from syzygy.online.prebuilt import forget_taken_over_columns, has_leftovers
 from syzygy.operations import find_conversions
@@ -229,6 +233,8 @@ class Alteration:
             remedy = 'Call "migrate" outside of transaction.atomic().'
             return Obstacle("the command runs inside a transaction", remedy)
         obstacle = find_obstacle(self.migration)
+        if obstacle is None and self.is_backward:
+            return find_obstacle_in_reverse(self.migration)
         if obstacle is None:
             return None
         # The remedy has to name the operations as the project has written them.

@@ -167,3 +167,20 @@ def test_old_release_inserts_during_the_second_command(
     migrate("shop", "0001_step")
     assert column("title") == ["old"]
     assert schema() == schema("other")
+
+
+def clear_words(apps: Any, schema_editor: Any) -> None:
+    books = apps.get_model("shop", "Book").objects.using(schema_editor.connection.alias)
+    books.filter(n="many").update(n=None)
+
+
+@only_servers
+def test_reverse_code_prepares_the_rows_of_a_large_table(books: Books) -> None:
+    books.deploy("'a', 1", n=models.IntegerField(null=True))
+    books.add(alter(char(null=True)), m.RunPython(m.RunPython.noop, clear_words))
+    migrate()
+    execute("INSERT INTO shop_book (title, n) VALUES ('b', 'many')")
+    books.count_as_large()
+    migrate_as_planned("shop", "0001")
+    assert column("n") == [1, None]
+    assert schema() == schema("other")

@@ -124,7 +124,7 @@ def _describe_what_has_run(point: ResumePoint) -> list[str]:
     lines += _format_statements(progress.log)
     if progress.user_statements:
         statements = pluralize(progress.user_statements, "statement")
-        lines.append(f"  the first {statements} of the file's own SQL, before the edit")
+        lines.append(f"  the first {statements} of the file's own SQL, as it was then")
     return lines
 
 
