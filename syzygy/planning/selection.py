@@ -181,8 +181,9 @@ def _keep_postponed(
     pre-deploy stage, they may see no more reason to postpone a constraint.
     """
     verdict = judged.verdict
-    prefers_pre_deploy = verdict.stage is Stage.PRE_DEPLOY and not verdict.required
-    if not prefers_pre_deploy or judged.key not in postponed:
+    # A migration has no stage at all if its only operation is skipped.
+    may_advance = not verdict.required and verdict.stage is not Stage.POST_DEPLOY
+    if not may_advance or judged.key not in postponed:
         return judged
     reason = 'An earlier "migrate --pre-deploy" has postponed it.'
     return judged._replace(
