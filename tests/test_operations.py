@@ -252,10 +252,9 @@ def test_backfill_reports_its_progress(
     migrate()
     said = re.sub(r"0:00:\d\d left", "...", capsys.readouterr().out)
     assert said.splitlines() == [
-        "",
-        "    shop_product: 0 of 4 rows; pausing for 0.01 seconds",
-        "    shop_product: 0 of 4 rows",
-        "    shop_product: 3 of 4 rows, ...",
+        "shop_product: 0 of 4 rows; pausing for 0.01 seconds",
+        "shop_product: 0 of 4 rows",
+        "shop_product: 3 of 4 rows, ...",
     ]
 
 

@@ -108,7 +108,7 @@ class Reporter:
         # A new database has the journal only while the command runs.
         is_silent = step.kind is StepKind.JOURNAL and not self.database.is_in_use
         if self.stdout is None or is_silent:
-            with self._calling_back(step):
+            with self._calling_back(step), output.erasing_progress():
                 yield
             return
         prefix = self._announce_migration(self.stdout, step)
