@@ -74,11 +74,11 @@ class Command(Interruptible, Validating):
             ),
         )
 
-    @explained()
     def get_check_kwargs(self, options: Any) -> Any:
         """Check only the command's database, as ``migrate`` does."""
         return {"databases": [options["database"]]}
 
+    @explained()
     def handle(self, *args: Any, **options: Any) -> None:
         """Run one job after the other."""
         self.connection = connections[options["database"]]
