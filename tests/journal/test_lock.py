@@ -165,10 +165,12 @@ def test_migrate_within_a_migration_does_not_deadlock(
         "0002_press",
         """
 from django.core.management import call_command
-from django.db import migrations
+from django.db import connection, migrations
 
 class Migration(migrations.Migration):
     dependencies = [("shop", "0001_initial")]
+    # Django refuses DDL in a transaction that can't roll it back.
+    atomic = connection.features.can_rollback_ddl
     operations = [migrations.RunPython(lambda *_: call_command("migrate", "press"))]
 """,
     )

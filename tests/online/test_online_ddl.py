@@ -16,6 +16,7 @@ from django.core.management import CommandError, call_command
 from django.db import OperationalError, connection, connections
 from django.db import migrations as m
 from django.db.migrations.executor import MigrationExecutor
+from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import (
     CASCADE,
     AutoField,
@@ -38,7 +39,7 @@ from django.utils import timezone
 
 from syzygy import signals
 from tests.settings import VENDOR
-from tests.support.books import only_postgresql
+from tests.support.books import only_mysql, only_postgresql
 from tests.support.fields import brand, char
 from tests.support.kills import before_each_change
 from tests.support.processes import wait_until
@@ -433,12 +434,37 @@ def test_migration_gives_up_waiting_for_a_lock_and_can_run_again(
 def test_does_not_wait_for_a_connection_that_is_gone(shop: Project) -> None:
     own = "pg_terminate_backend(pg_backend_pid())"
     sql = f"SELECT {own}" if VENDOR == "postgresql" else "KILL CONNECTION_ID()"
-    shop.add("shop", "0002_gone", [m.RunSQL(sql)])
-    expected = r"shop\.0002_gone: Raw SQL operation"
-    if VENDOR == "mysql":  # The migration lock ends with that connection.
-        expected = "(?s)lost the migration lock.*a statement has failed"
+    shop.add("shop", "0002_gone", [m.RunSQL(sql), m.CreateModel("Later", [])])
+    with pytest.raises(CommandError, match=r"shop\.0002_gone: Raw SQL operation"):
+        migrate()
+    connection.close()
+    assert "shop_later" not in connection.introspection.table_names()
+    assert ("shop", "0002_gone") not in MigrationRecorder(
+        connection
+    ).applied_migrations()
+
+
+@only_mysql
+def test_new_session_does_not_go_on_without_the_lock(shop: Project) -> None:
+    """Django connects again after the rollback has failed."""
+    shop.write(
+        "shop",
+        "0002_gone",
+        """
+from django.db import migrations
+
+def kill(apps, schema_editor):
+    schema_editor.connection.cursor().execute("KILL CONNECTION_ID()")
+
+class Migration(migrations.Migration):
+    dependencies = [("shop", "0001_initial")]
+    operations = [migrations.RunPython(kill), migrations.CreateModel("Later", [])]
+""",
+    )
+    expected = "(?s)lost the migration lock.*a statement has failed"
     with pytest.raises(CommandError, match=expected):
         migrate()
+    assert "shop_later" not in connection.introspection.table_names()
 
 
 @only_postgresql
