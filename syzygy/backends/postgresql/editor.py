@@ -1,11 +1,13 @@
 """What Syzygy adds to Django's schema editor on PostgreSQL."""
 
+from functools import cached_property
+
 from django.db.backends import ddl_references
 from django.db.backends.utils import split_identifier
 from django.db.models import Field, Model
 
 from syzygy.backends.base import Backend
-from syzygy.backends.editor import Editor
+from syzygy.backends.editor import Editor, EditorSQL, Params
 from syzygy.backends.postgresql import partitions
 
 _MAX_NAME_LENGTH = 63
@@ -26,6 +28,7 @@ class PostgreSQLEditor(Editor):
     def add_field(self, model: type[Model], field: Field) -> None:
         """Add a column, and then its check and its unique constraint."""
         check = self._get_separate_check(field)
+        deferred_count = len(self.deferred_sql)
         if check:
             self._add_field_without_check(model, field)
             self._add_check(model, field, check)
@@ -33,6 +36,35 @@ class PostgreSQLEditor(Editor):
             super().add_field(model, field)
         if self.omits_inline_unique() and field.unique and field.column:
             self._add_unique_constraint(model, field)
+        if not field.many_to_many:
+            deferred = self.deferred_sql[deferred_count:]
+            self._separate_foreign_keys.extend(filter(self._get_key_column, deferred))
+
+    def execute(self, sql: EditorSQL, params: Params = ()) -> None:
+        """Run a statement. A foreign key supersedes a separate one that still waits."""
+        super().execute(sql, params)
+        column = self._get_key_column(sql)
+        if column is None:
+            return
+        # When the type of a key changes, Django drops the foreign keys to it, and
+        # creates them again. It would have dropped the one from ADD COLUMN, too.
+        for key in self._separate_foreign_keys:
+            is_superseded = key is not sql and self._get_key_column(key) == column
+            if is_superseded and key in self.deferred_sql:
+                self.deferred_sql.remove(key)
+
+    @cached_property
+    def _separate_foreign_keys(self) -> list[EditorSQL]:
+        """The deferred foreign keys that Django would have put into ADD COLUMN."""
+        return []
+
+    def _get_key_column(self, sql: EditorSQL) -> tuple[str, str] | None:
+        """Return the table and the column, if a statement adds a foreign key."""
+        if not isinstance(sql, ddl_references.Statement):
+            return None
+        if sql.template != self.sql_create_fk:
+            return None
+        return str(sql.parts["table"]), str(sql.parts["column"])
 
     def _get_separate_check(self, field: Field) -> str | None:
         """Return the check of a new column, if ADD COLUMN has to leave it out."""
