@@ -453,6 +453,8 @@ def test_reused_class_has_the_current_fields_and_relations(shop: Books) -> None:
         m.RenameModel("Shelf", "Rack"),
         m.RemoveField("Rack", "books"),
         DeleteBooks(),
+        # PostgreSQL can't alter a table while the checks of a deletion are pending.
+        atomic=False,
     )
     compare_with_django()
     assert query("SELECT id FROM shop_book") == []
