@@ -117,10 +117,13 @@ def _find_damaged_parts(loader: Loader, models: ProjectState) -> Iterator[_Damag
     ``models`` is the state of the applied migrations and first parts.
     """
     catalog = _Catalog(loader)
+    # On MySQL, an interrupted rollback may have dropped some of the columns.
+    points = interrupted.find_pending(loader.journal, loader.applied_migrations)
+    half_reverted = {point.entry.owner for point in points if point.subject.is_backward}
     for key, recorded in loader.journal.get_first_parts().items():
         if key not in loader.graph.nodes or key in loader.applied_migrations:
             continue
-        if recorded.is_faked:
+        if recorded.is_faked or key in half_reverted:
             continue
         migration = loader.disk_migrations[key]
         finished = [migration.operations[position] for position in recorded.first_part]
