@@ -10,7 +10,6 @@ import pytest
 import sqlparse
 from django.db import connections
 
-from tests.settings import VENDOR
 from tests.support.clusters import Clusters
 from tests.support.databases import create_database, drop_database, empty_database
 from tests.support.processes import ForkServer, fork_server
@@ -19,31 +18,6 @@ from tests.support.project import Project
 if TYPE_CHECKING:
     from tests.support.books import Books
 
-collect_ignore = []
-if VENDOR != "sqlite":  # The database makes no difference to these.
-    collect_ignore += [
-        "docs/test_demo.py",
-        "docs/test_docs.py",
-        "legacy/test_plan.py",
-        "lint/test_accepting.py",
-        "lint/test_copies.py",
-        "lint/test_missing_migrations.py",
-        "lint/test_problems.py",
-        "management/test_insert_git_hooks.py",
-        "management/test_makemigrations.py",
-        "management/test_options.py",
-        "management/test_rewriting.py",
-        "quorum/test_quorum.py",
-        "stages/test_rules.py",
-        "test_checks.py",
-        "test_conf.py",
-        "utils/test_sql.py",
-    ]
-if VENDOR != "postgresql":  # django-tenants and others know no other one.
-    collect_ignore += ["integration/test_packages.py", "tenants/test_tenants.py"]
-# It takes long, and finds nothing that it doesn't find on PostgreSQL.
-if VENDOR == "mysql":
-    collect_ignore += ["rehearsal/test_rehearse.py"]
 # Where a shell starts the tests in the background, their commands would ignore Ctrl-C.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 # On SQLite, Django parses the definition of a table each time that it looks at it.

@@ -2,20 +2,48 @@ name: Tests
 on:
   push: {branches: [main]}
   pull_request:
+  workflow_call:
   schedule: [{cron: "0 5 * * 1"}]
 permissions: {contents: read}
 
 jobs:
-  all:
+  # tox.ini is the only list of the environments.
+  environments:
     if: github.event_name != 'schedule'
+    runs-on: ubuntu-latest
+    outputs:
+      names: ${{ steps.list.outputs.names }}
+    steps:
+      - uses: actions/checkout@v4
+        with: {persist-credentials: false}
+      - id: list
+        shell: bash
+        run: |
+          pipx install tox
+          pipx inject tox tox-uv
+          names=$(tox list -d --no-desc | jq -Rsc 'split("\n")[:-1]')
+          echo "names=$names" >>"$GITHUB_OUTPUT"
+
+  # All tests of one environment.
+  test:
+    name: ${{ matrix.environment }}
+    needs: environments
+    strategy:
+      fail-fast: false
+      matrix:
+        environment: ${{ fromJSON(needs.environments.outputs.names) }}
+    timeout-minutes: 90
     runs-on: ubuntu-latest
     container: debian:12
     steps:
       - run: apt-get update -q && apt-get install -qy --no-install-recommends ca-certificates git python3-venv
       - uses: actions/checkout@v4
+        with: {persist-credentials: false}
       - uses: mamba-org/setup-micromamba@v2
         with: {init-shell: none}
-      - run: .ci/run
+      - run: .ci/run "$ENVIRONMENT"
+        env:
+          ENVIRONMENT: ${{ matrix.environment }}
 
   # The next version of Django. A failure is news, and blocks nobody.
   next-django:
@@ -24,6 +52,7 @@ jobs:
     continue-on-error: true
     steps:
       - uses: actions/checkout@v4
+        with: {persist-credentials: false}
       - uses: actions/setup-python@v5
         with: {python-version: "3.14"}
       - run: pip install -e ".[test]" https://github.com/django/django/archive/main.tar.gz

@@ -8,6 +8,7 @@ from __future__ import annotations
 from contextlib import closing
 from dataclasses import dataclass, replace
 
+import django
 import pytest
 from django.db import connection
 
@@ -127,7 +128,14 @@ class Site:
         return self.log.read_text()
 
 
-@pytest.fixture(params=ENGINES)
+only_django_5 = pytest.mark.skipif(
+    django.VERSION >= (6,), reason="django-postgres-extra requires an earlier Django."
+)
+
+
+@pytest.fixture(
+    params=[pytest.param("django-postgres-extra", marks=only_django_5), "postgis"]
+)
 def site(request: pytest.FixtureRequest, project: Project, database: None) -> Site:
     """A site with a large table of books."""
     if request.param == "django-postgres-extra":

@@ -155,7 +155,12 @@ def test_retry_does_not_repeat_an_earlier_commit(books: Books, atomic: bool) -> 
         m.AddField("Book", "stock", IntegerField(null=True)),
         atomic=atomic,
     )
-    migrate_behind_a_reader()
+    if atomic and connection.Database.__name__ == "psycopg2":
+        # It begins no other transaction after the COMMIT, so nothing can be retried.
+        with client(*READER), pytest.raises(CommandError, match="isn't retried"):
+            migrate()
+    else:
+        migrate_behind_a_reader()
     assert query("SELECT count(*) FROM notes") == [(1,)]
 
 

@@ -167,10 +167,10 @@ def reading(database: str) -> Iterator[list[float]]:
     has_ended = Event()
 
     def read() -> None:
-        with connect(database) as connection:
+        with connect(database) as cursor:
             while not has_ended.wait(0.02):
                 start = time.monotonic()
-                connection.execute("SELECT id FROM shop_thing0")
+                cursor.execute("SELECT id FROM shop_thing0")
                 waits.append(time.monotonic() - start)
 
     with ThreadPoolExecutor() as pool:
@@ -193,9 +193,9 @@ def measure_project(
         project.write_history(model_count)
         figures["new"] = project.measure("migrate")
         figures["nothing"] = min(project.measure("migrate") for _ in range(3))
-        with connect(database) as connection:
-            connection.execute("INSERT INTO shop_hub SELECT generate_series(1, 50000)")
-            connection.execute("ANALYZE")
+        with connect(database) as cursor:
+            cursor.execute("INSERT INTO shop_hub SELECT generate_series(1, 50000)")
+            cursor.execute("ANALYZE")
         project.write_second_release()
         commands = ["migrate"]
         if with_syzygy:

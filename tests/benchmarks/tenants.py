@@ -155,12 +155,10 @@ def create_tenants(release: Path, database: str, count: int) -> None:
     )
     # Lines with a backslash are commands of psql.
     script = "\n".join(line for line in dump.splitlines() if not line.startswith("\\"))
-    with connect(database) as connection:
+    with connect(database) as cursor:
         for number in range(1, count):
-            connection.execute(script.replace("tenant_0", f"tenant_{number}"))
-        connection.execute(
-            "ANALYZE pg_class, pg_attribute, pg_namespace, pg_constraint"
-        )
+            cursor.execute(script.replace("tenant_0", f"tenant_{number}"))
+        cursor.execute("ANALYZE pg_class, pg_attribute, pg_namespace, pg_constraint")
 
 
 def measure(release: Path, settings_module: str, *commands: str) -> Duration:

@@ -300,7 +300,6 @@ OTHERS: dict[str, list[list[m.operations.base.Operation]]] = {
 
 
 @pytest.mark.parametrize("name", OTHERS)
-@pytest.mark.sampled
 def test_conversion_shares_a_rollout_with_other_pull_requests(
     project: Project, name: str
 ) -> None:

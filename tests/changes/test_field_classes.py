@@ -218,7 +218,6 @@ def test_each_class_has_a_sample() -> None:
     assert field_classes - others <= sampled
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("change", CHANGES)
 def test_pre_deploy_leaves_nothing_to_do(project: Project, change: str) -> None:
     samples, make_old, make_new = CHANGES[change]

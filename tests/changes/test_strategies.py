@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import os
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from operator import attrgetter
@@ -236,18 +235,11 @@ class Deployment:
             assert found == snapshot_of_django(*self.targets)
 
 
-# All of them on SQLite, and half of them on each server, which takes longer.
-STRIDE = int(os.environ.get("SYZYGY_TEST_STRIDE", "2"))
-SOME = (
-    CHANGES[{"postgresql": 0, "mysql": 1}[VENDOR] :: STRIDE]
-    if VENDOR != "sqlite"
-    else CHANGES
-)
 # There are many pairs, and most are alike.
-SOME = SOME + PAIRS[:: int(os.environ.get("SYZYGY_TEST_PAIRS", "8"))]
+CASES = CHANGES + PAIRS[::8]
 if VENDOR != "postgresql" and django.VERSION < (6, 1):
     # Django itself fails to apply this change.
-    SOME = [change for change in SOME if change.id != "create-and-allow-pairs"]
+    CASES = [change for change in CASES if change.id != "create-and-allow-pairs"]
 
 
 @pytest.fixture(autouse=True)
@@ -255,8 +247,7 @@ def _few_apps(settings: Any) -> None:
     settings.INSTALLED_APPS = ["syzygy", "tests.shop", "tests.press"]
 
 
-@pytest.mark.parametrize("change", SOME, ids=attrgetter("id"))
-@pytest.mark.sampled
+@pytest.mark.parametrize("change", CASES, ids=attrgetter("id"))
 def test_both_releases_work_during_a_rollout_and_its_undo(
     change: Change, project: Project, database: None
 ) -> None:

@@ -136,7 +136,6 @@ def test_change_is_on_record_until_its_migration_is_applied(
 @pytest.mark.parametrize(
     "command", [["shop", "0001"], ["--undo"]], ids=["target", "undo"]
 )
-@pytest.mark.sampled
 def test_old_code_ends_the_changes_of_a_withdrawn_release(
     books: Books, change: Change, command: list[str]
 ) -> None:

@@ -17,6 +17,9 @@ from tests.support.example_shop import Shop, follow_page, succeed
 from tests.support.plugin import require_module
 from tests.support.processes import ForkServer
 
+# Most of the packages know no other database.
+pytestmark = only_postgresql
+
 # Of the new release.
 CUSTOMER = """
 class Customer(models.Model):
@@ -55,7 +58,6 @@ class CustomerName(view.View):
 """
 
 
-@only_postgresql
 def test_django_pgviews_redux_sees_its_views_as_applied(
     tmp_path: Path, processes: ForkServer, database: None
 ) -> None:

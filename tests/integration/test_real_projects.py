@@ -1,7 +1,8 @@
 """Real projects get the same database with and without Syzygy.
 
-These tests need PostgreSQL. Each project has an environment of tox that installs it:
-``tox run -e real-projects,real-projects-pretalx,real-projects-pretix``.
+These tests need PostgreSQL. The projects require different versions of Django, so each
+has an environment of tox, such as ``real-project-wagtail``, and the tests of a project
+apply only where it is installed.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import os
 import re
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -17,7 +19,6 @@ from django.db import connections
 
 from tests.settings import DATABASES, VENDOR
 from tests.support import ROOT
-from tests.support.plugin import require_module
 from tests.support.real_projects import (
     COMMON_SETTINGS,
     OSCAR_SETTINGS,
@@ -145,19 +146,26 @@ def copy_database(source: str, target: str) -> None:
         cursor.execute(f"CREATE DATABASE {target_name} TEMPLATE {source_name}")
 
 
+def only_with(module: str) -> pytest.MarkDecorator:
+    return pytest.mark.skipif(not find_spec(module), reason="It isn't installed.")
+
+
 @pytest.mark.parametrize(
     ("module", "settings_source"),
     [
-        pytest.param("wagtail", WAGTAIL_SETTINGS, id="wagtail"),
-        pytest.param("oscar", OSCAR_SETTINGS, id="oscar"),
-        pytest.param("pretalx", PRETALX_SETTINGS, id="pretalx"),
-        pytest.param("pretix", PRETIX_SETTINGS, id="pretix"),
+        pytest.param(
+            "wagtail", WAGTAIL_SETTINGS, id="wagtail", marks=only_with("wagtail")
+        ),
+        pytest.param("oscar", OSCAR_SETTINGS, id="oscar", marks=only_with("oscar")),
+        pytest.param(
+            "pretalx", PRETALX_SETTINGS, id="pretalx", marks=only_with("pretalx")
+        ),
+        pytest.param("pretix", PRETIX_SETTINGS, id="pretix", marks=only_with("pretix")),
     ],
 )
 def test_whole_history_gives_the_same_database_as_plain_django(
     module: str, settings_source: str, tmp_path: Path
 ) -> None:
-    require_module(module)
     plain, with_syzygy = install_twice(tmp_path, settings_source)
 
     own_seconds = with_syzygy.measure_migrate()
@@ -169,8 +177,8 @@ def test_whole_history_gives_the_same_database_as_plain_django(
     assert with_syzygy.rows() == plain.rows()
 
 
+@only_with("wagtail")
 def test_wagtail_6_0_keeps_serving_during_its_upgrade(tmp_path: Path) -> None:
-    require_module("wagtail")
     plain, with_syzygy = install_twice(tmp_path, WAGTAIL_SETTINGS)
     plain.run("tests.support.old_release", "install", *WAGTAIL_6_0)
     plain.run("tests.support.old_release", "serve", *WAGTAIL_6_0)

@@ -249,9 +249,9 @@ def other_changes() -> Iterator[Case]:
     yield Case(char(9), None, on_expression)
 
 
-def for_each_kind(find_cases: Callable[[Kind], Iterator[Case]], *marks: Any) -> Any:
+def for_each_kind(find_cases: Callable[[Kind], Iterator[Case]]) -> Any:
     cases = [case for kind in KINDS for case in find_cases(kind)]
-    return pytest.param(cases, id=find_cases.__name__, marks=marks)
+    return pytest.param(cases, id=find_cases.__name__)
 
 
 @contextmanager
@@ -284,10 +284,10 @@ def test_each_field_class_of_django_has_cases() -> None:
     "cases",
     [
         for_each_kind(additions),
-        for_each_kind(additions_with_options, pytest.mark.sampled),
-        for_each_kind(removals, pytest.mark.sampled),
-        for_each_kind(nulls, pytest.mark.sampled),
-        for_each_kind(indexes, pytest.mark.sampled),
+        for_each_kind(additions_with_options),
+        for_each_kind(removals),
+        for_each_kind(nulls),
+        for_each_kind(indexes),
         for_each_kind(retypings),
         pytest.param(list(other_changes()), id="others"),
     ],

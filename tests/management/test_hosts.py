@@ -627,10 +627,10 @@ def test_composed_sql_is_logged_without_an_error(shop: Books) -> None:
 
 
 def run_composed_sql(apps: Any, editor: Any) -> None:
-    from psycopg import sql
+    from django.db.backends.postgresql.psycopg_any import sql
 
     with editor.connection.cursor() as cursor:
-        cursor.execute(sql.SQL("UPDATE shop_book SET n = {}").format(2))
+        cursor.execute(sql.SQL("UPDATE shop_book SET n = {}").format(sql.Literal(2)))
 
 
 # Counts of violating rows, previews and replicas.

@@ -275,7 +275,6 @@ def forget_names(lines: list[str]) -> list[str]:
 
 
 @pytest.mark.parametrize("name", NAMES)
-@pytest.mark.sampled
 def test_schema_is_that_of_django(name: str, shop: Project) -> None:
     if name == "field-anew" and getattr(connection, "mysql_is_mariadb", False):
         pytest.skip("MariaDB can't drop one column of a unique constraint")

@@ -177,7 +177,6 @@ def test_default_of_an_earlier_migration_stays_with_the_held_column(
     ],
     ids=["field", "column", "sql"],
 )
-@pytest.mark.sampled
 def test_release_that_needs_the_drop_is_told_the_command(
     books: Books, operation: Any, arguments: list[str]
 ) -> None:

@@ -259,7 +259,6 @@ CENTS = [
         ([m.AddIndex("product", Index(fields=["note"], name="by_note"))], "", ""),
     ],
 )
-@pytest.mark.sampled
 def test_migrate_waits_for_exactly_what_each_operation_drops(
     project: Project,
     monkeypatch: pytest.MonkeyPatch,

@@ -89,14 +89,12 @@ def test_all_field_classes_have_values(database: None) -> None:
 
 @only_postgresql
 def test_field_classes_of_postgresql_have_values(database: None) -> None:
-    from django.contrib.postgres import fields, search
-    from psycopg.types import TypeInfo
-    from psycopg.types.hstore import register_hstore
+    from django.contrib.postgres import fields, search, signals
 
     execute("CREATE EXTENSION citext; CREATE EXTENSION hstore")
-    driver: Any = connection.connection
-    hstore: Any = TypeInfo.fetch(driver, "hstore")
-    register_hstore(hstore, driver)
+    signals.get_hstore_oids.cache_clear()
+    signals.get_citext_oids.cache_clear()
+    signals.register_type_handlers(connection)
     model = make(
         **make_fields(fields),
         query=search.SearchQueryField(),

@@ -90,12 +90,11 @@ def write(project: Project, change: Change) -> list[str]:
     return start
 
 
-# All of them would take CI too long. PostgreSQL has others than SQLite.
+# Rehearsals of different changes are much alike. PostgreSQL has others than SQLite.
 SOME = CHANGES[1::8] if VENDOR == "postgresql" else CHANGES[::6]
 
 
 @pytest.mark.parametrize("change", SOME, ids=attrgetter("id"))
-@pytest.mark.sampled
 def test_change_that_can_be_deployed_has_no_findings(
     change: Change, project: Project, database: None
 ) -> None:
@@ -149,7 +148,6 @@ WRONG = [change for change in CHANGES if change.id in WRONG_ORDERS]
 @pytest.mark.parametrize(
     "change", WRONG[::3] if VENDOR == "postgresql" else WRONG, ids=attrgetter("id")
 )
-@pytest.mark.sampled
 def test_operation_in_the_wrong_stage_is_blamed(
     change: Change, project: Project, database: None
 ) -> None:

@@ -26,7 +26,7 @@ from tests.simulator.shrink import Shrinker
 from tests.support import ROOT
 
 REGRESSIONS = ROOT / "tests" / "simulator" / "regressions.jsonl"
-# Together these have every type of change. In CI, each batch runs on one database.
+# Together these have every type of change.
 # The last seed of each batch changes keys that other tables depend on.
 SEEDS = ["1,18,255,1252", "39,61,305,2", "6,28,91,3877", "16,68,70,989"]
 
@@ -71,10 +71,20 @@ def test_fixed_seeds_have_no_fault_with_a_drop_delay() -> None:
     simulate("--seeds", "1,3", "--drop-delay", "--pipelines", "normal,undo")
 
 
-def test_fixed_faults_stay_fixed(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "vendor",
+    [
+        pytest.param(
+            vendor,
+            marks=pytest.mark.skipif(vendor != VENDOR, reason="Another database."),
+        )
+        for vendor in ("sqlite", "postgresql", "mysql")
+    ],
+)
+def test_fixed_faults_stay_fixed(tmp_path: Path, vendor: str) -> None:
     """Each history is played on the type of database on which its fault was found."""
     lines = REGRESSIONS.read_text().splitlines()
-    own_lines = [line for line in lines if json.loads(line)["database"] == VENDOR]
+    own_lines = [line for line in lines if json.loads(line)["database"] == vendor]
     histories = tmp_path / "histories.jsonl"
     histories.write_text("\n".join(own_lines))
     simulate("--replay", str(histories))

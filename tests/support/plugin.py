@@ -1,11 +1,12 @@
-"""A pytest plugin that provides the database server, and reports omitted tests.
+"""A pytest plugin that provides the database server, and selects the tests.
 
-A test is left out for one of two reasons:
+A test is left out for one of three reasons:
 
 - It doesn't apply to the selected database. Mark such a test with
   ``pytest.mark.skipif``; it is deselected.
 - It needs a program or a package that isn't installed. Call ``require_program`` or
   ``require_module``; the test is skipped, but in CI it fails.
+- It isn't in the sample that ``--sample`` selects. See ``tests.support.sampling``.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import NoReturn
 import pytest
 
 from tests.settings import VENDOR
+from tests.support.sampling import read_sample
 from tests.support.servers import ServerUnavailable, database_server, find_programs
 
 # When an assertion in one of these helpers fails, pytest shows the values, as it does
@@ -28,8 +30,6 @@ pytest.register_assert_rewrite(
 )
 
 IN_CI = os.environ.get("CI", "").lower() not in {"", "0", "false"}
-# Of the slow cases that are marked as "sampled", only one in so many runs.
-SAMPLE = int(os.environ.get("SYZYGY_TEST_SAMPLE", "1"))
 NOT_INSTALLED = "Not installed: "
 OTHER_DATABASES = {
     "sqlite": "postgresql, mysql or mariadb",
@@ -59,6 +59,15 @@ def leave_out(requirement: str) -> NoReturn:
     pytest.skip(NOT_INSTALLED + requirement)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--sample",
+        type=read_sample,
+        metavar="K/N",
+        help="Run only sample K of N, such as 1/2. Each sample has tests of each file.",
+    )
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_sessionstart(session: pytest.Session) -> None:
     """Start the server before the workers of pytest-xdist, which inherit the URL."""
@@ -76,10 +85,9 @@ def pytest_collection_modifyitems(
     config: pytest.Config, items: list[pytest.Item]
 ) -> None:
     """Deselect the tests for other databases, and those outside of the sample."""
-    applying = [item for item in items if applies(item)]
-    sampled = [item for item in applying if item.get_closest_marker("sampled")]
-    left_out = set(sampled) - set(sampled[::SAMPLE])
-    selected = [item for item in applying if item not in left_out]
+    selected = [item for item in items if applies(item)]
+    if sample := config.getoption("sample"):
+        selected = sample.select(selected)
     config.hook.pytest_deselected(items=list(set(items) - set(selected)))
     items[:] = selected
 
@@ -98,6 +106,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
     others = OTHER_DATABASES[VENDOR]
     line = f"Left out: tests for other databases (set SYZYGY_TEST_DB to {others})"
+    if terminalreporter.config.getoption("sample"):
+        line += ", those outside of the sample (omit --sample)"
     if missing:
         names = ", ".join(sorted(set(missing)))
         line += f", and {len(missing)} that need more software (install {names})"

@@ -3,32 +3,39 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any
 
-import psycopg
+from django.db.backends.postgresql import base
 
 from tests import settings
 
+# The driver that Django uses: psycopg or psycopg2.
+driver: Any = base.Database
 
-def connect(database: str) -> psycopg.Connection[Any]:
+
+@contextmanager
+def connect(database: str) -> Iterator[Any]:
+    """Provide a cursor of a new connection, which commits each statement."""
     server = settings.DATABASES["default"]
-    return psycopg.connect(
+    connection = driver.connect(
         host=server["HOST"],
         port=server["PORT"],
         user=server["USER"],
         password=server["PASSWORD"],
         dbname=database,
-        autocommit=True,
     )
+    connection.autocommit = True
+    with closing(connection), connection.cursor() as cursor:
+        yield cursor
 
 
 @contextmanager
 def temporary_database(name: str, template: str = "template1") -> Iterator[None]:
-    with connect("postgres") as connection:
-        connection.execute(f"CREATE DATABASE {name} TEMPLATE {template}")
+    with connect("postgres") as cursor:
+        cursor.execute(f"CREATE DATABASE {name} TEMPLATE {template}")
     try:
         yield
     finally:
-        with connect("postgres") as connection:
-            connection.execute(f"DROP DATABASE {name} WITH (FORCE)")
+        with connect("postgres") as cursor:
+            cursor.execute(f"DROP DATABASE {name} WITH (FORCE)")

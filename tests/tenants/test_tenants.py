@@ -11,16 +11,18 @@ from pathlib import Path
 from threading import Event
 from typing import Any
 
-import psycopg
 import pytest
 from django.conf import settings
 from django.utils import timezone
 
 from tests.support import ROOT
+from tests.support.books import only_postgresql
 from tests.support.example_shop import Shop, follow_page, succeed
 from tests.support.plugin import require_module
-from tests.support.postgresql import connect, temporary_database
+from tests.support.postgresql import connect, driver, temporary_database
 from tests.support.processes import ForkServer, wait_until
+
+pytestmark = only_postgresql
 
 DATABASE = f"syzygy_tenants_{os.getpid()}"
 TENANTS = ["template", "acme", "globex"]
@@ -114,8 +116,8 @@ REMOVE_PHONE = 'migrations.RemoveField("customer", "phone")'
 
 
 def execute(sql: str, database: str = DATABASE) -> list[Any]:
-    with connect(database) as connection:
-        cursor = connection.execute(sql)
+    with connect(database) as cursor:
+        cursor.execute(sql)
         return cursor.fetchall() if cursor.description else []
 
 
@@ -172,7 +174,7 @@ def can_insert(columns: str, tenant: str) -> bool:
     values = ", ".join("'x'" for _ in columns.split())
     try:
         execute(f"INSERT INTO {tenant}.shop_customer ({columns}) VALUES ({values})")
-    except psycopg.DatabaseError:
+    except driver.DatabaseError:
         return False
     return True
 
@@ -346,9 +348,9 @@ def test_wait_looks_once_before_any_schema_is_changed(shop: Shop) -> None:
     is_over = Event()
 
     def use_phone() -> None:
-        with connect(DATABASE) as connection:
+        with connect(DATABASE) as cursor:
             while not is_over.wait(0.02):
-                connection.execute("SELECT phone FROM globex.shop_customer")
+                cursor.execute("SELECT phone FROM globex.shop_customer")
 
     with ThreadPoolExecutor() as pool:
         client = pool.submit(use_phone)

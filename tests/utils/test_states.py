@@ -135,7 +135,6 @@ HISTORIES: dict[str, tuple[list[Any], list[Any]]] = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("first", "second"), HISTORIES.values(), ids=HISTORIES)
 @pytest.mark.parametrize("case", ["new", "in-use", "whole-states"])
 def test_related_tables_end_as_with_django(

@@ -1,0 +1,51 @@
+"""``pytest --sample K/N``, for runs that have a time limit.
+
+The tests of each file are dealt out to N samples in turn, so on SQLite the samples are
+together the whole suite. On a server, so are the tests that are written for that
+server. The other tests take several times as long there as on SQLite, and find little
+more, so a sample has fewer of them.
+"""
+
+import re
+from argparse import ArgumentTypeError
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import groupby
+
+import pytest
+
+from tests.settings import VENDOR
+
+# On a server, a sample keeps one in so many of its tests that run on any database.
+THINNING = 1 if VENDOR == "sqlite" else 4
+
+
+@dataclass(frozen=True)
+class Sample:
+    """One of ``count`` samples. The first one has the ``number`` 1."""
+
+    number: int
+    count: int
+
+    def select(self, tests: Sequence[pytest.Item]) -> list[pytest.Item]:
+        """Return the tests of this sample, in their order. No file is left out."""
+        selected: set[pytest.Item] = set()
+        for _, tests_of_file in groupby(tests, key=lambda test: test.path):
+            selected.update(self._select_from_file(list(tests_of_file)))
+        return [test for test in tests if test in selected]
+
+    def _select_from_file(self, tests: list[pytest.Item]) -> list[pytest.Item]:
+        specific = [test for test in tests if test.get_closest_marker("skipif")]
+        general = [test for test in tests if test not in specific]
+        first = self.number - 1
+        selected = specific[first :: self.count]
+        selected += general[first :: self.count * THINNING]
+        return selected or tests[-1:]
+
+
+def read_sample(text: str) -> Sample:
+    """Return the sample that a text such as "1/2" names."""
+    match = re.fullmatch(r"(\d+)/(\d+)", text)
+    if match and 1 <= int(match[1]) <= int(match[2]):
+        return Sample(number=int(match[1]), count=int(match[2]))
+    raise ArgumentTypeError(f"{text} isn't a sample such as 1/2 or 2/2.")
