@@ -211,7 +211,7 @@ def _check_workers(connection: BaseDatabaseWrapper, queue: str) -> None:
     if django.VERSION < (6, 0) and not find_spec("django_tasks"):
         raise CommandError(
             "On Django 5.2, --enqueue needs django-tasks: "
-            'pip install "django-syzygy[tasks]"',
+            'pip install "django-tasks>=0.12"',
             returncode=2,
         )
     # django-tenants sets schema_name.
