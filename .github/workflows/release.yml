@@ -1,27 +1,65 @@
-# Publish a tag on PyPI, which has to know this workflow as a trusted publisher.
+# Attach the files of a tag to a GitHub release. Nothing goes to PyPI, where the name is another project's.
 name: Release
 on: {push: {tags: ["*"]}}
-permissions: {contents: read, id-token: write}
+permissions: {}
 
 jobs:
-  publish:
+  tests:
+    permissions: {contents: read}
+    uses: ./.github/workflows/tests.yml
+
+  # A checkout needs a token if the repository is private, so this job hands the source to the next one.
+  source:
+    needs: tests
     runs-on: ubuntu-latest
+    permissions: {contents: read}
     steps:
       - uses: actions/checkout@v4
-      # PyPI can't follow relative links, and only here it is known where the project lives.
-      - name: Link to this repository
+        with: {persist-credentials: false}
+      - name: Check the tag against the version
         run: |
-          home=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY
-          cat >>pyproject.toml <<END
+          version=$(python3 -I -c 'import sys, tomllib; print(tomllib.load(sys.stdin.buffer)["project"]["version"])' <pyproject.toml)
+          if [ "$GITHUB_REF_NAME" != "$version" ]; then
+            echo "::error::The tag is $GITHUB_REF_NAME, but the version in pyproject.toml is $version. Nothing was released."
+            exit 1
+          fi
+      - run: git archive --prefix=source/ --output=source.tar HEAD
+      - uses: actions/upload-artifact@v4
+        with: {name: source, path: source.tar, if-no-files-found: error}
 
-          [project.urls]
-          Source = "$home"
-          Documentation = "$home/tree/$GITHUB_REF_NAME/docs"
-          Changelog = "$home/blob/$GITHUB_REF_NAME/CHANGELOG.rst"
-          Issues = "$home/issues"
-          END
-          sed -i "s|:: docs/|:: $home/raw/$GITHUB_REF_NAME/docs/|
-                  s|<\([A-Za-z/-]*\.rst\)>|<$home/blob/$GITHUB_REF_NAME/\1>|g" README.rst
-      - run: pipx run build
-      - run: pipx run twine check --strict dist/*
-      - uses: pypa/gh-action-pypi-publish@release/v1
+  # The build runs code from PyPI, so it gets no access to the repository.
+  build:
+    needs: source
+    runs-on: ubuntu-latest
+    permissions: {}
+    steps:
+      - uses: actions/download-artifact@v4
+        with: {name: source}
+      - run: tar -xf source.tar
+      - run: python3 -m venv venv && venv/bin/pip install -q build
+      - run: venv/bin/python -m build --outdir dist source
+      - uses: actions/upload-artifact@v4
+        with: {name: dist, path: dist, if-no-files-found: error}
+
+  # Only this job may write, so it runs no code of the project or from PyPI.
+  release:
+    needs: build
+    runs-on: ubuntu-latest
+    permissions: {contents: write}
+    steps:
+      - uses: actions/download-artifact@v4
+        with: {name: dist, path: dist}
+      - name: Create the release
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
+        run: |
+          version=$GITHUB_REF_NAME
+          case $version in
+            *a* | *b* | *rc* | *dev*) prerelease=true ;;
+            *) prerelease=false ;;
+          esac
+          changelog=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$version/CHANGELOG.rst
+          gh release create "$version" --verify-tag --prerelease="$prerelease" --title "Syzygy $version" \
+            --notes "See the [changelog]($changelog). Install the attached wheel: django-syzygy on PyPI is another package." \
+            "dist/django_syzygy-$version-py3-none-any.whl" "dist/django_syzygy-$version.tar.gz"
