@@ -4,7 +4,8 @@ Each page starts from the shop in ``docs/examples/shop``, with its database and 
 repository. So does what follows a comment ``.. A fresh shop.`` in a page. There,
 
 - a Python block is the file that its caption names, or a part of it: then its classes
-  replace those of the same name;
+  replace those of the same name. GitHub can't render captions, so in the README a
+  comment at the end of the first line names the file;
 - the lines of a ``console`` block that begin with ``$`` are run. What they print has to
   be what the block shows, in which ``...`` stands for anything;
 - of other blocks, such as YAML, the commands of ``manage.py`` are run.
@@ -72,16 +73,21 @@ def test_commands_of_a_page_print_what_it_shows(
     name: str, deployed: Path, tmp_path: Path, processes: ForkServer
 ) -> None:
     shop = Shop(deployed, tmp_path, processes)
+    flags = doctest.ELLIPSIS
+    if name.startswith("README"):  # It shows prose as a terminal wraps it.
+        flags |= doctest.NORMALIZE_WHITESPACE
     for language, caption, text in find_blocks(STORIES[name]):
         if language == "python":
-            if caption:  # PyPI, which shows the README, knows no captions.
+            if caption:
                 shop.write(caption, text)
+            elif comment := re.match(r".*  # (\S+\.py)\n", text):
+                shop.write(comment[1], text)
         elif language == "console":
             for part in text.removeprefix("$ ").split("\n$ "):
                 command, _, expected = part.partition("\n")
                 output, _ = shop.run(command)
                 is_same = doctest.OutputChecker().check_output(
-                    f"{expected.strip()}\n", f"{output}\n", doctest.ELLIPSIS
+                    f"{expected.strip()}\n", f"{output}\n", flags
                 )
                 assert is_same, f"$ {command}\n{output}"
         else:
@@ -96,7 +102,7 @@ def test_settings_and_files_that_a_page_names_exist(page: Path) -> None:
     text = page.read_text()
     names = set(re.findall(r"\b(?:MIGRAT[A-Z]+|SYZYGY)_[A-Z_]+\b", text))
     assert names <= {*conf.SETTINGS, "SYZYGY_TEST_DB", "SYZYGY_TEST_SAMPLE"}
-    for link in re.findall(r"<([\w./-]+)>`__", text):
+    for link in re.findall(r"<([\w./-]+)(?:#[\w-]+)?>`__", text):
         assert (page.parent / link).exists()
 
 
