@@ -1,0 +1,40 @@
+"""The public names, the version, and the name of the distribution."""
+
+from __future__ import annotations
+
+import pkgutil
+import re
+import tomllib
+from importlib.util import find_spec
+
+import pytest
+
+from tests.support import ROOT
+
+STABILITY = (ROOT / "docs" / "stability.rst").read_text()
+PUBLIC_NAMES = sorted(set(re.findall(r"``(syzygy\.[\w.]+)``", STABILITY)))
+PAGES = [*ROOT.glob("*.rst"), *ROOT.glob("docs/*.rst")]
+
+
+@pytest.mark.parametrize("name", PUBLIC_NAMES)
+def test_public_name_can_be_imported(name: str) -> None:
+    if name == "syzygy.tenants.schema.Command":
+        # Its import needs django-tenants and its settings, which tests/tenants/ has.
+        assert find_spec("syzygy.tenants.schema")
+    else:
+        assert pkgutil.resolve_name(name)
+
+
+def test_changelog_and_examples_have_the_version() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    assert f"\n{project['version']}\n---" in (ROOT / "CHANGELOG.rst").read_text()
+    text = "".join(page.read_text() for page in PAGES)
+    assert set(re.findall(r"django_syzygy-([\w.]+)-py3", text)) == {project["version"]}
+
+
+def test_no_advice_installs_the_distribution_by_name() -> None:
+    """On PyPI, the name is that of another project. Only warnings may have it."""
+    for module in ROOT.glob("syzygy/**/*.py"):
+        assert not re.search(r"install .*django-syzygy", module.read_text()), module
+    for page in PAGES:
+        assert not re.search(r"django-syzygy(\[|[=>~]=)", page.read_text()), page
