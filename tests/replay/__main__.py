@@ -1,6 +1,5 @@
 """Set up a real project with an empty database, and replay its migrations."""
 
-import os
 import sys
 from argparse import ArgumentParser
 from contextlib import chdir
@@ -8,36 +7,10 @@ from datetime import date
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-import django
-
-from tests.settings import DATABASES, VENDOR
-from tests.support import real_projects
+from tests.replay.project import PROJECTS, set_up_project
+from tests.settings import VENDOR
 from tests.support.databases import create_database, drop_database
 from tests.support.servers import database_server
-
-PROJECTS = {
-    "pretalx": real_projects.PRETALX_SETTINGS,
-    "wagtail": real_projects.WAGTAIL_SETTINGS,
-}
-SYZYGY_SETTINGS = """
-INSTALLED_APPS = ["syzygy", *INSTALLED_APPS]
-LOGGING = {}
-MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
-"""
-
-
-def set_up_project(name: str, folder: Path) -> None:
-    databases = {"default": DATABASES["default"]}
-    parts = [
-        real_projects.COMMON_SETTINGS,
-        PROJECTS[name],
-        SYZYGY_SETTINGS,
-        f"DATABASES = {databases!r}",
-    ]
-    (folder / "replay_settings.py").write_text("\n".join(parts))
-    sys.path.insert(0, str(folder))
-    os.environ["DJANGO_SETTINGS_MODULE"] = "replay_settings"
-    django.setup()
 
 
 def main() -> int:
