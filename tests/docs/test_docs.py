@@ -101,7 +101,7 @@ def test_settings_and_files_that_a_page_names_exist(page: Path) -> None:
     """Settings and files that a page names exist. Sphinx looks at the other links."""
     text = page.read_text()
     names = set(re.findall(r"\b(?:MIGRAT[A-Z]+|SYZYGY)_[A-Z_]+\b", text))
-    assert names <= {*conf.SETTINGS, "SYZYGY_TEST_DB", "SYZYGY_TEST_SAMPLE"}
+    assert names <= {*conf.SETTINGS, "SYZYGY_TEST_DB"}
     for link in re.findall(r"<([\w./-]+)(?:#[\w-]+)?>`__", text):
         assert (page.parent / link).exists()
 
