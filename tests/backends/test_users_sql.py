@@ -29,6 +29,7 @@ from tests.support.books import (
     query,
 )
 from tests.support.moments import client
+from tests.support.postgresql import IS_PSYCOPG2
 
 pytestmark = only_servers
 
@@ -155,7 +156,7 @@ def test_retry_does_not_repeat_an_earlier_commit(books: Books, atomic: bool) -> 
         m.AddField("Book", "stock", IntegerField(null=True)),
         atomic=atomic,
     )
-    if atomic and connection.Database.__name__ == "psycopg2":
+    if atomic and VENDOR == "postgresql" and IS_PSYCOPG2:
         # It begins no other transaction after the COMMIT, so nothing can be retried.
         with client(*READER), pytest.raises(CommandError, match="isn't retried"):
             migrate()

@@ -41,6 +41,7 @@ from syzygy.operations import ConvertFields
 from tests.support.changes import Amount, Unit, develop
 from tests.support.fields import char, money
 from tests.support.kills import run_killed
+from tests.support.postgresql import run_copy
 from tests.support.project import Project
 from tests.support.rollout import Rollout, values
 from tests.support.schema import snapshot
@@ -506,10 +507,8 @@ def test_rows_from_copy_are_converted_in_a_table_of_another_schema(
     both.begin()
     with connection.cursor() as cursor:
         for column in ("price", "amount"):
-            with cursor.copy(
-                f'COPY "My store"."the products" ({column}) FROM STDIN'
-            ) as copy:
-                copy.write("5\n7\n")
+            sql = f'COPY "My store"."the products" ({column}) FROM STDIN'
+            run_copy(cursor, sql, "5\n7\n")
     assert values(both.new, "amount") == values(both.old, "price") == [3, 5, 7, 5, 7]
     both.end()
     assert values(both.new, "amount") == [3, 5, 7, 5, 7]

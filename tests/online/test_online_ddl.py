@@ -42,6 +42,7 @@ from tests.settings import VENDOR
 from tests.support.books import only_mysql, only_postgresql
 from tests.support.fields import brand, char
 from tests.support.kills import before_each_change
+from tests.support.postgresql import IS_PSYCOPG2
 from tests.support.processes import wait_until
 from tests.support.project import Project
 from tests.support.rollout import migrate
@@ -297,6 +298,7 @@ def test_type_and_not_null_change_together_as_with_django(shop: Project) -> None
 
 
 @only_postgresql
+@pytest.mark.skipif(IS_PSYCOPG2, reason="It prepares no statements.")
 def test_online_ddl_works_with_prepared_statements(
     shop: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -32,6 +32,7 @@ from tests.support.books import (
 )
 from tests.support.fields import char
 from tests.support.planned import migrate_as_planned
+from tests.support.postgresql import run_copy
 from tests.support.query_statistics import need_counts
 from tests.support.schema import schema
 
@@ -270,11 +271,8 @@ def test_query_since_the_rollout_is_reported(books: Books) -> None:
     if connection.vendor == "mysql":
         query("SELECT /*!40001 SQL_NO_CACHE */ code FROM shop_book")
     else:
-        with (
-            connection.cursor() as cursor,
-            cursor.copy("COPY shop_book (code) TO STDOUT") as rows,
-        ):
-            list(rows)
+        with connection.cursor() as cursor:
+            run_copy(cursor, "COPY shop_book (code) TO STDOUT")
     assert "WARNING" not in migrate() + migrate("--status")
     query(nightly_job)
     for arguments in ([], ["--status"]):

@@ -1,9 +1,10 @@
-"""Reach PostgreSQL without Django, for projects that have their own database."""
+"""Reach PostgreSQL through either driver, also without Django's connections."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from io import StringIO
 from typing import Any
 
 from django.db.backends.postgresql import base
@@ -12,6 +13,7 @@ from tests import settings
 
 # The driver that Django uses: psycopg or psycopg2.
 driver: Any = base.Database
+IS_PSYCOPG2 = driver.__name__ == "psycopg2"
 
 
 @contextmanager
@@ -39,3 +41,15 @@ def temporary_database(name: str, template: str = "template1") -> Iterator[None]
     finally:
         with connect("postgres") as cursor:
             cursor.execute(f"DROP DATABASE {name} WITH (FORCE)")
+
+
+def run_copy(cursor: Any, sql: str, data: str = "") -> None:
+    """Run COPY FROM STDIN with ``data``, or COPY TO STDOUT without it."""
+    if IS_PSYCOPG2:
+        cursor.copy_expert(sql, StringIO(data))
+        return
+    with cursor.copy(sql) as copy:
+        if data:
+            copy.write(data)
+        else:
+            list(copy)
