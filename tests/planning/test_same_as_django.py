@@ -35,7 +35,7 @@ from tests.support.books import (
     migrate,
     query,
 )
-from tests.support.fields import char
+from tests.support.fields import char, money
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
@@ -351,6 +351,18 @@ def test_postponed_field_may_have_a_name_that_a_postponed_migration_gives_it(
     migrate(PRE)
     migrate()
     assert column("n") == [7]
+    books.assert_same_as_django()
+
+
+def test_data_migration_does_not_overtake_a_rounding(books: Books) -> None:
+    """Django doubles 1.3. In the other order, 2.52 would be rounded to 2.5."""
+    books.deploy("'a', 1.26", price=money(6, 2))
+    books.add(m.AlterField("Book", "price", money(6, 1)))
+    books.add(m.RunSQL("UPDATE shop_book SET price = price * 2", ""))
+    with pytest.raises(CommandError, match=r"It depends on shop\.0002_step"):
+        migrate(PRE)
+    assert [float(price) for price in column("price")] == [1.26]
+    migrate()
     books.assert_same_as_django()
 
 

@@ -276,6 +276,18 @@ def test_unique_constraint_that_the_old_release_may_violate_is_postponed(
     assert is_postponed(books)
 
 
+def test_old_constraint_implies_nothing_under_another_collation(books: Books) -> None:
+    """For the old release, "a" and "A" may be different titles."""
+    collations = {"sqlite": "nocase", "postgresql": "C", "mysql": "utf8mb4_unicode_ci"}
+    title = char(db_collation=collations[VENDOR])
+    books.deploy("'a', 1", n=IntegerField(null=True), options=ONE_TITLE)
+    books.add_pre_deploy(REMOVE_OLD, m.AlterField("Book", "title", title))
+    books.add(ADD_WEAKER)
+    migrate(PRE)
+    insert("A", 1)
+    assert applied() == ["0001", "0002"]
+
+
 @pytest.mark.parametrize("names", [("title", "note"), ("title",)])
 def test_constraint_that_a_held_migration_has_lifted_implies_nothing(
     books: Books, settings: Any, names: tuple[str, ...]
@@ -515,6 +527,35 @@ def test_split_is_demanded_only_if_the_server_creates_the_constraint(
     execute("INSERT INTO shop_book (title, n) VALUES ('a', 1)", "other")
     migrate()
     books.assert_same_as_django()
+
+
+class AddOwnConstraint(m.AddConstraint):
+    """It may have SQL of its own."""
+
+
+class OwnConstraint(UniqueConstraint):
+    """It may have SQL of its own."""
+
+
+ADD_DEFERRED_AND_CHECK = [m.AddConstraint("Book", DEFERRED), add_check(Q(n__gt=0))]
+
+
+@with_omitted_constraint
+@pytest.mark.parametrize(
+    "operation",
+    [
+        AddOwnConstraint("Book", DEFERRED),
+        m.AddConstraint("Book", OwnConstraint(**DEFERRED.deconstruct()[2])),
+        m.SeparateDatabaseAndState(ADD_DEFERRED_AND_CHECK, ADD_DEFERRED_AND_CHECK),
+    ],
+    ids=["operation", "constraint", "nested"],
+)
+def test_split_is_demanded_if_the_server_may_get_other_sql(
+    books: Books, operation: Any
+) -> None:
+    books.deploy(n=IntegerField(null=True))
+    books.add(ADD_NOTE, operation)
+    assert_refused("has to run after the rollout")
 
 
 @with_omitted_constraint

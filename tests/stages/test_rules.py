@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from django.contrib.postgres.constraints import ExclusionConstraint
 from django.contrib.postgres.fields import ArrayField
 from django.db import migrations as m
+from django.db import models
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import (
@@ -15,6 +17,7 @@ from django.db.models import (
     BigIntegerField,
     CharField,
     CheckConstraint,
+    DateField,
     DecimalField,
     F,
     Field,
@@ -41,10 +44,13 @@ WORDS = {(Stage.PRE_DEPLOY, True): "pre", (Stage.POST_DEPLOY, True): "post"}
 WORDS |= {(Stage.PRE_DEPLOY, False): "either", (Stage.POST_DEPLOY, False): "either"}
 
 
-def total(**options: Any) -> GeneratedField:
+def total(factor: int = 2, db_persist: bool = True, **options: Any) -> GeneratedField:
     price = DecimalField(max_digits=9, decimal_places=2)
     return GeneratedField(
-        expression=F("price") * 2, output_field=price, db_persist=True, **options
+        expression=F("price") * factor,
+        output_field=price,
+        db_persist=db_persist,
+        **options,
     )
 
 
@@ -104,6 +110,16 @@ class FlatPosition(Vector):
     dimensions = 2
 
 
+class Point(Field):
+    """It has the attributes of a geometry of GeoDjango."""
+
+    dim = 2
+
+    def __init__(self, srid: int) -> None:
+        super().__init__()
+        self.srid = srid
+
+
 class Mixin:
     """Methods of a model."""
 
@@ -122,6 +138,11 @@ def state() -> ProjectState:
         "brand": ForeignKey("shop.Brand", CASCADE),
         "sizes": ArrayField(IntegerField()),
         "place": Vector(),
+        "point": Point(srid=4326),
+        "sorted": char(db_collation="C"),
+        "rank": IntegerField(null=True, default=0),
+        "level": IntegerField(null=True, db_default=0),
+        "supplier": ForeignKey("shop.Brand", CASCADE, db_constraint=False),
         "tags": ManyToManyField("shop.Tag"),
         "labels": ManyToManyField(
             "shop.Tag", related_name="labelled", db_table="labels"
@@ -138,6 +159,7 @@ def state() -> ProjectState:
         ModelState("shop", "Product", fields, options),
         ModelState("shop", "Brand", keys, {"db_table": "brands"}),
         ModelState("shop", "Tag", keys),
+        ModelState("shop", "Shelf", {"tags": fields["tags"]}, {"db_table": "shelves"}),
         ModelState("shop", "Book", {}, {}, ("shop.product",)),
         ModelState("shop", "Same", {}, {"proxy": True}, mixed),
         ModelState("shop", "Label", {}, {"proxy": True}, ("shop.tag",)),
@@ -157,6 +179,7 @@ def code(apps: Any, editor: Any) -> None:
 
 
 CHECK = CheckConstraint(condition=Q(size__gt=0), name="positive")
+EXCLUSION = ExclusionConstraint(name="apart", expressions=[("size", "=")])
 
 ADD_SIZE = m.AddField("Product", "size", IntegerField(null=True))
 ADD_SIZE_SQL = "ALTER TABLE shop_product ADD size int"
@@ -174,6 +197,8 @@ CASES: list[tuple[str, Operation]] = [
     ("never", m.RenameModel("Product", "Item")),
     ("never", m.RenameModel("Tag", "Label")),  # The join table has a column "tag_id".
     ("-", m.RenameModel("Brand", "Maker")),
+    ("never", m.RenameModel("Book", "Novel")),
+    ("never", m.RenameModel("Shelf", "Rack")),  # It has db_table, and a join table.
     ("never", m.AlterModelTable("Product", "items")),
     ("-", m.AlterModelTable("Product", "shop_product")),
     ("-", m.AlterModelOptions("Product", {"ordering": ["name"]})),
@@ -210,6 +235,9 @@ CASES: list[tuple[str, Operation]] = [
     ("pre", alter("size", BigIntegerField())),
     ("post", alter("size", PositiveIntegerField())),
     ("never", alter("size", char())),
+    ("never", alter("size", DateField())),
+    ("never", alter("size", Cents())),
+    ("never", alter("point", Point(srid=3857))),
     ("never", alter("size", IntegerField(primary_key=True))),
     ("pre", alter("sizes", ArrayField(BigIntegerField()))),
     ("never", alter("sizes", ArrayField(char()))),
@@ -230,6 +258,9 @@ CASES: list[tuple[str, Operation]] = [
     # It may be a label, as well.
     ("-", alter("secret", Secret(max_length=20, key="b"))),
     ("-", alter("total", total(help_text="without tax"))),
+    ("never", alter("total", total(factor=3))),
+    ("never", alter("total", total(db_persist=False))),
+    ("post", alter("sorted", char())),
     ("post", alter("name", char(db_collation="nocase"))),
     ("never", alter("name", char(db_column="title"))),
     ("post", alter("name", char(unique=True))),
@@ -239,6 +270,9 @@ CASES: list[tuple[str, Operation]] = [
     ("post", alter("colour", char())),
     ("pre", alter("brand", ForeignKey("shop.brand", CASCADE, db_constraint=False))),
     ("-", alter("brand", ForeignKey("shop.brand", CASCADE, "products", to_field="id"))),
+    ("post", alter("supplier", ForeignKey("shop.brand", CASCADE))),
+    # No temporary change allows NULL in a relation before it gets its constraint.
+    ("never", alter("supplier", ForeignKey("shop.brand", CASCADE, null=True))),
     ("never", alter("brand", ForeignKey("shop.tag", CASCADE))),
     ("-", alter("brand", ForeignKey("shop.same", CASCADE))),
     ("never", alter("tags", ManyToManyField("shop.brand"))),
@@ -252,6 +286,7 @@ CASES: list[tuple[str, Operation]] = [
     ("either", m.RemoveIndex("Product", "by_name")),
     ("either", m.RenameIndex("Product", "new", "by_name")),
     ("post", m.AddConstraint("Product", CHECK)),
+    ("post", m.AddConstraint("Product", EXCLUSION)),
     ("post", m.AddConstraint("Product", UniqueConstraint(fields=["size"], name="new"))),
     ("pre", m.RemoveConstraint("Product", "one")),
     ("never", m.RemoveConstraint("Product", "mistyped")),
@@ -266,6 +301,14 @@ CASES: list[tuple[str, Operation]] = [
     ("pre", m.RunSQL("UPDATE shop_product SET name = 'drop table x'")),
     ("post", m.RunSQL("ALTER TABLE shop_product DROP COLUMN name")),
     ("never", m.RunSQL("ALTER TABLE shop_product RENAME COLUMN name TO title")),
+    ("never", m.RunSQL("ALTER TABLE shop_product RENAME TO items")),
+    (
+        "never",
+        m.RunSQL(
+            "CREATE UNIQUE INDEX a ON shop_product (size); "
+            "CREATE UNIQUE INDEX b ON new_table (size)"
+        ),
+    ),
     # SQL that drops is refused if it also adds something, but not if it replaces it.
     *[
         ("never", m.RunSQL(f"{addition}; {DROP_NAME}"))
@@ -295,6 +338,10 @@ CASES: list[tuple[str, Operation]] = [
     ],
     ("never", m.RunSQL(DROP_NAME, state_operations=[ADD_SIZE])),
     ("never", m.RunSQL(ADD_SIZE_SQL, state_operations=[REMOVE_NAME])),
+    ("never", m.RunSQL(DROP_NAME, state_operations=[m.CreateModel("New", [])])),
+    ("never", m.RunSQL(ADD_SIZE_SQL, state_operations=[m.DeleteModel("Tag")])),
+    ("never", m.RunSQL(DROP_NAME, state_operations=[alter("size", char())])),
+    ("never", m.SeparateDatabaseAndState([m.RunSQL(ADD_SIZE_SQL)], [REMOVE_NAME])),
     (
         "post",
         m.RunSQL(DROP_NAME, state_operations=[m.RemoveConstraint("Product", "one")]),
@@ -333,10 +380,13 @@ def test_each_operation_gets_its_verdict(expected: str, operation: Operation) ->
     assert sum_up(operation, NewRelease()) == expected
 
 
-NEW_MODEL, NEW_FIELD = (
-    NewRelease({("shop", "product")}),
-    NewRelease(fields={("shop", "product", "size")}),
-)
+def with_new_field(name: str) -> NewRelease:
+    return NewRelease(fields={("shop", "product", name)})
+
+
+NEW_MODEL = NewRelease({("shop", "product")})
+NEW_FIELD = with_new_field("size")
+UNIQUE_NUMBER = IntegerField(null=True, unique=True)
 
 
 @pytest.mark.parametrize(
@@ -351,11 +401,11 @@ NEW_MODEL, NEW_FIELD = (
         ("pre", m.RenameField("Product", "size", "width"), NEW_FIELD),
         ("pre", alter("size", char()), NEW_FIELD),
         ("never", alter("size", IntegerField(unique=True)), NEW_FIELD),
-        (
-            "post",
-            alter("note", char()),
-            NewRelease(fields={("shop", "product", "note")}),
-        ),
+        ("never", alter("rank", UNIQUE_NUMBER), with_new_field("rank")),
+        ("never", alter("level", UNIQUE_NUMBER), with_new_field("level")),
+        ("post", alter("note", char()), with_new_field("note")),
+        ("post", alter("note", char(default="x", unique=True)), with_new_field("note")),
+        ("post", alter("colour", char()), with_new_field("colour")),
         (
             "never",
             m.CreateModel("New", [], {"db_table": "gone"}),
@@ -377,6 +427,15 @@ def test_verdict_considers_what_only_the_new_release_knows(
     expected: str, operation: Operation, new: NewRelease
 ) -> None:
     assert sum_up(operation, new) == expected
+
+
+@pytest.mark.skipif(not hasattr(models, "DB_CASCADE"), reason="It needs Django 6.1.")
+def test_on_delete_action_of_the_database_stays_for_the_old_release() -> None:
+    before = state()
+    cascading = ForeignKey("shop.Brand", vars(models)["DB_CASCADE"])
+    before.models["shop", "product"].fields["brand"] = cascading
+    operation = alter("brand", ForeignKey("shop.Brand", CASCADE))
+    assert judge(operation, "shop", before).needs is Stage.POST_DEPLOY
 
 
 def test_custom_operation_can_have_a_rule() -> None:

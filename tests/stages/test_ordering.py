@@ -1,0 +1,97 @@
+"""An operation overtakes a postponed one only if the result stays the same."""
+
+from __future__ import annotations
+
+import pytest
+from django.contrib.postgres.operations import ValidateConstraint
+from django.db import connection
+from django.db import migrations as m
+from django.db.backends.utils import truncate_name
+from django.db.migrations.operations.base import Operation
+from django.db.models import DateTimeField, Field, Index, IntegerField, ManyToManyField
+
+from syzygy.stages.description import describe
+from syzygy.stages.ordering import can_swap
+from tests.support.fields import char, money, refer
+
+UPDATE = m.RunSQL("UPDATE shop_book SET n = n")
+DROP_LINKS = m.RunSQL("DROP TABLE links")
+BY_N = Index(fields=["n"], name="by_n")
+
+
+def may_overtake(later: Operation, earlier: Operation) -> bool:
+    return can_swap(describe([later], "shop"), describe([earlier], "shop"))
+
+
+@pytest.mark.parametrize(
+    ("field", "expected"),
+    [
+        pytest.param(IntegerField(), True, id="keeps-values"),
+        pytest.param(money(6, 1), False, id="rounds"),
+        pytest.param(char(db_collation="C"), False, id="compares-differently"),
+        pytest.param(char(blank=True), False, id="empty-string-for-null"),
+        pytest.param(DateTimeField(auto_now=True), False, id="time-for-null"),
+    ],
+)
+def test_data_migration_overtakes_only_an_alteration_that_keeps_the_values(
+    field: Field, expected: bool
+) -> None:
+    assert may_overtake(UPDATE, m.AlterField("Book", "n", field)) is expected
+
+
+def test_data_migration_does_not_overtake_an_addition() -> None:
+    assert not may_overtake(UPDATE, m.AddField("Book", "n", IntegerField(null=True)))
+
+
+def test_unrelated_model_overtakes_sql_that_drops() -> None:
+    assert may_overtake(m.CreateModel("Shelf", []), DROP_LINKS)
+
+
+@pytest.mark.parametrize(
+    ("drop", "addition"),
+    [
+        pytest.param(
+            m.RemoveField("Book", "shelf_id"),
+            m.AddField("Book", "shelf", refer("shop.Shelf")),
+            id="column-of-a-foreign-key",
+        ),
+        pytest.param(
+            DROP_LINKS, m.CreateModel("Shelf", [], {"db_table": "links"}), id="table"
+        ),
+        pytest.param(
+            m.RunSQL("DROP INDEX by_n; DROP TABLE links"),
+            m.CreateModel("Shelf", [], {"indexes": [BY_N]}),
+            id="index-of-a-new-model",
+        ),
+        pytest.param(
+            m.RunSQL("DROP TABLE shop_shelf_books"),
+            m.CreateModel("Shelf", [("books", ManyToManyField("shop.Book"))]),
+            id="join-table-of-a-new-model",
+        ),
+        pytest.param(
+            DROP_LINKS,
+            m.AddField("Book", "tags", ManyToManyField("shop.Tag", db_table="links")),
+            id="named-join-table",
+        ),
+    ],
+)
+def test_addition_does_not_overtake_a_drop_of_its_name(
+    drop: Operation, addition: Operation
+) -> None:
+    assert not may_overtake(addition, drop)
+
+
+def test_join_table_does_not_overtake_a_drop_of_its_truncated_name(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(connection.ops, "max_name_length", lambda: 20)
+    table = truncate_name("shop_book_similar_books", 20)
+    addition = m.AddField("Book", "similar_books", ManyToManyField("shop.Book"))
+    assert not may_overtake(addition, m.RunSQL(f"DROP TABLE {table}"))
+
+
+def test_foreign_key_is_not_altered_before_a_validation() -> None:
+    """Django adds the constraint again, under a name that the validation lacks."""
+    validation = ValidateConstraint("Book", "book_has_shelf")
+    assert may_overtake(m.AlterField("Book", "title", char()), validation)
+    assert not may_overtake(m.AlterField("Book", "shelf", refer("Shelf")), validation)

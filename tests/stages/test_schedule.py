@@ -1,0 +1,491 @@
+"""What the schedule of a rollout postpones, and what it refuses."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from django.db import migrations as m
+from django.db.migrations.graph import MigrationGraph
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+from django.db.models import (
+    BigAutoField,
+    CheckConstraint,
+    DateTimeField,
+    F,
+    Field,
+    GeneratedField,
+    IntegerField,
+    JSONField,
+    Lookup,
+    Q,
+    UniqueConstraint,
+)
+from django.db.models.functions import Lower
+
+from syzygy import Stage
+from syzygy.stages.decision import judge_migrations
+from syzygy.stages.graph import get_migration
+from syzygy.stages.schedule import Schedule, make_schedule
+from syzygy.stages.skipping import restore_skipped
+from tests.support.fields import char, refer
+
+PRE, POST = Stage.PRE_DEPLOY, Stage.POST_DEPLOY
+ID = "id", BigAutoField(primary_key=True)
+BOOK_FIELDS = [
+    ID,
+    ("title", char()),
+    ("n", IntegerField(null=True, db_column="n")),
+    ("rank", IntegerField(db_default=0)),
+    ("shelf", refer("shop.Shelf", db_constraint=False)),
+]
+BOOK_CONSTRAINTS = [
+    UniqueConstraint(fields=["title"], name="one_title"),
+    UniqueConstraint(Lower("title"), name="any_case"),
+]
+DEPLOYED = [
+    m.CreateModel("Shelf", [ID]),
+    m.CreateModel("Book", BOOK_FIELDS, {"constraints": BOOK_CONSTRAINTS}),
+    m.CreateModel("Novel", [], {"proxy": True}, ("shop.book",)),
+]
+
+UPDATE = m.RunSQL("UPDATE shop_book SET n = n", "")
+CREATE_VIEW = m.RunSQL("CREATE VIEW one AS SELECT 1")
+ADD_SIZE = m.AddField("Book", "size", IntegerField(null=True))
+REMOVE_N = m.RemoveField("Book", "n")
+REQUIRE_N = m.AlterField("Book", "n", IntegerField(default=0, db_column="n"))
+ALLOW_NULL = m.AlterField("Book", "n", IntegerField(null=True, db_column="n"))
+LONGER_TITLE = m.AlterField("Book", "title", char(30))
+ONE_N = UniqueConstraint(fields=["n"], name="one_n")
+ADD_ONE_N = m.AddConstraint("Book", ONE_N)
+REMOVE_ONE_N = m.RemoveConstraint("Book", "one_n")
+TOGETHER = m.AlterUniqueTogether("Book", {("n", "rank")})
+
+# The operations of a migration. A stage among them is the one that it declares.
+Step = list[Operation | Stage]
+
+
+def make_graph(*steps: Step) -> MigrationGraph:
+    """Return the deployed migration "0001", followed by one for each step."""
+    graph = MigrationGraph()
+    for number, step in enumerate([DEPLOYED, *steps], start=1):
+        migration: Any = m.Migration(f"{number:04}", "shop")
+        migration.operations = [item for item in step if isinstance(item, Operation)]
+        migration.stage = next((item for item in step if isinstance(item, Stage)), None)
+        key = "shop", migration.name
+        graph.add_node(key, migration)
+        if number > 1:
+            graph.add_dependency(migration, key, ("shop", f"{number - 1:04}"))
+    return graph
+
+
+def make(*steps: Step, is_backward: bool = False) -> Schedule:
+    graph = make_graph(*steps)
+    deployed, *pending = [get_migration(graph, key) for key in graph.nodes]
+    judged = list(judge_migrations(pending, deployed.mutate_state(ProjectState())))
+    return make_schedule(graph, judged, is_backward=is_backward)
+
+
+def find_problems(*steps: Step) -> str:
+    return "\n".join(problem.error.reason for problem in make(*steps).problems)
+
+
+def find_needed_stage(operation: Operation, *steps: Step) -> Stage | None:
+    """Return the stage that one of the operations in the steps needs."""
+    [verdict] = [
+        other.verdict
+        for judged in make(*steps).judged
+        for other in judged.operations
+        if other.operation is operation
+    ]
+    return verdict.needs
+
+
+# Unique constraints that the old release may violate
+
+
+class OwnUnique(UniqueConstraint):
+    """It may have SQL of its own."""
+
+
+@pytest.mark.parametrize(
+    ("earlier", "constraint"),
+    [
+        pytest.param(
+            [m.AlterField("Book", "title", char(db_column="name"))],
+            UniqueConstraint(fields=["title", "n"], name="new"),
+            id="other-column",
+        ),
+        pytest.param([], OwnUnique(fields=["title", "n"], name="new"), id="subclass"),
+        pytest.param([], ONE_N, id="old-constraint-has-an-expression"),
+    ],
+)
+def test_unique_constraint_that_is_not_implied_needs_the_post_deploy_stage(
+    earlier: Step, constraint: UniqueConstraint
+) -> None:
+    addition = m.AddConstraint("Book", constraint)
+    assert find_needed_stage(addition, earlier, [addition]) is POST
+
+
+def test_constraint_of_the_same_rollout_is_not_obeyed_by_the_old_release() -> None:
+    second = m.AddConstraint("Book", UniqueConstraint(fields=["n"], name="again"))
+    assert find_needed_stage(second, [ADD_ONE_N], [REMOVE_ONE_N, second]) is POST
+
+
+# Checks that the old release may violate
+
+
+class OwnCheck(CheckConstraint):
+    """It may have SQL of its own."""
+
+
+class AddFilledField(m.AddField):
+    """It may give the column values."""
+
+
+class AddTrigger(Operation):
+    model_name = "book"
+
+    def state_forwards(self, app_label: str, state: ProjectState) -> None:
+        state.models[app_label, self.model_name].options["triggers"] = ["fill_size"]
+
+
+class Domain(IntegerField):
+    def db_type(self, connection: Any) -> str:
+        return "type_with_a_default"
+
+
+class Counter(IntegerField):
+    """Its lookup "gt" may reject NULL."""
+
+
+@Counter.register_lookup
+class Above(Lookup):
+    lookup_name = "gt"
+
+
+NO_SIZE = Q(size__isnull=True)
+
+
+def add_check(
+    condition: Q, kind: type[CheckConstraint] = CheckConstraint
+) -> m.AddConstraint:
+    return m.AddConstraint("Book", kind(condition=condition, name="valid"))
+
+
+def test_check_of_a_new_nullable_field_needs_no_stage() -> None:
+    check = add_check(NO_SIZE)
+    assert find_needed_stage(check, [ADD_SIZE], [check]) is None
+
+
+@pytest.mark.parametrize(
+    "addition",
+    [
+        pytest.param(m.AddField("Book", "size", IntegerField()), id="not-null"),
+        pytest.param(m.AddField("Book", "size", Domain(null=True)), id="custom-type"),
+        pytest.param(
+            m.AddField("Book", "size", DateTimeField(null=True, auto_now=True)),
+            id="timestamp",
+        ),
+        pytest.param(
+            m.AddField(
+                "Book",
+                "size",
+                GeneratedField(
+                    expression=F("n"),
+                    output_field=IntegerField(),
+                    db_persist=True,
+                    null=True,
+                ),
+            ),
+            id="generated",
+        ),
+        pytest.param(AddFilledField("Book", "size", ADD_SIZE.field), id="subclass"),
+        pytest.param(m.SeparateDatabaseAndState([], [ADD_SIZE]), id="existing-column"),
+    ],
+)
+def test_check_of_a_field_that_may_have_values_needs_the_post_deploy_stage(
+    addition: Operation,
+) -> None:
+    check = add_check(NO_SIZE)
+    assert find_needed_stage(check, [addition], [check]) is POST
+
+
+def test_new_field_of_another_model_does_not_count_for_a_check() -> None:
+    addition = m.AddField("Shelf", "n", IntegerField(null=True))
+    check = add_check(Q(n__gt=0))
+    assert find_needed_stage(check, [addition], [check]) is POST
+
+
+@pytest.mark.parametrize(
+    "later",
+    [
+        m.RunSQL("ALTER TABLE shop_book ALTER COLUMN size SET DEFAULT 0"),
+        m.RenameField("Book", "size", "pages"),
+        m.RenameModel("Book", "Volume"),
+        AddTrigger(),
+    ],
+    ids=["default", "rename-field", "rename-model", "trigger"],
+)
+def test_check_needs_the_post_deploy_stage_if_its_field_may_get_values_later(
+    later: Operation,
+) -> None:
+    check = add_check(NO_SIZE)
+    assert find_needed_stage(check, [ADD_SIZE], [check], [later]) is POST
+
+
+@pytest.mark.parametrize(
+    ("field", "check"),
+    [
+        (IntegerField(null=True), add_check(NO_SIZE, OwnCheck)),
+        (IntegerField(null=True), add_check(Q())),
+        (IntegerField(null=True), add_check(NO_SIZE ^ Q(size__isnull=True))),
+        (Counter(null=True), add_check(Q(size__gt=0))),
+        (JSONField(null=True), add_check(Q(size__has_key="width"))),
+    ],
+    ids=["subclass", "empty", "xor", "own-lookup", "no-comparison"],
+)
+def test_check_that_is_not_understood_needs_the_post_deploy_stage(
+    field: Field, check: Operation
+) -> None:
+    addition = m.AddField("Book", "size", field)
+    assert find_needed_stage(check, [addition], [check]) is POST
+
+
+# Data migrations
+
+before_restriction = pytest.mark.parametrize(
+    "restriction",
+    [ADD_ONE_N, m.RunSQL("CREATE UNIQUE INDEX i ON shop_book (n)")],
+    ids=["constraint", "sql"],
+)
+
+
+@before_restriction
+def test_data_migration_is_postponed_with_a_restriction(restriction: Operation) -> None:
+    assert find_needed_stage(UPDATE, [UPDATE, restriction]) is POST
+
+
+@before_restriction
+def test_data_migration_that_may_backfill_a_new_field_is_not_postponed(
+    restriction: Operation,
+) -> None:
+    assert "declares no stage" in find_problems([ADD_SIZE], [UPDATE, restriction])
+
+
+def test_rollback_reverts_a_data_migration_before_the_old_release_returns() -> None:
+    schedule = make([ADD_SIZE], [UPDATE], is_backward=True)
+    assert [migration.name for migration in schedule.running] == ["0003"]
+
+
+# Restrictions that neither release obeys
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        pytest.param(
+            [
+                [m.AlterField("Book", "shelf", refer("shop.Shelf"))],
+                [m.DeleteModel("Novel"), m.DeleteModel("Book")],
+            ],
+            id="foreign-key-of-a-deleted-model",
+        ),
+        pytest.param(
+            [
+                [m.AlterField("Book", "rank", IntegerField())],
+                [m.RemoveField("Book", "rank")],
+            ],
+            id="no-default-of-a-removed-field",
+        ),
+        pytest.param(
+            [
+                [REQUIRE_N],
+                [m.RenameField("Book", "n", "k")],
+                [m.RemoveField("Book", "k")],
+            ],
+            id="renamed-field",
+        ),
+        # Only a mere constraint is skipped, and only if a later command can tell.
+        pytest.param(
+            [
+                [m.AlterField("Book", "n", IntegerField(unique=True, db_column="n"))],
+                [ALLOW_NULL],
+            ],
+            id="more-than-a-constraint",
+        ),
+        pytest.param(
+            [
+                [m.AlterUniqueTogether("Book", {("n", "rank"), ("n", "shelf")})],
+                [TOGETHER],
+            ],
+            id="lifted-in-part",
+        ),
+        pytest.param(
+            [
+                [TOGETHER],
+                [
+                    m.RemoveConstraint("Book", "one_title"),
+                    m.AlterUniqueTogether("Book", {("title",)}),
+                ],
+            ],
+            id="replaced",
+        ),
+        pytest.param(
+            [
+                [ADD_ONE_N],
+                [m.AlterConstraint("Book", "one_n", ONE_N)],
+                [REMOVE_ONE_N],
+            ],
+            id="needed-in-between",
+        ),
+    ],
+)
+def test_restriction_that_the_rollout_lifts_again_is_refused(steps: list[Step]) -> None:
+    assert "lifts a restriction that shop.0002" in find_problems(*steps)
+
+
+# Constraints that are skipped, because an applied migration has removed them
+
+UNIQUE_N = m.AlterField("Book", "n", IntegerField(unique=True))
+
+
+def is_skipped(graph: MigrationGraph, *applied: tuple[str, str]) -> bool:
+    """Return whether a later command skips the operation of the migration "0002"."""
+    operations = get_migration(graph, ("shop", "0002")).operations
+    restore_skipped(graph, {("shop", "0001"), *applied})
+    return get_migration(graph, ("shop", "0002")).operations != operations
+
+
+def test_constraint_is_skipped_only_once_its_removal_is_applied() -> None:
+    graph = make_graph([ADD_ONE_N], [REMOVE_ONE_N])
+    assert not is_skipped(graph)
+    assert is_skipped(graph, ("shop", "0003"))
+
+
+@pytest.mark.parametrize(
+    ("addition", "later"),
+    [
+        (ADD_ONE_N, m.RemoveConstraint("Shelf", "one_n")),
+        (ADD_ONE_N, m.RemoveConstraint("Book", "one_title")),
+        (TOGETHER, m.AlterUniqueTogether("Shelf", set())),
+        (TOGETHER, m.AlterUniqueTogether("Book", {("n", "rank"), ("n", "title")})),
+        (UNIQUE_N, LONGER_TITLE),
+        (UNIQUE_N, m.AlterField("Book", "n", IntegerField(unique=True, null=True))),
+    ],
+)
+def test_constraint_that_stays_is_not_skipped(
+    addition: Operation, later: Operation
+) -> None:
+    assert not is_skipped(make_graph([addition], [later]), ("shop", "0003"))
+
+
+def test_constraint_is_not_skipped_for_its_namesake_in_another_app() -> None:
+    graph = make_graph([ADD_ONE_N])
+    key = "press", "0001"
+    removal = m.Migration("0001", "press")
+    removal.operations = [REMOVE_ONE_N]
+    graph.add_node(key, removal)
+    graph.add_dependency(removal, key, ("shop", "0002"))
+    assert not is_skipped(graph, key)
+
+
+# Dependencies on a postponed migration
+
+
+def test_longer_column_is_postponed_with_its_dependency() -> None:
+    schedule = make([POST, UPDATE], [LONGER_TITLE])
+    assert not schedule.problems
+    assert not schedule.running
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        pytest.param([[POST, UPDATE], [PRE, LONGER_TITLE]], id="declared"),
+        pytest.param([[POST, REQUIRE_N], [ALLOW_NULL]], id="lifts-a-restriction"),
+        pytest.param(
+            [
+                [POST, UPDATE],
+                [
+                    m.AlterField(
+                        "Book", "id", BigAutoField(primary_key=True, db_default=1)
+                    )
+                ],
+            ],
+            id="primary-key",
+        ),
+        pytest.param(
+            [
+                [POST, UPDATE],
+                [
+                    m.AlterField(
+                        "Book",
+                        "shelf",
+                        refer("shop.Shelf", db_constraint=False, db_default=1),
+                    )
+                ],
+            ],
+            id="default-of-a-relation",
+        ),
+        pytest.param(
+            [
+                [REQUIRE_N],
+                [REQUIRE_N, m.AlterField("Book", "title", char(help_text="Short"))],
+                [PRE, LONGER_TITLE],
+            ],
+            id="indirect",
+        ),
+    ],
+)
+def test_migration_that_the_new_release_needs_is_refused_rather_than_postponed(
+    steps: list[Step],
+) -> None:
+    assert "It depends on shop.0002" in find_problems(*steps)
+
+
+@pytest.mark.parametrize(("is_third_party", "fallback"), [(False, PRE), (True, POST)])
+def test_drop_runs_early_only_by_the_pre_deploy_fallback_of_a_third_party_app(
+    settings: Any,
+    monkeypatch: pytest.MonkeyPatch,
+    is_third_party: bool,
+    fallback: Stage,
+) -> None:
+    monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: is_third_party)
+    settings.MIGRATION_STAGES_FALLBACK = {"shop": fallback}
+    assert "It depends on shop.0002" in find_problems([REMOVE_N], [CREATE_VIEW])
+
+
+def test_deletion_in_a_first_part_does_not_count_as_declared(
+    settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: True)
+    settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
+    mixed: Step = [m.DeleteModel("Novel"), ADD_SIZE, m.RemoveField("Book", "rank")]
+    assert "It depends on shop.0002" in find_problems([REMOVE_N], mixed)
+
+
+# Names that the old release still uses
+
+DELETE_SHELF = m.DeleteModel("Shelf")
+REUSE_TABLE = m.CreateModel("Rack", [ID], {"db_table": "shop_shelf"})
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later", "reason"),
+    [
+        (DELETE_SHELF, REUSE_TABLE, "already exists"),
+        (m.SeparateDatabaseAndState([], [DELETE_SHELF]), REUSE_TABLE, "already exists"),
+        (
+            m.RenameField("Book", "rank", "place"),
+            m.AddField("Book", "rank", char(null=True)),
+            "another field of this name",
+        ),
+    ],
+    ids=["deleted", "deleted-from-the-state", "renamed"],
+)
+def test_name_of_the_old_release_is_not_used_again(
+    earlier: Operation, later: Operation, reason: str
+) -> None:
+    assert reason in find_problems([earlier], [later])
