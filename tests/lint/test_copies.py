@@ -25,6 +25,7 @@ CREATE_NOTE = """m.CreateModel("Note", [
 ])"""
 FUNCTIONS = '''
 from functools import cache, partial
+from types import ModuleType
 from django.db import transaction
 
 FIELD = "pages"
@@ -45,6 +46,45 @@ def by_relation(apps, editor):
 
 def by_arguments(model, name, apps, editor):
     apps.get_model("shop", model).objects.values(name)
+
+NAMES = {"old": "pages"}
+
+def by_dictionary(apps, editor):
+    books(apps).values(NAMES["old"])
+
+def by_default(apps, editor, name="pages"):
+    books(apps).values(name)
+
+def by_keyword(apps, editor, *, name="pages"):
+    books(apps).values(name)
+
+def by_nested_function(apps, editor):
+    return map(lambda book: book.pages, books(apps))
+
+def by_class(apps, editor):
+    Book.objects.values("pages")
+
+moving = ModuleType("moving")
+moving.move = copy
+
+def by_module(apps, editor):
+    moving.move(apps, editor)
+
+def takes_module(module, apps, editor):
+    module.move(apps, editor)
+
+class Copier:
+    name = "pages"
+
+    def run(self, apps, editor):
+        books(apps).values(self.name)
+
+class Copy(m.operations.base.Operation):
+    def state_forwards(self, app_label, state):
+        pass
+
+    def database_forwards(self, app_label, editor, before, after):
+        copy(before.apps, editor)
 
 def other_field(apps, editor):
     """It leaves the pages alone."""
@@ -86,6 +126,9 @@ def joins_name(apps, editor, ending="es"):
 
 def formats_argument(apps, editor, language="en"):
     books(apps).update(title=models.functions.Lower("blurb_%s" % language))
+
+def formats_beginning(apps, editor, name="blurb"):
+    books(apps).update(title=models.functions.Lower("%s_en" % name))
 
 def formats_sql(apps, editor, name="es"):
     editor.execute("UPDATE shop_book SET title = pag{}".format(name))
@@ -136,6 +179,7 @@ UNREADABLE = [
     "m.RunPython(formats_name)",
     "m.RunPython(joins_name)",
     "m.RunPython(formats_argument)",
+    "m.RunPython(formats_beginning)",
     "m.RunPython(formats_sql)",
     "m.RunPython(takes_all_fields)",
     "m.RunPython(takes_whole_rows)",
@@ -144,6 +188,7 @@ UNREADABLE = [
     "m.RunPython(calls_procedure)",
     "m.RunPython(imports_by_name)",
     "m.RunPython(uses_cached)",
+    "m.RunPython(partial(takes_module, moving))",
     "Move()",
     "Backfill('book', 'title', from_row='moving.title', stage='pre_deploy')",
     f"m.RunSQL({LOOP!r})",
@@ -165,12 +210,22 @@ def shop(books: Books) -> Books:
         ("m.RunPython(copy)", DROP),
         ("m.RunPython(by_constant)", DROP),
         ("m.RunPython(by_relation)", DROP),
+        ("m.RunPython(by_dictionary)", DROP),
+        ("m.RunPython(by_default)", DROP),
+        ("m.RunPython(by_keyword)", DROP),
+        ("m.RunPython(by_nested_function)", DROP),
+        ("m.RunPython(by_class)", DROP),
+        ("m.RunPython(by_module)", DROP),
+        ("m.RunPython(Copier().run)", DROP),
+        ("Copy()", DROP),
         ("m.RunPython(partial(by_arguments, 'book', 'pages'))", DROP),
         ("m.RunPython(lambda *args: copy(*args))", DROP),
         ("m.RunPython(other_field)", "m.DeleteModel('Note'), m.DeleteModel('Book')"),
         ("Backfill('book', 'title', models.F('pages'), stage='pre_deploy')", DROP),
         (f"m.SeparateDatabaseAndState([{COPY}])", DROP),
         (COPY, "m.RunSQL('ALTER TABLE shop_book DROP COLUMN pages')"),
+        (COPY, "m.RunSQL('DROP TABLE shop_book')"),
+        (COPY, f"m.SeparateDatabaseAndState([{DROP}])"),
         (COPY, f"m.SeparateDatabaseAndState(state_operations=[{DROP}])"),
     ],
 )
@@ -181,6 +236,40 @@ def test_drop_after_a_copy_is_refused(shop: Books, copy: str, drop: str) -> None
         assert "error[copy-then-drop]" in message
         assert "misses the old release's updates" in message
         assert "Don't run the first copy again" in message
+
+
+RELATIONS = """
+    m.AddField("book", "links", models.ManyToManyField("shop.note", "linked")),
+    m.CreateModel("Novel", [
+        ("book_ptr", models.OneToOneField(
+            "shop.book", models.CASCADE, parent_link=True, primary_key=True
+        )),
+    ], bases=("shop.book",)),
+"""
+COPY_LINKS = "m.RunSQL('INSERT INTO archive SELECT note_id FROM shop_book_links')"
+READ = "m.RunPython(lambda apps, _: apps.get_model('shop.{}').objects.values('{}'))"
+
+
+@pytest.mark.parametrize(
+    ("copy", "drop"),
+    [
+        (COPY_LINKS, "m.RemoveField('book', 'links')"),
+        (COPY_LINKS, "m.RunSQL('DROP TABLE shop_book_links')"),
+        (READ.format("Note", "linked"), "m.RemoveField('book', 'links')"),
+        (READ.format("Note", "item_id"), "m.RemoveField('note', 'item')"),
+        (READ.format("Book", "notes__size"), "m.RemoveField('note', 'size')"),
+        (READ.format("Novel", "pages"), DROP),
+    ],
+    ids=["join-table", "sql", "reverse-name", "column", "reverse-lookup", "subclass"],
+)
+def test_drop_after_a_copy_through_a_relation_is_refused(
+    shop: Books, copy: str, drop: str
+) -> None:
+    write(shop, 2, f"{CREATE_NOTE}, {RELATIONS}")
+    migrate()
+    write(shop, 3, copy, PRE)
+    write(shop, 4, drop)
+    assert "shop.0003_step uses shop." in refusal()
 
 
 @pytest.mark.parametrize(
@@ -238,6 +327,21 @@ def test_unreadable_code_of_another_app_is_not_refused(shop: Books) -> None:
     assert "copy-then-drop" not in check_migrations()
 
 
+@pytest.mark.parametrize("app_label", ["shop", "press"])
+def test_unreadable_code_counts_in_the_app_of_the_table_and_in_that_of_the_drop(
+    shop: Books, app_label: str
+) -> None:
+    call = RunSQL("CALL move()", "")
+    drop = RunSQL("ALTER TABLE shop_book DROP COLUMN pages", "")
+    add = shop.project.add
+    add(app_label, "0002_call", [call], dependencies=[("shop", "0001_step")])
+    add("press", "0003_drop", [drop], dependencies=[(app_label, "0002_call")])
+    assert "error[copy-then-drop]" in refusal()
+
+
+CONVERT = "ConvertFields({0!r}, {{{2!r}: models.F({1!r})}}, {{{1!r}: models.F({2!r})}})"
+
+
 @pytest.mark.parametrize(
     "operation",
     [
@@ -245,6 +349,9 @@ def test_unreadable_code_of_another_app_is_not_refused(shop: Books) -> None:
         "m.RunPython(imports_and_copies)",
         "Backfill('book', 'title', '')",
         "m.RunSQL('UPDATE shop_book SET title = trim(title)')",
+        "m.RunSQL('DELETE FROM shop_book WHERE pages IS NULL')",
+        CONVERT.format("book", "title", "name"),
+        CONVERT.format("note", "pages", "size"),
     ],
 )
 def test_other_work_is_no_second_copy(shop: Books, operation: str) -> None:

@@ -393,6 +393,69 @@ def test_operations_get_the_expected_findings(
     assert [finding["check_name"] for finding in json.loads(out.getvalue())] == expected
 
 
+ADD_SIZE = 'migrations.AddField("product", "size", models.IntegerField(null=True))'
+REQUIRE_SIZE = 'migrations.AlterField("product", "size", models.IntegerField())'
+ALTER_STOCK = 'migrations.AlterField("product", "stock", models.IntegerField({}))'
+ADD_DEFAULT = ALTER_STOCK.format("db_default=0")
+DROP_NAME = "ALTER TABLE shop_product DROP COLUMN name"
+
+
+@pytest.mark.parametrize(
+    ("stage", "operations"),
+    [
+        ("POST_DEPLOY", ADD_DEFAULT),
+        ("POST_DEPLOY", 'migrations.CreateModel("Tag", [])'),
+        ("PRE_DEPLOY", 'migrations.DeleteModel("Brand")'),
+        ("PRE_DEPLOY", f"migrations.RunSQL({DROP_NAME!r})"),
+        ("PRE_DEPLOY", f"{ADD_DEFAULT}, {ALTER_STOCK.format('')}"),
+        (
+            "PRE_DEPLOY",
+            'migrations.RunSQL("ALTER TABLE shop_product ADD n int NOT NULL")',
+        ),
+        (
+            "PRE_DEPLOY",
+            f'{ADD_SIZE}, ConvertFields("product", {{"size": models.F("sku")}}, '
+            '{"sku": models.F("size")})',
+        ),
+    ],
+    ids=["default", "create", "delete", "drop", "no-default", "not-null", "convert"],
+)
+def test_stage_that_always_breaks_a_release_is_an_error(
+    shop: Project, stage: str, operations: str
+) -> None:
+    write(shop, f"stage = Stage.{stage}\noperations = [{operations}]")
+    assert "error[wrong-stage]" in run("--all", status=1)
+
+
+def test_sql_that_adds_and_drops_is_an_error_without_a_stage(shop: Project) -> None:
+    sql = f"ALTER TABLE shop_product ADD size int; {DROP_NAME}"
+    write(shop, f"operations = [migrations.RunSQL({sql!r})]")
+    assert "error[adds-and-drops]" in run("--all", status=1)
+
+
+def test_data_migration_before_a_restriction_of_its_model_needs_a_stage(
+    shop: Project,
+) -> None:
+    unique = ALTER_STOCK.format("unique=True")
+    write(shop, f"operations = [{UPDATE}]", f"operations = [{unique}]")
+    assert "error[undeclared-stage]" in run("--since", "HEAD", status=1)
+
+
+@pytest.mark.parametrize(
+    "between",
+    [
+        f"stage = Stage.PRE_DEPLOY\noperations = [{UPDATE}]",
+        'operations = [migrations.DeleteModel("Brand")]',
+    ],
+    ids=["pre-deploy", "schema"],
+)
+def test_only_a_post_deploy_data_migration_counts_as_a_backfill(
+    shop: Project, between: str
+) -> None:
+    write(shop, f"operations = [{ADD_SIZE}]", between, f"operations = [{REQUIRE_SIZE}]")
+    assert "error[nulls-not-filled]" in run("--since", "HEAD", status=1)
+
+
 def test_markdown_report_has_the_stage_and_the_locks_of_each_migration(
     shop: Project,
 ) -> None:
