@@ -5,13 +5,14 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from io import StringIO
 from pathlib import Path
 from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import IntegrityError, connection
+from django.db import IntegrityError, connection, connections
 from django.db import migrations as m
 from django.db.models import (
     CASCADE,
@@ -28,6 +29,8 @@ from django.db.models import (
     UniqueConstraint,
 )
 
+from syzygy.deployment import work_locks
+from syzygy.deployment.backfill import BackfillPlanner, Job
 from syzygy.journal.tables import Journal
 from syzygy.operations import Backfill
 from tests.support.books import (
@@ -449,6 +452,51 @@ def test_regenerated_migration_gets_none_of_the_earlier_constraints(
     migrate("--pre-deploy")
     migrate()
     large.assert_same_as_django()
+
+
+@pytest.fixture
+def postponed(books: Books) -> Books:
+    """The books, with a postponed ``Backfill`` of ``n``."""
+    books.deploy("'a', NULL", n=IntegerField(null=True))
+    books.add(Backfill("Book", "n", 7), atomic=False)
+    migrate("--pre-deploy")
+    return books
+
+
+def test_job_that_migrate_has_done_during_the_wait_is_skipped(postponed: Books) -> None:
+    @contextmanager
+    def wait_for_migrate(*arguments: Any) -> Iterator[None]:
+        postponed.monkeypatch.setattr(work_locks, "taking", taking)
+        migrate()
+        execute(INSERT.format("NULL"))
+        yield
+
+    taking = work_locks.taking
+    postponed.monkeypatch.setattr(work_locks, "taking", wait_for_migrate)
+    assert "Skipped" in backfill()
+    assert column("n") == [7, None]
+
+
+def test_job_that_needs_another_lock_after_the_wait_is_skipped(
+    postponed: Books,
+) -> None:
+    find_jobs = BackfillPlanner.find_jobs
+    locks = iter(["before the wait", "after the wait"])
+
+    def find_jobs_with_lock(planner: BackfillPlanner) -> list[Job]:
+        return [replace(job, locks={next(locks)}) for job in find_jobs(planner)]
+
+    postponed.monkeypatch.setattr(BackfillPlanner, "find_jobs", find_jobs_with_lock)
+    assert "Skipped" in backfill()
+    assert column("n") == [None]
+
+
+def test_nothing_is_enqueued_for_a_tenant(postponed: Books) -> None:
+    """A worker would change the rows of the public schema."""
+    default = connections["default"]
+    postponed.monkeypatch.setattr(default, "schema_name", "acme", raising=False)
+    with pytest.raises(CommandError, match="schema of a tenant"):
+        backfill("--enqueue")
 
 
 def test_backfill_waits_for_an_earlier_one_that_leaves_nulls(books: Books) -> None:

@@ -132,3 +132,20 @@ def test_hook_that_cannot_be_installed_is_a_clear_error(
     monkeypatch.setenv("PATH", "")
     with pytest.raises(CommandError, match=r"^git isn't installed\.$"):
         call_command("insert_git_hooks")
+
+
+def test_hook_that_cannot_be_read_is_not_overwritten(repository: Project) -> None:
+    hook = Path(".git/hooks/commit-msg")
+    hook.write_bytes(b"\xff")
+    with pytest.raises(CommandError, match="Can't read"):
+        call_command("insert_git_hooks")
+    assert hook.read_bytes() == b"\xff"
+
+
+def test_hook_is_not_written_without_the_settings(
+    repository: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("DJANGO_SETTINGS_MODULE")
+    with pytest.raises(CommandError, match="set DJANGO_SETTINGS_MODULE"):
+        call_command("insert_git_hooks")
+    assert not Path(".git/hooks/commit-msg").exists()

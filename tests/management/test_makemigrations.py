@@ -28,6 +28,7 @@ from syzygy import Stage
 from syzygy.autodetector import MigrationAutodetector
 from syzygy.legacy.plan import get_migration_stage
 from syzygy.management.commands import makemigrations
+from syzygy.operations import find_conversions
 from tests.support.changes import changed
 from tests.support.project import Project
 
@@ -239,6 +240,16 @@ ITEM = {"Item.name": char(), "Product": None}
             "null=True",
             id="unique",
         ),
+        pytest.param(
+            {"Product.name": None, "Product.name_id": IntegerField(default=1)},
+            "two releases",
+            id="order",
+        ),
+        pytest.param(
+            {"Product.name": IntegerField(db_default=1, db_column="number")},
+            'db_column="name"',
+            id="no-conversion",
+        ),
     ],
 )
 def test_what_is_never_safe_is_refused_with_the_lines_to_write(
@@ -251,18 +262,41 @@ def test_what_is_never_safe_is_refused_with_the_lines_to_write(
     assert list(written(project)) == ["shop.0001_initial"]
 
 
+@pytest.mark.parametrize(
+    "reference",
+    [
+        INDEX,
+        TOGETHER,
+        {"Product": UNIQUE},
+        {"Offer.product": ForeignKey("shop.Product", models.CASCADE, to_field="size")},
+    ],
+    ids=["index", "together", "constraint", "foreign-key"],
+)
 def test_a_constraint_keeps_a_field_from_getting_another_column(
-    project: Project, develop: Callable[..., str]
+    develop: Callable[..., str], reference: Models
 ) -> None:
     """Django would leave it on the column that goes."""
-    for options in (INDEX, TOGETHER):
-        with pytest.raises(
-            CommandError, match="an index, a constraint or a foreign key refers to"
-        ):
-            develop(
-                {**SIZE, "Product.name": char(), **options},
-                {"Product.size": char(db_column="x")},
-            )
+    fields = {"Product.size": IntegerField(unique=True), "Product.name": char()}
+    with pytest.raises(
+        CommandError, match="an index, a constraint or a foreign key refers to"
+    ):
+        develop(
+            {**fields, **reference}, {"Product.size": char(unique=True, db_column="x")}
+        )
+
+
+def test_conversion_to_text_does_not_truncate() -> None:
+    """On PostgreSQL, a cast to varchar(n) would."""
+    (migration,) = detect(SIZE, {"Product.size": char(max_length=2, db_column="x")})
+    ((_, conversion),) = find_conversions([migration])
+    assert isinstance(conversion.forwards["size"].output_field, models.TextField)
+
+
+def test_join_table_does_not_pass_to_another_model(develop: Callable[..., str]) -> None:
+    before = {"Brand.name": char(), "Product.brands": ManyToManyField("shop.Brand")}
+    products: Any = ManyToManyField("shop.Product", db_table="shop_product_brands")
+    with pytest.raises(CommandError, match="shop_product_brands already exists"):
+        develop(before, {"Product.brands": None, "Brand.products": products})
 
 
 def test_another_app_may_be_left_for_later(
@@ -470,3 +504,17 @@ def test_the_questioner_answers_for_what_is_ambiguous() -> None:
         detect({"Product.name": char()}, NUMBER, ask_ambiguous_abort=True)
     (migration,) = detect({"Product.name": char()}, NUMBER, ask_ambiguous_abort=False)
     assert get_migration_stage(migration) is POST
+
+
+def test_deletion_depends_on_the_relation_that_gets_another_target() -> None:
+    before = {
+        "Brand.name": char(),
+        "Product.name": char(),
+        "press.Article.item": ForeignKey("shop.Brand", models.CASCADE),
+    }
+    after = {
+        "Brand": None,
+        "press.Article.item": ForeignKey("shop.Product", models.CASCADE),
+    }
+    (deletion,) = detect(before, after, ask_ambiguous_abort=False)
+    assert "press" in dict(deletion.dependencies)

@@ -109,6 +109,22 @@ def test_empty_argument_does_not_apply_everything() -> None:
     assert applied() == DEPLOYED
 
 
+@pytest.mark.parametrize("argument", ["shop", "--undo"])
+def test_drop_now_has_no_other_target(argument: str) -> None:
+    with pytest.raises(CommandError, match="--drop-now can't be combined"):
+        migrate("--drop-now", "shop.0003_step", argument)
+    assert applied() == DEPLOYED
+
+
+def test_test_database_gets_the_drop_delay_after_its_setup(
+    books: Books, settings: Any
+) -> None:
+    settings.MIGRATION_DROP_DELAY = timedelta(days=7)
+    books.count_as_test_database()
+    migrate()
+    assert applied() == PRE_DEPLOYED
+
+
 def test_caller_of_handle_gets_the_stage_too() -> None:
     command = load_command_class("syzygy", "migrate")
     command.handle(verbosity=0, stage="pre_deploy")

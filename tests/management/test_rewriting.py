@@ -31,6 +31,7 @@ from tests.support.sources import check_migrations, refusal, write
 ADD = "m.AddField('book', 'new', models.IntegerField(null=True))"
 REMOVE = "m.RemoveField('book', 'n')"
 UPDATE = "m.RunSQL('UPDATE shop_book SET n = 2', '')"
+CONVERT = "ConvertFields('book', {'new': models.F('n')}, {'n': models.F('new')})"
 # The optimizer makes one operation of these two.
 REDUNDANT = (
     "m.AlterModelOptions('book', {'ordering': ['n']}), m.AlterModelOptions('book', {})"
@@ -175,6 +176,21 @@ def test_update_is_refused_and_a_new_file_is_not(
     make(models, "--check")
 
 
+def test_disable_syzygy_does_not_extend_a_declared_stage(books: Books) -> None:
+    write(books, 2, UPDATE, "stage = Stage.PRE_DEPLOY")
+    with pytest.raises(CommandError, match="is post-deploy"):
+        make(get_models({"Book.n": None}), "--update", "--disable-syzygy")
+
+
+def test_fallback_does_not_let_an_update_mix_the_stages(
+    books: Books, settings: Any
+) -> None:
+    settings.MIGRATION_STAGES_FALLBACK = {"shop": Stage.PRE_DEPLOY}
+    write(books, 2, ADD)
+    with pytest.raises(CommandError, match="after the rollout"):
+        make(get_models({"Book.n": None}), "--update")
+
+
 @pytest.mark.parametrize("attributes", ["", "stage = Stage.PRE_DEPLOY"])
 def test_update_refuses_an_unsafe_change(books: Books, attributes: str) -> None:
     write(books, 2, ADD, attributes)
@@ -200,8 +216,7 @@ def test_update_does_not_rename_a_file_that_a_setting_names(
 
 
 def test_update_refuses_a_migration_that_is_applied_in_part(books: Books) -> None:
-    convert = "ConvertFields('book', {'new': models.F('n')}, {'n': models.F('new')})"
-    write(books, 2, f"{ADD}, {convert}, {REMOVE}")
+    write(books, 2, f"{ADD}, {CONVERT}, {REMOVE}")
     migrate("--pre-deploy")
     with pytest.raises(CommandError, match="first part"):
         make(get_models(ORDERING), "--update")
@@ -229,9 +244,12 @@ def test_optimizing_keeps_the_stage(books: Books) -> None:
 
 def test_optimized_copy_has_the_stage(books: Books) -> None:
     """Django writes a second file if a function has to be ported by hand."""
-    write(books, 2, f"m.RunPython(compute), {REDUNDANT}", POST, FUNCTION)
+    attributes = f"{POST}; atomic = False"
+    write(books, 2, f"m.RunPython(compute), {REDUNDANT}", attributes, FUNCTION)
     run("optimizemigration", "shop", "0002")
-    assert POST in books.project.path("shop", "0002_step_optimized").read_text()
+    text = books.project.path("shop", "0002_step_optimized").read_text()
+    assert POST in text
+    assert "atomic = False" in text
 
 
 @pytest.mark.parametrize(
@@ -293,6 +311,20 @@ def test_squash_of_pending_migrations_runs_nothing_earlier(
     migrate("--pre-deploy")
 
 
+@pytest.mark.parametrize(
+    "operations",
+    ["m.DeleteModel('Tag'), late", f"late, {ADD}, {CONVERT}, {REMOVE}"],
+    ids=["whole", "two-parts"],
+)
+def test_squash_does_not_lose_the_stage_of_an_operation(
+    books: Books, operations: str
+) -> None:
+    write(books, 2, CREATE)
+    write(books, 3, operations, f"late = {UPDATE}; late.stage = 'post_deploy'")
+    squash("0002", "0003")
+    assert "replaces shop.0003_step, which runs after the rollout" in refusal()
+
+
 def test_squashed_migration_may_declare_its_stage(books: Books, settings: Any) -> None:
     write(books, 2, REDUNDANT)
     write(books, 3, UPDATE, POST)
@@ -345,6 +377,12 @@ def test_atomic_backfill_is_reported_before_the_rollout(books: Books) -> None:
         assert "To accept" not in message
     write(books, 2, backfill, "atomic = False")
     assert_is_postponed()
+
+
+def test_no_override_accepts_an_atomic_backfill(books: Books, settings: Any) -> None:
+    settings.MIGRATION_STAGES_OVERRIDE = {"shop.0002_step": Stage.POST_DEPLOY}
+    write(books, 2, "Backfill('book', 'n', 2)")
+    assert "error[atomic-backfill]" in refusal()
 
 
 def test_following_the_hint_for_a_rename_ends_the_error(books: Books) -> None:

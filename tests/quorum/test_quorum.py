@@ -3,9 +3,10 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
@@ -14,12 +15,15 @@ from django.core.cache import caches
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import connection, connections
+from django.db.migrations.recorder import MigrationRecorder
 from django.test import override_settings
 from hypothesis import given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
+from syzygy.backends import get_backend
 from syzygy.exceptions import QuorumDissolved
+from syzygy.journal.lock import LockUnavailable
 from syzygy.legacy.quorum import (
     QuorumBase,
     QuorumDisolved,
@@ -28,7 +32,7 @@ from syzygy.legacy.quorum import (
     sever_quorum,
 )
 from syzygy.quorum.backends.cache import CacheQuorum
-from syzygy.quorum.party import Party
+from syzygy.quorum.party import Party, QuorumFailed
 from syzygy.quorum.turn import Quorum, waiting_for_turn
 from tests.support import ROOT
 from tests.support.clusters import Clusters, Migrate, server
@@ -282,9 +286,47 @@ def test_no_connection_is_idle_while_it_waits(database: None, local: Any) -> Non
     assert found == [None]
 
 
+def test_next_holder_of_the_lock_does_not_repeat_a_failed_migration(
+    database: None, local: Any
+) -> None:
+    def fail_in_another_cluster() -> bool:
+        with (
+            pytest.raises(QuorumFailed),
+            waiting_for_turn(connection, Quorum(2), lambda: True, print),
+        ):
+            raise LookupError("The shelf is empty.")
+        return True
+
+    with (
+        pytest.raises(QuorumFailed, match="The shelf is empty"),
+        waiting_for_turn(connection, Quorum(2), fail_in_another_cluster, print),
+    ):
+        pass
+
+
+def test_lock_of_a_server_is_needed_even_if_nothing_is_pending(
+    database: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The process that is migrating may have the server's last connection."""
+    monkeypatch.setattr(type(get_backend(connection)), "locks_files", False)
+    refuse = Mock(side_effect=LockUnavailable)
+    monkeypatch.setattr("syzygy.quorum.turn.migration_lock", refuse)
+    with (
+        pytest.raises(LockUnavailable),
+        waiting_for_turn(connection, Quorum(), lambda: True, print),
+    ):
+        pass
+
+
 def poll(party: Party) -> bool:
     party.check_in()
     return party.has_quorum
+
+
+def test_parties_with_different_plans_complete_no_quorum(local: Any) -> None:
+    parties = [Party(CacheQuorum(), "database", plan, 2) for plan in ("one", "two")]
+    for party in parties * 3:
+        assert not poll(party)
 
 
 def test_restarted_cluster_counts_another_only_after_its_next_heartbeat(
@@ -376,18 +418,59 @@ def test_caller_whose_migration_fails_gets_its_exception(
         call_command("migrate", "shop", quorum=2, verbosity=0)
 
 
-def test_clusters_with_another_database_or_plan_do_not_count(
-    clusters: Clusters, project: Project, local: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Another database, another target, other migrations."""
+@pytest.fixture
+def join(
+    clusters: Clusters, local: Any, monkeypatch: pytest.MonkeyPatch
+) -> Callable[..., str]:
+    """A function that lets a host wait for a quorum in vain, and returns its error."""
     monkeypatch.setattr("syzygy.quorum.party.HEARTBEAT_TIMEOUT", 600)
 
     def join(host: str, *arguments: str) -> str:
         monkeypatch.setattr("socket.gethostname", lambda: host)
         with pytest.raises(CommandError) as caught:
-            call_command("migrate", *arguments, "--quorum=9", "--quorum-timeout=0")
+            call_command("migrate", "--quorum=9", "--quorum-timeout=0", *arguments)
         return str(caught.value).replace(f" (process {os.getpid()})", "")
 
+    return join
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ([], ["--pre-deploy"]),
+        ([], ["--fake"]),
+        ([], ["--undo", "--noinput"]),
+        ([], ["--drop-now", "shop.0001"]),
+        ([], ["--quorum=8"]),
+        (["shop"], ["shop", "zero"]),
+    ],
+    ids=str,
+)
+def test_clusters_with_other_options_do_not_count(
+    join: Callable[..., str],
+    monkeypatch: pytest.MonkeyPatch,
+    first: list[str],
+    second: list[str],
+) -> None:
+    # As if each of these commands had something to do.
+    is_done = "syzygy.management.commands.migrate.Command._is_done"
+    monkeypatch.setattr(is_done, lambda *arguments: False)
+    join("one", *first)
+    assert join("two", *second).endswith("With other migrations or options: one.")
+
+
+def test_database_of_the_same_name_with_another_history_does_not_count(
+    join: Callable[..., str],
+) -> None:
+    join("staging")
+    MigrationRecorder(connection).record_applied("other", "0001_initial")
+    assert join("production").endswith("Joined: production.")
+
+
+def test_clusters_with_another_database_or_plan_do_not_count(
+    join: Callable[..., str], project: Project
+) -> None:
+    """Another database, another target, other migrations."""
     join("database", "--database=other")
     join("target", "shop")
     join("one")

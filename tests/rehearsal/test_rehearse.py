@@ -49,6 +49,8 @@ from syzygy.operations import ConvertFields
 from syzygy.rehearsal import run
 from syzygy.rehearsal.formats import as_github, as_text
 from syzygy.rehearsal.releases import find_deployed
+from syzygy.rehearsal.scratch import scratch_database
+from tests.support.books import Books, column
 from tests.support.changes import BASE, CHANGES, Change, develop
 from tests.support.fields import char, money
 from tests.support.plugin import require_program
@@ -698,6 +700,27 @@ def test_configured_databases_are_out_of_reach(
     with connection.cursor() as cursor:
         columns = connection.introspection.get_table_description(cursor, "shop_product")
     assert "size" not in {column.name for column in columns}
+
+
+def test_database_for_tests_is_not_replaced(books: Books) -> None:
+    """Django drops the database that TEST names before it creates one."""
+    books.deploy("'a'")
+    books.count_as_test_database()
+    with scratch_database("default"):
+        pass
+    connection.close()
+    assert column("title") == ["a"]
+
+
+def test_scratch_database_has_no_pool(
+    database: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Django's pool for the alias has connections to the configured database."""
+    connection.ensure_connection()
+    with monkeypatch.context() as patched:
+        patched.setitem(connection.settings_dict["OPTIONS"], "pool", True)
+        with scratch_database("default"):
+            assert "pool" not in connection.settings_dict["OPTIONS"]
 
 
 def test_unusable_scratch_database_is_a_clear_error(
