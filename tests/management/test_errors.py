@@ -254,6 +254,15 @@ class Migration(migrations.Migration):  # syzygy: ignore[rehearsal]
     assert_rehearsal_fails_as_migrate_does("undeclared-stage")
 
 
+def test_rehearsal_of_nothing_fails_if_migrate_would(books: Books) -> None:
+    books.deploy(code=char(null=True))
+    books.add(m.RemoveField("Book", "code"))
+    migrate()
+    books.project.path("shop", "0002_step").unlink()
+    with pytest.raises(CommandError, match="code was dropped"):
+        call_command("rehearse", stdout=StringIO())
+
+
 def test_rehearsal_fails_for_a_column_of_the_real_database(books: Books) -> None:
     books.deploy()
     execute("ALTER TABLE shop_book ADD name varchar(10)")
