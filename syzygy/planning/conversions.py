@@ -5,7 +5,7 @@ triggers, and backfill. Before the conversion ends, a step verifies the rows. Th
 is separate so that it doesn't hold the locks of the migration.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 from functools import partial
 
@@ -14,6 +14,7 @@ from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
 from syzygy.backends import timeouts
+from syzygy.changes.elements import ElementKey, field_key
 from syzygy.changes.strategies.base import PlannedRollout
 from syzygy.changes.strategies.convert_fields import ConvertFieldsStrategy
 from syzygy.journal.loader import History
@@ -200,6 +201,19 @@ class Synchronizer:
                 conversion = operation.bind(self.connection, app_label, state)
                 if conversion is not None and operation in self._selected:
                     _require_trigger_privilege(conversion, migration)
+
+    def without_converted(self, keys: Iterable[ElementKey]) -> list[ElementKey]:
+        """Return the keys, except for the fields of the pending conversions.
+
+        Only its conversion may backfill such a field. The sync triggers would take any
+        other value for the write of a release, and overwrite the other side with it.
+        """
+        converted = set()
+        for conversion in find_conversions(self.loader.get_unapplied()):
+            operation = conversion.operation
+            for name in [*operation.forwards, *operation.backwards]:
+                converted.add(field_key(conversion.model, name))
+        return [key for key in keys if key not in converted]
 
     def check_rows(self) -> Steps:
         """Yield the steps that fail if a row can't be converted. They change nothing.

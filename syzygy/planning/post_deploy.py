@@ -59,9 +59,10 @@ class PostDeployPlanner(Planner):
     def _precede_migrations(self, schema: TransitionalSchema) -> Steps:
         if self.schedule.is_backward or not self.schedule.migration_plan:
             return
+        keys = self.synchronizer.without_converted(schema.changed_keys)
         # No release inserts rows without the new fields any more.
         yield from temporary.backfill_unique_fields(
-            self.database, schema, schema.changed_keys, is_optional=False
+            self.database, schema, keys, is_optional=False
         )
         # Data migrations may overtake a held migration, and then omit its columns.
         yield from self._relax_for_held(schema)

@@ -113,10 +113,11 @@ class PreDeployPlanner(Planner):
         """Yield the steps after which both releases can write to all columns."""
         postponed = self._get_postponed()
         yield from temporary.relax(self.database, schema, postponed)
+        keys = self.synchronizer.without_converted(schema.changed_keys)
         # The old release keeps inserting rows without these fields, so "--check" can't
         # wait for the last such row.
         yield from temporary.backfill_unique_fields(
-            self.database, schema, schema.changed_keys, is_optional=True
+            self.database, schema, keys, is_optional=True
         )
         yield from self.synchronizer.begin()
 

@@ -6,18 +6,20 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+from uuid import UUID, uuid4
 
 import pytest
 from django.core.management import CommandError
 from django.db import OperationalError, connection
 from django.db import migrations as m
-from django.db.models import F, IntegerField
+from django.db.models import F, IntegerField, UUIDField
 from django.utils import timezone
 
 from syzygy.operations import ConvertFields
 from tests.settings import VENDOR
 from tests.support.books import (
     Books,
+    both_pipelines,
     column,
     drop_sync_triggers,
     execute,
@@ -25,6 +27,8 @@ from tests.support.books import (
     migrate,
     only_mysql,
     only_postgresql,
+    only_servers,
+    rename_by_conversion,
 )
 from tests.support.interference import before_statement, press_ctrl_c
 from tests.support.moments import before, client
@@ -142,6 +146,19 @@ def test_interrupted_backfill_is_rolled_back(
     assert column("n") == [1, 2]
 
 
+@only_servers
+@pytest.mark.usefixtures("start")
+def test_default_does_not_replace_the_nulls_of_an_interrupted_backfill(
+    books: Books,
+) -> None:
+    books.count_as_large()
+    require = m.AlterField("Book", "m", IntegerField(default=0))
+    books.add(CONVERT, require, REMOVE, stage="post_deploy")
+    interrupt(BACKFILL, PRE)
+    migrate()
+    assert column("m") == [100, 200]
+
+
 @pytest.mark.skipif(VENDOR == "postgresql", reason="It has a single trigger.")
 @pytest.mark.parametrize("position", [0, 1])
 @pytest.mark.usefixtures("start")
@@ -193,3 +210,43 @@ def test_conversion_without_triggers_accepts_no_write_before_the_drop(
     with before("ALTER TABLE .shop_book. DROP COLUMN", write):
         migrate()
     assert column("m") == [100]
+
+
+# A unique field with a function as its default is usually backfilled with new values.
+
+
+@pytest.fixture
+def token(books: Books) -> UUID:
+    """Write the conversion of such a field, and return the value in the only row."""
+    token = uuid4()
+    field = UUIDField(default=uuid4, unique=True)
+    books.deploy(f"'a', '{token.hex}'", n=field)
+    books.add(*rename_by_conversion("n", "m", field))
+    return token
+
+
+def read_tokens(name: str) -> list[UUID]:
+    return [UUID(str(value)) for value in column(name)]
+
+
+@pytest.mark.parametrize(
+    ("statement", "arguments"),
+    [("CREATE TRIGGER", [PRE]), (BACKFILL, [PRE]), (BACKFILL, [])],
+    ids=["without-triggers", "pre-deploy", "post-deploy"],
+)
+def test_interrupted_conversion_of_a_unique_field_invents_no_values(
+    token: UUID, statement: str, arguments: list[str]
+) -> None:
+    interrupt(statement, PRE)
+    migrate(*arguments)
+    assert read_tokens("m") == [token]
+
+
+@both_pipelines
+def test_reverted_conversion_of_a_unique_field_invents_no_values(
+    token: UUID, first_step: list[str]
+) -> None:
+    migrate(*first_step)
+    migrate()
+    migrate("shop", "0001", *first_step)
+    assert read_tokens("n") == [token]
