@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import uuid
 from contextlib import closing
+from functools import partial
 from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connection
+from django.db import OperationalError, connection
 from django.db import migrations as m
+from django.db.migrations.loader import MigrationLoader
 from django.db.models import (
+    CASCADE,
     AutoField,
     BigAutoField,
     BinaryField,
@@ -19,7 +22,10 @@ from django.db.models import (
     DateTimeField,
     F,
     FloatField,
+    Func,
     IntegerField,
+    OneToOneField,
+    PositiveIntegerField,
     Q,
     TextField,
     UUIDField,
@@ -42,13 +48,16 @@ from tests.support.books import (
     column,
     drop_sync_triggers,
     execute,
+    find_sync_triggers,
     migrate,
     only_mysql,
     only_postgresql,
     query,
+    read_status,
     rename_by_conversion,
 )
 from tests.support.fields import char
+from tests.support.interference import before_statement, other_session, press_ctrl_c
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
@@ -143,11 +152,57 @@ def test_write_that_the_sync_triggers_have_missed_is_named(books: Books) -> None
     assert [int(value) for value in column("n")] == [12, 14]
 
 
+def test_each_field_of_a_conversion_is_verified(books: Books) -> None:
+    books.deploy("'a', 1, 2", a=IntegerField(), b=IntegerField())
+    books.add(
+        m.AddField("Book", "c", IntegerField(null=True)),
+        m.AddField("Book", "d", IntegerField(null=True)),
+        ConvertFields("Book", {"c": F("a"), "d": F("b")}, {"a": F("c"), "b": F("d")}),
+        m.RemoveField("Book", "a"),
+        m.RemoveField("Book", "b"),
+    )
+    migrate(PRE)
+    drop_sync_triggers()
+    execute("UPDATE shop_book SET b = 3")
+    with pytest.raises(CommandError, match="c, d doesn't contain the data of a, b"):
+        migrate()
+    assert column("b") == [3]
+
+
+def test_null_is_a_value_in_a_side_that_is_known_to_be_complete(books: Books) -> None:
+    books.deploy("'a', '12', NULL", code=char(null=True), n=IntegerField(null=True))
+    state = MigrationLoader(connection).project_state()
+    conversion = CONVERT.bind(connection, "shop", state)
+    assert conversion is not None
+    conversion.verify(conversion.forwards)  # The row may never have been converted.
+    with pytest.raises(CommandError, match="code doesn't contain the data of n"):
+        conversion.verify(conversion.forwards, is_complete=True)
+
+
 @only_postgresql
-def test_write_is_named_that_has_bypassed_existing_sync_triggers(books: Books) -> None:
+def test_clients_can_write_while_the_rows_are_verified(books: Books) -> None:
+    books.deploy("'a', '12'", code=char())
+    books.add(ADD, CONVERT, REMOVE)
+    migrate(PRE)
+    with other_session() as client:
+        client("SET lock_timeout = '1s'")
+        write = partial(client, "UPDATE shop_book SET n = 13")
+        with before_statement(r"SELECT .* IS NOT TRUE", write):
+            migrate()
+    assert column("n") == [13]
+
+
+@only_postgresql
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_write_is_named_that_has_bypassed_existing_sync_triggers(
+    books: Books, is_interrupted: bool
+) -> None:
     books.deploy("'a', '12'", code=char(null=True))
     books.add(m.AddField("Book", "n", IntegerField(null=True)), CONVERT, REMOVE)
     migrate(PRE)
+    if is_interrupted:  # An earlier verification has succeeded.
+        with before_statement("DROP ", press_ctrl_c), pytest.raises(KeyboardInterrupt):
+            migrate()
     execute(
         "ALTER TABLE shop_book DISABLE TRIGGER USER; UPDATE shop_book SET code = NULL"
     )
@@ -169,6 +224,43 @@ def test_rollback_verifies_the_old_field_before_it_drops_the_new_one(
     ):
         migrate("--undo", start)
     assert column("n") == [14]
+
+
+def test_rollback_needs_no_temporary_default_to_verify_the_old_field(
+    books: Books,
+) -> None:
+    books.deploy("'a', '12'", code=char(null=True))
+    books.add(ADD, CONVERT, REMOVE)
+    migrate(PRE)
+    execute("DELETE FROM syzygy_temporary_change WHERE column_name = 'code'")
+    with before_statement(r"SELECT .* IS NOT TRUE", lambda: None):
+        migrate("--undo")
+    execute("INSERT INTO shop_book (title, code) VALUES ('old', '13')")
+    assert column("code") == ["12", "13"]
+
+
+@pytest.mark.skipif(VENDOR == "mysql", reason="Its triggers can't skip a row.")
+def test_conversion_is_not_reverted_unless_the_old_field_gets_the_data(
+    books: Books,
+) -> None:
+    books.deploy("'a', '12'", code=char())
+    books.add(ADD)
+    books.add(CONVERT, REMOVE)
+    migrate()
+    execute(FREEZING_TRIGGER)
+    with pytest.raises(CommandError, match="code doesn't contain the data of n"):
+        migrate("shop", "0002")
+    assert applied() == ["0001", "0002", "0003"]
+
+
+def test_rollback_to_a_release_with_both_fields_needs_downtime(books: Books) -> None:
+    books.deploy("'a', '12'", code=char())
+    books.add(ADD)
+    books.add(CONVERT, REMOVE)
+    migrate()
+    with pytest.raises(CommandError, match="the old release also has n"):
+        migrate("shop", "0002", PRE)
+    assert applied() == ["0001", "0002", "0003"]
 
 
 @pytest.mark.parametrize("field", [IntegerField(default=0), IntegerField(null=True)])
@@ -296,6 +388,23 @@ def test_backfill_fails_if_a_policy_may_hide_rows(books: Books, command: str) ->
 
 
 @only_postgresql
+@pytest.mark.parametrize("table", ["shop_book", "shop_novel"])
+def test_backfill_of_an_inherited_field_fails_if_a_policy_may_hide_rows(
+    books: Books, table: str
+) -> None:
+    books.deploy("'a', NULL", n=IntegerField(null=True))
+    link = OneToOneField("shop.Book", CASCADE, parent_link=True, primary_key=True)
+    books.add(m.CreateModel("Novel", [("book_ptr", link)], bases=("shop.book",)))
+    migrate()
+    execute("INSERT INTO shop_novel VALUES (1)")
+    execute(f"ALTER TABLE {table} ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY")
+    books.add(Backfill("Novel", "n", from_row=seven), atomic=False)
+    with books.as_owner(), pytest.raises(CommandError, match=f'rows of "{table}"'):
+        migrate()
+    assert applied() == ["0001", "0002"]
+
+
+@only_postgresql
 def test_backfill_of_a_new_table_ignores_its_policy(books: Books) -> None:
     books.deploy(n=IntegerField(null=True))
     execute(HIDING_POLICY)
@@ -346,7 +455,9 @@ def test_migrating_another_app_keeps_the_sync_triggers(books: Books) -> None:
     books.deploy("'a', '12'", code=char())
     books.add(*rename_by_conversion("code", "isbn", char(default="")))
     migrate(PRE)
+    entries = read_status()["temporary"]
     migrate("press")
+    assert read_status()["temporary"] == entries
     execute("UPDATE shop_book SET code = '13'")
     assert column("isbn") == ["13"]
 
@@ -460,3 +571,47 @@ def test_open_connection_can_insert_after_a_source_column_changes_its_type(
         assert "0004" in applied()
         cursor.execute(insert)
     assert column("b") == [11, 12]
+
+
+# A conversion that can't work gets no sync triggers, which would reject the writes of
+# the old release.
+
+
+@pytest.mark.parametrize("follows_data_migration", [False, True])
+def test_row_that_violates_the_check_of_the_new_field_is_found_first(
+    books: Books, follows_data_migration: bool
+) -> None:
+    books.deploy("'a', -1", n=IntegerField())
+    if follows_data_migration:
+        books.add(m.RunSQL("UPDATE shop_book SET n = -2"), stage="pre_deploy")
+    books.add(*rename_by_conversion("n", "size", PositiveIntegerField(null=True)))
+    with pytest.raises(CommandError, match="Row 1 of shop_book can't be changed"):
+        migrate(PRE)
+    assert find_sync_triggers() == []
+
+
+def test_error_while_the_rows_are_tried_stops_the_conversion(books: Books) -> None:
+    def fail() -> None:
+        raise OperationalError("No space left on device")
+
+    books.deploy("'a', '12'", code=char())
+    books.add(ADD, CONVERT, REMOVE)
+    with (
+        before_statement("CREATE TEMPORARY TABLE", fail),
+        pytest.raises(CommandError, match="No space left"),
+    ):
+        migrate(PRE)
+    assert schema() == schema("other")
+
+
+def test_expression_for_the_old_field_is_tried_before_a_release_needs_it(
+    books: Books,
+) -> None:
+    books.deploy(code=char())
+    misspelled = Func("n", function="no_such_function", output_field=char())
+    books.add(
+        ADD, ConvertFields("Book", CONVERT.forwards, {"code": misspelled}), REMOVE
+    )
+    with pytest.raises(CommandError, match="no_such_function"):
+        migrate(PRE)
+    assert find_sync_triggers() == []
