@@ -363,6 +363,16 @@ def test_backfill_needs_exactly_one_source_of_values(options: dict[str, Any]) ->
         Backfill("Product", "slug", **options)
 
 
+def test_optimizer_removes_no_field_before_its_conversion() -> None:
+    steps = [
+        django.AddField("book", "old", SIZE),
+        django.AddField("book", "new", SIZE),
+        operations.ConvertFields("book", {"new": F("old")}, {"old": F("new")}),
+        django.RemoveField("book", "old"),
+    ]
+    assert MigrationOptimizer().optimize(steps, "library") == steps
+
+
 # What projects written for 1.x have.
 
 

@@ -21,6 +21,7 @@ from django.db.models import (
     F,
     Field,
     ForeignKey,
+    GeneratedField,
     IntegerField,
     UniqueConstraint,
     Value,
@@ -452,6 +453,40 @@ def test_invalid_conversion_is_refused_before_anything_changes(
     if "default" in why:
         down["name"] = F("amount")
     both.develop(add, ConvertFields("product", {"amount": up}, down), remove)
+    with pytest.raises(CommandError, match=why):
+        both.begin()
+    assert snapshot() == both.before
+
+
+@pytest.mark.parametrize(
+    ("field", "is_new", "why"),
+    [
+        (ForeignKey("self", CASCADE, null=True), False, "source is a relation"),
+        (
+            GeneratedField(
+                expression=F("price"), output_field=IntegerField(), db_persist=True
+            ),
+            False,
+            "no field source",
+        ),
+        (IntegerField(null=True), True, "no field source"),
+    ],
+    ids=["relation", "generated", "unknown-to-the-old-release"],
+)
+def test_conversion_of_an_unsuitable_field_is_refused(
+    project: Project, field: Field, is_new: bool, why: str
+) -> None:
+    old: dict[str, Field] = {"price": IntegerField()}
+    if not is_new:
+        old["source"] = field
+    both = Rollout(project, old, [])
+    if is_new:
+        both.develop(m.AddField("product", "source", field))
+    both.develop(
+        m.AddField("product", "copy", IntegerField(null=True)),
+        ConvertFields("product", {"copy": F("id")}, {"source": F("copy")}),
+        m.RemoveField("product", "source"),
+    )
     with pytest.raises(CommandError, match=why):
         both.begin()
     assert snapshot() == both.before

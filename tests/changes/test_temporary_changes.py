@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import pytest
 from django.core.management import CommandError
-from django.db import DatabaseError, connection
+from django.db import DatabaseError, IntegrityError, connection
 from django.db import migrations as m
 from django.db.models import (
     CASCADE,
@@ -21,6 +21,7 @@ from django.db.models import (
     ManyToManyField,
     PositiveIntegerField,
     Q,
+    SmallIntegerField,
     TextField,
 )
 from django.db.models.functions import Cast
@@ -28,6 +29,7 @@ from django.db.models.functions import Cast
 from syzygy.journal.lock import migration_lock
 from syzygy.operations import ConvertFields
 from tests.support.books import (
+    FREEZING_TRIGGER,
     Books,
     applied,
     column,
@@ -180,7 +182,72 @@ def test_withdrawn_conversion_loses_its_triggers(
     execute("INSERT INTO shop_book (title, n) VALUES ('old', 2)")
     assert column("label") == ["1", None]
     assert column("size") == [3, 3]
-    assert "n" not in {each["column"] for each in read_status()["temporary"]}
+    columns = {each["column"] for each in read_status()["temporary"]}
+    assert "n" not in columns
+    assert "size" in columns
+
+
+def test_older_release_keeps_the_entry_of_a_constraint_that_it_lacks(
+    books: Books,
+) -> None:
+    books.deploy(n=IntegerField())
+    books.add(m.AddConstraint("Book", POSITIVE))
+    migrate()
+    books.add(m.RemoveConstraint("Book", "positive"), stage="post_deploy")
+    migrate(PRE)
+    withdraw(books, 2, 3)
+    migrate()
+    assert "shop_book.positive: dropped constraint" in migrate("--status")
+
+
+def test_change_of_an_interrupted_step_stays_on_record(books: Books) -> None:
+    books.deploy()
+    books.add(m.AddField("Book", "size", IntegerField(default=3)))
+    migrate(PRE)
+    execute("UPDATE syzygy_temporary_change SET status = 'intended'")
+    migrate(PRE)
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_postponed_alteration_keeps_the_default_of_a_new_column(books: Books) -> None:
+    books.deploy()
+    books.add(m.AddField("Book", "size", IntegerField(default=3)))
+    migrate(PRE)
+    smaller = m.AlterField("Book", "size", SmallIntegerField(default=3))
+    books.add(smaller, stage="post_deploy")
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title) VALUES ('old')")
+    assert column("size") == [3]
+
+
+def test_column_that_becomes_required_before_the_rollout_may_be_omitted(
+    books: Books,
+) -> None:
+    books.deploy(n=IntegerField(null=True))
+    books.add_pre_deploy(m.AlterField("Book", "n", IntegerField(default=3)))
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title) VALUES ('old')")
+    assert column("n") == [3]
+
+
+def test_temporary_change_keeps_the_triggers_of_its_table(books: Books) -> None:
+    """SQLite has to copy the table."""
+    books.deploy("'a', 1, 'x'", n=IntegerField(), code=char())
+    execute(FREEZING_TRIGGER)
+    books.add(m.RemoveField("Book", "code"))
+    migrate(PRE)
+    execute("UPDATE shop_book SET n = 2")
+    assert column("n") == [1]
+
+
+def test_unique_set_that_both_releases_declare_is_not_dropped(books: Books) -> None:
+    kept = ("title", "n")
+    books.deploy("'a', 1", n=IntegerField(), options={"unique_together": {kept}})
+    books.add(m.AlterUniqueTogether("Book", {kept, ("n",)}))
+    migrate(PRE)
+    with pytest.raises(IntegrityError):
+        execute("INSERT INTO shop_book (title, n) VALUES ('a', 1)")
 
 
 def test_rows_that_violate_a_restored_constraint_keep_it_on_record(

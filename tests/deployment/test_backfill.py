@@ -189,8 +189,9 @@ def test_primary_key_is_widened_ahead_with_the_keys_that_refer_to_it(
         (POSITIVE, "-1"),
         (REQUIRED, "NULL"),
         (m.AlterField("Book", "n", SmallIntegerField(null=True)), "100000"),
+        (m.AlterField("Book", "k", BigIntegerField()), "2"),
     ],
-    ids=["unique", "check", "not null", "narrower type"],
+    ids=["unique", "check", "not null", "narrower type", "wider and not null"],
 )
 def test_restriction_waits_for_post_deploy(
     large: Books, operation: Any, value: str
@@ -205,6 +206,32 @@ def test_restriction_waits_for_post_deploy(
     assert "... OK" in backfill("--post-deploy")
     assert deploy() == []
     large.assert_same_as_django()
+
+
+@only_postgresql
+@pytest.mark.parametrize("kind", [BigIntegerField, IntegerField])
+def test_foreign_key_of_an_existing_column_is_not_built_before_the_rollout(
+    books: Books, kind: Any
+) -> None:
+    books.deploy("'a', 1", n=kind(null=True))
+    books.count_as_large()
+    key = ForeignKey("shop.Book", CASCADE, null=True, db_column="n")
+    books.add(m.AlterField("Book", "n", key), stage="post_deploy")
+    assert "may reject writes of the old release" in backfill()
+    execute(INSERT.format(99))
+
+
+@only_postgresql
+def test_new_column_does_not_reject_a_second_null_before_the_rollout(
+    books: Books,
+) -> None:
+    books.deploy("'a', 1", n=IntegerField())
+    books.count_as_large()
+    unique = UniqueConstraint(fields=["k"], nulls_distinct=False, name="one_null")
+    addition = m.AddField("Book", "k", IntegerField(null=True))
+    books.add(addition, m.AddConstraint("Book", unique), stage="post_deploy")
+    backfill()
+    execute(INSERT.format(2))
 
 
 @only_postgresql
@@ -240,9 +267,19 @@ def test_restriction_is_dropped_for_a_release_that_may_violate_it(
 
 
 @only_postgresql
-def test_restriction_that_a_later_migration_lifts_is_not_built(large: Books) -> None:
-    large.add(REQUIRED, stage="post_deploy")
-    large.add(m.RemoveField("Book", "n"))
+@pytest.mark.parametrize(
+    ("restriction", "removal"),
+    [
+        (REQUIRED, m.RemoveField("Book", "n")),
+        (POSITIVE, m.RemoveConstraint("Book", "positive")),
+    ],
+    ids=["column", "constraint"],
+)
+def test_restriction_that_a_later_migration_lifts_is_not_built(
+    large: Books, restriction: Any, removal: Any
+) -> None:
+    large.add(restriction, stage="post_deploy")
+    large.add(removal, stage="post_deploy")
     migrate("--pre-deploy")
     assert "a later migration changes" in backfill("--post-deploy")
     assert prebuilt() == []
@@ -265,6 +302,28 @@ def test_nothing_is_built_past_a_migration_that_it_depends_on(
     large.add(INDEX)
     assert "for migrate" in backfill()
     assert prebuilt() == []
+
+
+@only_postgresql
+def test_constraint_is_not_built_before_a_backfill_is_applied(large: Books) -> None:
+    large.add(Backfill("Book", "n", F("k")), atomic=False)
+    large.add(UNIQUE)
+    migrate("--pre-deploy")
+    assert "it follows the data migration" in backfill("--post-deploy")
+    assert prebuilt() == []
+
+
+@only_postgresql
+def test_prebuilt_column_stays_if_its_edited_migration_takes_it_over(
+    large: Books,
+) -> None:
+    addition = m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True))
+    large.add(addition)
+    backfill()
+    execute("UPDATE shop_book SET sequel_id = 1")
+    large.correct(m.SeparateDatabaseAndState(state_operations=[addition]))
+    migrate()
+    assert column("sequel_id") == [1, 1]
 
 
 @only_postgresql
@@ -499,12 +558,19 @@ def test_nothing_is_enqueued_for_a_tenant(postponed: Books) -> None:
         backfill("--enqueue")
 
 
-def test_backfill_waits_for_an_earlier_one_that_leaves_nulls(books: Books) -> None:
+@pytest.mark.parametrize("is_one_migration", [False, True])
+def test_backfill_waits_for_an_earlier_one_that_leaves_nulls(
+    books: Books, is_one_migration: bool
+) -> None:
     books.deploy(
         "'a', NULL, NULL", n=IntegerField(null=True), k=IntegerField(null=True)
     )
-    books.add(Backfill("Book", "n", F("k")), atomic=False)
-    books.add(Backfill("Book", "k", 0), atomic=False)
+    first, second = Backfill("Book", "n", F("k")), Backfill("Book", "k", 0)
+    if is_one_migration:
+        books.add(first, second, atomic=False)
+    else:
+        books.add(first, atomic=False)
+        books.add(second, atomic=False)
     migrate("--pre-deploy")
     assert "NULLs remain" in backfill()
     migrate()

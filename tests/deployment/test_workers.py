@@ -10,10 +10,18 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from django.db.migrations import CreateModel
-from django.db.models import CompositePrimaryKey, IntegerField, UUIDField
+from django.core.management import CommandError
+from django.db import connection
+from django.db.migrations import CreateModel, RunSQL
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.recorder import MigrationRecorder
+from django.db.models import BinaryField, CompositePrimaryKey, IntegerField, UUIDField
 
+from syzygy.deployment import workers
+from syzygy.journal.records import RangeStatus
+from syzygy.journal.tables import Journal
 from syzygy.operations import Backfill
+from syzygy.rows.ranges import EnqueuedBackfill
 from tests.settings import VENDOR
 from tests.support.books import (
     Books,
@@ -208,6 +216,13 @@ def test_backend_without_workers_is_refused(books: Books) -> None:
     assert "the ImmediateBackend has none" in result.stderr
 
 
+@only_sqlite
+def test_unknown_queue_is_refused(books: Books) -> None:
+    result = books.project.run("backfill", "--enqueue=slow", SYZYGY_TEST_APPS=APPS)
+    assert result.returncode == 2
+    assert 'TASKS has no queue "slow"' in result.stderr
+
+
 @only_postgresql
 def test_worker_that_has_lost_its_lock_changes_no_row(queue: Queue) -> None:
     worker = queue.start_worker_that_waits(1)
@@ -221,3 +236,67 @@ def test_worker_that_has_lost_its_lock_changes_no_row(queue: Queue) -> None:
     assert set(column("n")) == {None}
     queue.work()
     assert column("n") == FILLED
+
+
+# Tasks that run in this process, without a queue.
+
+STEP = "shop", "0002_step"
+
+
+def record_ranges(books: Books) -> EnqueuedBackfill:
+    """Postpone a backfill of the books, and record its ranges as --enqueue does."""
+    operation = Backfill("Book", "n", 7)
+    books.add(operation, atomic=False)
+    migrate("--pre-deploy")
+    loader = MigrationLoader(connection)
+    return EnqueuedBackfill.create(
+        Journal(connection),
+        owner=STEP,
+        position=0,
+        digest=workers.get_source_digest(loader.get_migration(*STEP), operation),
+        rows=loader.project_state().apps.get_model("shop", "Book").objects.all(),
+        field_name="n",
+    )
+
+
+def run_task(digest: str) -> None:
+    workers.backfill_range.func("default", "shop.0002_step", 0, digest, [None, None])
+
+
+@only_sqlite
+@pytest.mark.parametrize("event", ["none", "applied", "undoing", "done", "edited"])
+def test_task_that_is_out_of_date_changes_no_row(books: Books, event: str) -> None:
+    books.deploy("'a', NULL", n=IntegerField(null=True))
+    enqueued = record_ranges(books)
+    digest = enqueued.digest
+    if event == "applied":
+        MigrationRecorder(connection).record_applied(*STEP)
+    elif event == "undoing":
+        execute("UPDATE syzygy_rollout SET status = 'undoing'")
+    elif event == "done":
+        enqueued.set_status(Journal(connection), 0, RangeStatus.DONE)
+    elif event == "edited":
+        digest = "of an earlier version"
+    run_task(digest)
+    assert column("n") == ([7] if event == "none" else [None])
+
+
+@only_sqlite
+@pytest.mark.parametrize("operations", [[], [RunSQL("")]], ids=["none", "other"])
+def test_worker_whose_migration_has_no_backfill_says_so(
+    books: Books, operations: list[Any]
+) -> None:
+    books.deploy("'a', NULL", n=IntegerField(null=True))
+    enqueued = record_ranges(books)
+    books.correct(*operations)
+    with pytest.raises(workers.CodeMismatch, match="its code differs"):
+        run_task(enqueued.digest)
+
+
+@only_sqlite
+def test_keys_that_a_task_cannot_carry_are_refused(books: Books) -> None:
+    books.deploy(id=BinaryField(primary_key=True), n=IntegerField(null=True))
+    rows = ", ".join(f"(x'{key:02x}', 'a')" for key in range(ROWS))
+    execute(f"INSERT INTO shop_book (id, title) VALUES {rows}")
+    with pytest.raises(CommandError, match="can't carry the primary keys"):
+        record_ranges(books)

@@ -12,7 +12,9 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection, models
 from django.db import migrations as m
+from django.db.migrations.recorder import MigrationRecorder
 
+from syzygy.changes.translation import build_type
 from syzygy.journal.records import Kind
 from syzygy.journal.tables import Journal
 from tests.settings import VENDOR
@@ -180,6 +182,51 @@ def test_forged_entry_drops_nothing(shop: Books, kind: Kind) -> None:
     assert column("title") == ["a"]
 
 
+@pytest.mark.parametrize(
+    ("kind", "name", "reason"),
+    [
+        (Kind.DROPPED_CONSTRAINT, "positive", "the constraint exists"),
+        (Kind.DROPPED_FOREIGN_KEY, "related", "the join table has both foreign keys"),
+        (Kind.DROPPED_FOREIGN_KEY, "sequel_id", "the column has a foreign key"),
+        (Kind.DROPPED_NOT_NULL, "isbn", "the column is NOT NULL"),
+        (Kind.DROPPED_UNIQUE, "isbn", "the column is unique"),
+        (Kind.DROPPED_NOT_NULL, "title", "the column doesn't exist"),
+    ],
+)
+def test_entry_that_the_catalog_contradicts_is_refused(
+    shop: Books, kind: Kind, name: str, reason: str
+) -> None:
+    if name == "title":
+        execute("ALTER TABLE shop_book RENAME COLUMN title TO name")
+    forge(kind, name)
+    shop.add(ADD_SIZE)
+    before = schema()
+    with pytest.raises(CommandError, match=reason):
+        migrate(PRE)
+    assert schema() == before
+
+
+def test_change_that_was_only_intended_is_still_made(shop: Books) -> None:
+    shop.add(m.AlterField("Book", "title", char(null=True)), stage="post_deploy")
+    forge(Kind.DROPPED_NOT_NULL, "title", status="intended", migration="0003_step")
+    migrate(PRE)
+    execute("INSERT INTO shop_book (isbn) VALUES (2)")
+
+
+@pytest.mark.parametrize(
+    ("field", "recorded_type"),
+    [
+        (models.IntegerField(), "SmallIntegerField"),
+        (models.IntegerField(primary_key=True), "BigIntegerField"),
+    ],
+    ids=["narrower", "primary-key"],
+)
+def test_type_that_no_rollout_gives_to_a_column_is_ignored(
+    field: Any, recorded_type: str
+) -> None:
+    assert build_type(field, {"type": recorded_type}) is field
+
+
 MALFORMED: dict[str, tuple[Kind, str, Mapping[str, Any]]] = {
     "column as an index": (Kind.PREBUILT_INDEX, "title", {"table_name": "nowhere"}),
     "trigger of the project": (Kind.SYNC_TRIGGER, "audit", {}),
@@ -311,6 +358,28 @@ def test_prebuilt_column_is_safe_once_it_is_taken_over(
     forge(Kind.PREBUILT_COLUMN, "prequel_id")
     migrate()
     assert column("prequel_id") == [None]
+
+
+@only_postgresql
+@pytest.mark.parametrize("is_faked", [False, True])
+def test_prebuilt_column_that_a_release_has_written_outlives_its_field(
+    books: Books, is_faked: bool
+) -> None:
+    books.deploy("'a'")
+    books.count_as_large()
+    books.add(ADD_PREQUEL)
+    call_command("backfill", verbosity=0)
+    execute("UPDATE shop_book SET prequel_id = 1")
+    if is_faked:
+        migrate("--fake")
+        books.project.path("shop", "0002_step").unlink()
+        migrate("shop", "0001")
+    else:
+        MigrationRecorder(connection).record_applied("shop", "0002_step")
+        removal = m.RemoveField("Book", "prequel")
+        books.add(m.SeparateDatabaseAndState(state_operations=[removal]))
+        migrate()
+    assert column("prequel_id") == [1]
 
 
 @only_postgresql

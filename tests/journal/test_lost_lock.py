@@ -11,11 +11,12 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 from django.db import migrations as m
+from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import F, Index, IntegerField
 from django.db.models.signals import post_migrate
 
 from syzygy.operations import Backfill, ConvertFields
-from syzygy.signals import post_step
+from syzygy.signals import post_step, pre_step
 from tests.settings import DATABASES, VENDOR
 from tests.support.books import (
     Books,
@@ -60,6 +61,24 @@ def read_everything() -> list[object]:
     tables = ["shop_book", "django_migrations"]
     tables += [name for name in connection.introspection.table_names() if "syz" in name]
     return [schema(), *(query(f"SELECT * FROM {name} ORDER BY id") for name in tables)]
+
+
+def test_migration_that_another_process_has_applied_does_not_run_again(
+    books: Books,
+) -> None:
+    books.add(m.RunSQL("UPDATE shop_book SET n = 1"))
+
+    def record(description: str, **arguments: Any) -> None:
+        if description.startswith("Raw SQL"):
+            MigrationRecorder(connection).record_applied("shop", "0002_step")
+
+    pre_step.connect(record)
+    try:
+        with pytest.raises(CommandError, match="Another process has applied"):
+            migrate()
+    finally:
+        pre_step.disconnect(record)
+    assert column("n") == [None, None]
 
 
 @pytest.mark.parametrize("last_step", ["Create the journal", "Add field", "Backfill"])

@@ -409,6 +409,8 @@ def test_temporary_change_keeps_a_column_that_the_model_lacks(books: Books) -> N
         "ALTER TABLE shop_book ADD COLUMN extra decimal(4, 1) DEFAULT 5 NOT NULL"
     )
     books.execute_in_both("UPDATE shop_book SET extra = 7")
+    # Django gives such names to its own indexes.
+    books.execute_in_both("CREATE UNIQUE INDEX extra_0123abcd ON shop_book (extra)")
     books.add(m.RemoveField("Book", "code"))
     migrate(PRE)
     migrate()

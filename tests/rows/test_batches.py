@@ -43,6 +43,12 @@ def seven(book: Any) -> int:
     return 7
 
 
+def count_unlocked(novel: Any) -> int:
+    """Return the number of books that a client could change now."""
+    with other_session() as client:
+        return len(client("SELECT 1 FROM shop_book FOR UPDATE SKIP LOCKED"))
+
+
 def note_databases(book: Any) -> int:
     """Note where this thread reads books, and where another thread does."""
     READS.append(router.db_for_read(type(book)))
@@ -174,6 +180,18 @@ def test_batch_gives_way_in_the_table_of_a_parent_model(
 
 
 @only_servers
+def test_function_reads_the_row_of_a_parent_model_under_a_lock(books: Books) -> None:
+    books.deploy("'a', NULL", n=IntegerField(null=True))
+    link = OneToOneField("shop.Book", CASCADE, parent_link=True, primary_key=True)
+    books.add(m.CreateModel("Novel", [("book_ptr", link)], bases=("shop.book",)))
+    migrate()
+    execute("INSERT INTO shop_novel VALUES (1)")
+    books.add(Backfill("Novel", "n", from_row=count_unlocked), atomic=False)
+    migrate()
+    assert column("n") == [0]
+
+
+@only_servers
 def test_batch_holds_no_other_row_while_it_waits_for_a_referenced_row(
     books: Books, settings: Any
 ) -> None:
@@ -205,6 +223,31 @@ def test_client_may_change_a_row_after_its_batch_has_begun(
         with before_statement(LOCKS_ROWS, write):
             migrate()
     assert column("n") == [7, 1]
+
+
+@only_servers
+def test_single_row_keeps_the_value_that_a_client_writes_before_its_lock(
+    books: Books,
+) -> None:
+    books.deploy("'a', NULL", n=IntegerField(null=True))
+    books.add(Backfill("Book", "n", 7), atomic=False)
+    with (
+        other_session() as client,
+        before_statement(LOCKS_ROWS, lambda: client("UPDATE shop_book SET n = 1")),
+    ):
+        migrate()
+    assert column("n") == [1]
+
+
+def test_backfill_of_a_unique_field_keeps_the_values_that_rows_have(
+    books: Books,
+) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "token", UUIDField(default=uuid4, unique=True)))
+    migrate("--pre-deploy")
+    tokens = column("token")
+    migrate()
+    assert column("token") == tokens
 
 
 def test_backfill_routes_only_the_reads_of_its_own_thread(books: Books) -> None:

@@ -6,6 +6,7 @@ from decimal import Decimal
 from typing import Any
 
 import pytest
+from django.contrib.postgres.constraints import ExclusionConstraint
 from django.core.management import CommandError
 from django.db import OperationalError, connection
 from django.db import migrations as m
@@ -15,6 +16,7 @@ from django.db.models import (
     DecimalField,
     F,
     ForeignKey,
+    Func,
     GeneratedField,
     IntegerField,
     JSONField,
@@ -100,6 +102,38 @@ def test_nulls_stay_if_a_constraint_on_another_column_fails(books: Books) -> Non
     books.count_as_large()
     books.add(*add_constraint(UniqueConstraint(fields=["title"], name="one")))
     with pytest.raises(CommandError, match='"one"'):
+        migrate()
+    assert column("n") == [None, None, 1]
+
+
+@only_postgresql
+def test_nulls_stay_if_a_check_names_the_column_of_a_foreign_key(books: Books) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)))
+    migrate()
+    books.count_as_large()
+    check = CheckConstraint(condition=Q(sequel_id__gt=1), name="later")
+    books.add(
+        m.AlterField("Book", "sequel", ForeignKey("shop.Book", CASCADE, default=1)),
+        m.AddConstraint("Book", check),
+    )
+    with pytest.raises(CommandError, match="would violate later"):
+        migrate()
+    assert column("sequel_id") == [None]
+
+
+@only_postgresql
+def test_nulls_stay_if_an_exclusion_constraint_rejects_the_default(
+    books: Books,
+) -> None:
+    span = Func("n", F("n") + 1, function="int4range")
+    apart = ExclusionConstraint(
+        name="apart", expressions=[(span, "&&")], condition=Q(n__isnull=False)
+    )
+    books.deploy(*ROWS, n=IntegerField(null=True))
+    books.count_as_large()
+    books.add(*add_constraint(apart))
+    with pytest.raises(CommandError, match='"apart"'):
         migrate()
     assert column("n") == [None, None, 1]
 

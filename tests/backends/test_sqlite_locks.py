@@ -1,0 +1,60 @@
+"""On SQLite, a lock is a file, or for a database in memory an entry of a set."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+from django.core.management import CommandError
+
+from syzygy.backends.errors import CannotLock
+from syzygy.backends.sqlite.file_locks import lock_all
+from syzygy.backends.sqlite.memory_locks import attempt_in_memory
+from tests.settings import VENDOR
+
+pytestmark = pytest.mark.skipif(VENDOR != "sqlite", reason="It is about SQLite.")
+
+
+def is_free(path: Path) -> bool:
+    with ExitStack() as taken_locks:
+        return lock_all([path], taken_locks)
+
+
+def test_lock_in_memory_has_one_holder_at_a_time() -> None:
+    with closing(attempt_in_memory("default", ["a", "b"])) as second:
+        with closing(attempt_in_memory("default", ["b"])) as first:
+            assert next(first)
+            assert not next(second)
+        assert next(second)
+
+
+def test_holder_of_a_removed_file_leaves_the_file_of_the_next(tmp_path: Path) -> None:
+    path = tmp_path / "lock"
+    with ExitStack() as second:
+        with ExitStack() as first:
+            assert lock_all([path], first)
+            path.unlink()
+            assert lock_all([path], second)
+        assert not is_free(path)
+
+
+def test_file_that_cannot_be_opened_is_named(tmp_path: Path) -> None:
+    with pytest.raises(CannotLock, match=r"It needs to write to .*lock: No such file"):
+        is_free(tmp_path / "missing" / "lock")
+
+
+def test_folder_is_no_lock_file(tmp_path: Path) -> None:
+    with pytest.raises(CommandError, match="isn't a regular file"):
+        is_free(tmp_path)
+
+
+def test_link_that_is_created_after_the_check_is_not_followed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, target = tmp_path / "lock", tmp_path / "target"
+    path.symlink_to(target)
+    monkeypatch.setattr(Path, "is_symlink", lambda path: False)
+    with pytest.raises(CannotLock):
+        is_free(path)
+    assert not target.exists()
