@@ -177,6 +177,13 @@ def postgresql_server(
             yield port
 
 
+def isolate_mysqld(directory: Path) -> list[str]:
+    """Return the options that confine MySQL or MariaDB to a directory."""
+    # A server that starts deletes all temporary tables in its tmpdir, also those of
+    # another server.
+    return ["--no-defaults", f"--datadir={directory}/data", f"--tmpdir={directory}"]
+
+
 @contextmanager
 def mysql_server(options: Sequence[str] = ()) -> Iterator[int]:
     """Run MySQL and yield its port."""
@@ -185,7 +192,7 @@ def mysql_server(options: Sequence[str] = ()) -> Iterator[int]:
         "MySQL", program="mysqld", version_pattern=r"Ver (?!.*MariaDB)"
     )
     with server_directory() as directory:
-        command: Command = [mysqld, "--no-defaults", f"--datadir={directory}/data"]
+        command: Command = [mysqld, *isolate_mysqld(directory)]
         initialize([*command, "--initialize-insecure"], directory)
         with running_mysqld([*command, "--mysqlx=OFF"], directory, options) as port:
             yield port
@@ -197,7 +204,7 @@ def mariadb_server(options: Sequence[str] = ()) -> Iterator[int]:
     mariadbd = find_server("MariaDB", program="mariadbd")
     install_db = find_server("MariaDB", program="mariadb-install-db")
     with server_directory() as directory:
-        common = ["--no-defaults", f"--datadir={directory}/data"]
+        common = isolate_mysqld(directory)
         initialize([install_db, *common, "--skip-test-db"], directory)
         with running_mysqld([mariadbd, *common], directory, options) as port:
             yield port
