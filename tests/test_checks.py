@@ -471,6 +471,9 @@ def test_unsupported_database_vendor_gets_a_warning(
     assert 'DATABASES["other"]: (syzygy.W005) Syzygy doesn\'t support Oracle' in output
 
 
+@pytest.mark.skipif(
+    connection.vendor != "sqlite", reason="Only SQLite lets a test define version()."
+)
 @pytest.mark.parametrize(
     ("backend", "version", "product"),
     [

@@ -18,7 +18,6 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 from django.utils import timezone
 
-from tests.settings import VENDOR
 from tests.support.changes import BASE, CHANGES, PAIRS, Change, develop
 from tests.support.project import Project
 from tests.support.rollout import migrate
@@ -237,7 +236,7 @@ class Deployment:
 
 # There are many pairs, and most are alike.
 CASES = CHANGES + PAIRS[::8]
-if VENDOR != "postgresql" and django.VERSION < (6, 1):
+if django.VERSION < (6, 1):
     # Django itself fails to apply this change.
     CASES = [change for change in CASES if change.id != "create-and-allow-pairs"]
 

@@ -454,7 +454,7 @@ def test_third_party_app_gets_a_warning_of_the_required_field(
 @pytest.mark.parametrize(
     "restriction",
     [
-        'm.AddConstraint("book", models.UniqueConstraint("pages", name="once"))',
+        'm.AddConstraint("book", models.UniqueConstraint(fields=["pages"], name="u"))',
         'm.AlterField("book", "pages", models.IntegerField(null=True, unique=True))',
         'm.AlterUniqueTogether("book", {("title", "pages")})',
         'm.RunSQL("CREATE UNIQUE INDEX once ON shop_book (pages)", "")',

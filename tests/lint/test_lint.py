@@ -556,9 +556,7 @@ def test_long_lock_is_reported_only_for_a_large_table_without_online_ddl(
     write(shop, ADD_INDEX, f"operations = [{add}, migrations.RunPython(fill, fill)]")
     assert "long-lock" in codes()
     # PostgreSQL has no way to build this one without a long lock.
-    exclude = (
-        "ExclusionConstraint(name='i', expressions=[('name', '=')], index_type='hash')"
-    )
+    exclude = "ExclusionConstraint(name='i', expressions=[('name', '=')])"
     add = f'operations = [migrations.AddConstraint("product", {exclude})]'
     write(shop, ADD_INDEX, ADD_INDEX, create, add)
     assert "long-lock" in codes()

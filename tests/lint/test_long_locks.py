@@ -109,6 +109,12 @@ class Case(NamedTuple):
             options["indexes"] = [renamed(self.existing_index, f"{model}_old")]
         return m.CreateModel(model, list(fields.items()), options)
 
+    def is_supported(self) -> bool:
+        """Virtual columns need PostgreSQL 18, and a version of Django that knows it."""
+        return connection.features.supports_virtual_generated_columns or all(
+            getattr(field, "db_persist", True) for field in (self.old, self.new)
+        )
+
     def __str__(self) -> str:
         return f"{describe(self.old)} to {describe(self.new)}"
 
@@ -295,6 +301,7 @@ def test_each_field_class_of_django_has_cases() -> None:
 def test_check_without_a_database_agrees_with_the_plan(
     books: Books, settings: Any, monkeypatch: pytest.MonkeyPatch, cases: list[Case]
 ) -> None:
+    cases = [case for case in cases if case.is_supported()]
     books.add(m.CreateModel("Book", [("id", models.BigAutoField(primary_key=True))]))
     books.add(*(case.create_model(f"t{n}") for n, case in enumerate(cases)))
     migrate()

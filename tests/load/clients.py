@@ -13,6 +13,7 @@ from typing import Any
 from django.db import DatabaseError, transaction
 from django.db.models import F
 
+from syzygy.backends.errors import get_code
 from tests.load.ledger import Ledger, Release, Writes
 from tests.load.results import Fault, Statistics
 from tests.load.scenarios import TEAMS, Scenario, Values
@@ -175,7 +176,7 @@ class Client(threading.Thread):
 
     def classify(self, error: DatabaseError) -> str | None:
         """Return the name of an error that this client has to expect, or else None."""
-        code = getattr(error.__cause__, "sqlstate", None) or error.args[0]
+        code = get_code(error)
         if self.has_repeatable_read and code in SNAPSHOT_ERRORS:
             return SNAPSHOT_ERRORS[code]
         return RETRYABLE_ERRORS.get(code)

@@ -358,7 +358,7 @@ def test_migration_retries_after_a_lock_timeout_and_names_the_blocker(
     with closing(other), other.cursor() as cursor:
         cursor.execute("BEGIN")
         cursor.execute("UPDATE shop_order SET number = 0 WHERE number = 1")
-        output = Output(Timer(0.5, other.connection.commit))
+        output = Output(Timer(0.5, cursor.execute, ["COMMIT"]))
         call_command("migrate", stdout=output, fake_initial=not role)
         output.timer.join()
     text = output.getvalue()
@@ -387,7 +387,7 @@ def test_table_that_grows_during_a_lock_wait_gets_its_index_online(
         cursor.execute("LOCK TABLE shop_order IN ROW EXCLUSIVE MODE")
 
         def finish_import() -> None:
-            other.connection.execute(
+            cursor.execute(
                 "INSERT INTO shop_order (number, price) "
                 "SELECT n, 1 FROM generate_series(1, 30000) AS n; COMMIT"
             )

@@ -128,7 +128,8 @@ def test_stalled_index_names_the_process_and_outlasts_the_timeouts(
         report.inc_thread_sharing()
         cursor = report.cursor()
         cursor.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
-        [(process_id,)] = cursor.execute("SELECT pg_backend_pid()")
+        cursor.execute("SELECT pg_backend_pid()")
+        [process_id] = cursor.fetchone()
 
         def end_report() -> None:
             try:

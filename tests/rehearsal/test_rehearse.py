@@ -337,7 +337,7 @@ FUNCTION = (
 )
 
 
-FILL = {
+FILL: dict[str, Any] = {
     "sqlite": """
         CREATE TRIGGER a AFTER INSERT ON shop_product BEGIN
         UPDATE shop_product SET search = 'by ' || name WHERE id = NEW.id; END;
@@ -350,6 +350,11 @@ FILL = {
         CREATE TRIGGER a BEFORE INSERT OR UPDATE ON shop_product
         FOR EACH ROW EXECUTE FUNCTION fill()
     """,
+    "mysql": [
+        f"CREATE TRIGGER on_{event} BEFORE {event} ON shop_product "
+        "FOR EACH ROW SET NEW.search = CONCAT('by ', NEW.name)"
+        for event in ("INSERT", "UPDATE")
+    ],
 }
 
 

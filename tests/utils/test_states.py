@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import django
 import pytest
 from django.apps import apps as global_apps
 from django.core.exceptions import FieldError
@@ -133,6 +134,9 @@ HISTORIES: dict[str, tuple[list[Any], list[Any]]] = {
         [m.DeleteModel("Link"), m.RemoveField("Owner", "heads")],
     ),
 }
+if VENDOR == "mysql" and django.VERSION < (6, 1):
+    # On MariaDB, Django itself fails to apply this history.
+    del HISTORIES["chain-of-to-field"]
 
 
 @pytest.mark.parametrize(("first", "second"), HISTORIES.values(), ids=HISTORIES)
