@@ -254,6 +254,17 @@ class EditorHooks(BaseDatabaseSchemaEditor):
         editor: Any = self
         return editor._create_unique_sql(field.model, [field], **options)
 
+    def get_foreign_key_statement(self, model: Any, field: Field) -> Any:
+        """Return the statement with which ``alter_field()`` adds a foreign key."""
+        editor: Any = self
+        return editor._create_fk_sql(model, field, "_fk_%(to_table)s_%(to_column)s")
+
+    def drops_foreign_key(self, old_field: Field, new_field: Field) -> bool:
+        """Return whether ``alter_field()`` drops the foreign key of a field, if any."""
+        editor: Any = self
+        ignore = {"db_comment"}
+        return bool(editor._field_should_be_altered(old_field, new_field, ignore))
+
     def get_drop_default_clause(
         self, model: Any, old_field: Field, new_field: Field
     ) -> Fragment:

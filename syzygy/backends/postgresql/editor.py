@@ -1,6 +1,7 @@
 """What Syzygy adds to Django's schema editor on PostgreSQL."""
 
 from functools import cached_property
+from typing import Any
 
 from django.db.backends import ddl_references
 from django.db.backends.utils import split_identifier
@@ -9,6 +10,7 @@ from django.db.models import Field, Model
 from syzygy.backends.base import Backend
 from syzygy.backends.editor import Editor, EditorSQL, Params
 from syzygy.backends.postgresql import partitions
+from syzygy.stages.fields import has_constraint
 
 _MAX_NAME_LENGTH = 63
 # The parameters are the name of a constraint, and a table of its schema.
@@ -37,8 +39,31 @@ class PostgreSQLEditor(Editor):
         if self.omits_inline_unique() and field.unique and field.column:
             self._add_unique_constraint(model, field)
         if not field.many_to_many:
-            deferred = self.deferred_sql[deferred_count:]
-            self._separate_foreign_keys.extend(filter(self._get_key_column, deferred))
+            for statement in self.deferred_sql[deferred_count:]:
+                self._note_separate_key(statement)
+
+    def alter_field(
+        self,
+        model: type[Model],
+        old_field: Field,
+        new_field: Field,
+        strict: bool = False,
+    ) -> None:
+        """Alter a column, and replace its separate foreign key if that still waits."""
+        # Django would drop the foreign key from ADD COLUMN, and add that of the new
+        # field. It does neither if the catalog has no foreign key.
+        table = self.quote_name(model._meta.db_table)
+        column = self.quote_name(str(old_field.column))
+        waiting = self._find_waiting_key((table, column))
+        if waiting is None or not self.drops_foreign_key(old_field, new_field):
+            super().alter_field(model, old_field, new_field, strict)
+            return
+        self.deferred_sql.remove(waiting)
+        super().alter_field(model, old_field, new_field, strict)
+        if has_constraint(new_field):
+            statement = self.get_foreign_key_statement(model, new_field)
+            self.deferred_sql.append(statement)
+            self._note_separate_key(statement)
 
     def execute(self, sql: EditorSQL, params: Params = ()) -> None:
         """Run a statement. A foreign key supersedes a separate one that still waits."""
@@ -48,15 +73,30 @@ class PostgreSQLEditor(Editor):
             return
         # When the type of a key changes, Django drops the foreign keys to it, and
         # creates them again. It would have dropped the one from ADD COLUMN, too.
-        for key in self._separate_foreign_keys:
-            is_superseded = key is not sql and self._get_key_column(key) == column
-            if is_superseded and key in self.deferred_sql:
-                self.deferred_sql.remove(key)
+        waiting = self._find_waiting_key(column)
+        if waiting is not None and waiting is not sql:
+            self.deferred_sql.remove(waiting)
 
     @cached_property
     def _separate_foreign_keys(self) -> list[EditorSQL]:
         """The deferred foreign keys that Django would have put into ADD COLUMN."""
         return []
+
+    def _note_separate_key(self, sql: EditorSQL) -> None:
+        """Remember a deferred statement of a new column if it adds a foreign key."""
+        if isinstance(sql, ddl_references.Statement) and self._get_key_column(sql):
+            # The name of a deferred statement would follow later renames, unlike that
+            # of an existing constraint.
+            parts: dict[str, Any] = sql.parts
+            parts["name"] = str(parts["name"])
+            self._separate_foreign_keys.append(sql)
+
+    def _find_waiting_key(self, column: tuple[str, str]) -> EditorSQL | None:
+        """Return the separate foreign key of a quoted column, if it still waits."""
+        for key in self._separate_foreign_keys:
+            if self._get_key_column(key) == column and key in self.deferred_sql:
+                return key
+        return None
 
     def _get_key_column(self, sql: EditorSQL) -> tuple[str, str] | None:
         """Return the table and the column, if a statement adds a foreign key."""
