@@ -102,6 +102,23 @@ def change_search_path(app_config, **arguments):
 
 models.signals.post_migrate.connect(change_search_path)
 """
+# Any other database counts as a replica that doesn't catch up.
+STALL_REPLICAS = """
+from syzygy.backends.postgresql.backend import PostgreSQLBackend
+
+PostgreSQLBackend.read_server_id = lambda backend: backend.connection.alias
+PostgreSQLBackend.has_replayed = lambda backend, position: False
+"""
+DECLINE_AT_A_TERMINAL = """
+import io
+import sys
+
+class Terminal(io.StringIO):
+    def isatty(self):
+        return True
+
+sys.stdin = Terminal("no")
+"""
 ADD_EMAIL = (
     'migrations.AddField("customer", "email", '
     'models.CharField(default="", max_length=9))'
@@ -203,8 +220,8 @@ def test_both_releases_use_all_tenants_during_a_rollout_and_its_undo(
     assert can_insert("name, phone", "late")
     assert can_insert("name, email", "late")
     succeed(shop, "migrate")
-    assert not find_tenants("name, phone")
-    assert not can_insert("name, phone", "late")
+    assert not find_tenants("name, email, phone")
+    assert not can_insert("name, email, phone", "late")
     succeed(shop, f"migrate --pre-deploy --undo '{start}'")
     assert find_tenants("name, phone") == find_tenants("name, email") == TENANTS
     succeed(shop, "migrate --undo")
@@ -329,6 +346,54 @@ def test_undo_is_refused_if_it_would_revert_different_releases(shop: Shop) -> No
         shop, "migrate --undo", code=2
     )
     assert find_tenants("name, email") == TENANTS
+
+
+def test_undo_that_is_declined_reverts_nothing(shop: Shop) -> None:
+    succeed(shop, "migrate")
+    shop.write("tenants/models.py", DECLINE_AT_A_TERMINAL)
+    assert "Nothing was undone." in fail(shop, "migrate --undo")
+    assert find_tenants("name, email") == TENANTS
+
+
+def test_schema_that_cannot_be_read_does_not_count_as_up_to_date(shop: Shop) -> None:
+    succeed(shop, "migrate")
+    execute("ALTER TABLE acme.syzygy_rollout DROP version")
+    for option in ("--plan", "--check"):
+        assert 'acme: column "version" does not' in fail(shop, f"migrate {option}")
+
+
+def test_missing_schema_does_not_lead_to_the_public_schema(shop: Shop) -> None:
+    output = fail(shop, "migrate --schema initech --plan", code=2)
+    assert 'The schema "initech" doesn\'t exist.' in output
+
+
+def test_pre_deploy_fails_while_a_replica_lags(shop: Shop) -> None:
+    replica = {"NAME": f"{DATABASE}_original", "TEST": {"MIRROR": "default"}}
+    alias = f'DATABASES["replica"] = DATABASES["default"] | {replica}'
+    shop.write("config/settings.py", alias)
+    shop.write("tenants/models.py", STALL_REPLICAS)
+    command = "migrate --pre-deploy --wait 0.1"
+    assert "Gave up waiting for the replica" in fail(shop, command)
+    # The replica still lacks migrations when no rollout is open any more.
+    succeed(shop, "migrate --wait 0")
+    assert "Gave up waiting for the replica" in fail(shop, command)
+
+
+def test_empty_rollout_is_recorded_only_with_the_lock_of_its_tenant(shop: Shop) -> None:
+    succeed(shop, "migrate")
+    output = shop.folder.parent / "output"
+    with ThreadPoolExecutor() as pool, connect(DATABASE) as other_command:
+        other_command.execute(
+            "SELECT pg_advisory_lock(hashtext('syzygy migrate'), hashtext('acme'))"
+        )
+        migrating = pool.submit(succeed, shop, "migrate --pre-deploy")
+        wait_until(lambda: migrating.done() or is_waiting(output))
+        assert execute("SELECT count(*) FROM acme.syzygy_rollout") == [(1,)]
+    assert "Tenants: 1 migrated, 2 skipped" in migrating.result()
+
+
+def is_waiting(output: Path) -> bool:
+    return output.exists() and "Waiting" in output.read_text()
 
 
 def test_plan_and_check_look_at_all_schemas(shop: Shop) -> None:
