@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
+from django.db import connection
 from django.db import migrations as m
 from django.db.models import (
     CASCADE,
@@ -18,8 +19,17 @@ from django.db.models import (
 )
 from django.db.models.functions import Lower
 
+from syzygy.backends import get_backend
 from syzygy.signals import post_step
-from tests.support.books import Books, applied, execute, migrate, only_postgresql, query
+from tests.support.books import (
+    ORDINARY_ROLE,
+    Books,
+    applied,
+    execute,
+    migrate,
+    only_postgresql,
+    query,
+)
 from tests.support.fields import char
 from tests.support.planned import migrate_as_planned, read_plan
 from tests.support.schema import schema
@@ -162,6 +172,21 @@ def test_interrupted_change_is_resumed(
     built = [step["table"] for step in migrate_as_planned(verbosity=0) if step["scans"]]
     assert name == "check" or "even" not in built
     assert_same_as_django(partitioned)
+
+
+def test_table_is_locked_before_its_partitions(partitioned: Books) -> None:
+    """Writers lock them in that order, so another order would cause deadlocks."""
+    partitioned.add(*CHANGES["foreign key"])
+    [step] = [step for step in read_plan() if step["kind"] == "migration"]
+    assert step["sql"][0].startswith('LOCK TABLE "shop_shelf", "shop_book"')
+
+
+def test_policy_may_hide_the_rows_of_partitions(partitioned: Books) -> None:
+    execute("ALTER TABLE shop_book ENABLE ROW LEVEL SECURITY")
+    execute(
+        f"GRANT USAGE ON SCHEMA public TO {ORDINARY_ROLE}; SET ROLE {ORDINARY_ROLE}"
+    )
+    assert get_backend(connection).find_restricted_role("shop_book") == ORDINARY_ROLE
 
 
 def test_violation_in_the_last_partition_leaves_nothing_behind(

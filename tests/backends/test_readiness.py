@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from django.apps import apps
 from django.core.management import call_command
-from django.db import connection
+from django.db import OperationalError, connection
 from django.db import migrations as m
 from django.db.models import IntegerField, Model
 from django.test.utils import CaptureQueriesContext
@@ -27,6 +27,7 @@ from tests.support.books import (
 )
 from tests.support.fields import char
 from tests.support.logins import as_role, as_user, get_user
+from tests.support.moments import before
 from tests.support.own_server import own_server
 from tests.support.planned import read_plan
 
@@ -137,6 +138,14 @@ def test_grants_and_variables_on_mysql(
             administrator(output)
             assert get_codes(check_server()) == []
             deploy_conversion(books)
+
+
+def test_server_that_cannot_be_examined_does_not_pass(database: None) -> None:
+    def disconnect() -> None:
+        raise OperationalError("The connection was lost.")
+
+    with before("(?s).*(pg_stat_statements|performance_schema)", disconnect):
+        assert "W013" in get_codes(check_server())
 
 
 @pytest.mark.usefixtures("model")

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from django.core.management import CommandError
-from django.db import OperationalError, connection
+from django.core.management import CommandError, call_command
+from django.db import OperationalError, connection, transaction
 from django.db import migrations as m
 from django.db.models import (
     AutoField,
@@ -19,13 +19,15 @@ from django.db.models import (
     F,
     FloatField,
     GeneratedField,
+    Index,
     IntegerField,
     Q,
     SmallIntegerField,
     UniqueConstraint,
 )
 
-from syzygy.backends import timeouts
+from syzygy.backends import get_backend, timeouts
+from syzygy.backends.postgresql import allowlist
 from tests.support.books import (
     FREEZING_RULE,
     FREEZING_TRIGGER,
@@ -34,6 +36,7 @@ from tests.support.books import (
     Books,
     column,
     execute,
+    find_sync_triggers,
     migrate,
     only_postgresql,
     query,
@@ -44,6 +47,7 @@ from tests.support.schema import schema
 
 PRE = "--pre-deploy"
 WIDEN = m.AlterField("Book", "n", BigIntegerField(null=True))
+WIDEN_KEY = m.AlterField("Book", "id", BigAutoField(primary_key=True))
 USES_SHADOW_COLUMN = "Add a shadow column for the new type of shop_book.n"
 
 # SQL that gives the table something that Django doesn't know of, and how the output
@@ -100,6 +104,70 @@ OBSTACLES = {
         "by_n clusters the table",
     ),
 }
+# The same for the column "id" of the table in the fixture ``item``.
+OBSTACLES_OF_A_KEY = {
+    "generated-column": (
+        "ALTER TABLE item ADD twice int GENERATED ALWAYS AS (id * 2) STORED",
+        "column twice of table item uses id",
+    ),
+    "foreign-key": (
+        "CREATE TABLE review (item int REFERENCES item)",
+        "review_item_fkey on table review uses id",
+    ),
+    "view": ("CREATE VIEW ids AS SELECT id FROM item", "view ids uses id"),
+    "domain": ("CREATE DOMAIN article AS item", "type article depends on it"),
+    "partitioned": (
+        "DROP TABLE item; "
+        "CREATE TABLE item (id int PRIMARY KEY) PARTITION BY RANGE (id)",
+        "it has partitions or inherits",
+    ),
+    "parent-table": (
+        "CREATE TABLE thing (id int); ALTER TABLE item INHERIT thing",
+        "it has partitions or inherits",
+    ),
+    "typed": (
+        "CREATE TYPE thing AS (id int); ALTER TABLE item OF thing",
+        "it is a typed table",
+    ),
+    "publication": (
+        "CREATE PUBLICATION everything FOR ALL TABLES",
+        "a publication replicates it",
+    ),
+    "no-key": ("ALTER TABLE item DROP CONSTRAINT item_pkey", "it has no primary key"),
+    "options": ("ALTER TABLE item ALTER id SET (n_distinct = -1)", "or options"),
+    "cycle": ("ALTER TABLE item ALTER id SET CYCLE", "has its own limits"),
+    "minimum": ("ALTER TABLE item ALTER id SET MINVALUE 0", "has its own limits"),
+    "maximum": ("ALTER TABLE item ALTER id SET MAXVALUE 9", "has its own limits"),
+    "shared-sequence": (
+        "CREATE TABLE draft (id int DEFAULT nextval('item_id_seq'))",
+        "item_id_seq is used by another object",
+    ),
+    # The last three edit the catalog. Otherwise they would need a label provider, a
+    # failed build, and a directory on the server.
+    "security-label": (
+        "INSERT INTO pg_seclabel "
+        "VALUES ('item'::regclass, 'pg_class'::regclass, 1, 'selinux', 'secret')",
+        "id has a security label",
+    ),
+    "invalid-index": (
+        "UPDATE pg_index SET indisvalid = false WHERE indrelid = 'item'::regclass",
+        "item_pkey is invalid",
+    ),
+    "tablespace": (
+        "UPDATE pg_class SET reltablespace = pg_tablespace.oid FROM pg_tablespace "
+        "WHERE relname = 'item_pkey' AND spcname = 'pg_default'",
+        "item_pkey has its own tablespace",
+    ),
+}
+
+
+@pytest.fixture
+def item(database: None) -> Iterator[None]:
+    """Provide a table without a model, in a transaction that is rolled back."""
+    with transaction.atomic():
+        execute("CREATE TABLE item (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY)")
+        yield
+        transaction.set_rollback(True)
 
 
 @pytest.fixture
@@ -122,6 +190,30 @@ def test_table_with_an_obstacle_is_altered_as_django_does_it(
     assert reason in output
     assert column("n") == [1, 2]
     large.assert_same_as_django()
+
+
+@only_postgresql
+@pytest.mark.usefixtures("item")
+@pytest.mark.parametrize("case", OBSTACLES_OF_A_KEY)
+def test_allow_list_names_the_obstacle(case: str) -> None:
+    sql, reason = OBSTACLES_OF_A_KEY[case]
+    backend = get_backend(connection)
+    assert not allowlist.find_obstacle_to_replacement(backend, "item", "id", dropped=[])
+    execute(sql)
+    obstacle = allowlist.find_obstacle_to_replacement(backend, "item", "id", dropped=[])
+    assert reason in str(obstacle)
+
+
+@only_postgresql
+def test_replica_identity_outlasts_a_new_type(books: Books) -> None:
+    books.deploy("'a'", id=AutoField(primary_key=True))
+    books.count_as_large()
+    execute("ALTER TABLE shop_book REPLICA IDENTITY USING INDEX shop_book_pkey")
+    books.add(WIDEN_KEY)
+    output = migrate(PRE)
+    identity = query("SELECT indexrelid::regclass FROM pg_index WHERE indisreplident")
+    assert identity == [("shop_book_pkey",)]
+    assert "an index is its replica identity" in output
 
 
 @only_postgresql
@@ -153,9 +245,42 @@ def test_sequence_keeps_its_privileges(books: Books) -> None:
         "SELECT relacl::text FROM pg_class WHERE relname = 'shop_book_id_seq'"
     )
     before = query(find_privileges)
-    books.add(m.AlterField("Book", "id", BigAutoField(primary_key=True)))
+    books.add(WIDEN_KEY)
     assert "Add a shadow column for the new type" in migrate(PRE)
     assert query(find_privileges) == before
+
+
+@only_postgresql
+@pytest.mark.parametrize("kind", ["identity", "serial"])
+def test_sequence_continues_after_the_last_key(books: Books, kind: str) -> None:
+    """Before version 4.1, Django created serial columns."""
+    books.deploy(id=AutoField(primary_key=True))
+    if kind == "serial":
+        books.execute_in_both(
+            "DROP TABLE shop_book; "
+            "CREATE TABLE shop_book (id serial PRIMARY KEY, title varchar(20) NOT NULL)"
+        )
+
+    def insert() -> None:
+        books.execute_in_both("INSERT INTO shop_book (title) VALUES ('a')")
+
+    insert()
+    books.count_as_large()
+    books.add(WIDEN_KEY)
+    with before_statement("LOCK TABLE", insert):
+        assert "Add a shadow column for the new type" in migrate(PRE)
+    insert()
+    assert column("id") == [1, 2, 3]
+    books.assert_same_as_django()
+
+
+@only_postgresql
+def test_index_keeps_the_name_that_the_migration_gives_it(large: Books) -> None:
+    large.add(m.AddIndex("Book", Index(fields=["n"], name="by_n")))
+    migrate()
+    large.add(m.RenameIndex("Book", new_name="by_pages", old_name="by_n"), WIDEN)
+    migrate()
+    large.assert_same_as_django()
 
 
 @only_postgresql
@@ -196,6 +321,36 @@ def test_shadow_column_that_may_lack_values_does_not_replace_its_column(
         migrate(PRE)
     assert column("n") == [1, 2]
     assert schema() == before
+
+
+@only_postgresql
+def test_write_after_the_sync_trigger_was_dropped_is_kept(large: Books) -> None:
+    def write_without_trigger() -> None:
+        [name] = find_sync_triggers()
+        with other_session() as client:
+            client(f'DROP TRIGGER "~{name}" ON shop_book; UPDATE shop_book SET n = 7')
+
+    large.add(WIDEN)
+    interference = before_statement("LOCK TABLE", write_without_trigger)
+    with interference, pytest.raises(CommandError, match="Run the command again"):
+        migrate(PRE)
+    migrate(PRE)
+    assert column("n") == [7, 7]
+
+
+@only_postgresql
+def test_shadow_column_is_rebuilt_if_its_trigger_was_ever_disabled(
+    large: Books,
+) -> None:
+    large.add(WIDEN)
+    call_command("backfill", verbosity=0)
+    execute("""
+        ALTER TABLE shop_book DISABLE TRIGGER USER;
+        UPDATE shop_book SET n = 7;
+        ALTER TABLE shop_book ENABLE TRIGGER USER
+    """)
+    assert USES_SHADOW_COLUMN in migrate(PRE)
+    assert column("n") == [7, 7]
 
 
 @only_postgresql

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import DatabaseError, connection
+from django.db import DatabaseError, OperationalError, connection
 from django.db import migrations as m
 from django.db.backends.utils import CursorWrapper
-from django.db.models import IntegerField
+from django.db.models import Index, IntegerField
 
 from syzygy.backends import errors
 from syzygy.backends.postgresql.backend import PostgreSQLBackend
@@ -28,7 +28,7 @@ from tests.support.books import (
     only_servers,
     query,
 )
-from tests.support.moments import client
+from tests.support.moments import before, client
 from tests.support.postgresql import IS_PSYCOPG2
 
 pytestmark = only_servers
@@ -236,6 +236,19 @@ def test_pooled_session_gets_no_setting(books: Books, atomic: bool) -> None:
     assert not any("SET SESSION" in sql for sql in sent)
 
 
+@only_postgresql
+def test_pooled_session_gets_no_setting_outside_of_a_transaction(books: Books) -> None:
+    books.monkeypatch.setattr(PostgreSQLBackend, "_is_pooled", lambda backend: True)
+    books.count_as_large()
+    execute("CREATE TABLE parts (n integer PRIMARY KEY) PARTITION BY RANGE (n)")
+    execute("SET statement_timeout = '1h'")
+    books.add(m.RunSQL("REINDEX TABLE parts"), atomic=False)
+    books.add(m.AddIndex("Book", Index(fields=["title"], name="by_title")))
+    with recording(books) as sent:
+        migrate()
+    assert not any("SET SESSION" in sql for sql in sent)
+
+
 @pytest.mark.parametrize("is_one_script", [True, False])
 @both_atomicities
 def test_own_lock_timeout_outlasts_a_statement_with_syzygys(
@@ -313,6 +326,21 @@ def test_nothing_comes_between_the_statements(books: Books, scripts: list[str]) 
     start = sent.index(scripts[0])
     assert sent[start : start + len(scripts)] == scripts
     books.assert_same_as_django()
+
+
+@only_mysql
+def test_deadlock_in_an_own_transaction_is_not_retried(books: Books) -> None:
+    """The server has also rolled back the earlier statements of the transaction."""
+
+    def deadlock() -> None:
+        connection.connection.rollback()
+        raise OperationalError(1213, "Deadlock found when trying to get lock")
+
+    add_each(books, ["START TRANSACTION", NOTE, ALTER, "COMMIT"])
+    with before(ALTER, deadlock), pytest.raises(CommandError, match=r"(?i)deadlock"):
+        migrate()
+    migrate()
+    assert query("SELECT count(*) FROM notes") == [(1,)]
 
 
 @only_mysql

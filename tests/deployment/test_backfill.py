@@ -12,10 +12,11 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import IntegrityError, connection, connections
+from django.db import IntegrityError, connection, connections, transaction
 from django.db import migrations as m
 from django.db.models import (
     CASCADE,
+    AutoField,
     BigAutoField,
     BigIntegerField,
     CheckConstraint,
@@ -29,10 +30,14 @@ from django.db.models import (
     UniqueConstraint,
 )
 
+from syzygy.backends import get_backend
+from syzygy.backends.postgresql import online
 from syzygy.deployment import work_locks
 from syzygy.deployment.backfill import BackfillPlanner, Job
 from syzygy.journal.tables import Journal
+from syzygy.online.prebuilt import PrebuiltObjects
 from syzygy.operations import Backfill
+from syzygy.steps.database import Database
 from tests.support.books import (
     Books,
     applied,
@@ -53,6 +58,7 @@ POSITIVE = m.AddConstraint(
 )
 REQUIRED = m.AlterField("Book", "n", IntegerField(default=7))
 WIDER = m.AlterField("Book", "n", BigIntegerField(null=True))
+ADD_ISBN = m.AddField("Book", "isbn", IntegerField(null=True, db_index=True))
 
 CODE = m.RunSQL("UPDATE shop_book SET n = n", "")
 INSERT = "INSERT INTO shop_book (title, n) VALUES ('new', {})"
@@ -267,6 +273,39 @@ def test_restriction_is_dropped_for_a_release_that_may_violate_it(
 
 
 @only_postgresql
+def test_restriction_stays_for_a_release_that_only_adds_a_field(large: Books) -> None:
+    large.add(UNIQUE)
+    migrate("--pre-deploy")
+    backfill("--post-deploy")
+    large.add(ADD_ISBN)
+    migrate("--pre-deploy")
+    assert prebuilt() == ["prebuilt index"]
+
+
+@only_postgresql
+def test_restriction_of_a_faked_migration_is_dropped(large: Books) -> None:
+    large.add(UNIQUE)
+    migrate("--pre-deploy")
+    backfill("--post-deploy")
+    migrate("--fake")
+    migrate()
+    execute(INSERT.format(1))
+
+
+@only_postgresql
+def test_rollback_drops_no_prebuilt_column_before_the_rollout(
+    large: Books, settings: Any
+) -> None:
+    settings.MIGRATION_STAGES_OVERRIDE = {"shop.0002_step": "post_deploy"}
+    large.add(ADD_ISBN)
+    migrate("--pre-deploy")
+    backfill("--post-deploy")
+    execute("UPDATE shop_book SET isbn = id")
+    migrate("--pre-deploy", "--undo")
+    assert column("isbn") == [1, 2]
+
+
+@only_postgresql
 @pytest.mark.parametrize(
     ("restriction", "removal"),
     [
@@ -327,6 +366,26 @@ def test_prebuilt_column_stays_if_its_edited_migration_takes_it_over(
 
 
 @only_postgresql
+@pytest.mark.parametrize(
+    "earlier",
+    [
+        m.AlterField("Shelf", "id", AutoField(primary_key=True)),
+        m.RenameField("Shelf", "id", "number"),
+    ],
+    ids=["type", "name"],
+)
+def test_foreign_key_is_not_built_before_its_target_changes(
+    large: Books, earlier: Any
+) -> None:
+    large.add(m.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))]))
+    migrate()
+    large.add(earlier)
+    large.add(m.AddField("Book", "shelf", ForeignKey("shop.Shelf", CASCADE, null=True)))
+    assert "it needs an earlier statement" in backfill()
+    assert "prebuilt constraint" not in prebuilt()
+
+
+@only_postgresql
 def test_column_with_a_default_is_not_added_ahead(large: Books) -> None:
     large.add(m.AddField("Book", "code", char(default="x", db_index=True)), INDEX)
     assert "it needs an earlier statement" in backfill()
@@ -344,6 +403,77 @@ def test_prebuilt_objects_survive_an_unrelated_deployment(large: Books) -> None:
     assert prebuilt() == ["shadow column of a type change", "prebuilt index"]
     assert deploy() == []
     large.assert_same_as_django()
+
+
+@only_postgresql
+def test_prebuilt_column_and_index_survive_other_changes(large: Books) -> None:
+    large.add(ADD_ISBN)
+    backfill()
+    with in_other_release(
+        large,
+        m.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))]),
+        m.AddField("Shelf", "isbn", IntegerField(null=True)),
+        m.AlterField("Book", "title", char(30)),
+    ):
+        migrate("--pre-deploy")
+        assert prebuilt() == ["prebuilt column", "prebuilt index"]
+
+
+@only_postgresql
+def test_prebuilt_column_is_dropped_before_its_table_is_renamed(large: Books) -> None:
+    """Its entry wouldn't find it any more, and its migration would fail."""
+    large.add(ADD_ISBN)
+    backfill()
+    with in_other_release(large, m.AlterModelTable("Book", "shop_tome")):
+        migrate()
+    migrate()
+    large.assert_same_as_django()
+
+
+@only_postgresql
+@pytest.mark.parametrize("comment", ["NULL", "'Added by hand.'"])
+def test_column_that_has_replaced_a_prebuilt_column_is_not_dropped(
+    large: Books, comment: str
+) -> None:
+    large.add(ADD_ISBN)
+    backfill()
+    execute("ALTER TABLE shop_book DROP isbn, ADD isbn integer DEFAULT 7")
+    execute(f"COMMENT ON COLUMN shop_book.isbn IS {comment}")
+    migrate("shop", "0001")
+    assert prebuilt() == []
+    assert column("isbn") == [7, 7]
+
+
+@only_postgresql
+def test_object_keeps_its_entry_until_it_is_taken_over(large: Books) -> None:
+    large.add(INDEX)
+    backfill()
+    journal = Journal(connection)
+    [entry] = journal.get_entries()
+    objects = PrebuiltObjects(Database(journal), entry.owner, prebuilt_for=None)
+    objects.add(entry.key, can_reject_writes=False)
+    objects.forget_taken_over()
+    assert prebuilt() == ["prebuilt index"]
+
+
+@only_postgresql
+def test_object_of_another_schema_is_not_taken_for_a_prebuilt_one(large: Books) -> None:
+    """Each schema gives the objects of a migration the same temporary names."""
+    large.add(INDEX)
+    backfill()
+    [entry] = Journal(connection).get_entries()
+    _, table, name = entry.key
+    backend = get_backend(connection)
+    with transaction.atomic():
+        execute("CREATE SCHEMA acme; CREATE TABLE acme.shop_book ()")
+        assert online.find_objects(backend, table, name)
+        execute("SET LOCAL search_path = acme")
+        assert not online.find_objects(backend, table, name)
+        # django-tenants also puts the public schema on the search path.
+        execute("DROP TABLE acme.shop_book; SET LOCAL search_path = acme, public")
+        large.monkeypatch.setattr(connection, "schema_name", "acme", raising=False)
+        assert not online.find_objects(backend, table, name)
+        transaction.set_rollback(True)
 
 
 @only_postgresql
@@ -373,10 +503,27 @@ def test_copy_of_a_constraint_is_dropped_with_the_original(books: Books) -> None
 
 
 @only_postgresql
-def test_shadow_column_is_dropped_before_its_column(large: Books) -> None:
+def test_copy_of_an_index_is_dropped_if_sql_drops_the_original(books: Books) -> None:
+    books.deploy("'a', 1", n=IntegerField(null=True))
+    execute("CREATE UNIQUE INDEX one_n ON shop_book (n)")
+    books.count_as_large()
+    books.add(WIDER)
+    backfill()
+    with in_other_release(books, m.RunSQL("DROP INDEX one_n")):
+        migrate()
+        execute(INSERT.format(1))
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "removal",
+    [m.RemoveField("Book", "n"), m.RunSQL("ALTER TABLE shop_book DROP n")],
+    ids=["field", "sql"],
+)
+def test_shadow_column_is_dropped_before_its_column(large: Books, removal: Any) -> None:
     large.add(WIDER)
     backfill()
-    with in_other_release(large, m.RemoveField("Book", "n")):
+    with in_other_release(large, removal):
         migrate()
         execute("INSERT INTO shop_book (title) VALUES ('new')")
 

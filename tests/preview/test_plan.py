@@ -316,6 +316,23 @@ def test_probe_never_runs_sql_on_the_real_table(books: Books) -> None:
     assert column("n") == [1]
 
 
+@only_postgresql
+def test_probe_runs_no_statement_that_a_backslash_may_hide(books: Books) -> None:
+    books.deploy("'a', 1", n=IntegerField())
+    add_column = r"ALTER TABLE shop_book ADD x text DEFAULT lower('\'')"
+    books.add(m.RunSQL([f"{add_column}; UPDATE shop_book SET n = 7; COMMIT; --')"]))
+    execute("SET standard_conforming_strings = off")
+    read_plan()
+    assert column("n") == [1]
+
+
+@only_postgresql
+def test_probe_runs_no_statement_whose_table_it_cannot_replace(books: Books) -> None:
+    books.deploy("'a', 1", n=IntegerField())
+    books.add(m.RunSQL("ALTER TABLE ONLY (shop_book) ALTER n TYPE bigint"))
+    assert "the table of the statement isn't recognized" in str(read_plan())
+
+
 def get_second_number() -> int:
     return int(column("n")[1])
 

@@ -12,6 +12,7 @@ from django.db import OperationalError, connection
 from django.db import migrations as m
 from django.db.models import (
     CASCADE,
+    BigIntegerField,
     CheckConstraint,
     DecimalField,
     F,
@@ -30,6 +31,7 @@ from tests.support.books import (
     Books,
     applied,
     column,
+    execute,
     migrate,
     only_postgresql,
     only_servers,
@@ -138,6 +140,42 @@ def test_nulls_stay_if_an_exclusion_constraint_rejects_the_default(
     assert column("n") == [None, None, 1]
 
 
+@only_postgresql
+def test_nulls_stay_if_a_constraint_on_a_new_column_fails(books: Books) -> None:
+    books.deploy(*ROWS, n=IntegerField(null=True))
+    books.count_as_large()
+    books.add(
+        m.AddField("Book", "k", IntegerField(default=1)),
+        *add_constraint(UniqueConstraint(fields=["n", "k"], name="one")),
+    )
+    with pytest.raises(CommandError, match='"one"'):
+        migrate()
+    assert column("n") == [None, None, 1]
+
+
+@only_postgresql
+def test_nulls_stay_if_another_operation_is_known_to_fail(books: Books) -> None:
+    books.deploy(*ROWS, n=IntegerField(null=True))
+    books.count_as_large()
+    execute("CREATE VIEW titles AS SELECT title FROM shop_book")
+    books.add(REQUIRE, m.RemoveField("Book", "title"))
+    with pytest.raises(CommandError, match="a view uses it"):
+        migrate()
+    assert column("n") == [None, None, 1]
+
+
+def test_first_of_two_defaults_replaces_the_nulls(books: Books) -> None:
+    books.deploy(*ROWS, n=IntegerField(null=True))
+    books.count_as_large()
+    books.add(
+        REQUIRE,
+        m.AlterField("Book", "n", IntegerField(null=True)),
+        m.AlterField("Book", "n", IntegerField(default=8)),
+    )
+    migrate()
+    assert column("n") == [7, 7, 1]
+
+
 def test_constraint_may_need_the_backfill(books: Books) -> None:
     books.deploy(*ROWS, n=IntegerField(null=True))
     books.count_as_large()
@@ -157,8 +195,9 @@ def test_constraint_may_need_the_backfill(books: Books) -> None:
             DecimalField(max_digits=6, decimal_places=3, default=Decimal("1.234")),
         ),
         (IntegerField(null=True, unique=True), IntegerField(default=7)),
+        (IntegerField(null=True), BigIntegerField(default=10**10)),
     ],
-    ids=["longer", "more-places", "no-longer-unique"],
+    ids=["longer", "more-places", "no-longer-unique", "larger"],
 )
 def test_default_that_needs_the_altered_column_is_written_afterwards(
     books: Books, old: Any, new: Any

@@ -89,6 +89,9 @@ REACHING: dict[str, list[Any]] = {
         ),
     ],
     "SQL": [m.RunSQL("CREATE INDEX by_book ON SHOP_REVIEW (book_id, id)", "")],
+    "target of a key in SQL": [
+        m.RunSQL("ALTER TABLE shop_book ADD best bigint REFERENCES shop_review", "")
+    ],
     "SQL in a block": [
         m.RunSQL("DO $$BEGIN CREATE INDEX ON shop_review (book_id, id); END$$", "")
     ],

@@ -24,7 +24,8 @@ from tests.support.books import (
     only_servers,
 )
 from tests.support.fields import refer
-from tests.support.moments import client
+from tests.support.logins import as_role
+from tests.support.moments import before, client
 
 pytestmark = only_servers
 
@@ -149,6 +150,17 @@ def test_command_stops_rather_than_wait_with_a_locked_table(
 
 
 @only_postgresql
+def test_command_stops_if_it_cannot_see_its_own_locks(books: Books) -> None:
+    books.add(CODE, ADD_STOCK)
+    with (
+        as_role(books, "SELECT ON pg_locks"),
+        pytest.raises(CommandError, match="code has run"),
+    ):
+        migrate_behind_a_report()
+    assert applied() == ["0001"]
+
+
+@only_postgresql
 def test_statement_after_code_is_not_retried_for_long(
     books: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -164,6 +176,16 @@ def test_deadlock_in_code_is_named_and_not_retried(books: Books) -> None:
     with pytest.raises(CommandError, match=r"(?s)a deadlock.*code has run"):
         migrate()
     assert column("title") == ["a"]
+
+
+@only_postgresql
+def test_deadlock_after_code_is_not_retried(books: Books) -> None:
+    """The other session waits for a row that the code has locked."""
+    books.add(CODE, ADD_STOCK)
+    deadlock = before("ALTER TABLE .shop_book", lambda: execute(DEADLOCK[VENDOR]))
+    with deadlock, pytest.raises(CommandError, match=r"(?s)a deadlock.*code has run"):
+        migrate()
+    assert applied() == ["0001"]
 
 
 @only_postgresql
