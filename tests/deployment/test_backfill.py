@@ -427,7 +427,7 @@ def test_prebuilt_column_is_dropped_before_its_table_is_renamed(large: Books) ->
     with in_other_release(large, m.AlterModelTable("Book", "shop_tome")):
         migrate()
     migrate()
-    large.assert_same_as_django()
+    assert query("SELECT isbn FROM shop_tome") == [(None,), (None,)]
 
 
 @only_postgresql

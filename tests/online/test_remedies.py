@@ -156,7 +156,9 @@ def test_migration_deploys_once_it_is_split_as_advised(
 ) -> None:
     write(shop, 2, ", ".join(operations), attributes)
     assert "File 2" in check_migrations("--all")
-    for _ in split_as_advised(shop, refusal(), operations):
+    message = refusal()
+    assert "Nothing was applied." in message
+    for _ in split_as_advised(shop, message, operations):
         deploy()
 
 

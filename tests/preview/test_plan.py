@@ -16,6 +16,10 @@ from django.db import migrations as m
 from django.db.models import BigIntegerField, Index, IntegerField, UUIDField
 
 from syzygy import signals
+from syzygy.backends import errors, get_backend
+from syzygy.backends.forecast import Forecast
+from syzygy.backends.postgresql import probe
+from syzygy.backends.statements import Statement
 from tests.support.books import (
     Books,
     applied,
@@ -327,10 +331,15 @@ def test_probe_runs_no_statement_that_a_backslash_may_hide(books: Books) -> None
 
 
 @only_postgresql
-def test_probe_runs_no_statement_whose_table_it_cannot_replace(books: Books) -> None:
-    books.deploy("'a', 1", n=IntegerField())
-    books.add(m.RunSQL("ALTER TABLE ONLY (shop_book) ALTER n TYPE bigint"))
-    assert "the table of the statement isn't recognized" in str(read_plan())
+def test_probe_runs_nothing_but_alter_table(books: Books) -> None:
+    """Another statement may name the real table a second time."""
+    books.deploy("'a'")
+    backend = get_backend(connection)
+    statement = Statement("TRUNCATE shop_book, shop_book", vendor="postgresql")
+    with probe.empty_copy(backend, "shop_book", Forecast()):
+        with pytest.raises(errors.CannotProbe):
+            probe.is_rewritten_by(backend, statement)
+        assert column("title") == ["a"]
 
 
 def get_second_number() -> int:

@@ -220,7 +220,8 @@ def test_cleanup_does_not_wait_for_ever(
         pool.submit(cancel_when_it_waits, administrator)
         with pytest.raises(CommandError, match=r"couldn't be dropped .Gave up waiting"):
             migrate()
-    migrate()
+    # The invalid index that is left doesn't force the next build to take a long lock.
+    assert "is locked while" not in migrate()
     assert applied() == ["0001", "0002"]
     assert not query(FIND_INVALID)
 
