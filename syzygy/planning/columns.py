@@ -7,7 +7,7 @@ from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
-from syzygy.stages.description import describe_parts
+from syzygy.stages.description import Description, describe_parts
 from syzygy.stages.fields import find_field, get_column, get_join_table, get_table
 from syzygy.utils.states import ModelKey, get_models
 
@@ -47,22 +47,29 @@ def find_columns(state: ProjectState, keys: Iterable[ModelKey]) -> dict[Name, Fi
     return columns
 
 
-def find_sql_drops(migration: Migration) -> Names:
+def find_sql_drops(migration: Migration, *, is_backward: bool = False) -> Names:
     """Return the tables and the columns that the SQL of a migration drops."""
     return {
         Name(drop.table, drop.column)
-        for part in describe_parts(migration)
+        for part in _describe_sql(migration, is_backward=is_backward)
         for drop in part.sql_drops
     }
 
 
-def find_sql_additions(migration: Migration) -> Names:
+def find_sql_additions(migration: Migration, *, is_backward: bool) -> Names:
     """Return the tables, views and columns that the SQL of a migration adds."""
     return {
         Name(addition.name, addition.column)
-        for part in describe_parts(migration)
+        for part in _describe_sql(migration, is_backward=is_backward)
         for addition in part.sql_additions
     }
+
+
+def _describe_sql(migration: Migration, *, is_backward: bool) -> list[Description]:
+    parts = describe_parts(migration)
+    if is_backward:
+        return [part.sql_reversal for part in parts]
+    return parts
 
 
 def find_names(state: ProjectState) -> Names:

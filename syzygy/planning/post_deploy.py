@@ -14,6 +14,7 @@ from syzygy.planning import drop_delay, refusals, temporary, waiting
 from syzygy.planning.ownership import Ownership, find_ownership
 from syzygy.planning.planner import Planner
 from syzygy.planning.request import Goal
+from syzygy.planning.rollback import is_only_recorded
 from syzygy.steps.step import JournalUpdate, Steps
 
 
@@ -51,9 +52,14 @@ class PostDeployPlanner(Planner):
             return waiting.Removals(dropped=set(), defaults=set())
         final_state = self.history.get_state(migration_plan)
         removals = waiting.find_removals(schema, elements, final_state)
-        if self.schedule.is_backward:
-            return removals
-        by_sql = waiting.find_removals_by_sql(self.schedule.running, final_state)
+        executed = [
+            migration
+            for migration in self.schedule.running
+            if not is_only_recorded(self.selection, migration)
+        ]
+        by_sql = waiting.find_removals_by_sql(
+            executed, final_state, is_backward=self.schedule.is_backward
+        )
         return removals._replace(dropped=removals.dropped | by_sql)
 
     def _precede_migrations(self, schema: TransitionalSchema) -> Steps:

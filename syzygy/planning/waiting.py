@@ -96,15 +96,18 @@ def find_removals(
     return Removals(dropped=dropped, defaults=newly_required - dropped_columns)
 
 
-def find_removals_by_sql(migrations: Iterable[Migration], after: ProjectState) -> Names:
+def find_removals_by_sql(
+    migrations: Iterable[Migration], after: ProjectState, *, is_backward: bool
+) -> Names:
     """Return the tables and columns that are missing after SQL has dropped them.
 
-    The models needn't have had them. ``after`` is the state after the migrations.
+    The models needn't have had them. ``migrations`` is in the order in which they are
+    applied or reverted, and ``after`` is the state after the last of them.
     """
     dropped: Names = set()
     for migration in migrations:
-        dropped |= find_sql_drops(migration)
-        dropped -= find_sql_additions(migration)
+        dropped |= find_sql_drops(migration, is_backward=is_backward)
+        dropped -= find_sql_additions(migration, is_backward=is_backward)
     if not dropped:
         return dropped
     # Another operation may add a column or a table of the same name.

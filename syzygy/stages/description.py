@@ -295,6 +295,11 @@ class Description:
         return ""
 
     @cached_property
+    def sql_reversal(self) -> "Description":
+        """A ``RunSQL`` that applies ``reverse_sql``."""
+        return Description(ops.RunSQL(self.reverse_sql), self.app_label)
+
+    @cached_property
     def ddl_actions(self) -> list[DDLAction]:
         """What ``sql`` does to the tables that it doesn't create."""
         return find_ddl_actions(self.sql)

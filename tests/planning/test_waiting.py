@@ -18,8 +18,9 @@ from django.db.models.functions import Round
 from django.utils import timezone
 
 from syzygy.operations import ConvertFields
-from syzygy.planning.columns import Name
+from syzygy.planning.columns import Name, Names
 from syzygy.planning.waiting import Removals, find_used_defaults, find_used_names
+from tests.support.books import Books, applied, column
 from tests.support.changes import develop
 from tests.support.fields import brand, char, money
 from tests.support.processes import wait_until
@@ -27,6 +28,9 @@ from tests.support.project import Project
 from tests.support.query_statistics import is_counted, need_counts
 from tests.support.rollout import Rollout, migrate
 from tests.support.schema import snapshot
+
+ADD_NOTE = "ALTER TABLE shop_book ADD COLUMN note integer"
+DROP_NOTE = "ALTER TABLE shop_book DROP COLUMN note"
 
 
 @pytest.fixture(autouse=True)
@@ -111,6 +115,59 @@ def test_migrate_waits_for_a_column_that_sql_drops(
         with pytest.raises(CommandError, match=r"shop_product\.note is still in use"):
             migrate("--wait", "0.1")
     assert serve(rollout.old)
+
+
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite counts no queries.")
+def test_rollback_waits_for_a_column_that_reverse_sql_drops(
+    books: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    books.deploy("'a'")
+    books.add(m.RunSQL(ADD_NOTE, DROP_NOTE))
+    migrate()
+    monkeypatch.setattr("time.sleep", lambda seconds: column("note"))
+    need_counts()
+    column("note")
+    with pytest.raises(CommandError, match=r"shop_book\.note is still in use"):
+        migrate("--undo", "--wait", "0.1")
+    assert column("note") == [None]
+    migrate("--undo", "--wait", "0")
+    assert applied() == ["0001"]
+
+
+@pytest.fixture
+def awaited(monkeypatch: pytest.MonkeyPatch) -> Names:
+    """Collect the columns and tables that ``migrate`` would wait for."""
+    names: Names = set()
+
+    def collect(database: object, removals: Removals, limit: float) -> list[Any]:
+        names.update(removals.dropped)
+        return []
+
+    monkeypatch.setattr("syzygy.planning.waiting.wait_until_unused", collect)
+    return names
+
+
+@pytest.mark.parametrize(
+    ("reverse_sql", "options", "expected"),
+    [
+        ([DROP_NOTE], [], {Name("shop_book", "note")}),
+        ([DROP_NOTE, ADD_NOTE], [], set()),
+        ([DROP_NOTE], ["--fake"], set()),
+    ],
+    ids=["dropped", "replaced", "faked"],
+)
+def test_undo_waits_only_for_what_reverse_sql_really_drops(
+    books: Books,
+    awaited: Names,
+    reverse_sql: list[str],
+    options: list[str],
+    expected: Names,
+) -> None:
+    books.deploy()
+    books.add(m.RunSQL(ADD_NOTE, reverse_sql))
+    migrate(*options)
+    migrate("--undo", "--wait", "9")
+    assert awaited == expected
 
 
 @pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite counts no queries.")
