@@ -228,6 +228,9 @@ class _DropCollector:
                 old, new = description.renamed
                 if old in self.exempt and not old.name:
                     self.exempt.add(new)
+                else:
+                    # An added field or model may have had this name before.
+                    self.exempt.discard(new)
             operation.state_forwards(description.app_label, state)
 
     def _find_names(

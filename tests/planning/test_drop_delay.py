@@ -3,6 +3,7 @@
 from datetime import timedelta
 from functools import partial
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from django.core.management import CommandError
@@ -16,6 +17,7 @@ from django.db.models import (
     IntegerField,
     ManyToManyField,
     UniqueConstraint,
+    UUIDField,
 )
 
 from syzygy import Stage
@@ -402,3 +404,93 @@ def test_drop_among_database_operations_is_held(books: Books) -> None:
     books.add(m.SeparateDatabaseAndState([REMOVE_CODE], [REMOVE_CODE]))
     roll_out()
     assert column("code") == ["abc"]
+
+
+def test_fallback_does_not_run_a_held_drop(
+    books: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    books.add(REMOVE_CODE)
+    roll_out()
+    books.add_pre_deploy(m.RunSQL("ALTER TABLE shop_book ADD other integer"))
+    with pytest.raises(CommandError, match=r"needs shop\.0002_step before the rollout"):
+        migrate(PRE)
+    assert (applied(), column("code")) == (["0001"], ["abc"])
+    migrate(*DROP_NOW)
+    migrate(PRE)
+    assert applied() == ["0001", "0002", "0003"]
+
+
+@pytest.mark.parametrize("is_third_party", [False, True])
+def test_addition_is_not_held_with_the_drop_in_its_migration(
+    books: Books, monkeypatch: pytest.MonkeyPatch, is_third_party: bool
+) -> None:
+    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: is_third_party)
+    books.add(REMOVE_CODE, ADD_STOCK)
+    with pytest.raises(CommandError, match=r"needs shop\.0002_step now"):
+        migrate()
+    assert column("code") == ["abc"]
+    migrate(*DROP_NOW)
+    assert column("stock") == [1]
+
+
+def test_repeated_drop_now_reverts_no_later_migration(books: Books) -> None:
+    books.add(REMOVE_CODE)
+    books.add(ADD_STOCK)
+    migrate()
+    for _ in range(2):
+        migrate(*DROP_NOW)
+    assert column("stock") == [1]
+
+
+@pytest.mark.parametrize(
+    "operations",
+    [
+        [m.RenameModel("Book", "Note"), m.DeleteModel("Note")],
+        [
+            m.CreateModel("Note", [("id", BigAutoField(primary_key=True))]),
+            m.RenameModel("Note", "Draft"),
+            m.RenameModel("Book", "Note"),
+            m.DeleteModel("Note"),
+        ],
+        [
+            m.AddField("Book", "note", char(null=True)),
+            m.RenameField("Book", "note", "draft"),
+            m.RenameField("Book", "code", "note"),
+            m.RemoveField("Book", "note"),
+        ],
+    ],
+    ids=["model", "name of a new model", "name of a new field"],
+)
+def test_data_is_held_under_its_new_name(books: Books, operations: list[Any]) -> None:
+    *renames, removal = operations
+    books.add(*renames)
+    books.add(removal)
+    migrate()
+    assert applied() == ["0001", "0002"]
+
+
+def create_book(apps: Any, schema_editor: Any) -> None:
+    apps.get_model("shop", "Book").objects.create(title="new")
+
+
+def test_data_migration_omits_the_held_column_that_it_overtakes(books: Books) -> None:
+    books.add(REMOVE_CODE)
+    books.add(m.RunPython(create_book))
+    migrate()
+    assert column("code") == ["abc", ""]
+
+
+def test_held_column_stays_nullable_although_an_earlier_migration_has_ended(
+    books: Books,
+) -> None:
+    books.add(m.AddField("Book", "token", UUIDField(unique=True, default=uuid4)))
+    migrate(PRE)  # This migration owns the temporary change.
+    books.add(m.RemoveField("Book", "token"))
+    books.add(m.AddField("Book", "size", IntegerField(null=True)))
+    books.add(m.AddField("Book", "pages", IntegerField(null=True)))
+    migrate(PRE)
+    for arguments in ([], ["shop", "0004"]):
+        migrate(*arguments)
+        execute("INSERT INTO shop_book (title, code) VALUES ('new', '')")
+        assert column("token")[-1] is None
