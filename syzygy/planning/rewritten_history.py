@@ -13,7 +13,14 @@ from syzygy.changes.translation import locate
 from syzygy.journal.loader import History, Loader
 from syzygy.journal.records import Entry, Kind, Rollout, Status
 from syzygy.journal.tables import ROLLOUTS_TABLE
-from syzygy.planning.columns import Name, Names, find_declared, format_names, get_name
+from syzygy.planning.columns import (
+    Name,
+    Names,
+    find_declared,
+    find_names,
+    format_names,
+    get_name,
+)
 from syzygy.stages.fields import find_field
 from syzygy.stages.graph import MigrationKey
 from syzygy.utils.output import format_migration, name_shell
@@ -162,7 +169,10 @@ def _find_unused(loader: Loader, stranded: Collection[Entry]) -> Names:
         # A forged entry may spell a model's column with quotes, or in capitals.
         return Name(quote(name.table).lower(), quote(name.column).lower())
 
-    declared = {normalize(name) for name in find_declared(loader.project_state())}
+    models = loader.project_state()
+    # The first set has unmanaged models, and the second all columns of join tables.
+    names = find_declared(models) | find_names(models)
+    declared = {normalize(name) for name in names}
     tables = {name.table for name in declared}
     unused = set()
     for entry in stranded:

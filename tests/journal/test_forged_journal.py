@@ -320,6 +320,11 @@ def test_no_column_of_a_model_is_recommended_for_a_drop(shop: Books) -> None:
     assert "DROP" not in migrate()
 
 
+def test_no_column_of_a_join_table_is_recommended_for_a_drop(shop: Books) -> None:
+    forge(Kind.HELD_DROP, "from_book_id", table_name="shop_book_related")
+    assert "DROP" not in migrate()
+
+
 def test_recommended_sql_quotes_the_migrations_of_a_rollout(books: Books) -> None:
     books.deploy(code=char())
     books.add(ADD_SIZE)
