@@ -38,11 +38,6 @@ def make_alteration(
     else:
         description = summary or "No operations"
         run_and_record = history.apply_migration
-    migration_run = MigrationRun(
-        migration,
-        is_backward,
-        allow_long_locks=key in database.allow_long_locks_in,
-    )
     precedes_dropped_column = database.is_in_use and overtakes_dropped_column(
         loader.graph, get_graph_key(migration), loader.applied_migrations
     )
@@ -53,7 +48,7 @@ def make_alteration(
         state=state,
         owner=key,
         precedes_dropped_column=precedes_dropped_column,
-        migration_run=migration_run,
+        migration_run=MigrationRun(migration, is_backward),
         claim=partial(claim, history.recorder, migration, is_applied=is_backward),
         run_and_record=run_and_record,
     )

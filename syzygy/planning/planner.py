@@ -145,7 +145,6 @@ class Planner(ABC):
         if database.is_in_use and not only_records:
             yield from self._roll_out(state, validates=validates)
         else:
-            refusals.refuse_irreversible(self.selection)
             yield from self._begin()
             self.state = yield from self._run_migrations(declared=state, actual=state)
         if not had_journal or not database.is_in_use:

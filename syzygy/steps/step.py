@@ -32,7 +32,6 @@ class MigrationRun:
     migration: Migration
     is_backward: bool
     is_fake: bool = False
-    allow_long_locks: bool = False
 
 
 @dataclass(frozen=True)
