@@ -563,6 +563,18 @@ def test_naming_the_last_applied_migration_gives_up_what_was_built(
     large.assert_same_as_django()
 
 
+@only_postgresql
+def test_command_that_withdraws_no_migration_keeps_what_was_built(large: Books) -> None:
+    large.add(m.AddField("Book", "size", IntegerField(null=True)))
+    large.add(INDEX)
+    backfill()
+    migrate("shop", "0002")
+    migrate("press", "zero")
+    large.project.path("shop", "0003_step").unlink()
+    migrate("shop")
+    assert prebuilt() == ["prebuilt index"]
+
+
 def test_backfill_operation_runs_only_once_it_is_postponed(large: Books) -> None:
     large.add(Backfill("Book", "n", F("k")), atomic=False)
     where = Backfill("Book", "k", 0, where=Q(k=5))

@@ -32,6 +32,7 @@ from tests.support.books import (
     Books,
     column,
     execute,
+    find_sync_triggers,
     migrate,
     only_mysql,
     only_postgresql,
@@ -148,6 +149,14 @@ def test_newer_journal_is_refused(shop: Books, statement: str, problem: str) -> 
     assert "Next: With a newer version of Syzygy" in status
 
 
+def test_nothing_is_pruned_beside_a_newer_journal(shop: Books) -> None:
+    shop.add(ADD_SIZE)
+    migrate(PRE)
+    delete_file(shop, 2)
+    execute("UPDATE syzygy_temporary_change SET version = 2")
+    assert "format version 2" in refuse("shop", "--prune")
+
+
 # Restores.
 
 RELEASES: dict[str, list[Any]] = {
@@ -240,6 +249,21 @@ def test_tables_are_restored_after_an_interruption(shop: Books) -> None:
     restore_first_books()
     shop.execute_in_both("CREATE TABLE obsolete (id integer)")
     follow(refuse())
+    migrate()
+    assert_finished(shop)
+
+
+@only_mysql
+def test_one_of_two_new_columns_is_dropped_after_an_interruption(shop: Books) -> None:
+    add_size = m.AddField("Book", "size", IntegerField(null=True))
+    add_stock = m.AddField("Book", "stock", IntegerField(null=True))
+    shop.add(add_size, add_stock, m.RunSQL("DROP TABLE obsolete"))
+    with pytest.raises(CommandError, match="obsolete"):
+        migrate()
+    execute("ALTER TABLE shop_book DROP COLUMN size")
+    shop.execute_in_both("CREATE TABLE obsolete (id integer)")
+    assert "it had added shop_book.size, which is missing" in refuse()
+    execute("ALTER TABLE shop_book ADD COLUMN size integer")
     migrate()
     assert_finished(shop)
 
@@ -379,6 +403,53 @@ def test_postponed_drop_is_faked(shop: Books) -> None:
     assert_leftovers_can_be_dropped("shop_book.code", migrate())
 
 
+@pytest.mark.parametrize(
+    ("removal", "options"),
+    [(REMOVE_CODE, {"managed": False}), (m.DeleteModel("Book"), {})],
+    ids=["column of an unmanaged model", "table"],
+)
+def test_held_drop_is_not_recommended_if_a_model_has_it_again(
+    books: Books, settings: Any, removal: Any, options: dict[str, Any]
+) -> None:
+    settings.MIGRATION_DROP_DELAY = timedelta(days=7)
+    books.deploy(code=char())
+    books.add(removal)
+    roll_out()
+    delete_file(books, 1)
+    delete_file(books, 2)
+    book = m.CreateModel("Book", [KEY, ("title", char()), ("code", char())], options)
+    books.project.add("shop", "0001_step", [book])
+    output = migrate()
+    assert "DROP" not in output.replace("MIGRATION_DROP_DELAY", "")
+    assert ("stays as it is" in output) == bool(options)
+
+
+def test_column_that_a_pending_migration_drops_is_no_leftover(shop: Books) -> None:
+    shop.add(ADD_SIZE)
+    migrate(PRE)
+    shop.add(m.RemoveField("Book", "size"))
+    assert "WARNING" not in migrate(PRE)
+
+
+def test_advice_on_leftovers_spares_the_rest_of_their_rollout(books: Books) -> None:
+    books.deploy(code=char(), pages=IntegerField(null=True))
+    books.add(m.RemoveField("Book", "pages"))
+    books.add(*CONVERSION)
+    books.add(m.RemoveField("Book", "title"))
+    migrate(PRE)
+    triggers = set(find_sync_triggers())
+    # Now no migration has the title.
+    delete_file(books, 1)
+    delete_file(books, 4)
+    fields = [KEY, ("code", char()), ("pages", IntegerField(null=True))]
+    creation = m.CreateModel("Book", fields)
+    books.project.add("shop", "0001_step", [creation], dependencies=[])
+    follow(migrate(PRE))
+    assert not [line for line in schema() if "title" in line]
+    assert set(find_sync_triggers()) == triggers
+    assert query("SELECT status FROM syzygy_rollout") == [("expanded",)]
+
+
 @pytest.mark.parametrize("release", RELEASES)
 def test_old_release_gets_no_warning(shop: Books, release: str) -> None:
     for operations in RELEASES[release]:
@@ -395,6 +466,13 @@ def test_undo_spares_a_migration_that_was_recorded_again(shop: Books) -> None:
     execute("DELETE FROM django_migrations")
     migrate("--fake")
     assert "press.0001_step was recorded again" in refuse("--undo", "1")
+
+
+def test_journal_with_rollouts_stays_if_the_history_is_empty(shop: Books) -> None:
+    shop.add(ADD_SIZE)
+    roll_out()
+    execute("DELETE FROM django_migrations")
+    assert "Drop the journal" not in migrate("--fake", "--plan", "--format", "json")
 
 
 def test_undo_reverts_a_squashed_migration(shop: Books) -> None:

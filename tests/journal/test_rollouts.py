@@ -6,6 +6,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import IntegrityError, connection
 from django.db import migrations as m
+from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import BigAutoField, IntegerField
 from django.db.models.functions import Cast
@@ -231,6 +232,45 @@ def test_undo_leaves_a_migration_that_was_recorded_by_hand(books: Books) -> None
     add_nullable(books, "pages")
     roll_out()
     roll_back(start)
+    assert applied() == ["0001", "0002"]
+
+
+def test_undo_drops_nothing_that_was_faked_and_then_squashed(books: Books) -> None:
+    books.deploy("'a'")
+    execute("ALTER TABLE shop_book ADD COLUMN size integer DEFAULT 7")
+    add_nullable(books, "size")
+    migrate("--fake")
+    books.project.add(
+        "shop",
+        "0002_squashed",
+        [m.AddField("Book", "size", IntegerField(null=True))],
+        dependencies=[("shop", "0001_step")],
+        replaces=[("shop", "0002_step")],
+    )
+    migrate("--undo")
+    assert (applied(), column("size")) == (["0001"], [7])
+
+
+def test_undo_keeps_what_a_migration_of_no_rollout_depends_on(books: Books) -> None:
+    books.deploy("'a'")
+    add_nullable(books, "size")
+    roll_out()
+    books.add(m.RunSQL("UPDATE shop_book SET size = 7", ""))
+    MigrationExecutor(connection).migrate([("shop", "0003_step")])
+    refusal = "0003_step depends on shop.0002_step, but isn't in rollout 1"
+    for stage in ([PRE], []):
+        with pytest.raises(CommandError, match=refusal):
+            migrate(*stage, "--undo", "1")
+    assert (applied(), column("size")) == (["0001", "0002", "0003"], [7])
+
+
+def test_undone_rollout_is_not_reverted_again(books: Books) -> None:
+    books.deploy("'a'")
+    add_nullable(books, "size")
+    roll_out()
+    roll_back()
+    MigrationExecutor(connection).migrate([("shop", "0002_step")])
+    roll_back()
     assert applied() == ["0001", "0002"]
 
 

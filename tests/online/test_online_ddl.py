@@ -599,6 +599,18 @@ def test_shadow_column_of_a_deleted_migration_stays_until_a_target_is_named(
 
 
 @only_postgresql
+def test_shadow_column_stays_if_the_target_is_in_another_app(shop: Project) -> None:
+    shop.add(
+        "shop", "0002_change", [m.AlterField("Order", "number", BigIntegerField())]
+    )
+    with full_disk():
+        migrate()
+    interrupted = schema()
+    migrate("press", "zero")
+    assert schema() == interrupted
+
+
+@only_postgresql
 def test_abandoned_shadow_column_does_not_break_a_later_rename(shop: Project) -> None:
     """A trigger that knows the old name of a column would make each INSERT fail."""
     shop.add("shop", "0002_change", CHANGES["type-of-columns"])

@@ -16,7 +16,7 @@ from tests.support.books import (
     only_servers,
 )
 from tests.support.fields import char
-from tests.support.planned import migrate_as_planned
+from tests.support.planned import migrate_as_planned, recording_ddl
 from tests.support.schema import schema
 
 CHECK = models.CheckConstraint(condition=models.Q(title__gt=""), name="titled")
@@ -184,3 +184,28 @@ def test_reverse_code_prepares_the_rows_of_a_large_table(books: Books) -> None:
     migrate_as_planned("shop", "0001")
     assert column("n") == [1, None]
     assert schema() == schema("other")
+
+
+@pytest.mark.parametrize(
+    "arguments", [["shop", "0001", "--pre-deploy"], ["--undo"]], ids=str
+)
+def test_new_release_inserts_between_two_reverted_migrations(
+    books: Books, arguments: list[str]
+) -> None:
+    books.deploy(n=REQUIRED)
+    books.add(m.RunSQL("SELECT 1", "INSERT INTO shop_book (title) VALUES ('new')"))
+    books.add(m.RemoveField("book", "n"))
+    migrate()
+    migrate(*arguments)
+    assert column("title") == ["new"]
+
+
+@only_servers
+def test_column_is_not_made_required_just_before_it_is_dropped(books: Books) -> None:
+    books.deploy("'a'")
+    books.add(add(REQUIRED))
+    books.add(ALLOW_NULL)
+    migrate()
+    with recording_ddl() as sent:
+        migrate("shop", "0001")
+    assert not [sql for sql in sent if "NOT NULL" in sql]

@@ -423,9 +423,10 @@ def test_fallback_does_not_run_a_held_drop(
 
 @pytest.mark.parametrize("is_third_party", [False, True])
 def test_addition_is_not_held_with_the_drop_in_its_migration(
-    books: Books, monkeypatch: pytest.MonkeyPatch, is_third_party: bool
+    books: Books, monkeypatch: pytest.MonkeyPatch, settings: Any, is_third_party: bool
 ) -> None:
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: is_third_party)
+    settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = Stage.POST_DEPLOY
     books.add(REMOVE_CODE, ADD_STOCK)
     with pytest.raises(CommandError, match=r"needs shop\.0002_step now"):
         migrate()
@@ -493,4 +494,13 @@ def test_held_column_stays_nullable_although_an_earlier_migration_has_ended(
     for arguments in ([], ["shop", "0004"]):
         migrate(*arguments)
         execute("INSERT INTO shop_book (title, code) VALUES ('new', '')")
-        assert column("token")[-1] is None
+    assert column("title") == ["a", "new", "new"]
+
+
+def test_held_target_leaves_later_migrations_postponed(books: Books) -> None:
+    books.add(REMOVE_CODE)
+    books.add(m.RemoveField("Book", "title"))
+    migrate(PRE)
+    migrate("shop", "0002")
+    execute("INSERT INTO shop_book (code) VALUES ('new')")
+    assert column("title") == ["a", ""]

@@ -5,12 +5,14 @@ SYZYGY_TEST_DB names the database.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from io import StringIO
 from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connection
+from django.db import connection, connections
 from django.db import migrations as m
 from django.db.migrations.state import ProjectState
 from django.db.models import F, Index, IntegerField, ManyToManyField
@@ -19,8 +21,13 @@ from django.utils import timezone
 
 from syzygy.operations import ConvertFields
 from syzygy.planning.columns import Name, Names
-from syzygy.planning.waiting import Removals, find_used_defaults, find_used_names
-from tests.support.books import Books, applied, column
+from syzygy.planning.waiting import (
+    QUIET_SECONDS,
+    Removals,
+    find_used_defaults,
+    find_used_names,
+)
+from tests.support.books import Books, applied, column, execute, only_postgresql
 from tests.support.changes import develop
 from tests.support.fields import brand, char, money
 from tests.support.processes import wait_until
@@ -54,6 +61,13 @@ def serve(*releases: Any) -> bool:
         manager.filter(pk=1).update(id=F("id"))
         manager.first()
     return bool(releases)
+
+
+def read(name: str, alias: str = "default") -> None:
+    """Read a column of the books, with a query that no other test has."""
+    # PostgreSQL 18 identifies a query by the name of its table and the positions of its
+    # columns, and would keep the text of an earlier test.
+    execute(f"SELECT {name} FROM shop_book AS reading_{name}", alias)
 
 
 @pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite counts no queries.")
@@ -124,9 +138,9 @@ def test_rollback_waits_for_a_column_that_reverse_sql_drops(
     books.deploy("'a'")
     books.add(m.RunSQL(ADD_NOTE, DROP_NOTE))
     migrate()
-    monkeypatch.setattr("time.sleep", lambda seconds: column("note"))
+    monkeypatch.setattr("time.sleep", lambda seconds: read("note"))
     need_counts()
-    column("note")
+    read("note")
     with pytest.raises(CommandError, match=r"shop_book\.note is still in use"):
         migrate("--undo", "--wait", "0.1")
     assert column("note") == [None]
@@ -204,6 +218,62 @@ def test_quotes_the_part_of_a_long_query_that_has_the_column(
         migrate("--wait", "0.1")
 
 
+@pytest.mark.parametrize(
+    ("operation", "name"),
+    [
+        (m.AlterModelTable("Book", "shop_volume"), Name("shop_book")),
+        (
+            m.AlterField("Book", "title", char(db_column="name")),
+            Name("shop_book", "title"),
+        ),
+    ],
+    ids=["table", "column"],
+)
+def test_migrate_waits_for_a_name_that_is_changed(
+    books: Books, awaited: Names, operation: Any, name: Name
+) -> None:
+    books.deploy()
+    books.add(operation)
+    migrate("--wait", "9")
+    assert awaited == {name}
+
+
+class Clock:
+    """Stands in for the module ``time``. A client runs a query every few seconds."""
+
+    def __init__(self, run_query: Callable[[], object]) -> None:
+        self.run_query = run_query
+        self.seconds = 0.0
+
+    def monotonic(self) -> float:
+        return self.seconds
+
+    def sleep(self, seconds: float) -> None:
+        self.seconds += seconds
+        if self.seconds % (QUIET_SECONDS - 1) == 0:
+            self.run_query()
+
+
+@only_postgresql
+@pytest.mark.parametrize("alias", ["default", "other"], ids=["primary", "replica"])
+def test_wait_goes_on_between_the_queries_of_a_client(
+    books: Books, monkeypatch: pytest.MonkeyPatch, alias: str
+) -> None:
+    """The first query comes after the wait has begun, and only its server counts it."""
+    books.deploy(seldom_read=char())
+    books.add(m.RemoveField("Book", "seldom_read"))
+    need_counts()
+    if alias == "other":
+        execute("DROP EXTENSION pg_stat_statements")
+        execute("CREATE EXTENSION pg_stat_statements", alias)
+        monkeypatch.setitem(connections.settings[alias]["TEST"], "MIRROR", "default")
+    clock = Clock(partial(read, "seldom_read", alias))
+    monkeypatch.setattr("syzygy.planning.waiting.time", clock)
+    with pytest.raises(CommandError, match=r"shop_book\.seldom_read is still in use"):
+        migrate("--wait", str(2 * QUIET_SECONDS))
+    assert applied() == ["0001"]
+
+
 def test_migrate_does_not_wait_without_query_statistics(
     rollout: Rollout, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -261,7 +331,13 @@ def test_migrate_does_not_wait_without_query_statistics(
         ('SELECT COUNT(*) FROM "shop_old"', "shop_old"),
         ('DELETE FROM "shop_old" WHERE "shop_old"."id" IN ($1)', "shop_old"),
         ("LOCK TABLE public.shop_old IN ACCESS SHARE MODE", ""),
+        ("WITH a AS (SELECT b.code FROM shop_book b) TABLE a", "shop_book.code"),
+        (
+            '(SELECT "shop_book"."code" FROM "shop_book") UNION (SELECT $1)',
+            "shop_book.code",
+        ),
         # MySQL's.
+        ("SELECT CODE FROM `shop_book`", "shop_book.code"),
         ("SELECT `shop_book` . `code` FROM `shop_book` LIMIT ?", "shop_book.code"),
         ("SELECT `b` . `code` FROM `shop` . `shop_book` AS `b`", "shop_book.code"),
         ("SELECT COUNT ( * ) AS `code` FROM `shop_book`", ""),

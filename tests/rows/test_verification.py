@@ -304,6 +304,41 @@ def test_conversion_in_three_migrations_is_reverted_with_its_data(
     assert column("code") == ["12"]
 
 
+@both_pipelines
+def test_default_of_the_old_field_does_not_replace_its_data_in_a_rollback(
+    books: Books, first_step: list[str]
+) -> None:
+    books.deploy("'a', '12'", code=char(default="0"))
+    for operation in (ADD, CONVERT, REMOVE):
+        books.add(operation)
+    migrate()
+    migrate("shop", "0001", *first_step)
+    assert column("code") == ["12"]
+
+
+def test_rollback_verifies_in_a_step_of_its_own(books: Books) -> None:
+    """The migration then doesn't read the table while it holds a lock."""
+    books.deploy("'a', '12'", code=char())
+    books.add(ADD, CONVERT, REMOVE)
+    migrate(PRE)
+    plan = migrate("--undo", "--plan", "--format", "json")
+    assert "Verify that shop_book.code contains the data of n" in plan
+
+
+@only_postgresql
+@pytest.mark.parametrize("arguments", [[PRE], ["shop", "0003"]], ids=str)
+def test_rows_are_checked_before_the_first_migration(
+    books: Books, arguments: list[str]
+) -> None:
+    books.deploy("'a', 'XL'", code=char())
+    books.add(m.AddField("Book", "size", IntegerField(null=True)))
+    books.add(ADD, CONVERT)
+    books.add(REMOVE)
+    with pytest.raises(CommandError, match="Row 1 of shop_book"):
+        migrate(*arguments)
+    assert applied() == ["0001"]
+
+
 def test_reverted_conversion_backfills_the_old_field_although_the_new_one_stays(
     books: Books,
 ) -> None:
