@@ -26,7 +26,6 @@ from syzygy.backends import get_backend
 from syzygy.journal.loader import History, Loader
 from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
 from syzygy.journal.tables import Journal
-from syzygy.operations import find_conversions
 from syzygy.planning import waiting
 from syzygy.planning.columns import Name, Names, find_sql_drops, format_names
 from syzygy.stages.description import (
@@ -118,7 +117,7 @@ def find_drops(
     database: Database, history: History, migrations: Sequence[Migration]
 ) -> dict[MigrationKey, Names]:
     """Return the columns and tables with data that each pending migration drops."""
-    collector = _DropCollector(database, migrations)
+    collector = _DropCollector(database)
     state = history.get_state()
     for migration in migrations:
         descriptions = describe(migration.operations, migration.app_label)
@@ -198,15 +197,12 @@ class _DropCollector:
     It ignores those that the same migrations create, because they have no data to keep.
     """
 
-    def __init__(self, database: Database, migrations: Sequence[Migration]) -> None:
+    def __init__(self, database: Database) -> None:
         self.alias = database.connection.alias
         self.drops: dict[MigrationKey, Names] = defaultdict(set)
         # The models and fields that the migrations add, and the old fields of
         # conversions, whose data reverting the conversion restores.
         self.exempt: set[FieldOrModel] = set()
-        for conversion in find_conversions(migrations):
-            for name in conversion.operation.backwards:
-                self.exempt.add(FieldOrModel(conversion.model, name))
 
     def visit(
         self,
@@ -224,14 +220,25 @@ class _DropCollector:
                 drops.update(self._find_names(operation, description.dropped, state))
             elif description.added:
                 self.exempt.add(description.added)
+            elif description.conversion:
+                conversion = description.conversion
+                model = description.app_label, conversion.model_name_lower
+                for name in conversion.backwards:
+                    self.exempt.add(FieldOrModel(model, name))
             elif description.renamed:
-                old, new = description.renamed
-                if old in self.exempt and not old.name:
-                    self.exempt.add(new)
-                else:
-                    # An added field or model may have had this name before.
-                    self.exempt.discard(new)
+                self._rename(*description.renamed)
             operation.state_forwards(description.app_label, state)
+
+    def _rename(self, old: FieldOrModel, new: FieldOrModel) -> None:
+        # The new name may have been that of an exempt field or model, or of a model
+        # with exempt fields.
+        self.exempt = {
+            exempt
+            for exempt in self.exempt
+            if new not in {exempt, FieldOrModel(exempt.model)}
+        }
+        if old in self.exempt and not old.name:
+            self.exempt.add(new)
 
     def _find_names(
         self, operation: Operation, dropped: FieldOrModel, state: ProjectState

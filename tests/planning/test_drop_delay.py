@@ -460,8 +460,15 @@ def test_repeated_drop_now_reverts_no_later_migration(books: Books) -> None:
             m.RenameField("Book", "code", "note"),
             m.RemoveField("Book", "note"),
         ],
+        [
+            m.CreateModel("Note", [("id", BigAutoField(primary_key=True))]),
+            m.AddField("Note", "code", char(null=True)),
+            m.RenameModel("Note", "Draft"),
+            m.RenameModel("Book", "Note"),
+            m.RemoveField("Note", "code"),
+        ],
     ],
-    ids=["model", "name of a new model", "name of a new field"],
+    ids=["model", "name of a new model", "name of a new field", "both names"],
 )
 def test_data_is_held_under_its_new_name(books: Books, operations: list[Any]) -> None:
     *renames, removal = operations
@@ -469,6 +476,28 @@ def test_data_is_held_under_its_new_name(books: Books, operations: list[Any]) ->
     books.add(removal)
     migrate()
     assert applied() == ["0001", "0002"]
+
+
+def test_conversion_of_a_renamed_field_is_not_delayed(books: Books) -> None:
+    books.add(m.RenameField("Book", "code", "old"))
+    books.add(
+        m.AddField("Book", "code", char(null=True)),
+        ConvertFields("Book", {"code": F("old")}, {"old": F("code")}),
+        m.RemoveField("Book", "old"),
+    )
+    migrate()
+    assert (applied(), column("code")) == (["0001", "0002", "0003"], ["abc"])
+
+
+def test_replaced_migration_begins_its_own_delay(books: Books) -> None:
+    books.add(REMOVE_CODE)
+    migrate()
+    let_the_delay_pass()
+    books.project.path("shop", "0002_step").unlink()
+    books.add(REMOVE_CODE)
+    for _ in range(2):
+        migrate()
+    assert (column("code"), get_held()) == (["abc"], [("shop_book", "code")])
 
 
 def create_book(apps: Any, schema_editor: Any) -> None:
