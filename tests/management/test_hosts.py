@@ -318,6 +318,19 @@ def test_plain_command_goes_on_without_the_journal(shop: Books) -> None:
     shop.assert_same_as_django()
 
 
+def test_other_error_in_creating_the_journal_stops_the_command(shop: Books) -> None:
+    def fail() -> None:
+        raise DatabaseError("The disk is full.")
+
+    shop.add(ADD_STOCK)
+    with (
+        before("CREATE TABLE .*syzygy_", fail),
+        pytest.raises(CommandError, match="The disk is full"),
+    ):
+        migrate()
+    assert applied() == ["0001"]
+
+
 @only_postgresql
 def test_missing_journal_allows_no_long_lock(guarded: Books) -> None:
     guarded.add(m.AlterField("Book", "n", IntegerField()))

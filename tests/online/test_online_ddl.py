@@ -599,7 +599,7 @@ def test_shadow_column_of_a_deleted_migration_stays_until_a_target_is_named(
 
 
 @only_postgresql
-def test_shadow_column_stays_if_the_target_is_in_another_app(shop: Project) -> None:
+def test_shadow_column_stays_unless_a_target_in_its_app_is_named(shop: Project) -> None:
     shop.add(
         "shop", "0002_change", [m.AlterField("Order", "number", BigIntegerField())]
     )
@@ -607,6 +607,9 @@ def test_shadow_column_stays_if_the_target_is_in_another_app(shop: Project) -> N
         migrate()
     interrupted = schema()
     migrate("press", "zero")
+    assert schema() == interrupted
+    migrate("--fake")
+    migrate()
     assert schema() == interrupted
 
 
