@@ -67,3 +67,17 @@ def test_killed_command_completes_the_drop(books: Books) -> None:
     definition = "SHOW CREATE TABLE shop_book"
     assert query(definition) == query(definition, "other")
     assert read_status()["temporary"] == []
+
+
+def test_default_stays_if_a_router_excludes_the_table(
+    books: Books, settings: Any
+) -> None:
+    class Router:
+        def allow_migrate(self, db: str, app_label: str, **hints: Any) -> bool:
+            return app_label != "shop"
+
+    pre_deploy(books, ["stock"])
+    definition = query("SHOW CREATE TABLE shop_book")
+    settings.DATABASE_ROUTERS = [Router()]
+    migrate("--wait", "0")
+    assert query("SHOW CREATE TABLE shop_book") == definition
