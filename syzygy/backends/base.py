@@ -179,6 +179,8 @@ class Backend:
     copies_tables = False
     # Whether Django's unique constraints look like unique indexes to its introspection.
     has_unique_constraints_as_indexes = True
+    # Whether a column can become a text column while it has an index.
+    can_index_text = True
     # Whether COALESCE returns a JSON value as text.
     coalesces_json_to_text = False
     # Whether the query statistics list only the queries of the last few seconds.

@@ -3,12 +3,12 @@
 from typing import NamedTuple, TypeAlias
 
 from django.db.migrations.state import ModelState, ProjectState
-from django.db.models import BaseConstraint, Field, Model
+from django.db.models import BaseConstraint, Field, Model, TextField
 
 from syzygy.rows.fields import get_column, get_field
 from syzygy.stages.column_types import can_store
 from syzygy.stages.field_copies import with_options, with_type
-from syzygy.stages.fields import has_constraint
+from syzygy.stages.fields import has_constraint, has_db_index
 from syzygy.stages.restrictions import UniqueSets, get_unique_sets
 from syzygy.utils.states import ModelKey
 
@@ -120,6 +120,21 @@ def get_state_field(state: ProjectState, key: ElementKey) -> Field:
     """Return the field with a key. Raise ``KeyError`` if the state has none."""
     model_state: ModelState = state.models[key.model]
     return model_state.fields[key.field_name]
+
+
+def is_indexed_as_text(
+    state: ProjectState, key: ElementKey, relaxed: Element | None
+) -> bool:
+    """Return whether relaxing a field of ``state`` widens an indexed column to text."""
+    if not isinstance(relaxed, TextField):
+        return False
+    declared = get_state_field(state, key)
+    if can_store(declared, relaxed):
+        return False
+    if has_db_index(declared):
+        return True
+    indexes = state.models[key.model].options["indexes"]
+    return any(key.name in dict(index.fields_orders) for index in indexes)
 
 
 def get_relaxed_field(elements: Elements, key: ElementKey, declared: Field) -> Field:

@@ -17,7 +17,9 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
 from django.db.migrations.exceptions import InvalidMigrationPlan, IrreversibleError
 
+from syzygy.backends import get_backend
 from syzygy.changes import strategies
+from syzygy.changes.elements import is_indexed_as_text
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.changes.strategies.base import PlannedRollout
 from syzygy.constants import Stage
@@ -292,6 +294,7 @@ def check_database(
         refuse_undo_of_other_history(loader, selection.undo)
     refuse_irreversible(selection)
     refuse_losing_temporary_changes(schema, history, selection.schedule)
+    refuse_index_on_text(history, selection.schedule)
 
 
 def refuse_squash_of_unfinished(journal: Journal, loader: Loader) -> None:
@@ -413,6 +416,27 @@ def refuse_losing_temporary_changes(
             "constraints and defaults of that table are restored. Nothing was undone. "
             f'Run "{command}" first, and then this command again.'
         )
+
+
+def refuse_index_on_text(history: History, schedule: Schedule) -> None:
+    """Refuse to postpone a change to a ``TextField`` whose column keeps an index."""
+    connection = history.connection
+    if schedule.is_backward or not schedule.postponed:
+        return
+    if get_backend(connection).can_index_text:
+        return
+    models = history.get_state(schedule.migration_plan)
+    elements = strategies.relax(schedule.postponed, models, connection)
+    for key, element in elements.items():
+        if is_indexed_as_text(models, key, element):
+            raise CommandError(
+                f"A postponed migration makes {key.app_label}.{key.model_name}."
+                f"{key.name} a TextField, which the new release needs. But the column "
+                "has an index until then, and MySQL can't index a text column. Nothing "
+                "was applied.\n"
+                "Remove the index in a migration of its own before that one, with "
+                "stage = Stage.PRE_DEPLOY. The old release then runs without the index."
+            )
 
 
 # A database that releases use, in "migrate --pre-deploy".

@@ -10,10 +10,16 @@ from functools import partial
 
 from django.db.migrations import AlterField, Migration, RemoveField
 from django.db.migrations.state import ProjectState
-from django.db.models import Field, TextField
+from django.db.models import Field
 
 from syzygy.changes import strategies
-from syzygy.changes.elements import ElementKey, Elements, field_key, get_state_field
+from syzygy.changes.elements import (
+    ElementKey,
+    Elements,
+    field_key,
+    get_state_field,
+    is_indexed_as_text,
+)
 from syzygy.changes.recording import with_origins
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.changes.strategies.adapter import Adapter
@@ -29,7 +35,7 @@ from syzygy.planning.migration_steps import make_alteration, make_fake_step
 from syzygy.planning.selection import Selection
 from syzygy.stages.column_types import can_store, get_kind
 from syzygy.stages.description import describe
-from syzygy.stages.fields import find_field, has_db_index
+from syzygy.stages.fields import find_field
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_first_part_key, get_graph_key, get_key
 from syzygy.steps.database import Database
@@ -196,8 +202,7 @@ class Reverter:
                 continue
             if can_store(get_state_field(state, key), relaxed):
                 continue
-            is_unindexable = isinstance(relaxed, TextField) and not indexes_text
-            blocks_index = is_unindexable and _is_indexed(state, key)
+            blocks_index = not indexes_text and is_indexed_as_text(state, key, relaxed)
             if blocks_index or key.model in models_with_generated:
                 keys.append(key)
         return keys
@@ -275,13 +280,3 @@ def _find_removed_fields(migration: Migration) -> set[ElementKey]:
             model = (migration.app_label, operation.model_name_lower)
             removed.add(field_key(model, operation.name))
     return removed
-
-
-def _is_indexed(state: ProjectState, key: ElementKey) -> bool:
-    """Return whether a field has ``db_index``, or is in one of ``Meta.indexes``."""
-    if has_db_index(get_state_field(state, key)):
-        return True
-    for index in state.models[key.model].options["indexes"]:
-        if key.name in dict(index.fields_orders):
-            return True
-    return False

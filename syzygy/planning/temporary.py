@@ -20,6 +20,7 @@ from syzygy.changes.elements import (
     ElementKey,
     Elements,
     get_state_field,
+    is_indexed_as_text,
     keep_temporary_changes,
 )
 from syzygy.changes.schema import AppOperation, TransitionalSchema
@@ -158,7 +159,12 @@ def relax(
     models = schema.models
     needed_elements = strategies.relax(postponed, models, database.connection)
     target_elements = _with_existing_changes(schema, needed_elements)
+    can_index_text = database.backend.can_index_text
     for key, element in target_elements.items():
+        if not can_index_text and is_indexed_as_text(models, key, element):
+            # Either a migration of this command is about to drop the index, or this is
+            # a rollback. See refuse_index_on_text() for the other cases.
+            continue
         for app_operation in schema.compare({key: element}):
             owner = _find_owner(
                 database, postponed, models, key=key, needed=needed_elements[key]

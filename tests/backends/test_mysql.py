@@ -366,3 +366,28 @@ def test_old_release_gets_random_uuids_in_a_new_unique_field(guarded: Books) -> 
         assert text in {token.hex, str(token)}  # Django writes lowercase digits.
     migrate_as_planned(verbosity=0)
     assert query(select_tokens) == stored
+
+
+@pytest.mark.parametrize("has_db_index", [True, False], ids=["db_index", "Meta"])
+def test_indexed_column_becomes_text_in_a_postponed_migration(
+    books: Books, has_db_index: bool
+) -> None:
+    indexes = [] if has_db_index else [Index(fields=["code"], name="by_code")]
+    code = char(null=True, db_index=has_db_index)
+    books.deploy("'a', 'x'", options={"indexes": indexes}, code=code)
+    removals = [m.RemoveIndex("Book", index.name) for index in indexes]
+    to_text = m.AlterField("Book", "code", TextField())
+    books.add(ADD_STOCK)
+    books.add(*removals, to_text)
+    if not is_mariadb():
+        with pytest.raises(CommandError, match="MySQL can't index a text column"):
+            migrate(PRE)
+        assert applied() == ["0001"]
+        books.correct(*removals, m.AlterField("Book", "code", char(null=True)))
+        books.declare_pre_deploy("shop", "0003_step")
+        books.add(to_text)
+    migrate(PRE)
+    execute("UPDATE shop_book SET code = repeat('x', 99)")
+    execute("UPDATE shop_book SET code = 'x'")
+    migrate()
+    books.assert_same_as_django()

@@ -144,7 +144,12 @@ class MySQLBackend(Backend):
         """Whether the server is MariaDB."""
         return server.is_mariadb(self.connection)
 
-    # In the base class, the next two are writable attributes. Nothing assigns to them.
+    # In the base class, the next three are attributes. Nothing assigns to them.
+    @property
+    def can_index_text(self) -> bool:  # type: ignore[override]
+        # MariaDB shortens the index to a prefix of the column.
+        return self.is_mariadb
+
     @property
     def always_waits_for_rows(self) -> bool:  # type: ignore[override]
         # MySQL's shortest lock timeout is a second, and MariaDB's is 0.
