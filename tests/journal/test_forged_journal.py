@@ -13,10 +13,12 @@ from django.core.management import CommandError, call_command
 from django.db import connection, models
 from django.db import migrations as m
 from django.db.migrations.recorder import MigrationRecorder
+from django.utils import timezone
 
 from syzygy.changes.translation import build_type
 from syzygy.journal.records import Kind
 from syzygy.journal.tables import Journal
+from syzygy.journal.validation import find_invalid_in_entry, find_invalid_in_rollout
 from tests.settings import VENDOR
 from tests.support.books import (
     Books,
@@ -29,6 +31,7 @@ from tests.support.books import (
     read_status,
 )
 from tests.support.fields import char
+from tests.support.planned import recording_ddl
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
@@ -265,6 +268,61 @@ def test_malformed_entry_is_refused(shop: Books, case: str) -> None:
     assert_refused_until_deleted()
 
 
+LINE = "a\nDROP TABLE shop_book;"
+SQL_AS_SIZE = {"type": "CharField", "max_length": "9); DROP TABLE x; --"}
+
+
+@pytest.mark.parametrize(
+    ("kind", "invalid", "value"),
+    [
+        (Kind.HELD_DROP, "app", LINE),
+        (Kind.HELD_DROP, "table_name", LINE),
+        (Kind.HELD_DROP, "column_name", LINE),
+        (Kind.UNFINISHED_STATEMENT, "table_name", "shop_book"),
+        (Kind.DROPPED_UNIQUE_TOGETHER, "column_name", 'a, b`"; DROP TABLE "`c'),
+        (Kind.PREBUILT_INDEX, "definition", {"name": LINE}),
+        (
+            Kind.WIDENED_COLUMN,
+            "definition",
+            {"type": "ArrayField", "base_field": SQL_AS_SIZE},
+        ),
+    ],
+)
+def test_no_value_of_an_entry_can_carry_sql(
+    kind: Kind, invalid: str, value: object
+) -> None:
+    row = {
+        "app": "shop",
+        "migration": "0001_step",
+        "kind": kind.value,
+        "table_name": "shop_book",
+        "column_name": "syzygy_ahead_1",
+        "definition": DEFINITIONS.get(kind, {}),
+        "status": "done",
+        "since": timezone.now(),
+        "version": 1,
+        invalid: value,
+    }
+    assert find_invalid_in_entry(row, connection.ops.quote_name) == invalid
+
+
+@pytest.mark.parametrize(
+    "forged", [{"app": LINE}, {"name": LINE}, {"operations": [LINE]}]
+)
+def test_no_name_in_a_rollout_can_add_a_line(forged: dict[str, object]) -> None:
+    migration = {
+        "app": "shop",
+        "name": "0002_step",
+        "stage": None,
+        "faked": False,
+        "first_part": [0],
+        "operations": ["AddField"],
+    }
+    row = {"status": "expanded", "began": timezone.now(), "ended": None, "version": 1}
+    assert find_invalid_in_rollout({**row, "migrations": [migration]}) is None
+    assert find_invalid_in_rollout({**row, "migrations": [migration | forged]})
+
+
 @pytest.mark.parametrize(
     "assignment",
     [
@@ -312,6 +370,20 @@ def test_index_that_replaces_a_unique_constraint_stays(shop: Books) -> None:
     forge(Kind.DROPPED_UNIQUE, "isbn")
     migrate()
     assert any("by_hand_index" in line for line in schema())
+
+
+@only_servers
+def test_foreign_key_stays_when_a_temporary_default_is_dropped(books: Books) -> None:
+    """The server would check all rows to add the key again."""
+    books.deploy("'a'")
+    sequel = models.ForeignKey("shop.Book", models.CASCADE, default=1)
+    books.add(m.AddField("Book", "sequel", sequel))
+    migrate(PRE)
+    with recording_ddl() as statements:
+        migrate()
+    [statement] = statements
+    assert "DEFAULT" in statement
+    books.assert_same_as_django()
 
 
 def test_no_column_of_a_model_is_recommended_for_a_drop(shop: Books) -> None:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from io import StringIO
 from pathlib import Path
 from typing import Any
@@ -15,8 +16,11 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import F, Index, IntegerField
 from django.db.models.signals import post_migrate
 
+from syzygy.journal.loader import History
+from syzygy.journal.lock import claim
 from syzygy.operations import Backfill, ConvertFields
 from syzygy.signals import post_step, pre_step
+from syzygy.stages.split import get_first_part_key
 from tests.settings import DATABASES, VENDOR
 from tests.support.books import (
     Books,
@@ -63,6 +67,21 @@ def read_everything() -> list[object]:
     return [schema(), *(query(f"SELECT * FROM {name} ORDER BY id") for name in tables)]
 
 
+@contextmanager
+def after_step(words: str, act: Callable[[], None]) -> Iterator[None]:
+    """Call ``act`` after each step whose description has these words."""
+
+    def receive(description: str, **arguments: Any) -> None:
+        if words in description:
+            act()
+
+    post_step.connect(receive)
+    try:
+        yield
+    finally:
+        post_step.disconnect(receive)
+
+
 def test_migration_that_another_process_has_applied_does_not_run_again(
     books: Books,
 ) -> None:
@@ -103,6 +122,51 @@ def test_nothing_changes_after_the_step_that_loses_the_lock(
     assert snapshots == [read_everything()]
     migrate()
     assert column("n") == [1, 1]
+
+
+def send_mail(*arguments: object) -> None:
+    pytest.fail("No rollback can revert this.")
+
+
+def test_python_code_does_not_begin_without_the_lock(books: Books) -> None:
+    books.add(ADD_STOCK)
+    books.add(m.RunPython(send_mail))
+    with after_step("Add field", lose_locks), pytest.raises(CommandError, match=LOST):
+        migrate()
+
+
+def test_migration_that_another_process_has_reverted_does_not_run_again(
+    books: Books,
+) -> None:
+    books.add(m.RunSQL(m.RunSQL.noop, "UPDATE shop_book SET n = 1"))
+    books.add(ADD_STOCK)
+    migrate()
+
+    def record() -> None:
+        MigrationRecorder(connection).record_unapplied("shop", "0002_step")
+
+    with (
+        after_step("stock", record),
+        pytest.raises(CommandError, match="Another process has reverted"),
+    ):
+        migrate("shop", "0001")
+    assert column("n") == [None, None]
+
+
+def test_squashed_migration_is_not_applied_after_one_that_it_replaces() -> None:
+    squashed = m.Migration("0001_squashed", "shop")
+    squashed.replaces = [("shop", "0001_step"), ("shop", "0002_step")]
+    with pytest.raises(CommandError, match="Another process has applied"):
+        claim(History(connection).recorder, squashed, is_applied=False)
+
+
+def test_first_part_is_not_applied_twice() -> None:
+    recorder = History(connection).recorder
+    key = "shop", "0002_step"
+    recorder.journal.set_first_part(key, {0: "AddField"})
+    app_label, name = get_first_part_key(key)
+    with pytest.raises(CommandError, match="Another process has applied"):
+        claim(recorder, m.Migration(name, app_label), is_applied=False)
 
 
 @only_postgresql
