@@ -23,6 +23,8 @@ from django.db.models import (
     TextField,
 )
 
+from syzygy.backends import get_backend
+from syzygy.backends.errors import is_interruption
 from syzygy.operations import ConvertFields
 from tests.support.books import (
     Books,
@@ -42,6 +44,7 @@ from tests.support.schema import schema
 PRE = "--pre-deploy"
 REMOVE_N = m.RemoveField("Book", "n")
 DROP_N = "ALTER TABLE .shop_book. DROP COLUMN .n."
+FAIL = "INSERT INTO missing VALUES (1)"
 FIND_INVALID = "SELECT indexrelid::regclass FROM pg_index WHERE NOT indisvalid"
 CANCEL_WAITING_BUILD = """
     SELECT pg_cancel_backend(pid) FROM pg_stat_progress_create_index
@@ -101,6 +104,56 @@ def test_rollback_does_not_complete_a_drop(books: Books, rollback: list[str]) ->
     migrate(*rollback)
     assert column("n") == [7]
     assert schema() == schema("other")
+
+
+@only_mysql
+@pytest.mark.parametrize(
+    "operations",
+    [
+        [REMOVE_N, m.RunSQL(FAIL, "")],
+        [m.RunSQL(["ALTER TABLE shop_book DROP n", FAIL], "")],
+    ],
+    ids=["operation", "script"],
+)
+def test_rollback_does_not_overlook_a_finished_drop(
+    books: Books, operations: list[Any]
+) -> None:
+    books.deploy("'a', 7", n=IntegerField(null=True))
+    books.add(*operations)
+    with pytest.raises(CommandError, match="missing"):
+        migrate()
+    with pytest.raises(CommandError, match="doesn't complete that drop") as caught:
+        migrate("shop", "0001")
+    assert "DELETE" not in str(caught.value)  # The column is gone.
+
+
+@only_mysql
+def test_deployment_does_not_overlook_an_interrupted_rollback(books: Books) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "n", IntegerField(null=True)))
+    migrate()
+    execute("UPDATE shop_book SET n = 7")
+    with killed_before(DROP_N):
+        migrate("shop", "0001")
+    with pytest.raises(CommandError, match="doesn't complete that drop"):
+        migrate()
+    assert column("n") == [7]
+
+
+@only_mysql
+def test_newer_release_does_not_complete_a_drop_before_its_rollout(
+    books: Books,
+) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "sequel", refer("shop.Book", null=True)))
+    migrate()
+    execute("UPDATE shop_book SET sequel_id = 1")
+    books.add(m.RemoveField("Book", "sequel"))
+    # Django has dropped the foreign key by then.
+    with killed_before("ALTER TABLE .shop_book. DROP COLUMN"):
+        migrate()
+    migrate(PRE)
+    assert column("sequel_id") == [1]
 
 
 @only_mysql
@@ -257,3 +310,21 @@ def test_interrupted_prebuilding_does_not_lead_to_a_rewrite(
     migrate()
     assert query(file_of_table) == original_file
     books.assert_same_as_django()
+
+
+@pytest.mark.parametrize("code", [1317, 1927, 1969, 3024, 2006, 2013])
+def test_cancelled_statement_of_mysql_is_not_optional(code: int) -> None:
+    with pytest.raises(OperationalError), get_backend(connection).optional():
+        raise OperationalError(code, "The statement has not finished.")
+
+
+@pytest.mark.parametrize("code", [1317, 2013, 1205, 1213])
+def test_error_of_mysql_that_may_pass_is_an_interruption(code: int) -> None:
+    assert is_interruption(OperationalError(code, "The statement has not finished."))
+
+
+def test_lost_connection_without_a_code_is_not_optional() -> None:
+    error = OperationalError("The server has closed the connection.")
+    assert is_interruption(error)
+    with pytest.raises(OperationalError), get_backend(connection).optional():
+        raise error

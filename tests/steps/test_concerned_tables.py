@@ -10,8 +10,16 @@ from django.core.checks import run_checks
 from django.core.management import CommandError
 from django.db import connection, connections, models
 from django.db import migrations as m
+from django.db.migrations.loader import MigrationLoader
 from django.test.utils import CaptureQueriesContext
 
+from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
+from syzygy.journal.tables import Journal
+from syzygy.steps.concerned_tables import (
+    has_change_of_large_table,
+    may_concern_large_table,
+)
+from syzygy.steps.database import Database
 from tests.support.books import (
     Books,
     applied,
@@ -144,6 +152,75 @@ def test_long_lock_on_a_table_that_the_command_has_filled_is_refused(
     with pytest.raises(CommandError, match="shop_book is locked"):
         migrate()
     assert applied() == ["0001", "0002", "0003"]
+
+
+REVIEW = "book", models.ForeignKey("shop.Review", models.CASCADE)
+UNMANAGED = m.AlterModelOptions("Review", {"managed": False})
+BEST = m.AddField("Book", "best", REVIEW[1])
+RELATED = m.AddField(
+    "Book", "related", models.ManyToManyField("shop.Book", db_table="shop_review")
+)
+# The last operation of each reaches the table of the reviews.
+INDIRECT: dict[str, list[Any]] = {
+    "reverse SQL": [m.RunSQL("", "CREATE INDEX i ON shop_review (id)")],
+    "table of a new model": [m.CreateModel("Note", [KEY], {"db_table": "shop_review"})],
+    "key of a new model": [m.CreateModel("Note", [KEY, REVIEW])],
+    "new name": [m.AlterModelTable("Book", "shop_review")],
+    "managed again": [UNMANAGED, m.AlterModelOptions("Review", {})],
+    "removed key": [BEST, m.RemoveField("Book", "best")],
+    "key of a deleted model": [BEST, m.DeleteModel("Book")],
+    "join table": [RELATED],
+}
+
+
+@pytest.fixture
+def large_reviews(shop: Books) -> Database:
+    """Provide a database in which only the table of the reviews is large."""
+    database = Database(Journal(connection))
+    shop.monkeypatch.setattr(
+        database.backend, "is_large", lambda table: table == "shop_review"
+    )
+    return database
+
+
+@only_servers
+def test_table_that_is_reached_indirectly_is_measured(large_reviews: Database) -> None:
+    for case, (*earlier, last) in INDIRECT.items():
+        state = MigrationLoader(None).project_state()
+        for operation in earlier:
+            operation.state_forwards("shop", state)
+        migration = m.Migration("0003_step", "shop")
+        migration.operations = [last]
+        assert may_concern_large_table(large_reviews, [migration], state), case
+
+
+@only_servers
+def test_table_that_a_temporary_change_reaches_is_measured(
+    large_reviews: Database,
+) -> None:
+    state = MigrationLoader(None).project_state()
+    BEST.state_forwards("shop", state)
+    journal = large_reviews.journal
+    for kind, table, name, definition in [
+        (Kind.DROPPED_NOT_NULL, "shop_review", "id", {}),
+        (Kind.DROPPED_FOREIGN_KEY, "shop_book", "best_id", {}),
+        (Kind.WIDENED_COLUMN, "shop_book", "id", {"type": "BigIntegerField"}),
+        (Kind.UNFINISHED_STATEMENT, "", "apply shop.0003_step", {}),
+    ]:
+        key = EntryKey(kind, table, name)
+        entry = Entry(key, ("shop", "0003_step"), definition, EntryStatus.DONE)
+        entry = journal.add_entry(entry)
+        assert has_change_of_large_table(large_reviews, state), kind
+        journal.delete_entry(entry)
+
+
+@only_servers
+def test_table_that_the_plan_renames_keeps_its_size(shop: Books, settings: Any) -> None:
+    shop.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 0
+    database = Database(Journal(connection))
+    database.forecast.renamed_tables["reviews"] = "shop_review"
+    assert database.exceeds_lock_limit("reviews")
 
 
 # Other aliases.

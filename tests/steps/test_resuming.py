@@ -22,6 +22,12 @@ from django.db.models import (
     UUIDField,
 )
 
+from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
+from syzygy.journal.tables import Journal
+from syzygy.steps.database import Database
+from syzygy.steps.resume.interrupted import complete
+from syzygy.steps.resume.progress import find_unfinished
+from syzygy.steps.step import Step
 from tests.support.books import (
     Books,
     applied,
@@ -61,14 +67,14 @@ def allow_null(**options: Any) -> Operation:
     return m.AlterField("Book", "sequel", field)
 
 
-def create_link(length: int, indexed: str) -> Operation:
+def create_link(length: int, indexed: str, condition: Q | None = None) -> Operation:
     """Return an operation whose second statement fails for a long indexed field."""
     fields = [
         ("id", BigAutoField(primary_key=True)),
         ("kind", char(10)),
         ("url", char(length)),
     ]
-    index = Index(fields=["id", indexed], name="by_field")
+    index = Index(fields=["id", indexed], name="by_field", condition=condition)
     return m.CreateModel("Link", fields, {"indexes": [index]})
 
 
@@ -120,6 +126,17 @@ def replaying_entry() -> Iterator[None]:
         cursor.execute(f"INSERT INTO {ENTRIES} VALUES %s", [row])
 
 
+def add_earlier_migration(books: Books) -> None:
+    """Write a migration that changes rows, and runs before the interrupted one."""
+    books.project.add(
+        "shop",
+        "0001_other",
+        [m.RunSQL(UPDATE)],
+        dependencies=[("shop", "0001_step")],
+        run_before=[("shop", "0002_step")],
+    )
+
+
 def assert_finished(books: Books) -> None:
     books.assert_same_as_django()
     assert not query(f"SELECT kind FROM {ENTRIES}")
@@ -169,14 +186,7 @@ def test_edit_of_what_has_run_is_refused(books: Books, edited: list[Any]) -> Non
     books.add(ADD_A, ADD_B, FAILING)
     fail(PRE)
     books.correct(*edited)
-    # This migration would run first.
-    books.project.add(
-        "shop",
-        "0001_other",
-        [m.RunSQL(UPDATE)],
-        dependencies=[("shop", "0001_step")],
-        run_before=[("shop", "0002_step")],
-    )
+    add_earlier_migration(books)
     message = refuse(PRE)
     assert "ADD COLUMN `a` varchar(10)" in message
     assert "ADD COLUMN `b`" in message
@@ -245,6 +255,78 @@ def test_correction_of_a_script(books: Books, is_nested: bool) -> None:
         assert "the first 2 statements of the file's own SQL" in refuse()
     books.correct(script(UPDATE, ADD_X, UPDATE))
     migrate()
+    assert_finished(books)
+
+
+@pytest.mark.parametrize(
+    "edited", [[], [ADD_A], [m.RunSQL(ADD_X)]], ids=["removed", "replaced", "edited"]
+)
+def test_script_that_has_run_in_part_has_to_stay(
+    books: Books, edited: list[Any]
+) -> None:
+    books.add(ADD_B, m.RunSQL([UPDATE, FAIL]))
+    fail()
+    books.correct(ADD_B, *edited)
+    add_earlier_migration(books)
+    assert "the first 1 statement of the file's own SQL" in refuse()
+
+
+def test_operation_whose_first_part_has_run_is_not_edited(books: Books) -> None:
+    # The column is added empty, and becomes unique in a later part.
+    books.add(m.AddField("Book", "token", UUIDField(default=uuid.uuid4, unique=True)))
+    cancel_at("ALTER TABLE .shop_book. (?!ADD COLUMN)")
+    books.correct(
+        m.AddField("Book", "token", char(99, default=uuid.uuid4, unique=True))
+    )
+    assert "restore that part of the file" in refuse()
+
+
+def test_statements_after_a_rename_are_not_written_again(books: Books) -> None:
+    books.add(ADD_B)
+    books.add(m.AlterField("Book", "b", char(20, null=True, db_column="c")))
+    cancel_at("ALTER TABLE .shop_book. MODIFY")
+    books.correct(m.AlterField("Book", "b", char(30, null=True, db_column="c")))
+    assert "restore that operation in the file" in refuse()
+
+
+def test_edited_operation_whose_sql_cannot_be_written_is_refused(books: Books) -> None:
+    books.add(create_link(200, "url"))
+    cancel_at("CREATE INDEX")
+    books.correct(create_link(200, "url", condition=Q(id="no number")))
+    assert "restore that operation in the file" in refuse()
+
+
+@pytest.mark.parametrize("statement", [UPDATE, ADD_X], ids=["rows", "table"])
+def test_statement_runs_once_if_the_command_is_killed_after_it(
+    books: Books, statement: str
+) -> None:
+    books.add(m.RunSQL([statement]))
+
+    def kill_afterwards(run: Any, sql: str, *args: Any) -> Any:
+        result = run(sql, *args)
+        if sql == statement:
+            raise SystemExit
+        return result
+
+    with connection.execute_wrapper(kill_afterwards), pytest.raises(SystemExit):
+        migrate()
+    connection.close()
+    migrate()
+    assert_finished(books)
+
+
+def test_stored_statement_takes_no_long_lock(books: Books, settings: Any) -> None:
+    books.add(allow_null())
+    cancel_at("ALTER TABLE .shop_book. ADD CONSTRAINT")
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 1
+    database = Database(Journal(connection))
+    [point] = find_unfinished(database.journal)
+    step = next(complete(database, point))
+    assert isinstance(step, Step)
+    with pytest.raises(OperationalError, match="would block writes"):
+        step.run()
+    migrate("--allow-long-locks")
     assert_finished(books)
 
 
@@ -371,6 +453,31 @@ def test_custom_operation_runs_as_written_and_is_resumed(books: Books) -> None:
     assert_finished(books)
 
 
+class Send(Operation):
+    """Sends statements through the editor."""
+
+    def __init__(self, statements: list[str]) -> None:
+        self.statements = statements
+
+    def state_forwards(self, *arguments: Any) -> None:
+        pass
+
+    def database_forwards(self, app_label: str, editor: Any, *states: Any) -> None:
+        for statement in self.statements:
+            editor.execute(statement)
+
+
+def test_statements_that_a_custom_operation_has_sent_have_to_stay(books: Books) -> None:
+    books.add(Send([UPDATE, ADD_X, FAIL]))
+    fail()
+    for edited in (["DO 1", UPDATE], [UPDATE, "DO 1", UPDATE], [UPDATE], []):
+        books.correct(Send(edited))
+        assert "the first 2 statements of the file's own SQL" in refuse()
+    books.correct(Send([UPDATE, ADD_X]))
+    migrate()
+    assert_finished(books)
+
+
 def test_another_process_recognizes_the_operations(books: Books) -> None:
     books.add(
         m.AddField("Book", "token", UUIDField(default=uuid.uuid4, null=True)),
@@ -480,6 +587,16 @@ def test_forged_progress_is_refused(books: Books, change: dict[str, Any]) -> Non
     assert_finished(books)
 
 
+def test_progress_that_is_damaged_during_the_command_is_refused(books: Books) -> None:
+    key = EntryKey(Kind.UNFINISHED_STATEMENT, "", "apply shop.0003_step")
+    entry = Entry(key, ("shop", "0003_step"), {"log": "x"}, EntryStatus.DONE)
+    books.add(ADD_B)
+    books.add(m.RunSQL(UPDATE))
+    with before("ALTER TABLE", lambda: Journal(connection).add_entry(entry)):
+        assert "damaged or forged" in fail()
+    assert column("title") == ["a"]
+
+
 @pytest.mark.parametrize(
     "name",
     ["apply shop.0009_other", "unapply shop.0001_step", "alter a temporary change"],
@@ -491,6 +608,19 @@ def test_signature_is_valid_only_for_its_migration(books: Books, name: str) -> N
     with suppress(CommandError):
         migrate("shop", "0001")
     assert not any("by_field" in line for line in schema())
+
+
+def test_entry_with_another_owner_is_not_signed_again_with_its_sql(
+    books: Books,
+) -> None:
+    """The file of the owner decides whether the statements may take a long lock."""
+    books.add(create_link(200, "url"))
+    cancel_at("CREATE INDEX")
+    execute(f"UPDATE {ENTRIES} SET migration = '0001_step' WHERE {UNFINISHED}")
+    [point] = find_unfinished(Journal(connection))
+    assert point.progress.current.remaining
+    point.take_over()
+    assert point.progress.current.remaining == []
 
 
 @pytest.mark.parametrize("is_reverted", [False, True])
