@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import connection
+from django.db import OperationalError, connection
 from django.db import migrations as m
 from django.db.backends.signals import connection_created
 from django.db.models import (
@@ -26,6 +26,14 @@ from django.db.models import (
     UUIDField,
 )
 
+from syzygy.backends import get_backend
+from syzygy.backends.base import FilePosition
+from syzygy.backends.errors import CannotProbe
+from syzygy.backends.forecast import Forecast
+from syzygy.backends.mysql.offline import runs_online
+from syzygy.backends.mysql.probe import Prober
+from syzygy.backends.statements import Statement
+from syzygy.utils.sql.locks import Work
 from tests.support.books import (
     Books,
     applied,
@@ -37,7 +45,9 @@ from tests.support.books import (
 )
 from tests.support.fields import char
 from tests.support.logins import as_user
+from tests.support.moments import before, client
 from tests.support.planned import Step, migrate_as_planned, read_plan, recording_ddl
+from tests.support.schema import schema
 
 pytestmark = only_mysql
 
@@ -139,13 +149,137 @@ def test_probe_waits_for_no_client_and_runs_no_sql_on_other_tables(
         )
     )
     tables = connection.introspection.table_names()
-    with closing(connection.copy()) as client, client.cursor() as cursor:
+    with closing(connection.copy()) as other, other.cursor() as cursor:
         cursor.execute("BEGIN")
         cursor.execute("UPDATE shop_book SET n = 2")
         relation, rename, _ = plan_migrations()
     assert not relation["assumption"]
     assert "may affect more than the copy" in rename["assumption"]
     assert connection.introspection.table_names() == tables
+
+
+def test_probe_copies_only_what_concerns_no_other_table(large: Books) -> None:
+    execute("CREATE TABLE logs (n int) ENGINE = MyISAM")
+    execute("CREATE VIEW report AS SELECT n FROM shop_book")
+    prober = Prober(get_backend(connection))
+    for sql, reason in [
+        ("ALTER TABLE shop_book ADD x bigint REFERENCES shop_book (id)", "may affect"),
+        ("ALTER TABLE logs ADD x int", "isn't InnoDB"),
+        ("ALTER TABLE report ADD x int", "isn't an ordinary table"),
+    ]:
+        with pytest.raises(CannotProbe, match=reason):
+            prober.probe(Statement(sql), Forecast())
+
+
+def test_probe_knows_what_the_plan_does_after_it_renames_a_table(large: Books) -> None:
+    forecast = Forecast(renamed_tables={"books": "shop_book"})
+    forecast.add(Statement("ALTER TABLE books MODIFY n bigint"))
+    statement = Statement("ALTER TABLE books MODIFY n integer")
+    [access] = get_backend(connection).analyze(statement, forecast)
+    assert access.work is Work.REWRITE
+
+
+def test_probe_leaves_the_copy_of_another_process_alone(large: Books) -> None:
+    large.add(ADD_STOCK)
+    large.monkeypatch.setattr("syzygy.backends.mysql.probe._LOCK_TIMEOUT_SECONDS", 0)
+    execute(f"CREATE TABLE {COPY} (n int)")
+    execute("DO GET_LOCK(CONCAT('syzygy?', SHA2(DATABASE(), 224)), 0)")
+    [step] = plan_migrations()
+    assert "another process has been using" in step["assumption"]
+    assert COPY in connection.introspection.table_names()
+
+
+def cancel() -> None:
+    raise OperationalError(1317, "Query execution was interrupted")
+
+
+def test_cancelled_statement_is_not_tried_with_another_algorithm(
+    guarded: Books,
+) -> None:
+    guarded.add(ADD_STOCK)
+    expected = schema()
+    with (
+        before("ALTER TABLE .shop_book.*ALGORITHM=INSTANT", cancel),
+        pytest.raises(CommandError, match="interrupted"),
+    ):
+        migrate()
+    assert schema() == expected
+
+
+def test_cancelled_probe_stops_the_command(large: Books) -> None:
+    prober = Prober(get_backend(connection))
+    with before("SHOW CREATE TABLE", cancel), pytest.raises(OperationalError):
+        prober.probe(Statement("ALTER TABLE shop_book ADD x int"), Forecast())
+
+
+def test_sql_that_may_copy_its_table_is_not_accepted_by_its_text(large: Books) -> None:
+    execute("CREATE TABLE logs (n int) ENGINE = MyISAM")
+    execute("ALTER TABLE shop_book ADD code varchar(20) COLLATE latin1_bin")
+    backend = get_backend(connection)
+    accepted = Statement("ALTER TABLE shop_book MODIFY n integer NOT NULL")
+    assert runs_online(backend, accepted, Forecast())
+    for sql in [
+        "CREATE INDEX i ON logs (n)",
+        "CREATE INDEX i ON shop_book (n) ALGORITHM=COPY",
+        "ALTER TABLE shop_book ADD COLUMN x int AS (n + 1) STORED",
+        "ALTER TABLE shop_book ADD COLUMN x int CHECK (x > 0)",
+        "ALTER TABLE shop_book ADD COLUMN x text DEFAULT ('x')",
+        "ALTER TABLE shop_book ADD COLUMN x int, ADD FOREIGN KEY (x) REFERENCES a (b)",
+        "ALTER TABLE shop_book CONVERT TO CHARACTER SET latin1",
+        "ALTER TABLE shop_book MODIFY n bigint",
+        "ALTER TABLE shop_book MODIFY title varchar(300) NOT NULL",
+        "ALTER TABLE shop_book MODIFY title varchar(5) NOT NULL",
+        "ALTER TABLE shop_book MODIFY code varchar(20)",
+    ]:
+        assert not runs_online(backend, Statement(sql), Forecast()), sql
+
+
+def test_size_of_a_table_that_has_grown_is_not_from_a_cache(books: Books) -> None:
+    books.deploy("'a', ''", note=TextField())
+    backend = get_backend(connection)
+    assert not backend.is_large("shop_book")
+    execute("UPDATE shop_book SET note = repeat('x', 2000000)")
+    # InnoDB measures a rebuilt table at once. ANALYZE would also refresh the cache.
+    execute("ALTER TABLE shop_book FORCE")
+    assert backend.is_large("shop_book")
+
+
+def test_locks_of_another_session_are_not_granted(database: None) -> None:
+    with client() as other:
+        backends = get_backend(other.db), get_backend(connection)
+        migration_locks = [backend.attempt_migration_lock() for backend in backends]
+        work_locks = [backend.attempt_work_locks(["a"]) for backend in backends]
+        for first, second in (migration_locks, work_locks):
+            with closing(first), closing(second):
+                assert (next(first), next(second)) == (True, False)
+
+
+def test_replica_that_is_running_but_behind_has_not_replayed(
+    database: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replica = get_backend(connection)
+    # SOURCE_POS_WAIT() returns this after its timeout.
+    monkeypatch.setattr(replica, "query_value", lambda *arguments: -1)
+    assert not replica.has_replayed(FilePosition("binlog.000001", 4))
+
+
+def test_values_that_differ_only_in_case_are_different(database: None) -> None:
+    backend = get_backend(connection)
+    is_stored = backend.get_is_stored_sql("'a'", "'A'", "'A'", is_text=True)
+    is_same = backend.sql_is_same.format("'a'", "'A'")
+    assert query(f"SELECT 'a' = 'A', {is_stored}, {is_same}") == [(1, 0, 0)]
+
+
+def test_relaxed_column_keeps_its_automatic_timestamp(books: Books) -> None:
+    books.deploy(changed=DateTimeField(unique=True))
+    books.execute_in_both(
+        "ALTER TABLE shop_book MODIFY changed datetime(6) NOT NULL "
+        "ON UPDATE CURRENT_TIMESTAMP(6)"
+    )
+    books.add(m.RemoveField("Book", "changed"))
+    migrate(PRE)
+    migrate("--undo")
+    assert "ON UPDATE" in str(schema())
 
 
 def test_two_processes_plan_at_once_and_drop_a_leftover_copy(large: Books) -> None:

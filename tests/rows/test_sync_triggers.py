@@ -85,6 +85,25 @@ def test_old_release_writes_between_the_statements_that_create_triggers(
     assert column("m") == column("n * 100")
 
 
+@only_mysql
+def test_old_release_writes_between_the_statements_that_drop_triggers(
+    books: Books, start: str
+) -> None:
+    books.add(CONVERT, REMOVE)
+    migrate(PRE)
+    copies = []
+
+    def write() -> None:
+        execute("INSERT INTO shop_book (title, n) VALUES ('new', 3)")
+        execute("UPDATE shop_book SET n = 4 WHERE n = 3")
+        copies.append(column("m")[-1])
+
+    with after_each_change_of_triggers(write):
+        migrate("--undo", start)
+    # Neither row has the stale copy 300.
+    assert copies == [400, None]
+
+
 @pytest.mark.parametrize("is_backfilled", [False, True])
 @pytest.mark.parametrize("arguments", [[PRE], []], ids=["pre-deploy", "post-deploy"])
 @pytest.mark.usefixtures("start")

@@ -3,8 +3,9 @@ from __future__ import annotations
 import pytest
 
 from syzygy.utils.sql.actions import find_altered_defaults, find_ddl_actions
-from syzygy.utils.sql.locks import locks_table
+from syzygy.utils.sql.locks import Blocks, get_locking, locks_table
 from syzygy.utils.sql.text import SQL, find_table, parse
+from syzygy.utils.sql.transactions import get_control, has_adjacent_statements
 
 # What is said about each statement: kind and table.
 CASES = {
@@ -128,6 +129,91 @@ def test_statements_that_lock_a_table_are_recognized(
     sql: SQL, is_locking: bool
 ) -> None:
     assert locks_table(sql) is is_locking
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "CREATE INDEX i ON a (b)",
+        "REINDEX TABLE a",
+        "VACUUM FULL a",
+        "CLUSTER a",
+        "REFRESH MATERIALIZED VIEW a",
+        "ALTER INDEX i SET TABLESPACE b",
+        "ALTER TABLE a ADD FOREIGN KEY (b) REFERENCES c",
+        "ALTER TABLE a ADD UNIQUE (b)",
+        "ALTER TABLE a ADD UNIQUE (b) USING INDEX TABLESPACE c",
+        "ALTER TABLE a ADD CHECK (b AND NOT valid)",
+        "ALTER TABLE a ADD EXCLUDE (b WITH =)",
+        "ALTER TABLE a ADD PRIMARY KEY (b)",
+        "ALTER TABLE a ADD b int DEFAULT 1 REFERENCES c",
+        "ALTER TABLE a ALTER b SET NOT NULL",
+        "ALTER TABLE a ADD CONSTRAINT c NOT NULL b",
+        "ALTER TABLE a SET TABLESPACE b",
+        "ALTER TABLE a SET LOGGED",
+        "ALTER TABLE a SET UNLOGGED",
+        "ALTER TABLE a SET ACCESS METHOD b",
+        "ALTER TABLE a ALTER b TYPE bigint",
+        "ALTER TABLE a ALTER b SET EXPRESSION AS (c)",
+        "ALTER TABLE a ADD b float DEFAULT random()",
+        "ALTER TABLE a ADD b int GENERATED ALWAYS AS (c) STORED",
+        "ALTER TABLE a ADD b bigserial",
+        "ALTER TABLE a ADD b int GENERATED ALWAYS AS IDENTITY",
+    ],
+)
+def test_statement_that_may_read_a_locked_table_is_recognized(sql: str) -> None:
+    locking = get_locking(sql, "postgresql")
+    assert locking.lock.blocks >= Blocks.WRITES
+    assert locking.work or locking.may_rewrite
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT f()",
+        "CALL f()",
+        "INSERT INTO a SELECT * FROM b",
+        "CREATE TABLE a AS SELECT * FROM b",
+        "CREATE MATERIALIZED VIEW a AS SELECT * FROM b",
+    ],
+)
+def test_query_that_prolongs_earlier_locks_is_recognized(sql: str) -> None:
+    assert get_locking(sql, "postgresql").runs_query
+
+
+@pytest.mark.parametrize(
+    ("vendor", "sql"),
+    [
+        ("postgresql", "START TRANSACTION"),
+        ("postgresql", "BEGIN; COMMIT AND CHAIN"),
+        ("postgresql", "BEGIN; SAVEPOINT a; ROLLBACK TO a"),
+        ("mysql", "XA START 'a'"),
+        ("mysql", "BEGIN; COMMIT AND CHAIN"),
+        ("mysql", "FLUSH TABLES a WITH READ LOCK"),
+    ],
+)
+def test_sql_that_leaves_a_transaction_or_a_lock_open(vendor: str, sql: str) -> None:
+    assert get_control(sql, vendor).leaves_open
+
+
+@pytest.mark.parametrize(
+    "sql", ["CALL f()", "UPDATE a SET b = 1; END; BEGIN; DROP TABLE c; END"]
+)
+def test_sql_that_may_commit_before_it_fails(sql: str) -> None:
+    assert get_control(sql, "postgresql").commits_midway
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT found_rows()",
+        "GET DIAGNOSTICS @a = NUMBER",
+        "SET TRANSACTION READ ONLY",
+        "USE other",
+    ],
+)
+def test_sql_that_another_statement_would_disturb(sql: str) -> None:
+    assert has_adjacent_statements(sql)
 
 
 @pytest.mark.parametrize(
