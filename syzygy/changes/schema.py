@@ -242,12 +242,37 @@ class TransitionalSchema:
         kinds = {entry.key.kind for other, entry in self.entries if other == key}
         return kinds == {Kind.TEMPORARY_DEFAULT}
 
+    def find_unfilled(self) -> dict[ElementKey, Entry]:
+        """Return the fields that a conversion hasn't completely backfilled.
+
+        Each comes with the entry of its sync triggers. These would take any value that
+        replaces a NULL for the write of a release, and overwrite the other side.
+        """
+        if not self.entries:
+            return {}
+        triggers = {}
+        for entry in self._read_entries():
+            if entry.key.kind is Kind.SYNC_TRIGGER:
+                for name in entry.definition["unfilled"]:
+                    triggers[entry.key.table, name] = entry
+        unfilled = {}
+        for key, entry in self.entries:
+            column = entry.key.table, entry.key.column
+            if column in triggers:
+                unfilled[key] = triggers[column]
+        return unfilled
+
     def get_restored_elements(self, is_ending: Callable[[Entry], bool]) -> Elements:
-        """Return the elements whose temporary changes end, as they are afterwards."""
+        """Return the elements whose temporary changes end, as they are afterwards.
+
+        A field from :meth:`find_unfilled` stays relaxed as long as its triggers stay.
+        """
+        unfilled = self.find_unfilled()
         ending_keys = set()
         staying = []
         for key, entry in self.entries:
-            if is_ending(entry):
+            keeps_triggers = key in unfilled and not is_ending(unfilled[key])
+            if is_ending(entry) and not keeps_triggers:
                 ending_keys.add(key)
             else:
                 staying.append((key, entry))

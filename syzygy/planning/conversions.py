@@ -5,7 +5,7 @@ triggers, and backfill. Before the conversion ends, a step verifies the rows. Th
 is separate so that it doesn't hold the locks of the migration.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from dataclasses import replace
 from functools import partial
 
@@ -15,6 +15,7 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.backends import timeouts
 from syzygy.changes.elements import ElementKey, field_key
+from syzygy.changes.schema import TransitionalSchema
 from syzygy.changes.strategies.base import PlannedRollout
 from syzygy.changes.strategies.convert_fields import ConvertFieldsStrategy
 from syzygy.journal.loader import History
@@ -202,18 +203,18 @@ class Synchronizer:
                 if conversion is not None and operation in self._selected:
                     _require_trigger_privilege(conversion, migration)
 
-    def without_converted(self, keys: Iterable[ElementKey]) -> list[ElementKey]:
-        """Return the keys, except for the fields of the pending conversions.
+    def find_keys_to_backfill(self, schema: TransitionalSchema) -> list[ElementKey]:
+        """Return the elements with temporary changes, except for converted fields.
 
-        Only its conversion may backfill such a field. The sync triggers would take any
-        other value for the write of a release, and overwrite the other side with it.
+        Only its conversion may backfill such a field. A pending conversion may have no
+        sync triggers yet, and a withdrawn conversion may have left its triggers behind.
         """
-        converted = set()
+        converted = set(schema.find_unfilled())
         for conversion in find_conversions(self.loader.get_unapplied()):
             operation = conversion.operation
             for name in [*operation.forwards, *operation.backwards]:
                 converted.add(field_key(conversion.model, name))
-        return [key for key in keys if key not in converted]
+        return [key for key in schema.changed_keys if key not in converted]
 
     def check_rows(self) -> Steps:
         """Yield the steps that fail if a row can't be converted. They change nothing.

@@ -65,7 +65,7 @@ class PostDeployPlanner(Planner):
     def _precede_migrations(self, schema: TransitionalSchema) -> Steps:
         if self.schedule.is_backward or not self.schedule.migration_plan:
             return
-        keys = self.synchronizer.without_converted(schema.changed_keys)
+        keys = self.synchronizer.find_keys_to_backfill(schema)
         # No release inserts rows without the new fields any more.
         yield from temporary.backfill_unique_fields(
             self.database, schema, keys, is_optional=False

@@ -113,7 +113,7 @@ class PreDeployPlanner(Planner):
         """Yield the steps after which both releases can write to all columns."""
         postponed = self._get_postponed()
         yield from temporary.relax(self.database, schema, postponed)
-        keys = self.synchronizer.without_converted(schema.changed_keys)
+        keys = self.synchronizer.find_keys_to_backfill(schema)
         # The old release keeps inserting rows without these fields, so "--check" can't
         # wait for the last such row.
         yield from temporary.backfill_unique_fields(

@@ -28,6 +28,7 @@ from tests.support.books import (
     only_mysql,
     only_postgresql,
     only_servers,
+    read_status,
     rename_by_conversion,
 )
 from tests.support.interference import before_statement, press_ctrl_c
@@ -138,9 +139,14 @@ def test_value_that_the_new_release_has_erased_does_not_come_back(
 
 
 @pytest.mark.usefixtures("start")
-def test_new_release_writes_after_the_triggers_are_dropped(books: Books) -> None:
+@pytest.mark.parametrize("are_dropped_by_hand", [False, True])
+def test_new_release_writes_after_the_triggers_are_dropped(
+    books: Books, are_dropped_by_hand: bool
+) -> None:
     books.add(CONVERT, REMOVE, atomic=False)
     migrate(PRE)
+    if are_dropped_by_hand:
+        drop_sync_triggers()
     # SQLite copies the table to drop a column with a default.
     interrupt(r'ALTER TABLE .shop_book. DROP COLUMN|CREATE TABLE "new__')
     execute("INSERT INTO shop_book (title, m) VALUES ('new', 300)")
@@ -269,3 +275,31 @@ def test_reverted_conversion_of_a_unique_field_invents_no_values(
     migrate()
     migrate("shop", "0001", *first_step)
     assert read_tokens("n") == [token]
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        (IntegerField(default=0), 5),
+        (UUIDField(default=uuid4, unique=True), "5" * 32),
+    ],
+    ids=["constant", "unique"],
+)
+def test_new_field_of_a_withdrawn_conversion_gets_no_values_under_its_triggers(
+    books: Books, field: Any, value: object
+) -> None:
+    """The triggers would copy these values to the old field."""
+    books.deploy(f"'a', '{value}'", n=field)
+    values = column("n")
+    addition, *conversion = rename_by_conversion("n", "m", field)
+    books.add(addition)
+    books.add(*conversion)
+    interrupt(BACKFILL, PRE)
+    books.project.path("shop", "0003_step").unlink()
+    migrate(PRE)
+    assert 'run "migrate shop 0002_step"' in migrate()
+    assert column("n") == values
+    assert column("m") == [None]
+    migrate("shop", "0002_step")
+    assert column("n") == values
+    assert read_status()["temporary"] == []
