@@ -231,6 +231,29 @@ def test_column_that_becomes_required_before_the_rollout_may_be_omitted(
     assert column("n") == [3]
 
 
+def test_column_that_becomes_required_before_its_removal_may_be_omitted(
+    books: Books,
+) -> None:
+    books.deploy()
+    books.add(m.AddField("Book", "n", IntegerField(null=True, default=3)))
+    books.add(m.AlterField("Book", "n", IntegerField(default=3)), stage="post_deploy")
+    # Neither release has the field, and one of them writes between two migrations.
+    insert = m.RunSQL("INSERT INTO shop_book (title) VALUES ('new')")
+    books.add(insert, stage="post_deploy")
+    books.add(m.RemoveField("Book", "n"))
+    migrate(PRE)
+    migrate()
+    assert column("title") == ["new"]
+
+
+def test_change_of_a_migration_without_a_transaction_is_on_record(books: Books) -> None:
+    books.deploy()
+    books.add(m.AddField("Book", "size", IntegerField(default=3)), atomic=False)
+    migrate(PRE)
+    migrate()
+    books.assert_same_as_django()
+
+
 def test_temporary_change_keeps_the_triggers_of_its_table(books: Books) -> None:
     """SQLite has to copy the table."""
     books.deploy("'a', 1, 'x'", n=IntegerField(), code=char())

@@ -8,7 +8,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from django.db import connection, router
+from django.db import OperationalError, connection, router
 from django.db import migrations as m
 from django.db.models import (
     CASCADE,
@@ -20,6 +20,7 @@ from django.db.models import (
     UUIDField,
 )
 
+from syzygy.backends import get_backend
 from syzygy.operations import Backfill, ConvertFields
 from tests.settings import VENDOR
 from tests.support.books import (
@@ -27,6 +28,7 @@ from tests.support.books import (
     column,
     execute,
     migrate,
+    only_mysql,
     only_postgresql,
     only_servers,
     query,
@@ -177,6 +179,38 @@ def test_batch_gives_way_in_the_table_of_a_parent_model(
     books.add(Backfill("Novel", "n", **options), atomic=False)
     migrate_while_locked(settings, key=4)
     assert column("n") == [7, 7, 7, 7, None]
+
+
+@only_mysql
+def test_batch_does_not_wait_for_the_shortest_lock_timeout(books: Books) -> None:
+    """That is a second on MySQL, during which the batch would hold its other rows."""
+    if not get_backend(connection).always_waits_for_rows:
+        pytest.skip("MariaDB's shortest lock timeout is 0.")
+    books.deploy(*["'a', NULL"] * 3, n=IntegerField(null=True))
+    books.add(Backfill("Book", "n", 7), atomic=False)
+    messages = []
+
+    with other_session() as client:
+
+        def begin() -> None:
+            client("BEGIN")
+            client("UPDATE shop_book SET title = 'b' WHERE id = 2")
+
+        def commit_after_error(run: Any, *arguments: Any) -> Any:
+            try:
+                return run(*arguments)
+            except OperationalError as error:
+                messages.append(str(error))
+                client("COMMIT")
+                raise
+
+        with (
+            before_statement(LOCKS_ROWS, begin),
+            connection.execute_wrapper(commit_after_error),
+        ):
+            migrate()
+    assert "NOWAIT is set" in messages[0]
+    assert column("n") == [7, 7, 7]
 
 
 @only_servers
