@@ -10,7 +10,7 @@ from django.core.management import CommandError
 from django.db import connection, transaction
 from django.db.models import IntegerField
 
-from tests.support.books import Books, execute, migrate, only_postgresql
+from tests.support.books import Books, column, execute, migrate, only_postgresql
 from tests.support.interference import after_each_statement, other_session
 from tests.support.sources import check_migrations, refusal, split_as_advised, write
 
@@ -132,6 +132,24 @@ def test_migration_deploys_after_the_remedy(
     for number, migration in enumerate(after, start=2):
         write(shop, number, *migration)
     deploy()
+
+
+def test_lock_of_a_new_auto_field_can_only_be_accepted(shop: Books) -> None:
+    operations = (
+        'm.RemoveField("book", "id"), '
+        'm.AddField("book", "number", models.AutoField(primary_key=True))'
+    )
+    stage = 'stage = "post_deploy"'
+    write(shop, 2, operations, stage)
+    with pytest.raises(CommandError) as error:
+        migrate()
+    for text in (str(error.value), migrate("--plan"), check_migrations()):
+        assert "a new identity column" in text
+        assert "Set allow_long_locks = True" in text
+        assert "Add the field with null=True" not in text
+    write(shop, 2, operations, f"{stage}; allow_long_locks = True")
+    migrate()
+    assert column("number") == [1]
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import offline, probe
 from syzygy.backends.postgresql.predictions import (
     EXCLUSION,
+    IDENTITY_COLUMN,
     STORED_COLUMN,
     VOLATILE_DEFAULT,
 )
@@ -45,7 +46,8 @@ _FIND_PARTITIONED_INDEX = """
 _OBSTACLES = {
     r"\bADD\b.*\bEXCLUDE\b": EXCLUSION,
     r"\bADD\b.*\bGENERATED\b.*\bSTORED\b": STORED_COLUMN,
-    r"\bADD COLUMN\b.*\b(DEFAULT .*\w\(|IDENTITY\b)": VOLATILE_DEFAULT,
+    r"\bADD COLUMN\b.*\bAS IDENTITY\b": IDENTITY_COLUMN,
+    r"\bADD COLUMN\b.*\bDEFAULT .*\w\(": VOLATILE_DEFAULT,
 }
 # These are only for the project's SQL, which is never changed to its online form.
 _OBSTACLES_IN_OWN_SQL = {

@@ -38,6 +38,11 @@ VOLATILE_DEFAULT = Obstacle(
     "Add the field with null=True and no db_default. Set db_default in a second "
     "migration, and run a Backfill on the existing rows in a third.",
 )
+IDENTITY_COLUMN = Obstacle(
+    "PostgreSQL numbers each row for a new identity column",
+    "An AutoField can't be added without the lock. Set allow_long_locks = True in the "
+    "migration, and deploy it while few clients use the table.",
+)
 _NEW_COLLATION = Obstacle(
     "PostgreSQL builds the indexes of a column again for a new collation",
     "Nothing avoids the lock while the column has an index. Set allow_long_locks = "
@@ -74,7 +79,7 @@ def _judge_new_column(field: Field) -> Obstacle | None:
     if getattr(field, "db_persist", False):
         return STORED_COLUMN
     if isinstance(field, AutoField):
-        return VOLATILE_DEFAULT
+        return IDENTITY_COLUMN
     if isinstance(field.db_default, BaseExpression):
         return _judge_default(field.db_default)
     return None
