@@ -294,12 +294,15 @@ class _Restorer:
     def restore_partially(self, field: Field) -> Steps:
         """Restore a field except for NOT NULL, or failing that, only its default."""
         current = self._get_current_field()
-        except_not_null = with_options(field, null=current.null)
-        rejected = yield from self.try_to_restore(except_not_null)
-        if rejected:
-            current = self._get_current_field()
-            only_default = with_options(current, db_default=field.db_default)
-            yield from self.try_to_restore(only_default)
+        # If NOT NULL isn't missing, that would repeat the statement that has failed.
+        if current.null != field.null:
+            except_not_null = with_options(field, null=current.null)
+            rejected = yield from self.try_to_restore(except_not_null)
+            if not rejected:
+                return
+        current = self._get_current_field()
+        only_default = with_options(current, db_default=field.db_default)
+        yield from self.try_to_restore(only_default)
 
     def _get_current_field(self) -> Field:
         return get_state_field(self.schema.state, self.key)

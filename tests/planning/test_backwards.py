@@ -139,6 +139,14 @@ def test_table_with_null_is_dropped(books: Books) -> None:
     go_back(books, "0001_step")
 
 
+def test_constraint_that_rows_violate_is_tried_once(books: Books) -> None:
+    books.deploy("'a', 1", n=models.IntegerField(unique=True))
+    books.add(alter(models.IntegerField()))
+    migrate()
+    execute("INSERT INTO shop_book (title, n) VALUES ('b', 1)")
+    assert migrate("shop", "0001").count("Restore UNIQUE on shop_book.n") == 1
+
+
 def insert_as_old_release(apps: Any, schema_editor: Any) -> None:
     execute("INSERT INTO shop_book (title) VALUES ('old')")
 
