@@ -19,6 +19,7 @@ from django.db.models import (
     CheckConstraint,
     Index,
     Q,
+    UniqueConstraint,
     UUIDField,
 )
 
@@ -402,6 +403,118 @@ def test_operation_that_was_reverted_by_hand_is_not_skipped(
     run_printed_sql(refuse())
     migrate()
     assert_finished(books)
+
+
+UNIQUE = m.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u"))
+DROP_UNIQUE = "ALTER TABLE shop_book DROP INDEX u"
+ADD_UNIQUE = "ALTER TABLE shop_book ADD CONSTRAINT u UNIQUE (title)"
+
+
+def update_rows(apps: Any, editor: Any) -> None:
+    execute("UPDATE shop_book SET title = 'b'", editor.connection.alias)
+
+
+def drop_unique(apps: Any, editor: Any) -> None:
+    execute(DROP_UNIQUE, editor.connection.alias)
+
+
+def interrupt_at(statement: str, *, has_run: bool = False) -> None:
+    """Press Ctrl+C during a statement. As after a kill, nothing more is recorded."""
+
+    def interrupt(run: Any, sql: str, *arguments: Any) -> Any:
+        if not re.match(statement, sql):
+            return run(sql, *arguments)
+        if has_run:
+            run(sql, *arguments)
+        raise KeyboardInterrupt
+
+    with connection.execute_wrapper(interrupt), pytest.raises(KeyboardInterrupt):
+        migrate()
+
+
+@pytest.mark.parametrize(
+    ("last", "statement", "has_run"),
+    [
+        (m.RunPython(update_rows), "UPDATE shop_book", False),
+        (m.RunSQL(ADD_X), ADD_X, False),
+        (m.AlterField("Book", "b", char(30, null=True)), ".* MODIFY .b.", False),
+        (m.AlterField("Book", "b", char(30, null=True)), ".* MODIFY .b.", True),
+    ],
+)
+def test_one_change_that_was_reverted_after_an_interruption_is_not_skipped(
+    books: Books, last: Operation, statement: str, has_run: bool
+) -> None:
+    books.add(UNIQUE, ADD_B, last, stage="pre_deploy")
+    interrupt_at(statement, has_run=has_run)
+    execute(DROP_UNIQUE)
+    # This command doesn't run the migration, and must keep the evidence.
+    migrate("shop", "0001")
+    assert "shop_book.UNIQUE KEY u\n" in refuse()
+    execute(ADD_UNIQUE)
+    migrate()
+    assert_finished(books)
+
+
+def test_statement_that_finished_after_an_interruption_is_not_skipped(
+    books: Books,
+) -> None:
+    books.add(UNIQUE, m.RunSQL(UPDATE), stage="pre_deploy")
+    interrupt_at(".* ADD CONSTRAINT .u.", has_run=True)
+    cancel_at("UPDATE shop_book")
+    execute(DROP_UNIQUE)
+    run_printed_sql(refuse())
+    migrate()
+    assert_finished(books)
+
+
+def test_repair_by_hand_is_not_taken_for_the_interrupted_statement(
+    books: Books,
+) -> None:
+    books.add(m.RunSQL(ADD_X), ADD_B, UNIQUE, stage="pre_deploy")
+    interrupt_at(".* ADD CONSTRAINT .u.")
+    execute("ALTER TABLE shop_book DROP x")
+    refuse()
+    # The columns now have another order.
+    execute(ADD_X)
+    migrate()
+    assert_finished(books)
+
+
+def test_other_changes_by_hand_are_accepted(books: Books) -> None:
+    execute("CREATE INDEX old ON shop_book (title)")
+    prequel = refer("shop.Book", null=True, db_column="prequel")
+    books.add(ADD_B, m.AddField("Book", "prequel", prequel), m.RunPython(update_rows))
+    interrupt_at("UPDATE shop_book")
+    # The new index replaces the implicit index of the foreign key.
+    execute("ALTER TABLE shop_book DROP INDEX old, MODIFY b text, ADD INDEX (prequel)")
+    execute("INSERT INTO shop_book (title, sequel) VALUES ('b', 1)")
+    migrate()
+    assert applied() == ["0001", "0002"]
+
+
+@pytest.mark.parametrize(
+    ("operations", "statement"),
+    [
+        ([m.RemoveConstraint("Book", "u")], ".* DROP INDEX"),
+        ([m.RunSQL("ALTER TABLE shop_book DROP title")], ".* DROP title"),
+        ([m.RunPython(drop_unique), ADD_B], ".* ADD COLUMN"),
+        ([m.RunSQL(f"PREPARE s FROM '{DROP_UNIQUE}'; EXECUTE s; {ADD_X}")], ADD_X),
+        ([m.RunSQL(f"CREATE TEMPORARY TABLE t (n integer); {ADD_X}")], ADD_X),
+        (
+            [m.AlterModelTable("Book", "other"), m.AlterModelTable("Book", None)],
+            "RENAME TABLE .other.",
+        ),
+    ],
+    ids=["operation", "column", "python", "prepared", "temporary", "renamed"],
+)
+def test_migration_may_revert_its_own_changes(
+    books: Books, operations: list[Operation], statement: str
+) -> None:
+    books.add(UNIQUE, *operations, stage="post_deploy")
+    interrupt_at(statement, has_run=True)
+    connection.close()
+    migrate()
+    assert applied() == ["0001", "0002"]
 
 
 def test_correction_while_reverting(books: Books) -> None:

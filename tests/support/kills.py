@@ -31,7 +31,7 @@ ROWS = "DELETE", "INSERT", "REPLACE", "UPDATE"
 # Numbers, temporary names, and what the journal notes about a statement on MySQL before
 # it is sent, which the next command writes again in another form.
 INCIDENTAL = re.compile(
-    r'_[0-9a-f]{12,}|\d|"(attempt|tables)": \{[^}]*\}|"signature": "[^"]*"'
+    r'_[0-9a-f]{12,}|\d|"(attempt|originals|tables)": \{[^}]*\}|"signature": "[^"]*"'
 )
 
 

@@ -61,11 +61,15 @@ def refuse_edited(point: ResumePoint) -> CannotResume:
     return _refuse(point, problem, [fix])
 
 
-def refuse_reverted(point: ResumePoint) -> CannotResume:
-    """Return the error for a table that has lost the changes of the migration."""
-    problem = "its changes to a table were reverted since"
-    fix = "To continue, make these changes again by hand, and run the command again."
-    return _refuse(point, problem, [fix])
+def refuse_reverted(point: ResumePoint, elements: Iterable[str]) -> CannotResume:
+    """Return the error for elements that have lost the changes of the migration."""
+    problem = "some of its changes were reverted since"
+    lines = [
+        "These are again as they were before the migration:",
+        *_format_statements(sorted(elements)),
+        "To continue, make these changes again by hand, and run the command again.",
+    ]
+    return _refuse(point, problem, lines)
 
 
 def refuse_lost_value(point: ResumePoint, name: str) -> CannotResume:

@@ -51,7 +51,8 @@ def _is_recorded(subject: Subject, applied: Container[MigrationKey]) -> bool:
 def may_be_refused(journal: Journal, loader: Loader, schedule: Schedule) -> bool:
     """Return whether a command runs an interrupted migration that needs a closer look.
 
-    That is one whose file was edited, or whose entry has no valid signature.
+    That is one whose file was edited, whose entry has no valid signature, or whose
+    changes were reverted.
     """
     continued = _get_continued(schedule)
     for point in find_unfinished(journal):
@@ -59,6 +60,8 @@ def may_be_refused(journal: Journal, loader: Loader, schedule: Schedule) -> bool
             continue
         outline = _find_outline(point.subject, loader)
         if not (point.is_trusted and outline and outline.is_unchanged(point.progress)):
+            return True
+        if point.find_reverted(point.progress.originals):
             return True
     return False
 

@@ -22,11 +22,14 @@ from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
 from syzygy.journal.tables import Journal
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_graph_key, get_whole_key
+from syzygy.steps.resume import effects
+from syzygy.steps.resume.effects import Digests
 from syzygy.steps.resume.fingerprints import make_digest
 from syzygy.steps.step import MigrationRun
 from syzygy.utils.output import format_migration
 
-# An entry is saved after each statement, so its log mustn't grow without a limit.
+# An entry is saved after each statement, so it mustn't grow without a limit.
+_MAX_ORIGINALS = 200
 _LOG_LENGTH = 100
 _LOGGED_CHARACTERS = 300
 _SALT = "syzygy.steps.resume"
@@ -108,12 +111,15 @@ class Attempt:
     """A statement that was sent, and may or may not have altered ``table``."""
 
     table: str = ""
-    # The digest of the table before the statement.
+    # The digest of the table before the statement. It omits the elements that are in
+    # Progress.originals, because they may be reverted and restored by hand.
     table_digest: str = ""
     # For a user's statement: what Current.digest is afterwards, and whether the
     # statement drops a column or a table.
     statements_digest: str = ""
     drops: bool = False
+    # The table's elements before the statement. See effects.py.
+    elements: Digests = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -127,9 +133,9 @@ class Progress:
     has_dropped: bool = False
     current: Current = field(default_factory=Current)
     attempt: Attempt = field(default_factory=Attempt)
-    # After a failure: the digest of each table that the finished statements have
-    # altered, from before the migration.
-    altered_tables: dict[str, str] = field(default_factory=dict)
+    # The last elements that the finished statements have added, dropped or altered,
+    # each with its digest from before the migration.
+    originals: Digests = field(default_factory=dict)
     # For messages: the last of Django's statements that have run, and the numbers of
     # all of Django's and of the user's statements.
     log: list[str] = field(default_factory=list)
@@ -218,8 +224,6 @@ class ResumePoint:
         self.is_trusted = True
         if entry.id is not None:
             self._load()
-        # The digest of each table from before the migration's first statement on it.
-        self._original_tables = dict(self.progress.altered_tables)
 
     @classmethod
     def find(
@@ -245,17 +249,31 @@ class ResumePoint:
         self.progress = self._compare_with_catalog(Progress(**stored))
 
     def _compare_with_catalog(self, progress: Progress) -> Progress:
-        attempt = progress.attempt
-        progress = replace(progress, attempt=Attempt())
-        if attempt.table and self.read_table(attempt.table) != attempt.table_digest:
-            # The command has stopped between a statement and recording it.
-            if progress.current.remaining:
-                progress = progress.after_django_statement()
-            else:
-                progress = progress.after_user_statement(attempt)
+        progress = self._settle_attempt(progress)
         if self._is_reverted(progress.current):
-            return progress.at_start_of_part()
+            own = effects.select_tables(progress.originals, progress.current.tables)
+            return self.without_reverted(progress.at_start_of_part(), own)
         return progress
+
+    def _settle_attempt(self, progress: Progress) -> Progress:
+        """Return the progress with the last statement counted as run, or as not run."""
+        attempt = progress.attempt
+        if not attempt.table:
+            return progress
+        originals = effects.select_tables(progress.originals, [attempt.table])
+        definition = self.backend.read_definition(attempt.table)
+        digest = effects.make_table_digest(attempt.table, definition, originals)
+        if digest == attempt.table_digest:
+            return replace(progress, attempt=Attempt())
+        if self.find_reverted(originals):
+            # A change by hand may explain the difference. The migration is refused
+            # until the table is repaired, and the statement is judged then.
+            return progress
+        # The command has stopped between a statement and recording it.
+        progress = self.with_effect(progress, attempting=progress)
+        if progress.current.remaining:
+            return progress.after_django_statement()
+        return progress.after_user_statement(attempt)
 
     def _is_reverted(self, current: Current) -> bool:
         """Return whether the tables show nothing of Django's statements that have run.
@@ -271,27 +289,62 @@ class ResumePoint:
         """Return a digest of the definition of a table, which is named as in SQL."""
         return make_digest(self.backend.read_definition(table))
 
-    def read_table_before_statement(self, table: str) -> str:
-        """Like :meth:`read_table`, and remember the first digest of each table."""
-        digest = self.read_table(table)
-        self._original_tables.setdefault(table, digest)
-        return digest
+    def _read_elements(self, table: str) -> Digests:
+        definition = self.backend.read_definition(table)
+        return effects.make_digests(effects.split_definition(table, definition))
 
-    def save_altered_tables(self) -> None:
-        """Record the tables that differ from what they were before the migration."""
-        altered = {}
-        for table, digest in self._original_tables.items():
-            # Half of an operation may be reverted by hand, and then runs again.
-            before_operation = self.progress.current.tables.get(table)
-            if digest not in {before_operation, self.read_table(table)}:
-                altered[table] = digest
-        if altered != self.progress.altered_tables:
-            self.save(replace(self.progress, altered_tables=altered))
+    def with_attempt(self, progress: Progress, attempt: Attempt, sql: str) -> Progress:
+        """Return the progress to record while a statement alters ``attempt.table``.
 
-    def has_reverted_table(self) -> bool:
-        """Return whether an altered table is again as it was before the migration."""
-        tables = self.progress.altered_tables.items()
-        return any(self.read_table(table) == digest for table, digest in tables)
+        It omits the originals that the statement may restore, so that after a kill the
+        statement's effect isn't taken for a change by hand.
+        """
+        definition = self.backend.read_definition(attempt.table)
+        lines = effects.split_definition(attempt.table, definition)
+        originals = effects.select_unaffected(progress.originals, sql, lines)
+        digest = effects.make_table_digest(attempt.table, definition, originals)
+        elements = effects.make_digests(lines)
+        attempt = replace(attempt, table_digest=digest, elements=elements)
+        return replace(progress, attempt=attempt, originals=originals)
+
+    def with_effect(self, progress: Progress, attempting: Progress) -> Progress:
+        """Return the progress with the originals of what a statement has changed.
+
+        ``attempting`` is the result of :meth:`with_attempt` for that statement.
+        """
+        attempt = attempting.attempt
+        elements = self._read_elements(attempt.table)
+        changed = effects.find_changed(attempt.elements, elements)
+        # An element that has changed before keeps its first original.
+        affected = {
+            element: original
+            for element, original in progress.originals.items()
+            if element in changed or element not in attempting.originals
+        }
+        originals = list({**progress.originals, **changed, **affected}.items())
+        progress = replace(progress, originals=dict(originals[-_MAX_ORIGINALS:]))
+        return self.without_reverted(progress, affected)
+
+    def without_reverted(self, progress: Progress, originals: Digests) -> Progress:
+        """Return the progress without those of these originals that are restored."""
+        reverted = self.find_reverted(originals)
+        kept = {
+            element: original
+            for element, original in progress.originals.items()
+            if element not in reverted
+        }
+        return replace(progress, originals=kept)
+
+    def find_reverted(self, originals: Digests) -> list[str]:
+        """Return the elements that are again as they were before the migration."""
+        digests: Digests = {}
+        for table in {effects.get_table(element) for element in originals}:
+            digests |= self._read_elements(self.backend.quote(table))
+        return [
+            element
+            for element, original in originals.items()
+            if digests.get(element, "") == original
+        ]
 
     def _get_signed_value(self, stored: dict[str, Any]) -> str:
         # With the name, the signature is valid for no other migration or direction.

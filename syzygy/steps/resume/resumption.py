@@ -127,8 +127,9 @@ class Resumption:
     def _check_database(self) -> None:
         """Raise ``CannotResume`` if an effect of what has run is gone."""
         point = self._point
-        if point.has_reverted_table():
-            raise advice.refuse_reverted(point)
+        reverted = point.find_reverted(point.progress.originals)
+        if reverted:
+            raise advice.refuse_reverted(point, reverted)
         skipped, remaining = self._divide_scripts()
         lost_value = Session(skipped).find_lost_value(remaining)
         if lost_value:
@@ -260,8 +261,11 @@ class Resumption:
         is_temporary = self.subject.key is None
         if progress.is_empty or (is_temporary and not progress.current.remaining):
             self._point.forget()
-        else:
-            self._point.save_altered_tables()
+            return
+        # The code that has failed may have reverted earlier changes of the migration.
+        progress = self._point.without_reverted(progress, progress.originals)
+        if progress != self._point.progress:
+            self._point.save(progress)
 
 
 def _in_state_only(operation: Operation) -> Operation:

@@ -120,6 +120,13 @@ class Tracker:
         if self.may_save and self.progress != self.point.progress:
             self.point.save(self.progress)
 
+    def _save_untracked(self) -> None:
+        """Save after code that may have reverted earlier changes of the migration."""
+        if self.may_save:
+            originals = self.progress.originals
+            self.progress = self.point.without_reverted(self.progress, originals)
+        self._save()
+
     def track(self, place: Place, operation: Operation) -> Operation:
         """Return a copy of an operation that skips what has run, and is recorded."""
 
@@ -156,8 +163,10 @@ class Tracker:
         self.progress = self.outline.finish_part(self.progress)
         # Until the next operation makes progress, a script may still get more
         # statements, and an operation without any SQL may still be edited.
-        if author is not Author.SCRIPT and statements != []:
+        if statements:
             self._save()
+        elif statements is None and author is not Author.SCRIPT:
+            self._save_untracked()
 
     def _move_to(self, place: Place) -> None:
         position = place.position
@@ -228,7 +237,7 @@ class Tracker:
             raise advice.refuse_edited(self.point)
         self._is_indivisible = False
         if was_indivisible:
-            self._save()
+            self._save_untracked()
 
     def _may_start_again(self, author: Author) -> bool:
         """Return whether an operation may have other statements than the last time.
@@ -267,25 +276,29 @@ class Tracker:
         attempt = Attempt(statements_digest=self._digest, drops=drops_data([text]))
         finished = self.progress.after_user_statement(attempt)
         is_ordinary = get_control(text, self.connection.vendor) == Control()
-        if not is_ordinary or not self.may_save or self.connection.in_atomic_block:
-            execute(sql, params)
-        elif matches(text, _CHANGES_ROWS, "mysql"):
+        may_track = (
+            is_ordinary and self.may_save and not self.connection.in_atomic_block
+        )
+        if may_track and matches(text, _CHANGES_ROWS, "mysql"):
             # The statement commits with its record, so that it can't run twice.
             with transaction.atomic(self.connection.alias):
                 # Django's schema editor refuses every statement in a transaction.
                 self.point.backend.execute_ddl(text, params)
                 self.point.save(finished)
-        elif table := _find_altered_table(text):
-            table_digest = self.point.read_table_before_statement(table)
-            attempt = replace(attempt, table=table, table_digest=table_digest)
-            with _attempting(self.point, replace(self.progress, attempt=attempt)):
+            self.progress = finished
+        elif may_track and (table := _find_altered_table(text)):
+            attempt = replace(attempt, table=table)
+            attempting = self.point.with_attempt(self.progress, attempt, text)
+            with _attempting(self.point, attempting):
                 execute(sql, params)
+            self.progress = self.point.with_effect(finished, attempting)
+            self._save()
         else:
             execute(sql, params)
-        self.progress = finished
-        # What only prepares the session has to run again with the next statement.
-        if not is_ordinary or not matches(text, _PREPARES_SESSION, "mysql"):
-            self._save()
+            self.progress = finished
+            # What only prepares the session has to run again with the next statement.
+            if not is_ordinary or not matches(text, _PREPARES_SESSION, "mysql"):
+                self._save_untracked()
 
 
 def _find_altered_table(sql: str) -> str:
@@ -337,12 +350,16 @@ def run_remaining(point: ResumePoint) -> None:
 def _run_next_statement(point: ResumePoint) -> None:
     progress = point.progress
     sql = progress.current.remaining[0]
+    attempting = progress
     if table := _find_altered_table(sql):
-        attempt = Attempt(table, point.read_table_before_statement(table))
-        tables = {table: attempt.table_digest, **progress.current.tables}
-        progress = replace(progress.with_current(tables=tables), attempt=attempt)
-    with _attempting(point, progress), point.connection.schema_editor() as editor:
+        if table not in progress.current.tables:
+            tables = {**progress.current.tables, table: point.read_table(table)}
+            progress = progress.with_current(tables=tables)
+        attempting = point.with_attempt(progress, Attempt(table), sql)
+    with _attempting(point, attempting), point.connection.schema_editor() as editor:
         editor.execute(sql, None)
+    if table:
+        progress = point.with_effect(progress, attempting)
     point.progress = progress.after_django_statement()
 
 
