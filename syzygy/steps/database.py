@@ -136,6 +136,7 @@ class Database:
                 Statement(sql, placeholders={"table": table}) for sql in statements
             ],
             is_atomic=self.connection.features.can_rollback_ddl,
+            allow_long_locks=owner in self.allow_long_locks_in,
         )
 
 

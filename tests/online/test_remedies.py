@@ -10,8 +10,17 @@ from django.core.management import CommandError
 from django.db import connection, transaction
 from django.db.models import IntegerField
 
-from tests.support.books import Books, column, execute, migrate, only_postgresql
+from tests.support.books import (
+    Books,
+    column,
+    execute,
+    migrate,
+    migrate_with_django,
+    only_postgresql,
+    query,
+)
 from tests.support.interference import after_each_statement, other_session
+from tests.support.schema import schema
 from tests.support.sources import check_migrations, refusal, split_as_advised, write
 
 pytestmark = only_postgresql
@@ -149,7 +158,16 @@ def test_lock_of_a_new_auto_field_can_only_be_accepted(shop: Books) -> None:
         assert "Add the field with null=True" not in text
     write(shop, 2, operations, f"{stage}; allow_long_locks = True")
     migrate()
-    assert column("number") == [1]
+    assert query("SELECT number FROM shop_book") == [(1,)]
+    migrate_with_django()
+    assert schema() == schema("other")
+
+
+def test_migration_accepts_the_lock_of_a_prebuilt_column(shop: Books) -> None:
+    field = "models.FloatField(unique=True, db_default=models.functions.Random())"
+    write(shop, 2, f'm.AddField("book", "total", {field})', "allow_long_locks = True")
+    migrate()
+    assert column("total") != [None]
 
 
 @pytest.mark.parametrize(

@@ -36,7 +36,8 @@ class PostgreSQLEditor(Editor):
             self._add_check(model, field, check)
         else:
             super().add_field(model, field)
-        if self.omits_inline_unique() and field.unique and field.column:
+        has_unique_constraint = field.unique and not field.primary_key
+        if self.omits_inline_unique() and has_unique_constraint and field.column:
             self._add_unique_constraint(model, field)
         if not field.many_to_many:
             for statement in self.deferred_sql[deferred_count:]:
