@@ -297,7 +297,8 @@ class Description:
     @cached_property
     def sql_reversal(self) -> "Description":
         """A ``RunSQL`` that applies ``reverse_sql``."""
-        return Description(ops.RunSQL(self.reverse_sql), self.app_label)
+        sql: Any = self.reverse_sql
+        return Description(ops.RunSQL(sql), self.app_label)
 
     @cached_property
     def ddl_actions(self) -> list[DDLAction]:

@@ -464,7 +464,7 @@ def test_invalid_conversion_is_refused_before_anything_changes(
         (ForeignKey("self", CASCADE, null=True), False, "source is a relation"),
         (
             GeneratedField(
-                expression=F("price"), output_field=IntegerField(), db_persist=True
+                expression=F("price") + 1, output_field=IntegerField(), db_persist=True
             ),
             False,
             "no field source",

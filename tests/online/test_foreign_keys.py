@@ -19,7 +19,7 @@ def alter_shelf(to: str, **options: Any) -> m.AlterField:
     return m.AlterField("Book", "shelf", refer(to, null=True, **options))
 
 
-LATER_OPERATIONS = {
+LATER_OPERATIONS: dict[str, list[Any]] = {
     "target field renamed": [m.RenameField("Shelf", "id", "number")],
     "target model renamed": [m.RenameModel("Shelf", "Rack")],
     "field renamed": [m.RenameField("Book", "shelf", "place")],

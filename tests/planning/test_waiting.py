@@ -173,7 +173,7 @@ def awaited(monkeypatch: pytest.MonkeyPatch) -> Names:
 def test_undo_waits_only_for_what_reverse_sql_really_drops(
     books: Books,
     awaited: Names,
-    reverse_sql: list[str],
+    reverse_sql: list[Any],
     options: list[str],
     expected: Names,
 ) -> None:
