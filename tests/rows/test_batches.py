@@ -186,8 +186,9 @@ def test_batch_does_not_wait_for_the_shortest_lock_timeout(books: Books) -> None
     """That is a second on MySQL, during which the batch would hold its other rows."""
     if not get_backend(connection).always_waits_for_rows:
         pytest.skip("MariaDB's shortest lock timeout is 0.")
-    books.deploy(*["'a', NULL"] * 3, n=IntegerField(null=True))
-    books.add(Backfill("Book", "n", 7), atomic=False)
+    value, operations = BACKFILLS["conversion"]
+    books.deploy(*[f"'a', {value}"] * 3, n=IntegerField(null=True))
+    books.add(*operations)
     messages = []
 
     with other_session() as client:
@@ -208,9 +209,9 @@ def test_batch_does_not_wait_for_the_shortest_lock_timeout(books: Books) -> None
             before_statement(LOCKS_ROWS, begin),
             connection.execute_wrapper(commit_after_error),
         ):
-            migrate()
+            migrate("--pre-deploy")
     assert "NOWAIT is set" in messages[0]
-    assert column("n") == [7, 7, 7]
+    assert column("m") == [100, 100, 100]
 
 
 @only_servers
