@@ -41,6 +41,7 @@ from tests.support.books import (
     read_status,
 )
 from tests.support.fields import char
+from tests.support.interference import before_statement, press_ctrl_c
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
@@ -250,6 +251,21 @@ def test_change_of_a_migration_without_a_transaction_is_on_record(books: Books) 
     books.deploy()
     books.add(m.AddField("Book", "size", IntegerField(default=3)), atomic=False)
     migrate(PRE)
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_change_that_has_ended_before_an_interruption_is_forgotten(
+    books: Books,
+) -> None:
+    books.deploy()
+    books.add(m.AddField("Book", "size", IntegerField(default=3)))
+    migrate(PRE)
+    with (
+        before_statement("DELETE FROM .syzygy_temporary_change", press_ctrl_c),
+        pytest.raises(KeyboardInterrupt),
+    ):
+        migrate()
     migrate()
     books.assert_same_as_django()
 
