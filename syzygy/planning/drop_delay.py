@@ -223,6 +223,8 @@ class _DropCollector:
             elif description.conversion:
                 conversion = description.conversion
                 model = description.app_label, conversion.model_name_lower
+                # The new fields now have the data of the old fields.
+                self.exempt.difference_update(description.converted_fields)
                 for name in conversion.backwards:
                     self.exempt.add(FieldOrModel(model, name))
             elif description.renamed:

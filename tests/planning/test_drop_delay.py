@@ -31,6 +31,7 @@ from tests.support.books import (
     only_servers,
     query,
     read_status,
+    rename_by_conversion,
 )
 from tests.support.fields import char
 from tests.support.planned import migrate_as_planned
@@ -487,6 +488,13 @@ def test_conversion_of_a_renamed_field_is_not_delayed(books: Books) -> None:
     )
     migrate()
     assert (applied(), column("code")) == (["0001", "0002", "0003"], ["abc"])
+
+
+def test_converted_data_is_held(books: Books) -> None:
+    books.add(*rename_by_conversion("code", "note", char(null=True)))
+    books.add(m.RemoveField("Book", "note"))
+    migrate()
+    assert (applied(), column("note")) == (["0001", "0002"], ["abc"])
 
 
 def test_replaced_migration_begins_its_own_delay(books: Books) -> None:
