@@ -10,6 +10,7 @@ from syzygy.stages.column_types import can_store
 from syzygy.stages.field_copies import with_options, with_type
 from syzygy.stages.fields import has_constraint, has_db_index
 from syzygy.stages.restrictions import UniqueSets, get_unique_sets
+from syzygy.utils.code import are_djangos
 from syzygy.utils.states import ModelKey
 
 # Identifies an element within its model. It is one of:
@@ -133,8 +134,11 @@ def is_indexed_as_text(
         return False
     if has_db_index(declared):
         return True
-    indexes = state.models[key.model].options["indexes"]
-    return any(key.name in dict(index.fields_orders) for index in indexes)
+    for index in state.models[key.model].options["indexes"]:
+        # An index with SQL of its own may be a FULLTEXT index, or one on a prefix.
+        if key.name in dict(index.fields_orders) and are_djangos(index, "create_sql"):
+            return True
+    return False
 
 
 def get_relaxed_field(elements: Elements, key: ElementKey, declared: Field) -> Field:

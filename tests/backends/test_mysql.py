@@ -525,3 +525,21 @@ def test_indexed_column_becomes_text_in_a_postponed_migration(
     execute("UPDATE shop_book SET code = 'x'")
     migrate()
     books.assert_same_as_django()
+
+
+class FullTextIndex(Index):
+    def create_sql(self, *args: Any, **kwargs: Any) -> Any:
+        statement = super().create_sql(*args, **kwargs)
+        statement.template = statement.template.replace("INDEX", "FULLTEXT INDEX")
+        return statement
+
+
+def test_column_with_a_fulltext_index_becomes_text(books: Books) -> None:
+    index = FullTextIndex(fields=["code"], name="by_code")
+    books.deploy("'a', 'x'", options={"indexes": [index]}, code=char(null=True))
+    books.add(m.AlterField("Book", "code", TextField()))
+    migrate(PRE)
+    execute("UPDATE shop_book SET code = repeat('x', 99)")
+    execute("UPDATE shop_book SET code = 'x'")
+    migrate()
+    books.assert_same_as_django()
