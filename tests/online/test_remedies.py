@@ -148,6 +148,8 @@ def test_lock_of_a_new_auto_field_can_only_be_accepted(shop: Books) -> None:
         'm.RemoveField("book", "id"), '
         'm.AddField("book", "number", models.AutoField(primary_key=True))'
     )
+    write(shop, 2, operations)
+    assert "Keep the old primary key." in refusal()
     stage = 'stage = "post_deploy"'
     write(shop, 2, operations, stage)
     with pytest.raises(CommandError) as error:
@@ -155,12 +157,18 @@ def test_lock_of_a_new_auto_field_can_only_be_accepted(shop: Books) -> None:
     for text in (str(error.value), migrate("--plan"), check_migrations()):
         assert "a new identity column" in text
         assert "Set allow_long_locks = True" in text
-        assert "Add the field with null=True" not in text
+        assert "null=True" not in text
     write(shop, 2, operations, f"{stage}; allow_long_locks = True")
     migrate()
     assert query("SELECT number FROM shop_book") == [(1,)]
     migrate_with_django()
     assert schema() == schema("other")
+
+
+def test_table_in_parentheses_is_guarded(shop: Books) -> None:
+    write(shop, 2, sql("ALTER TABLE ONLY (shop_book) ALTER pages TYPE bigint"))
+    with pytest.raises(CommandError, match="runs as it is written"):
+        migrate()
 
 
 def test_migration_accepts_the_lock_of_a_prebuilt_column(shop: Books) -> None:

@@ -18,6 +18,8 @@ CASES = {
     ],
     "ALTER TABLE a CHANGE b c int, CHANGE `b` `b` text": ["rename_column a"],
     "ALTER TABLE a RENAME CONSTRAINT x TO y": [],
+    "ALTER TABLE ONLY (a) DROP b": ["drop_column a"],
+    'ALTER TABLE IF EXISTS ONLY( s."A" )DROP b': ["drop_column A"],
     "ALTER TABLE a ALTER b SET NOT NULL, ALTER COLUMN c DROP DEFAULT": [
         "set_not_null a",
         "drop_default a",

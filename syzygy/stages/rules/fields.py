@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Callable, Hashable, Iterator
 
 from django.db.migrations import operations as ops
-from django.db.models import Field, ForeignKey
+from django.db.models import AutoField, Field, ForeignKey
 
 from syzygy.constants import Stage
 from syzygy.stages.column_types import can_compute, can_store, find_common, get_kind
@@ -52,6 +52,7 @@ _CONVERT_IN_APPLICATION = (
 _COLUMN_IS_RENAMED = (
     "The old release needs the old column name, and the new release the new one."
 )
+_KEY_IS_REPLACED = "The old release and the new release use different primary keys."
 COLLATION = post("collation", "The old release relies on the old collation.")
 
 
@@ -160,6 +161,9 @@ def _add_field(operation: ops.AddField, context: Context) -> Verdict:
             "that removes the old field is already deployed, run migrate first."
         )
         return unsafe("replace-field", reason, fix)
+
+    if isinstance(field, AutoField):
+        return unsafe("primary-key", _KEY_IS_REPLACED, "Keep the old primary key.")
 
     has_callable_default = field.has_default() and callable(field.default)
     may_differ_by_row = field.has_db_default() or has_callable_default
@@ -340,7 +344,7 @@ def _compare_fields(
     elif old.primary_key != new.primary_key:
         yield unsafe(
             "primary-key",
-            "The old release and the new release use different primary keys.",
+            _KEY_IS_REPLACED,
             "Keep the primary key, and give the other field unique=True.",
         )
     elif _get_generation(old) != _get_generation(new):

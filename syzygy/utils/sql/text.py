@@ -42,13 +42,15 @@ PLACEHOLDER = r"\?\d+\?"
 # A name in ParsedStatement.masked, and a name that may have a schema.
 NAME = r"[\w$?]+"
 QUALIFIED_NAME = rf"{NAME}(?: ?\. ?{NAME})*"
+# PostgreSQL accepts both "ONLY name" and "ONLY (name)".
+_ONLY = r"(?:ONLY ?\( ?|ONLY )?"
 # The first name that follows a keyword which introduces a table.
 _TABLE = (
     r"(?:^(?:VACUUM(?: ?\(.*?\)| FULL| FREEZE| VERBOSE| ANALYZE)+|CLUSTER"
     r"|LOCK(?: TABLES?)?|REINDEX INDEX)"
     r"|\b(?:TABLE|VIEW|INTO|UPDATE(?! (?:ON|OF|OR)\b)|DELETE FROM"
     r"|TRUNCATE(?: TABLE)?|ON(?: TABLE)?))"
-    r" (?!COLUMN\b)(?:CONCURRENTLY )?(?:IF (?:NOT )?EXISTS )?(?:ONLY )?"
+    rf" (?!COLUMN\b)(?:CONCURRENTLY )?(?:IF (?:NOT )?EXISTS )?{_ONLY}"
     rf"(?P<table>{QUALIFIED_NAME})"
 )
 _DO_BLOCK = (
@@ -150,7 +152,7 @@ class ParsedStatement:
     def get_actions(self) -> "list[ParsedStatement]":
         """Return the actions of an ALTER TABLE, or nothing for another statement."""
         match = self.search(
-            rf"^ALTER TABLE (?:IF EXISTS )?(?:ONLY )?{QUALIFIED_NAME}(?: ?\*)? (.+)"
+            rf"^ALTER TABLE (?:IF EXISTS )?{_ONLY}{QUALIFIED_NAME}(?: ?[*)] ?| )(.+)"
         )
         if match is None:
             return []
