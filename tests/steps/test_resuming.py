@@ -517,6 +517,15 @@ def test_migration_may_revert_its_own_changes(
     assert applied() == ["0001", "0002"]
 
 
+def test_interrupted_drop_is_finished_before_the_next_rollout(books: Books) -> None:
+    books.add(m.RemoveField("Book", "sequel"), m.RunSQL(UPDATE), stage="post_deploy")
+    migrate(PRE)
+    cancel_at("UPDATE shop_book")
+    assert "Unknown column" in fail(PRE)
+    migrate()
+    assert_finished(books)
+
+
 def test_correction_while_reverting(books: Books) -> None:
     books.add(m.RunSQL("DO 1", FAIL), m.RunSQL("DO 2", UPDATE), ADD_B)
     migrate()
