@@ -121,8 +121,10 @@ _MAY_REWRITE = (
     r"|^ADD (?!CONSTRAINT\b).*\b(DEFAULT .*\w\(|STORED\b|\w*SERIAL\b|IDENTITY\b)"
 )
 _CREATES_TEMPORARY_TABLE = r"^CREATE (\w+ )?TEMP(ORARY)? TABLE\b"
-# The queries of Django and of django-tenants, which are too many to parse each.
-_SINGLE_QUERY = re.compile(r"\s*(SELECT|INSERT|UPDATE|DELETE|SET search_path)\s[^;]*")
+# The queries of Django, django-tenants and Syzygy, which are too many to parse each.
+_SINGLE_QUERY = re.compile(
+    r"\s*(SELECT|INSERT|UPDATE|DELETE|SHOW|SET (search_path|LOCAL \w+_timeout))\s[^;]*"
+)
 
 
 def get_locking(sql: SQL, vendor: str = "") -> Locking:
@@ -143,7 +145,7 @@ def get_locking(sql: SQL, vendor: str = "") -> Locking:
 
 
 def is_single_query(sql: SQL) -> bool:
-    """Return whether SQL obviously is one statement that reads or writes rows."""
+    """Return whether SQL obviously is one statement about rows or a setting."""
     return isinstance(sql, str) and _SINGLE_QUERY.fullmatch(sql) is not None
 
 
