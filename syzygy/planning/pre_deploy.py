@@ -16,6 +16,7 @@ from syzygy.planning.planner import Planner
 from syzygy.planning.selection import divide_by_stage
 from syzygy.stages.destructive_sql import find_destructive_sql
 from syzygy.stages.split import is_applied
+from syzygy.steps.resume import interrupted
 from syzygy.steps.step import Step, StepKind, Steps
 
 
@@ -125,7 +126,8 @@ class PreDeployPlanner(Planner):
         """Return the migrations that only one release has, earliest first."""
         postponed = self.schedule.postponed
         if not self.schedule.is_backward:
-            return postponed
+            # A temporary change would revert what an interrupted migration has done.
+            return interrupted.omit_finished(self.journal, self.loader, postponed)
         # A backward schedule has the latest migration first.
         unapplied = self.loader.get_unapplied()
         return [*reversed(postponed), *unapplied]

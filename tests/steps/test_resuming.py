@@ -517,13 +517,26 @@ def test_migration_may_revert_its_own_changes(
     assert applied() == ["0001", "0002"]
 
 
-def test_interrupted_drop_is_finished_before_the_next_rollout(books: Books) -> None:
-    books.add(m.RemoveField("Book", "sequel"), m.RunSQL(UPDATE), stage="post_deploy")
-    migrate(PRE)
-    cancel_at("UPDATE shop_book")
-    assert "Unknown column" in fail(PRE)
+@pytest.mark.parametrize(
+    "operations",
+    [
+        [m.RemoveField("Book", "sequel")],
+        [m.AlterField("Book", "b", char(30, default="x"))],
+        [m.RemoveConstraint("Book", "u"), UNIQUE],
+    ],
+    ids=["dropped column", "not null", "replaced constraint"],
+)
+def test_pre_deploy_reverts_no_finished_operation(
+    books: Books, operations: list[Operation]
+) -> None:
+    old_unique = UniqueConstraint(fields=["title", "id"], name="u")
+    books.add(ADD_B, m.AddConstraint("Book", old_unique))
     migrate()
-    assert_finished(books)
+    books.add(*operations, m.RunSQL(UPDATE), stage="post_deploy")
+    cancel_at("UPDATE shop_book")
+    migrate(PRE)
+    migrate()
+    books.assert_same_as_django()
 
 
 def test_correction_while_reverting(books: Books) -> None:

@@ -6,9 +6,11 @@ release that doesn't have the migration.
 """
 
 from collections.abc import Container, Sequence
+from copy import copy
 from functools import partial
 
 from django.db import DatabaseError
+from django.db.migrations import Migration
 from django.db.migrations.operations.base import Operation
 
 from syzygy.backends import errors
@@ -90,6 +92,24 @@ def select_finished(point: ResumePoint, loader: Loader) -> Sequence[Operation]:
     if not outline.has_finished_operations(progress):
         return []
     return outline.operations[: progress.position]
+
+
+def omit_finished(
+    journal: Journal, loader: Loader, migrations: Sequence[Migration]
+) -> list[Migration]:
+    """Return pending migrations without the operations that have already finished."""
+    points = find_pending(journal, loader.applied_migrations)
+    counts = {point.subject: len(select_finished(point, loader)) for point in points}
+    remainders = []
+    for migration in migrations:
+        remainder = migration
+        subject = Subject(split.get_graph_key(migration), is_backward=False)
+        if count := counts.get(subject):
+            operations = Outline(migration, is_backward=False).operations
+            remainder = copy(migration)
+            remainder.operations = operations[count:]
+        remainders.append(remainder)
+    return remainders
 
 
 def describe_abandoned_drop(
