@@ -6,6 +6,10 @@ As in a real application, the models form one connected graph. The figures are s
 of CPU, except for the time that a reader of the first altered table has to wait. The
 exit code is 1 if a figure exceeds its limit.
 
+Two figures lie at their limits, so a run may fail by chance: a new database took 0.24
+to 0.27 times Django's time, and nothing to do 1.04 to 1.28 times, or 1.13 times its
+instructions. Most of the latter's extra time is the import of Syzygy's modules.
+
 A quarter of the deployment's time is the previews that find long locks before the first
 step. They plan each step once more. To reuse their result would be to run SQL that was
 written for an earlier state of the database.
@@ -277,7 +281,7 @@ def compare_history(own: Project, plain: Project, model_count: int) -> Iterator[
         runs=3,
     )
     # A third above the ratio that was measured.
-    yield report("A deployment, both stages", *seconds, limit=1.7)
+    yield report("A deployment, both stages", *seconds, limit=1.5)
     sys.stdout.write(
         f"A reader's longest wait: {own.longest_wait:.2f} s (limit {LONGEST_WAIT} s), "
         f"and {plain.longest_wait:.2f} s without Syzygy\n"

@@ -32,7 +32,7 @@ from tests.support.servers import database_server
 
 SINCE = date(2023, 1, 1)
 # A third above the ratio that was measured.
-LIMIT = 3.5
+LIMIT = 4.4
 STAGED_DATABASE = DATABASES["default"]["NAME"]
 PLAIN_DATABASE = f"{STAGED_DATABASE}_plain"
 

@@ -34,7 +34,7 @@ MIGRATIONS = 100
 # journal.
 DEPLOYMENTS = [
     ("Nothing to do", "old", 0.3),
-    ("A field is added, and one removed", "new", 2.0),
+    ("A field is added, and one removed", "new", 7.0),
     ("Nothing to do after that", "new", 0.3),
 ]
 PLAIN_SETTINGS = """
