@@ -72,15 +72,20 @@ def test_change_that_reads_the_rows_is_not_accepted(database: None, case: Case) 
 
 
 @pytest.mark.parametrize(
-    "field",
-    [AutoField(primary_key=True), IntegerField(db_default=Func(function="next_isbn"))],
+    ("field", "cause"),
+    [
+        (AutoField(primary_key=True), "numbers each row"),
+        (IntegerField(db_default=Func(function="next_isbn")), "computes the default"),
+    ],
     ids=["identity", "unknown function"],
 )
-def test_column_that_may_get_a_value_for_each_row_is_a_long_lock(field: Field) -> None:
+def test_column_that_may_get_a_value_for_each_row_is_a_long_lock(
+    field: Field, cause: str
+) -> None:
     change = NewColumn("item", "isbn", field, has_index_on_expression=False)
     obstacle = predictions.predict_obstacle(change)
     assert obstacle
-    assert obstacle.cause == predictions.VOLATILE_DEFAULT.cause
+    assert cause in obstacle.cause
 
 
 def test_exclusion_constraint_is_a_long_lock() -> None:

@@ -39,12 +39,13 @@ from django.db.models.functions import (
 )
 
 from syzygy.operations import ConvertFields
+from tests.support.books import execute
 from tests.support.changes import Amount, Unit, develop
 from tests.support.fields import char, money
 from tests.support.kills import run_killed
 from tests.support.postgresql import run_copy
 from tests.support.project import Project
-from tests.support.rollout import Rollout, values
+from tests.support.rollout import Rollout, migrate, values
 from tests.support.schema import snapshot
 
 
@@ -379,6 +380,36 @@ def test_plain_migrate_applies_and_reverts_a_whole_conversion(project: Project) 
     assert values(both.new, "amount") == [3, 5, Decimal("1.60")]
     both.end_undo()
     assert values(both.old, "price") == [3, 5, 2]
+
+
+def convert_and_remove_separately(project: Project) -> Rollout:
+    """Deploy a conversion whose old field has a default, and a migration of its own."""
+    rows = [{"price": 3}, {"price": 5}]
+    both = Rollout(project, {"price": IntegerField(null=True, default=0)}, rows)
+    *conversion, removal = CENTS
+    both.develop(*conversion)
+    both.develop(removal)
+    both.begin()
+    both.end()
+    return both
+
+
+def test_old_field_returns_with_its_data_instead_of_its_default(
+    project: Project,
+) -> None:
+    both = convert_and_remove_separately(project)
+    both.end_undo()
+    assert values(both.old, "price") == [3, 5]
+
+
+def test_old_field_that_has_returned_alone_is_filled_by_hand(project: Project) -> None:
+    both = convert_and_remove_separately(project)
+    migrate("shop", "0002")
+    with pytest.raises(CommandError, match="price doesn't contain the data of amount"):
+        migrate("shop", "0001")
+    execute("UPDATE shop_product SET price = round(amount)")
+    migrate("shop", "0001")
+    assert values(both.old, "price") == [3, 5]
 
 
 def test_killed_conversion_resumes_and_converts_no_row_twice(project: Project) -> None:

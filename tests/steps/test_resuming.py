@@ -18,6 +18,7 @@ from django.db.models import (
     BigAutoField,
     CheckConstraint,
     Index,
+    ManyToManyField,
     Q,
     UniqueConstraint,
     UUIDField,
@@ -691,6 +692,24 @@ def test_forged_statement_of_a_migration_does_not_run(
     migrate("shop", "0001")
     migrate()
     assert any("by_field" in line for line in schema())
+
+
+def test_entry_that_is_signed_again_shows_a_drop(books: Books) -> None:
+    """Django drops the join table, and then the table of the model."""
+    fields: list[Any] = [
+        ("id", BigAutoField(primary_key=True)),
+        ("books", ManyToManyField("shop.Book")),
+    ]
+    books.add(m.CreateModel("Shelf", fields))
+    migrate()
+    books.add(m.DeleteModel("Shelf"))
+    cancel_at("DROP TABLE `shop_shelf`")
+    entry = read_entry()
+    entry["current"]["drops"] = False
+    write_entry(entry)
+    cancel_at("DROP TABLE `shop_shelf`")
+    assert "was interrupted while it dropped a column or a table" in fail("--undo")
+    assert "shop_shelf" in connection.introspection.table_names()
 
 
 def test_forged_temporary_change_is_untrusted(books: Books, victim: None) -> None:
