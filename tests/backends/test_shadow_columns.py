@@ -284,6 +284,23 @@ def test_index_keeps_the_name_that_the_migration_gives_it(large: Books) -> None:
 
 
 @only_postgresql
+def test_publication_of_a_schema_that_the_role_cannot_use_is_no_obstacle(
+    large: Books,
+) -> None:
+    large.add(WIDEN)
+    execute("""
+        CREATE SCHEMA audit;
+        CREATE TABLE audit.shop_book ();
+        CREATE PUBLICATION audit FOR TABLE audit.shop_book
+    """)
+    try:
+        with large.as_owner():
+            assert USES_SHADOW_COLUMN in migrate(PRE)
+    finally:
+        execute("DROP PUBLICATION audit; DROP SCHEMA audit CASCADE")
+
+
+@only_postgresql
 def test_role_without_temporary_tables_is_told_about_the_lock(large: Books) -> None:
     name = connection.settings_dict["NAME"]
     large.add(WIDEN)

@@ -99,8 +99,10 @@ _FIND_TABLE_PROPERTIES = """
         (t.reloftype <> 0, 'it is a typed table'),
         (t.relrowsecurity, 'it has row-level security'),
         (t.relreplident = 'i', 'an index is its replica identity'),
+        -- to_regclass() would fail for a table in a schema that the role cannot use.
         (EXISTS (SELECT FROM pg_publication_tables
-                 WHERE to_regclass(format('%%I.%%I', schemaname, tablename)) = t.oid),
+                 JOIN pg_namespace n ON n.nspname = schemaname
+                 WHERE (n.oid, tablename) = (t.relnamespace, t.relname)),
          'a publication replicates it'),
         (NOT EXISTS (SELECT FROM pg_index WHERE indrelid = t.oid AND indisprimary),
          'it has no primary key'),
