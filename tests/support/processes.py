@@ -69,15 +69,22 @@ class Process:
     """A process that runs a script, such as ``manage.py``."""
 
     def __init__(self, pid: int, codes: Path) -> None:
-        self.pid, self._code = pid, codes / str(pid)
+        self.pid, self._path = pid, codes / str(pid)
+        self._code = ""
 
     def is_over(self) -> bool:
-        return self._code.exists() and self._code.read_text().endswith("\n")
+        if not self._code and self._path.exists():
+            text = self._path.read_text()
+            if text.endswith("\n"):
+                self._code = text
+                # In a long run, a later process gets the same number.
+                self._path.unlink()
+        return bool(self._code)
 
     def end(self, seconds: float = 600) -> int:
         """Wait for its end, and return the exit code."""
         wait_until(self.is_over, seconds)
-        return int(self._code.read_text())
+        return int(self._code)
 
     def signal(self, number: int) -> None:
         if not self.is_over():
