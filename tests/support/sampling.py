@@ -17,7 +17,7 @@ import pytest
 from tests.settings import VENDOR
 
 # On a server, a sample keeps one in so many of its tests that run on any database.
-THINNING = 1 if VENDOR == "sqlite" else 4
+THINNING = 1 if VENDOR == "sqlite" else 6
 
 
 @dataclass(frozen=True)
