@@ -7,7 +7,7 @@ would leave them.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import cast
+from typing import Any, cast
 
 from django.db import IntegrityError
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -122,7 +122,7 @@ def _is_generated_from(field: Field, names: set[str]) -> bool:
     """Return whether a field is generated from one of the fields with these names."""
     if not field.generated:
         return False
-    expression = cast("GeneratedField", field).expression
+    expression: Any = cast("GeneratedField", field).expression
     return _refers_to(names, ExpressionList(expression))
 
 

@@ -59,7 +59,7 @@ class Terminal(OutputWrapper):
         self.style_func = stream.style_func
         self._stream = stream
 
-    def write(
+    def write(  # type: ignore[override]
         self,
         msg: str = "",
         style_func: Callable[[str], str] | None = None,

@@ -654,7 +654,7 @@ def test_field_that_adds_a_companion_field_works_in_both_releases(
     both = Rollout(project, {"size": IntegerField()}, [{"size": 1}])
     unit = Unit(max_length=20, default="EUR")
     both.develop(
-        m.AddField("product", "price", Amount(null=True)),  # type: ignore[misc]
+        m.AddField("product", "price", Amount(null=True)),
         m.AddField("product", "price_unit", unit),
     )
     both.begin()

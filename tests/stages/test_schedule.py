@@ -183,7 +183,7 @@ def test_check_of_a_new_nullable_field_needs_no_stage() -> None:
     "addition",
     [
         pytest.param(m.AddField("Book", "size", IntegerField()), id="not-null"),
-        pytest.param(m.AddField("Book", "size", Domain(null=True)), id="custom-type"),  # type: ignore[misc]
+        pytest.param(m.AddField("Book", "size", Domain(null=True)), id="custom-type"),
         pytest.param(
             m.AddField("Book", "size", DateTimeField(null=True, auto_now=True)),
             id="timestamp",
@@ -241,7 +241,7 @@ def test_check_needs_the_post_deploy_stage_if_its_field_may_get_values_later(
         (IntegerField(null=True), add_check(NO_SIZE, OwnCheck)),
         (IntegerField(null=True), add_check(Q())),
         (IntegerField(null=True), add_check(NO_SIZE ^ Q(size__isnull=True))),
-        (Counter(null=True), add_check(Q(size__gt=0))),  # type: ignore[misc]
+        (Counter(null=True), add_check(Q(size__gt=0))),
         (JSONField(null=True), add_check(Q(size__has_key="width"))),
     ],
     ids=["subclass", "empty", "xor", "own-lookup", "no-comparison"],
