@@ -54,7 +54,8 @@ def _split_lines(definition: str) -> list[str]:
 def _find_element(table: str, line: str) -> str | None:
     """Return the name of the column, key, constraint or options in a line."""
     if match := _NAMED_LINE.match(line):
-        return f"{unquote(table)}.{match['kind'] or 'COLUMN '}{match['name']}"
+        kind = match["kind"] or "COLUMN "
+        return f"{unquote(table)}.{kind}{match['name']}"
     if line.startswith("  PRIMARY KEY"):
         return f"{unquote(table)}.PRIMARY KEY"
     if line.startswith(")"):
@@ -133,4 +134,5 @@ def select_unaffected(
 
 
 def _has_name(sql: str, name: str) -> bool:
-    return bool(re.search(rf"(?<!\w){re.escape(name)}(?!\w)", sql, re.IGNORECASE))
+    whole_word = rf"(?<!\w){re.escape(name)}(?!\w)"
+    return bool(re.search(whole_word, sql, re.IGNORECASE))
