@@ -111,7 +111,8 @@ class Access:
 class TableSize(NamedTuple):
     """The size of a table with its partitions. ``rows`` is the server's estimate.
 
-    ``total_bytes`` includes indexes, and is ``None`` if the server doesn't report it.
+    ``data_bytes`` includes the large values that are stored apart from their rows.
+    ``total_bytes`` also has indexes, and is ``None`` if the server doesn't report it.
     """
 
     rows: int

@@ -46,10 +46,16 @@ _FIND_COLUMN = """
     WHERE table_schema = database() AND table_name = %s AND column_name = %s
 """
 _FIND_SIZE = """
-    SELECT table_rows, data_length, data_length + index_length
+    SELECT table_rows, data_length, index_length, data_free
     FROM information_schema.tables
     WHERE table_schema = database() AND table_name = %s AND table_type <> 'VIEW'
 """
+_FIND_LARGE_COLUMNS = """
+    SELECT column_name FROM information_schema.columns
+    WHERE table_schema = database() AND table_name = %s
+        AND (data_type LIKE '%%text' OR data_type LIKE '%%blob' OR data_type = 'json')
+"""
+_SAMPLED_ROWS = 100
 _FIND_VIEWS = """
     SELECT table_name, view_definition, database() FROM information_schema.views
     WHERE locate(%s, view_definition) > 0
@@ -221,12 +227,25 @@ class MySQLBackend(Backend):
         rows = self._query_statistics(_FIND_SIZE, table)
         if not rows:
             return None
-        row_count, data_bytes, total_bytes = rows[0]
-        return TableSize(
-            rows=int(row_count or 0),
-            data_bytes=int(data_bytes or 0),
-            total_bytes=int(total_bytes or 0),
+        figures = [int(value or 0) for value in rows[0]]
+        row_count, data_bytes, index_bytes, free_bytes = figures
+        # InnoDB doesn't update its statistics when an UPDATE only makes values longer.
+        # But the table's file grows, by several megabytes of free space at a time.
+        if free_bytes > data_bytes:
+            data_bytes = max(data_bytes, row_count * self._sample_large_values(table))
+        return TableSize(row_count, data_bytes, total_bytes=data_bytes + index_bytes)
+
+    def _sample_large_values(self, table: str) -> int:
+        """Return the average bytes of text, JSON and binary data in the first rows."""
+        columns = self.query_values(_FIND_LARGE_COLUMNS, table)
+        if not columns:
+            return 0
+        lengths = [f"coalesce(length({self.quote(column)}), 0)" for column in columns]
+        sample = (
+            f"SELECT {' + '.join(lengths)} AS bytes FROM {self.quote(table)} "
+            f"LIMIT {_SAMPLED_ROWS}"
         )
+        return int(self.query_value(f"SELECT avg(bytes) FROM ({sample}) sample") or 0)
 
     def _query_statistics(self, sql: str, *params: object) -> list[Any]:
         """Return the rows of a query for the current sizes of tables."""

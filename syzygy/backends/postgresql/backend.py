@@ -63,11 +63,14 @@ _FIND_DERIVED_CONSTRAINTS = """
     WHERE own.conrelid = to_regclass(%s)
 """
 # Either estimate of the rows may be too low: reltuples is as old as the last ANALYZE,
-# and the count of live rows starts again when the statistics are reset.
+# and the count of live rows starts again when the statistics are reset. Values of
+# more than about 2 kB are stored in the TOAST table, if the table has one.
 _FIND_SIZE = """
     SELECT
         sum(greatest(reltuples, pg_stat_get_live_tuples(oid)))::bigint,
-        sum(pg_relation_size(oid))::bigint,
+        sum(
+            pg_relation_size(oid) + coalesce(pg_relation_size(reltoastrelid), 0)
+        )::bigint,
         sum(pg_total_relation_size(oid))::bigint
     FROM pg_class, to_regclass(%s) AS target
     WHERE relkind = 'r'
