@@ -15,8 +15,28 @@ from syzygy.utils.sql.text import remove_comments
 _USES_ROWS = re.compile(
     r"\(*(WITH|SELECT(?! SQL_NO_CACHE)|INSERT|UPDATE|DELETE|DECLARE)\b", re.IGNORECASE
 )
-# Quotes, and the words of a type that would look like columns.
-_NOISE = re.compile(r"[`\"]| with time zone")
+_QUOTES = re.compile(r"[`\"]")
+# Words that can't be the name of a column, unless they are quoted or follow a table's
+# name. Capitals tell nothing: the Performance Schema also uses them for an unquoted
+# column, such as "status", that is a keyword in another place.
+_KEYWORDS = re.compile(
+    r"""
+    (?<![`".])\b(
+        # These are keywords only in such a phrase.
+        (AT|WITH|WITHOUT)\ TIME\ ZONE | DOUBLE\ PRECISION | NULLS\ (FIRST|LAST)
+        | EXTRACT\ ?\(\ ?\w+ | INTERVAL\ [?$]\d*(\ \w+)? | OFFSET(?=\ [?$])
+        | FOR\ (NO\ )?(KEY\ )?(UPDATE|SHARE) | SKIP\ LOCKED | PARTITION\ BY
+        | ON\ (CONFLICT|DUPLICATE\ KEY) | (RANGE|ROWS)\ BETWEEN | CURRENT\ ROW
+        | (?<=[`"?)\d]\ )(END|SET) | NULL\ END | ^(DELETE|INSERT|UPDATE)
+        # These are reserved on PostgreSQL, MySQL and MariaDB.
+        | ALL | AND | ASC | CASE | CURRENT_(DATE|TIME|TIMESTAMP|USER) | DEFAULT | DESC
+        | DISTINCT | ELSE | FALSE | FROM | (GROUP|ORDER)\ BY | HAVING | IN | INNER
+        | INTO | IS | JOIN | LEFT | LIKE | LIMIT | NOT | NULL | ON | OR | OUTER | RIGHT
+        | SELECT | THEN | TRUE | UNION | WHEN | WHERE
+    )\b
+    """,
+    re.IGNORECASE | re.VERBOSE,
+)
 _TABLE = re.compile(
     r"\b(?:FROM|JOIN|INTO|UPDATE) (?:\w+\.)?(?P<table>\w+)"
     r"(?=(?: AS)?(?: (?P<alias>\w+))?)",
@@ -50,7 +70,7 @@ class BlindSpot:
 class Query:
     """What a query refers to. ``columns`` has pairs of a table and a column.
 
-    ``tables`` and ``columns`` may also contain SQL keywords that were mistaken for
+    ``tables`` and ``columns`` may also contain other words that were mistaken for
     names. Use them only for membership tests. ``main_table`` is the first table in the
     text, which is the one that an INSERT writes to.
     """
@@ -84,7 +104,10 @@ def parse_query(text: str) -> Query:
 
     The result is empty for a statement that neither reads nor writes rows.
     """
-    text = _normalize(text)
+    text = " ".join(remove_comments(text).split())
+    # The Performance Schema puts spaces around each token.
+    quoted_text = text.replace(" . ", ".")
+    text = _QUOTES.sub("", quoted_text)
     if not _USES_ROWS.match(text):
         return Query()
 
@@ -96,7 +119,7 @@ def parse_query(text: str) -> Query:
             tables_by_alias[alias] = table
     main_table = tables[0] if tables else ""
 
-    columns = _find_columns(text, main_table, tables_by_alias)
+    columns = _find_columns(quoted_text, main_table, tables_by_alias)
     # The server may have truncated the text before FROM, so also take tables from
     # column prefixes.
     tables.extend(table for table, _ in columns)
@@ -112,18 +135,12 @@ def parse_query(text: str) -> Query:
     )
 
 
-def _normalize(text: str) -> str:
-    """Return a query on one line, without comments and quotes."""
-    text = " ".join(remove_comments(text).split())
-    # The Performance Schema puts spaces around each token.
-    text = text.replace(" . ", ".")
-    return _NOISE.sub("", text)
-
-
 def _find_columns(
     text: str, main_table: str, tables_by_alias: dict[str, str]
 ) -> set[tuple[str, str]]:
     """Return the table and the lowercase name of each column in a query."""
+    # The comma keeps a column before "IN (" from looking like a function.
+    text = _QUOTES.sub("", _KEYWORDS.sub(",", text))
     labels = set(_LABEL.findall(text))
     columns = set()
     for qualifier, column in _COLUMN.findall(text):

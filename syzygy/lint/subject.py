@@ -92,15 +92,6 @@ class Subject:
         """Whether the operation runs Python or SQL, and names no model to alter."""
         return self.runs_python_or_sql and self.model is None
 
-    @property
-    def follows_post_deploy_data_migration(self) -> bool:
-        """Whether an earlier operation may update all rows after the rollout."""
-        for other in self.earlier:
-            stages = {other.verdict.stage, other.judged.verdict.stage}
-            if other.runs_python_or_sql and Stage.POST_DEPLOY in stages:
-                return True
-        return False
-
 
 def get_subjects(
     rollout: Iterable[JudgedMigration],
