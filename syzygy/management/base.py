@@ -1,5 +1,6 @@
 """The base classes of Syzygy's commands."""
 
+import os
 import sys
 from typing import Any, TextIO
 
@@ -9,13 +10,30 @@ from django.core.management.base import OutputWrapper
 from syzygy.checks import without_stages
 from syzygy.management.interrupts import handling_signals
 from syzygy.management.options import clean
-from syzygy.utils.diagnosis import explained, explained_in_notes
+from syzygy.utils.diagnosis import explained, explained_in_notes, find_origin
 from syzygy.utils.output import escaping_characters
 from syzygy.utils.terminal import Terminal
 
 
 class Printing(BaseCommand):
     """A command that wraps its prose at a terminal, and can print any character."""
+
+    # Whether it was started at the command line, and not by call_command().
+    is_own_process = False
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        """Run the command. Exit with status 1 if the reader of its output has left."""
+        self.is_own_process = True
+        try:
+            super().run_from_argv(argv)
+            self.stdout.flush()
+        except BrokenPipeError as error:
+            if find_origin(error).operation is not None:
+                raise  # The pipe may be one that a data migration has opened.
+            # Python flushes the output again when it exits. See "Note on SIGPIPE" in
+            # the documentation of the signal module.
+            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+            sys.exit("The command has stopped, because its output was closed.")
 
     def execute(self, *args: Any, **options: Any) -> Any:
         """Run the command. Its output may name tables and quote rows in any script."""

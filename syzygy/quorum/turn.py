@@ -19,6 +19,21 @@ from syzygy.quorum.party import Party, QuorumFailed
 from syzygy.utils.diagnosis import summarize
 
 POLL_INTERVAL = 0.2  # Seconds.
+_ADVISE_ON_CACHE = """\
+--quorum needs a cache that all clusters share. For Redis, install django-redis, and \
+add to the settings:
+CACHES = {
+    # If the project has caches already, keep them, and add only "quorum".
+    "default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"},
+    "quorum": {
+        "BACKEND": "django_redis.cache.RedisCache",
+        "LOCATION": "redis://HOST:6379",
+    },
+}
+MIGRATION_QUORUM_BACKEND = {
+    "backend": "syzygy.quorum.backends.cache.CacheQuorum",
+    "alias": "quorum",
+}"""
 
 
 class Quorum(NamedTuple):
@@ -31,6 +46,9 @@ class Quorum(NamedTuple):
     # The other options of the command. Processes only count each other if these are the
     # same.
     goal: object = None
+    # Whether the command was started at the command line. Otherwise the other parties
+    # may be threads, as in a test, and these can share a cache in memory.
+    is_own_process: bool = False
 
 
 class QuorumTimeout(CommandError, RuntimeError):
@@ -110,9 +128,10 @@ def _create_party(connection: BaseDatabaseWrapper, quorum: Quorum) -> Party:
         )
     backend = conf.get_quorum_backend()
     if not isinstance(backend, CacheQuorum):
+        raise CommandError(_ADVISE_ON_CACHE)
+    if backend.warning and quorum.is_own_process:
         raise CommandError(
-            "--quorum needs a cache that all clusters share. Add to the settings: "
-            'MIGRATION_QUORUM_BACKEND = "syzygy.quorum.backends.cache.CacheQuorum"'
+            f"{backend.warning} Nothing was applied.\n{_ADVISE_ON_CACHE}"
         )
     return Party(
         backend=backend,

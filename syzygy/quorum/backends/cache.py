@@ -31,7 +31,7 @@ class CacheQuorum(QuorumBase):
         self._alias = alias
         self._version = version
         self._timeout = timeout
-        # The system check W004 reports this.
+        # The system check W004 reports this, and "migrate --quorum" refuses it.
         self.warning = ""
         if isinstance(cache, (DummyCache, LocMemCache)):
             self.warning = f'The cache "{alias}" isn\'t shared between processes.'

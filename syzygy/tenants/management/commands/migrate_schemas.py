@@ -328,7 +328,9 @@ class Command(Interruptible, DropIn, migrate_schemas.Command):  # type: ignore[m
         if options["quorum"] == 1:
             return
         goal = [options.get(name) for name in _OPTIONS_OF_GOAL]
-        quorum = Quorum(options["quorum"], options["quorum_timeout"], goal)
+        quorum = Quorum(
+            options["quorum"], options["quorum_timeout"], goal, self.is_own_process
+        )
 
         def is_done() -> bool:
             return not self._has_pending_work(self._survey())
