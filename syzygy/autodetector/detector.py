@@ -16,7 +16,7 @@ from django.db.migrations.state import ProjectState
 
 from syzygy import operations
 from syzygy.autodetector.conversions import add_conversions
-from syzygy.autodetector.renames import keep_tables
+from syzygy.autodetector.renames import RenameDetector, keep_tables
 from syzygy.constants import Stage
 from syzygy.exceptions import Refused
 from syzygy.stages.decision import (
@@ -73,7 +73,7 @@ _CHOICES = {
 }
 
 
-class MigrationAutodetector(internals.AutodetectorHooks):
+class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
     """Django's autodetector, which writes the two stages to separate files.
 
     It raises :class:`Refused` for a change that is safe in no stage, unless the
@@ -322,7 +322,7 @@ def _describe_refusal(operation: Operation, verdict: Verdict) -> str:
         # rename.
         text += (
             "\nIf nothing was renamed, run makemigrations twice: "
-            "first add, then remove."
+            "first add, then remove. That drops the old values."
         )
     return text
 

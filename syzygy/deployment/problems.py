@@ -89,6 +89,9 @@ def _preview_refusals(planner: PreDeployPlanner) -> Iterator[str]:
     except Exception as error:  # noqa: BLE001 - the known problems matter more
         yield f"The locks can't be checked yet: {type(error).__name__}: {error}"
     else:
-        locks = describe_refused_locks(plan)
+        # The remedy for a lock may be another split. The new files will show that.
+        mixed = {each.key for each in planner.schedule.judged if each.needs_splitting}
+        steps = [planned for planned in plan if planned.step.owner not in mixed]
+        locks = describe_refused_locks(steps)
         if locks:
             yield locks

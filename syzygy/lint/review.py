@@ -152,6 +152,9 @@ class _Review:
         else:
             findings = list(locks.revise_findings(judged, findings, steps))
             lock_lines = locks.describe_planned_locks(steps)
+        if judged.needs_splitting:
+            # The remedy for a lock may be another split. The new files will show that.
+            findings = [finding for finding in findings if not finding.locked_table]
         self.report.findings.extend(findings)
         summary = MigrationSummary(
             migration=str(judged.migration),

@@ -12,9 +12,11 @@ from django.db.models import BaseConstraint, UniqueConstraint
 from syzygy.stages.description import Description, FieldOrModel, Rename
 from syzygy.stages.fields import (
     find_field,
+    get_column,
     get_join_table,
     get_options,
     get_table,
+    has_column,
     has_table,
 )
 from syzygy.stages.old_release import OldRelease
@@ -41,6 +43,12 @@ class NewRelease:
     fields: set[FieldKey] = dataclasses.field(default_factory=set)
     # The fields of the old release that are removed, or whose columns are renamed.
     removed: set[FieldKey] = dataclasses.field(default_factory=set)
+    # The name of each of the removed fields, by its model and its column.
+    removed_columns: dict[tuple[ModelKey, str], str] = dataclasses.field(
+        default_factory=dict
+    )
+    # The fields of the old release that are renamed, by their new names.
+    renamed: set[FieldKey] = dataclasses.field(default_factory=set)
     # The tables and join tables that are dropped.
     tables: set[str] = dataclasses.field(default_factory=set)
     # The constraints of the old release that are removed, and the constraints that are
@@ -100,6 +108,7 @@ class NewRelease:
         if old_key in self.fields:
             self._add(rename.new)
             return
+        self.renamed.add((*model, rename.new.name))
         field = find_field(state, *old_key)
         keeps_column = field is not None and field.db_column
         if not keeps_column:
@@ -125,6 +134,8 @@ class NewRelease:
         field = find_field(state, *key)
         if field is None:
             return
+        if has_column(field):
+            self.removed_columns[model, get_column(name, field)] = name
         join_table = get_join_table(name, field, model, state.models)
         if join_table:
             self.tables.add(join_table)

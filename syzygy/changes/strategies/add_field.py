@@ -19,9 +19,11 @@ from syzygy.changes.strategies.base import (
 from syzygy.operations import ConvertFields, RevertConversion
 from syzygy.rows import backfills
 from syzygy.rows.defaults import NULL
+from syzygy.stages.decision import advise_on_file
 from syzygy.stages.description import describe, get_parts
 from syzygy.stages.field_copies import with_options
 from syzygy.stages.fields import get_column
+from syzygy.stages.rules.fields import refuse_taken_column
 
 
 class AddFieldStrategy(Strategy):
@@ -39,10 +41,8 @@ class AddFieldStrategy(Strategy):
         if rollout.is_backward or model_state is None:
             return
         # Inside SeparateDatabaseAndState, two fields may share a column on purpose.
-        is_top_level = any(
-            operation in migration.operations for migration in rollout.migrations
-        )
-        if not is_top_level:
+        files = [each for each in rollout.migrations if operation in each.operations]
+        if not files:
             return
         added = model_state.fields.get(operation.name)
         if added is None or added.many_to_many:
@@ -52,11 +52,10 @@ class AddFieldStrategy(Strategy):
             if field is added or field.many_to_many:
                 continue
             if get_column(name, field) == column:
+                verdict = refuse_taken_column(column, name, operation.name)
                 raise CommandError(
-                    f"{operation.describe()}: until the rollout is over, the column "
-                    f"{column} belongs to the field {name}. Nothing was applied.\n"
-                    "Give the new field another db_column, or add it in a later "
-                    "rollout."
+                    f"{operation.describe()}: {verdict.reason} Nothing was applied.\n"
+                    f"{advise_on_file(verdict, files[0])}"
                 )
 
     def relax(self, context: RelaxContext) -> Elements:

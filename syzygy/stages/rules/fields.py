@@ -15,6 +15,7 @@ from syzygy.stages.fields import (
     get_related_model,
     get_table,
     get_target,
+    has_column,
     has_constraint,
     has_db_index,
     has_through_model,
@@ -48,6 +49,10 @@ _CONVERT_IN_APPLICATION = (
     "Add another field, write to both, and backfill the existing rows. "
     "Read only the new field in the next release, "
     "and remove the old field in the release after that."
+)
+_RENAME_FIRST = (
+    "Deploy the rename first, with the old type and the old column. "
+    "Change the type in a later release."
 )
 _COLUMN_IS_RENAMED = (
     "The old release needs the old column name, and the new release the new one."
@@ -151,14 +156,20 @@ def _add_field(operation: ops.AddField, context: Context) -> Verdict:
     if join_table is not None and is_table_name_taken(join_table, context):
         return refuse_existing_table(join_table)
 
+    column = get_column(name, field)
+    old_name = context.new.removed_columns.get((context.model, column), name)
+    if has_column(field) and old_name != name:
+        return refuse_taken_column(column, old_name, name)
+
     if _is_field_name_taken(name, context):
         reason = (
             "The old release has another field of this name, in the model or in a "
             "subclass."
         )
         fix = (
-            "Give the field another name, or add it in a later release. If the release "
-            "that removes the old field is already deployed, run migrate first."
+            "Give the field another name, or add it in a later release. Either way, "
+            "the values of the old field are lost. If the release that removes the old "
+            "field is already deployed, run migrate first."
         )
         return unsafe("replace-field", reason, fix)
 
@@ -173,6 +184,18 @@ def _add_field(operation: ops.AddField, context: Context) -> Verdict:
         return unsafe("add-unique-field", reason, fix)
 
     return ADD_FIELD._replace(extra_codes=_get_new_column_codes(field))
+
+
+def refuse_taken_column(column: str, old_name: str, new_name: str) -> Verdict:
+    """Return the verdict on a new field with the column of a field that is removed."""
+    return unsafe(
+        "replace-field",
+        f"The column {column} belongs to the field {old_name} of the old release.",
+        f"If {old_name} was renamed to {new_name}, let makemigrations write a rename "
+        "in place of the removal and the addition. That keeps the values.\n"
+        f"Otherwise give {new_name} another db_column, or add it in a later rollout. "
+        f"That loses the values of {old_name}.",
+    )
 
 
 def _is_field_name_taken(name: str, context: Context) -> bool:
@@ -266,9 +289,13 @@ def _alter_field(operation: ops.AlterField, context: Context) -> Iterator[Verdic
         if becomes_required and new.has_default():
             # Django replaces the existing NULLs with the default.
             yield post("fill-nulls", "The old release may still write NULL.")
+        is_renamed = (*context.model, name) in context.new.renamed
         for verdict in _compare_fields(name, old, new, context):
             if verdict is ADD_UNIQUE:
                 yield judge_unique([name], context)
+            elif is_renamed and verdict.code in {"alter-generated", "alter-type"}:
+                # With another name and another column, it would be another field.
+                yield verdict._replace(fix=_RENAME_FIRST)
             else:
                 yield verdict
 

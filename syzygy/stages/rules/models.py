@@ -58,7 +58,9 @@ def is_table_name_taken(table: str, context: Context) -> bool:
 def refuse_existing_table(table: str) -> Verdict:
     """Return the verdict on creating a table whose name is taken."""
     fix = (
-        'For a model, see "Move a model to another app" in the documentation. '
+        "If a model was renamed, run makemigrations for the rename alone, and then for "
+        "its other changes. Another db_table would lose the rows.\n"
+        'If it was moved, see "Move a model to another app" in the documentation. '
         "For a many-to-many field, let makemigrations write the migration: "
         "it keeps the table."
     )
