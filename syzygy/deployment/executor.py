@@ -1,6 +1,6 @@
 """Runs the steps of a planner, each before the next one is planned."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from copy import copy
 from dataclasses import replace
@@ -77,10 +77,22 @@ class Executor(ExecutorHooks):
         """Return the state after the applied migrations."""
         return self.planner.history.get_state()
 
+    def find_warnings(self) -> Iterator[str]:
+        """Yield what the user has to know before the first step."""
+        planner = self.planner
+        yield from planner.find_warnings()
+        # With --undo, --fake skips only the irreversible migrations.
+        only_records = planner.request.is_fake and not planner.selection.undo
+        if planner.schedule.judged and not only_records:
+            # Imported here, because only --pre-deploy needs the linter.
+            from syzygy.lint.risks import describe_risks
+
+            yield from describe_risks(planner.schedule, self.connection)
+
     def migrate(self, *args: Any, **options: Any) -> ProjectState:
         """Run all steps, and return the state in which they leave the database."""
         state = options["state"]
-        for warning in self.planner.find_warnings():
+        for warning in self.find_warnings():
             output.say(f"WARNING: {warning}")
         self._check_resuming()
         self._check_long_locks(state)

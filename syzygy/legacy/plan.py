@@ -69,7 +69,7 @@ def get_pre_deploy_plan(plan: MigrationPlan) -> MigrationPlan:
     for judged in judge_migrations(migrations, None):
         # Keep two behaviors of 1.x. Clearing "first_part" prevents a migration from
         # being split across the stages. Clearing the verdict's code hides data
-        # migrations from make_schedule(), which would otherwise revert them before the
+        # migrations from make_schedule(), which may otherwise revert them before the
         # rollout.
         verdict = judged.verdict._replace(code="")
         judged_migrations.append(judged._replace(first_part=[], verdict=verdict))

@@ -7,13 +7,13 @@ from typing import NamedTuple
 from django.db.migrations import AlterField
 
 from syzygy.constants import Stage
-from syzygy.lint.mentions import read_mentions
 from syzygy.lint.source import is_ignored
 from syzygy.lint.subject import Subject
 from syzygy.stages.column_types import can_compute
 from syzygy.stages.decision import RESTRICTION_CODES
 from syzygy.stages.drops import Drop
 from syzygy.stages.fields import find_model
+from syzygy.stages.mentions import read_mentions
 from syzygy.utils.sql.actions import find_unique_indexes
 from syzygy.utils.states import ModelKey
 
@@ -98,7 +98,7 @@ class LostCopy(NamedTuple):
         old_field = self.drop.field
         if old_field is None:
             return ""
-        words = read_mentions(self.copy).words
+        words = read_mentions(self.copy.description, self.copy.judged).words
         # A later migration may have altered or removed a new field.
         fields = self.dropping.judged.models[self.drop.model].fields
         candidates = []
@@ -193,11 +193,12 @@ def _find_unrepeated(
     """Return the earlier pre-deploy data migrations that may use a field or a model.
 
     Return none if a post-deploy operation takes care of the remaining rows. A data
-    migration that Syzygy can't read may use all that its app has, and never counts as
-    that operation.
+    migration that Syzygy can't read may use all that it can reach in its app, and never
+    counts as that operation.
     """
     app_label, _ = drop.model
     app_labels = {app_label, subject.migration.app_label}
+    models = subject.judged.models
     copies = []
     for other in subject.earlier:
         conversion = other.description.conversion
@@ -205,13 +206,16 @@ def _find_unrepeated(
             if other.model == drop.model and drop.name in conversion.backwards:
                 return []
         elif other.is_data_migration:
-            mentions = read_mentions(other, only_copies=only_copies)
-            has_drop = mentions.has_drop(drop, subject.judged.models)
+            mentions = read_mentions(
+                other.description, other.judged, only_copies=only_copies
+            )
+            has_drop = mentions.has_drop(drop, models)
+            may_have_drop = mentions.may_hide_use(drop.model, models)
             if other.stage is Stage.POST_DEPLOY:
                 if has_drop and not mentions.obstacle:
                     return []
             elif has_drop:
                 copies.append(LostCopy(other, subject, drop))
-            elif mentions.obstacle and other.migration.app_label in app_labels:
+            elif may_have_drop and other.migration.app_label in app_labels:
                 copies.append(LostCopy(other, subject, drop, mentions.obstacle))
     return copies

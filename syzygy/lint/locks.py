@@ -2,18 +2,12 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import replace
 
-from django.core.management import CommandError
-from django.db.backends.base.base import BaseDatabaseWrapper
-
-from syzygy.exceptions import StageError
 from syzygy.lint.findings import Finding
 from syzygy.lint.source import locate
 from syzygy.lint.subject import find_table
 from syzygy.planning.pre_deploy import PreDeployPlanner
-from syzygy.planning.request import Request
 from syzygy.preview.plan import LongLock, PlannedStep, make_both_plans
 from syzygy.preview.reports import describe_effect
 from syzygy.stages.decision import JudgedMigration
@@ -25,27 +19,17 @@ from syzygy.stages.rules.verdicts import NO_EFFECT
 UNKNOWN_LOCKS = "depends on its Python code or SQL"
 
 
-def read_steps(
-    connection: BaseDatabaseWrapper,
-) -> dict[MigrationKey, list[PlannedStep]]:
-    """Return the steps that the two stages would run for each pending migration."""
+def read_steps(planner: PreDeployPlanner) -> dict[MigrationKey, list[PlannedStep]]:
+    """Return the steps that the two stages would run for each selected migration.
+
+    Raises ``CommandError`` if ``migrate`` refuses the migrations.
+    """
+    pre_deploy, post_deploy = make_both_plans(planner)
     steps: dict[MigrationKey, list[PlannedStep]] = defaultdict(list)
-    for planned in _plan_both_stages(connection):
+    for planned in [*pre_deploy, *post_deploy]:
         if planned.step.owner:
             steps[planned.step.owner].append(planned)
     return steps
-
-
-def _plan_both_stages(connection: BaseDatabaseWrapper) -> list[PlannedStep]:
-    planner = PreDeployPlanner(connection, Request())
-    # The other checks report why migrate refuses these migrations.
-    try:
-        with suppress(StageError):  # A schedule with problems can still be previewed.
-            planner.select(planner.loader.graph.leaf_nodes())
-        pre_deploy, post_deploy = make_both_plans(planner)
-    except CommandError:
-        return []
-    return [*pre_deploy, *post_deploy]
 
 
 def revise_findings(

@@ -9,7 +9,7 @@ from django.db.migrations.loader import MigrationLoader
 
 from syzygy.exceptions import AmbiguousStage
 from syzygy.lint.findings import Finding, describe_by_cause, group_by_migration
-from syzygy.lint.linter import lint, select_own
+from syzygy.lint.linter import is_overruled, lint, select_own
 from syzygy.lint.source import locate
 from syzygy.stages.rules.verdicts import AMBIGUOUS
 from syzygy.stages.schedule import Problem, Schedule
@@ -21,14 +21,19 @@ _NAMES_IN_HEADLINE = 3
 def find_errors(
     loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
 ) -> list[Finding]:
-    """Return the errors, without warnings, in the migrations of a schedule.
+    """Return the errors for which ``migrate --pre-deploy`` refuses a schedule.
 
     Skip migrations up to the baseline, and those of third-party apps, which the project
     can't fix.
     """
     own_migrations = select_own(loader, schedule.judged)
     findings = lint(own_migrations, schedule.verdicts, connection)
-    return [finding for finding in findings if finding.is_error]
+    by_name = {str(judged.migration): judged for judged in own_migrations}
+    return [
+        finding
+        for finding in findings
+        if finding.is_error and not is_overruled(finding, by_name[finding.migration])
+    ]
 
 
 def report_problems(

@@ -1,7 +1,10 @@
 """Select the migrations that ``check_migrations`` examines, and build its report."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 
+from django.core.management import CommandError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
 from django.db.migrations.loader import MigrationLoader
@@ -9,13 +12,19 @@ from django.db.migrations.loader import MigrationLoader
 from syzygy import conf
 from syzygy.backends import get_backend
 from syzygy.constants import Stage
+from syzygy.exceptions import StageError
 from syzygy.lint import locks
 from syzygy.lint.accepting import find_acceptances
+from syzygy.lint.checks import THIRD_PARTY
 from syzygy.lint.edited import find_edited_migrations
 from syzygy.lint.findings import Finding, MigrationSummary, Report, group_by_migration
 from syzygy.lint.git import find_new
 from syzygy.lint.linter import lint
 from syzygy.lint.problems import report_problems
+from syzygy.lint.risks import Risk, find_risks
+from syzygy.lint.source import locate
+from syzygy.planning.pre_deploy import PreDeployPlanner
+from syzygy.planning.request import Request
 from syzygy.preview.plan import PlannedStep
 from syzygy.stages.decision import JudgedMigration, judge_rollouts
 from syzygy.stages.destructive_sql import find_destructive_sql
@@ -36,9 +45,31 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
     has_old_release = bool(applied)
     review = _Review(connection, loader, has_old_release=has_old_release)
     review.existing_tables = connection.introspection.table_names()
-    if has_old_release and checked:
-        review.planned_steps = locks.read_steps(connection)
+    if has_old_release and loader.graph.nodes.keys() - applied:
+        planner = PreDeployPlanner(connection, Request())
+        # The checks report why migrate refuses the migrations.
+        with suppress(CommandError):
+            with suppress(StageError):  # A schedule with problems can be previewed.
+                planner.select(planner.loader.graph.leaf_nodes())
+            review.planned_steps = locks.read_steps(planner)
+        review.report.findings.extend(_review_third_party(planner))
     return review.run(checked, each_alone=False)
+
+
+def _review_third_party(planner: PreDeployPlanner) -> Iterator[Finding]:
+    """Yield a warning for each third-party migration that may break a release."""
+    risks = list(find_risks(planner.schedule, planner.connection))
+    for problem in planner.schedule.problems:
+        refusal = '"migrate --pre-deploy" refuses it.'
+        risks.append(Risk(problem.migration, refusal, problem.error.reason))
+    lines: dict[Migration, list[str]] = defaultdict(list)
+    for risk in risks:
+        if conf.is_third_party(risk.migration.app_label):
+            lines[risk.migration] += [risk.reason, *risk.advice.splitlines()]
+    fix = "If a release uses what it changes, upgrade the app in a maintenance window."
+    for migration, reasons in lines.items():
+        finding = Finding("\n".join(reasons), fix, code=THIRD_PARTY)
+        yield from locate([finding], migration)
 
 
 def review_since(connection: BaseDatabaseWrapper, ref: str) -> Report:

@@ -28,7 +28,6 @@ from syzygy.preview import reports
 from syzygy.preview.long_locks import describe_postponed_locks, find_postponed_locks
 from syzygy.preview.plan import PlannedStep, find_destructive_operations
 from syzygy.rows.violations import describe_violations
-from syzygy.stages.rules.verdicts import FALLBACK, describe_failure
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.skipping import Skipped
 from syzygy.steps.concerned_tables import may_concern_large_table
@@ -75,7 +74,6 @@ class Summary:
             self._print_lines(reports.as_text(plan, is_complete=self._is_complete))
         if self.options["verbosity"] and not self.options["check_unapplied"]:
             self.print_outcome()
-            self.warn_of_risks()
             self.warn_of_postponed_locks()
         postponed = self._destructive_by_postponed
         if not plan and not postponed:
@@ -112,13 +110,10 @@ class Summary:
                 self._print_selected_rollouts(undo)
             if not self._schedule.selected:
                 self._explain_empty_undo(undo)
-        # The plan includes the skipped operations and the fallbacks.
+        # The plan includes the skipped operations.
         if not is_preview:
             self._print_skipped_operations()
         if self._is_pre_deploy:
-            if not is_preview:
-                self._print_fallbacks()
-            self._print_renames()
             self._print_postponed_migrations()
         else:
             self._print_changes_of_newer_release()
@@ -135,17 +130,6 @@ class Summary:
             description = operation.describe()
             self.stdout.write(f"  {app_label}: {description}")
             self._print_violations(app_label, [operation])
-
-    def warn_of_risks(self) -> None:
-        """Before the rollout, print the risks that the command hasn't refused."""
-        schedule = self._schedule
-        if not self._is_pre_deploy or schedule.is_backward or self.options["fake"]:
-            return
-        # Imported here, because only --pre-deploy needs the linter.
-        from syzygy.lint.linter import find_warnings
-
-        for warning in find_warnings(schedule, self.planner.connection):
-            self._print_warning(f"WARNING: {warning}")
 
     def warn_of_postponed_locks(self) -> None:
         """Before the rollout, print the long locks of the post-deploy stage."""
@@ -215,40 +199,6 @@ class Summary:
                 if isinstance(operation, Skipped):
                     description = operation.describe()
                     self.stdout.write(f"{migration}: {description}")
-
-    def _print_fallbacks(self) -> None:
-        """Print the migrations whose stage comes from a fallback setting."""
-        for key, verdict in self._schedule.verdicts.items():
-            if verdict.code != FALLBACK:
-                continue
-            migration = format_migration(key)
-            self._print_warning(
-                f"{migration} runs {verdict.stage} by a fallback in the settings:\n"
-                f"  {verdict.reason}"
-            )
-
-    def _print_renames(self) -> None:
-        """Print the tables on which a release fails because of a rename."""
-        for judged in self._schedule.judged:
-            for position, (description, verdict) in enumerate(judged.operations):
-                if not verdict.renamed_tables:
-                    continue
-                is_running = self._schedule.is_running(judged, position)
-                failure = self._describe_failure(
-                    verdict.renamed_tables, is_postponed=not is_running
-                )
-                rename = description.operation.describe()
-                self._print_warning(f"WARNING: {judged.migration}: {rename}. {failure}")
-
-    def _describe_failure(self, tables: Sequence[str], *, is_postponed: bool) -> str:
-        """Return which release fails on the tables of a rename, and how long."""
-        if not self._schedule.is_backward:
-            stage = Stage.POST_DEPLOY if is_postponed else Stage.PRE_DEPLOY
-            return describe_failure(tables, stage)
-        names = ", ".join(tables)
-        if is_postponed:
-            return f"The old release fails on {names} until the undo is finished."
-        return f"The new release fails on {names} until it is replaced."
 
     def _print_postponed_migrations(self) -> None:
         """Print the migrations that the next ``migrate`` applies or reverts."""

@@ -148,6 +148,7 @@ def disregard_old_release(verdict: Verdict, reason: str) -> Verdict:
 AMBIGUOUS = "ambiguous-stage"
 DECLARED = "declared"
 FALLBACK = "fallback"
+UNDO_CODE = "undo-code"
 
 # The verdicts that several rules return, or that other modules compare with.
 NO_EFFECT = Verdict(

@@ -12,6 +12,9 @@ from types import CodeType
 
 from syzygy.utils.sql.text import SQL, is_fully_parsed, parse
 
+# The only answer that doesn't concern all models: see explain_python().
+COMPUTES_FIELD_NAMES = "it may compute the names of fields"
+
 # The statements that can copy values.
 COPIES = (
     r"^(INSERT|UPDATE|MERGE|REPLACE|WITH|SELECT|CREATE (\w+ )?TABLE\b.*\bSELECT"
@@ -44,11 +47,14 @@ _PROVIDE_STRINGS = {
     *("concrete_fields", "fields", "get_fields", "local_concrete_fields"),
     "local_fields",
 }
+_TAKE_SQL = {"RawSQL", "execute", "executemany", "extra", "raw"}
+# The functions and attributes that lead to a model which the code doesn't name.
+_PROVIDE_MODELS = {"all_models", "get_app_config", "model_class", "related_model"}
 # The functions that take the name of a field, or SQL.
 _TAKE_NAMES = {
     *("attrgetter", "getattr", "get_field", "setattr"),
     *("F", "OuterRef", "only", "values", "values_list"),
-    *("RawSQL", "execute", "executemany", "extra", "raw"),
+    *_TAKE_SQL,
 }
 # The instructions of a call whose arguments are all literals, before the CALL.
 _PASS_LITERALS = {"KW_NAMES", "LOAD_CONST", "LOAD_SMALL_INT", "PRECALL", "PUSH_NULL"}
@@ -81,7 +87,8 @@ def explain_python(
     """Return why a function and its helpers may use fields that they don't name.
 
     ``is_own`` returns whether a module belongs to the project, and ``field_names``
-    are those of the migration's app.
+    are those of the migration's app. The answer is ``COMPUTES_FIELD_NAMES`` only if the
+    code has no SQL, and gets all its models by literal names.
     """
     instructions = [
         instruction
@@ -105,8 +112,14 @@ def explain_python(
     strings = [value for value in constants if isinstance(value, str)]
     builds_strings = names & _PROVIDE_STRINGS or _builds_strings(instructions)
     has_piece = any(_is_piece_of_name(text, field_names) for text in strings)
-    if builds_strings and (has_piece or _passes_variable_names(instructions)):
-        return "it may compute SQL, or the names of fields"
+    # DICT_MERGE is a call with **arguments.
+    unpacks = any(instruction.opname == "DICT_MERGE" for instruction in instructions)
+    passes_names = unpacks or _passes_variables(instructions, _TAKE_NAMES)
+    if builds_strings and (has_piece or passes_names):
+        computes_models = _passes_variables(instructions, {"get_model"})
+        if computes_models or names & (_TAKE_SQL | _PROVIDE_MODELS):
+            return "it may compute SQL, or the names of models and fields"
+        return COMPUTES_FIELD_NAMES
 
     if "execute" in names:
         for text in filter(_SQL_IN_PYTHON.match, strings):
@@ -150,13 +163,13 @@ def _is_piece_of_name(text: str, field_names: Iterable[str]) -> bool:
     return False
 
 
-def _passes_variable_names(instructions: Sequence[dis.Instruction]) -> bool:
-    """Return whether code may pass a string that isn't a literal as a name or SQL."""
+def _passes_variables(
+    instructions: Sequence[dis.Instruction], functions: Collection[str]
+) -> bool:
+    """Return whether code may pass more than literals to one of these functions."""
     for index, instruction in enumerate(instructions):
-        if instruction.opname == "DICT_MERGE":  # A call with **arguments.
-            return True
         loads_name = instruction.opcode in dis.hasname and "LOAD" in instruction.opname
-        if not loads_name or instruction.argval not in _TAKE_NAMES:
+        if not loads_name or instruction.argval not in functions:
             continue
         if not _is_call_with_literals(instructions[index + 1 :]):
             return True

@@ -1,7 +1,7 @@
 """Which models and fields the Python code or SQL of a data migration mentions.
 
 Nothing is run. Python code is read as it is compiled, so comments and the names of
-local variables don't count. Neither do ``reverse_code`` and ``reverse_sql``.
+local variables don't count. The two directions of an operation are read separately.
 ``unreadable.py`` recognizes the data migrations that may use more than they mention.
 """
 
@@ -20,9 +20,9 @@ from django.db.models import Model, Q
 from django.db.models.expressions import Combinable
 
 from syzygy import conf
-from syzygy.lint import unreadable
-from syzygy.lint.subject import Subject
-from syzygy.operations import Backfill
+from syzygy.stages import unreadable
+from syzygy.stages.decision import JudgedMigration
+from syzygy.stages.description import Description
 from syzygy.stages.drops import Drop
 from syzygy.stages.fields import (
     get_column,
@@ -78,6 +78,22 @@ class Mentions:
             for origin in self._find_origins(model, models)
         )
 
+    def may_hide_use(self, model: ModelKey, models: Models) -> bool:
+        """Return whether the code may use a model's fields without mentioning them."""
+        if self.obstacle != unreadable.COMPUTES_FIELD_NAMES:
+            return bool(self.obstacle)
+        if not any(self._names_model(other, models) for other in models):
+            return True  # It gets its models in a way that Syzygy doesn't know.
+        # A computed name may also be that of a relation.
+        neighbors = {model}
+        for owner, model_state in models.items():
+            for relation in model_state.fields.values():
+                if relation.remote_field:
+                    ends = {owner, get_related_model(relation, owner)}
+                    if model in ends:
+                        neighbors |= ends
+        return any(self.has_model(neighbor, models) for neighbor in neighbors)
+
     def _find_origins(self, model: ModelKey, models: Models) -> Iterator[ModelKey]:
         """Yield a model's subclasses, and the other ends of its mentioned relations."""
         for owner, model_state in models.items():
@@ -132,38 +148,49 @@ def _get_reverse_names(owner: ModelKey, relation: object) -> list[str]:
     return [f"{model_name}_set", model_name]
 
 
-def read_mentions(subject: Subject, *, only_copies: bool = False) -> Mentions:
+def read_mentions(
+    description: Description,
+    judged: JudgedMigration,
+    *,
+    only_copies: bool = False,
+    is_backward: bool = False,
+) -> Mentions:
     """Return the text of a ``RunSQL``, a ``RunPython`` or a custom operation.
 
-    With ``only_copies``, leave out the SQL statements that can't copy a value.
+    ``judged`` is its migration. With ``only_copies``, leave out the SQL statements that
+    can't copy a value. With ``is_backward``, read what reverts the operation.
     """
-    operation = subject.operation
-    if subject.description.is_sql:
-        sql = subject.description.sql
+    operation = description.operation
+    if description.is_sql:
+        sql = description.reverse_sql if is_backward else description.sql
         mentions = Mentions(obstacle=unreadable.explain_sql(sql))
         for statement in parse(sql):
             if not only_copies or statement.search(unreadable.COPIES):
                 mentions.add_string(statement.sql)
         return mentions
-    reader = _Reader(get_package(type(subject.migration)))
+    reader = _Reader(get_package(type(judged.migration)))
+    other_direction = "code" if is_backward else "reverse_code"
     for name, value in vars(operation).items():
         # Django keeps all arguments once more, for deconstruct().
-        if name != "reverse_code" and not name.startswith("_constructor"):
+        if name != other_direction and not name.startswith("_constructor"):
             reader.read(value)
-    if type(operation) is not RunPython:
-        reader.read(type(operation).database_forwards)
+    cls = type(operation)
+    if cls is not RunPython:
+        reader.read(cls.database_backwards if is_backward else cls.database_forwards)
         reader.read(operation)
-    reader.mentions.obstacle = reader.find_obstacle(_get_field_names(subject))
-    if isinstance(operation, Backfill) and isinstance(operation.from_row, str):
-        reader.mentions.obstacle = f"it imports {operation.from_row} when it runs"
+    reader.mentions.obstacle = reader.find_obstacle(_get_field_names(judged))
+    # A Backfill may have the path of its function.
+    from_row = getattr(operation, "from_row", None)
+    if isinstance(from_row, str):
+        reader.mentions.obstacle = f"it imports {from_row} when it runs"
     return reader.mentions
 
 
-def _get_field_names(subject: Subject) -> set[str]:
-    """Return the names of all fields in the app of an operation."""
+def _get_field_names(judged: JudgedMigration) -> set[str]:
+    """Return the names of all fields in the app of a migration."""
     names: set[str] = set()
-    for (app_label, _), model_state in subject.judged.models.items():
-        if app_label == subject.migration.app_label:
+    for (app_label, _), model_state in judged.models.items():
+        if app_label == judged.migration.app_label:
             names.update(model_state.fields)
     return names
 
