@@ -29,7 +29,8 @@ from syzygy.preview.plan import PlannedStep
 from syzygy.stages.decision import JudgedMigration, judge_rollouts
 from syzygy.stages.destructive_sql import find_destructive_sql
 from syzygy.stages.graph import MigrationKey, find_exempt_migrations
-from syzygy.stages.rules.verdicts import SPLIT, Verdict
+from syzygy.stages.kept_fields import find_kept_fields
+from syzygy.stages.rules.verdicts import CONVERT, SPLIT, Verdict
 from syzygy.stages.schedule import make_schedule
 
 
@@ -148,6 +149,12 @@ class _Review:
             for finding in lint(rollout, schedule.verdicts, self.connection)
             if not self._is_small(finding.locked_table)
         ]
+        for judged in rollout:
+            kept = [
+                Finding(error.reason, error.fix, is_error=True, code=CONVERT.code)
+                for error in find_kept_fields(self.graph, judged.migration)
+            ]
+            findings += locate(kept, judged.migration, may_ignore=False)
         problems = list(schedule.problems)
         if self.has_old_release:
             problems += find_destructive_sql(schedule)

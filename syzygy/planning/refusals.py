@@ -42,6 +42,7 @@ from syzygy.planning.undo import (
 )
 from syzygy.stages.description import describe_parts
 from syzygy.stages.graph import MigrationKey, find_squashes
+from syzygy.stages.kept_fields import find_kept_fields
 from syzygy.stages.ordering import find_blockers, may_overtake
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_graph_key, get_key
@@ -293,6 +294,7 @@ def check_database(
     if selection.undo:
         refuse_undo_of_other_history(loader, selection.undo)
     refuse_irreversible(selection)
+    refuse_conversion_of_kept_field(loader, selection)
     refuse_losing_temporary_changes(schema, history, selection.schedule)
     refuse_index_on_text(history, selection.schedule)
 
@@ -402,6 +404,13 @@ def refuse_irreversible(selection: Selection) -> None:
         outcome += " To keep their effects, and undo the rest, add --fake."
     lines.append(outcome)
     raise IrreversibleError("\n".join(lines))
+
+
+def refuse_conversion_of_kept_field(loader: Loader, selection: Selection) -> None:
+    """Refuse a ``ConvertFields`` that would overwrite a field which stays."""
+    for migration in selection.migrations:
+        for error in find_kept_fields(loader.graph, migration):
+            raise CommandError(f"{migration}: {error}\nNothing was changed.")
 
 
 def refuse_losing_temporary_changes(

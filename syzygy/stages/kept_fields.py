@@ -1,0 +1,56 @@
+"""Find the conversions that would overwrite a field which the new release keeps.
+
+``ConvertFields`` computes the old fields from the new ones: whenever the new release
+writes during the rollout, and in all rows when the migration is reverted.
+"""
+
+from collections.abc import Iterator
+
+from django.db.migrations import Migration
+from django.db.migrations.graph import MigrationGraph
+
+from syzygy.exceptions import StageError
+from syzygy.stages.description import FieldOrModel, describe_parts
+from syzygy.stages.graph import get_migration
+from syzygy.stages.split import get_key
+
+
+def find_kept_fields(
+    graph: MigrationGraph, migration: Migration
+) -> Iterator[StageError]:
+    """Yield an error for each of a migration's conversions whose old fields stay.
+
+    Any later migration of the ``graph`` may remove them.
+    """
+    for part in describe_parts(migration):
+        conversion = part.conversion
+        if conversion is None or part.model is None:
+            continue
+        removed: set[FieldOrModel | None] = set()
+        for key in graph.backwards_plan(get_key(migration)):
+            later_parts = describe_parts(get_migration(graph, key))
+            removed.update(later.dropped for later in later_parts)
+        kept = [
+            name
+            for name in conversion.backwards
+            if FieldOrModel(part.model, name) not in removed
+        ]
+        if not kept or FieldOrModel(part.model) in removed:
+            continue
+        names = ", ".join(kept)
+        reason = (
+            f"{conversion.describe()}: the new release keeps {names}, which the "
+            "conversion would overwrite."
+        )
+        backfills = "\n".join(
+            f'Backfill("{conversion.model_name_lower}", "{name}", value=...)'
+            for name in conversion.forwards
+        )
+        fix = (
+            f"To replace {names}, add a RemoveField after the conversion.\n"
+            "To compute a field from one that stays, add it with null=True and no "
+            "default, and let the new release write both. Replace the conversion with "
+            "this from syzygy.operations, in a migration of its own with "
+            f"atomic = False:\n{backfills}"
+        )
+        yield StageError(migration, reason, fix)
