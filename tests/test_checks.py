@@ -505,3 +505,10 @@ def test_server_that_poses_as_a_supported_one_gets_a_warning(
         if product
         else not output
     )
+
+
+@pytest.mark.parametrize("name", ["backfill", "check_migrations", "rehearse"])
+def test_each_hidden_command_gets_a_warning(name: str, project: Project) -> None:
+    command = "from django.core.management import *\nclass Command(BaseCommand): pass"
+    files = {"__init__.py": "", f"management/commands/{name}.py": command}
+    assert f'The "{name}" command' in run_with_package(project, files, position=1)

@@ -121,12 +121,10 @@ def explain_python(
             return "it may compute SQL, or the names of models and fields"
         return COMPUTES_FIELD_NAMES
 
-    if "execute" in names:
-        for text in filter(_SQL_IN_PYTHON.match, strings):
-            explanation = explain_sql(text)
-            if explanation:
-                return explanation
-    return ""
+    if "execute" not in names:
+        return ""
+    explanations = map(explain_sql, filter(_SQL_IN_PYTHON.match, strings))
+    return next(filter(None, explanations), "")
 
 
 def _find_imports(instructions: Sequence[dis.Instruction]) -> Iterable[str]:

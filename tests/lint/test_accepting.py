@@ -81,7 +81,8 @@ def test_override_accepts_the_break_only_if_it_names_the_migration(
 ) -> None:
     write(shop, 2, operations)
     settings.MIGRATION_STAGES_OVERRIDE = {"shop": stage}
-    refusal()
+    assert "0 errors" not in check_migrations()
+    assert warning in migrate("--pre-deploy", "--plan")
     settings.MIGRATION_STAGES_OVERRIDE = {"shop.0002_step": stage}
     assert "0 errors" in check_migrations()
     assert warning in migrate("--pre-deploy")

@@ -469,3 +469,37 @@ def test_third_party_app_gets_a_warning_of_the_constraint(
     output = migrate("--pre-deploy")
     assert "shop.0002_step may prepare the rows of shop.book before" in output
     assert 'Before you run "migrate", correct these rows.' in output
+
+
+SEED = """
+def seed(apps, editor, name="Tag"):
+    for row in [{{}}]:
+        print(f"Created {{apps.get_model('shop', {}).objects.create(**row)}}")
+"""
+CREATE_TAG = 'm.CreateModel("Tag", [("id", models.BigAutoField(primary_key=True))])'
+
+
+@pytest.mark.parametrize(
+    ("model", "reaches_books"),
+    [("'Tag'", False), ("'Book'", True), ("'Note'", True), ("name", True)],
+)
+def test_computed_names_count_only_for_the_models_in_reach(
+    shop: Books, model: str, reaches_books: bool
+) -> None:
+    write(shop, 2, f"{CREATE_NOTE}, {CREATE_TAG}")
+    write(shop, 3, "m.RunPython(seed)", PRE, SEED.format(model))
+    write(shop, 4, DROP)
+    assert ("copy-then-drop" in check_migrations()) == reaches_books
+
+
+@pytest.mark.parametrize(
+    ("target", "is_filled"),
+    [("'Book', 'total'", True), ("'book', 'pages'", False), ("'note', 'total'", False)],
+)
+def test_only_a_backfill_of_the_same_field_fills_its_nulls(
+    shop: Books, target: str, is_filled: bool
+) -> None:
+    write(shop, 2, f"{CREATE_NOTE}, {ADD}, {ADD.replace('book', 'note')}")
+    write(shop, 3, f"Backfill({target}, 1)", f"{POST}; atomic = False")
+    write(shop, 4, 'm.AlterField("book", "total", models.IntegerField())')
+    assert ("nulls-not-filled" not in check_migrations()) == is_filled

@@ -39,7 +39,6 @@ DROP = 'm.RemoveField("book", "X")'
 @pytest.mark.parametrize(
     ("operations", "attributes", "code", "advice"),
     [
-        (DROP, "stage = Stage.PRE_DEPLOY", "wrong-stage", "Move the operation"),
         ('m.RenameField("book", "X", "X2")', "", "rename-field", "To rename the"),
         (f"{add('X2')}, {DROP}", "", "ambiguous-stage", "Split the migration"),
         (

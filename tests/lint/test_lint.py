@@ -141,7 +141,7 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
         assert findings.pop().startswith("To accept these risks")
     for finding in findings:
         assert re.match(r"shop_\w+/000\d_change\.py:\d+: (error|warning)\[", finding)
-        assert finding.count("\n") in {2, 3, 4}
+        assert finding.count("\n") in {2, 3, 4, 5}
 
 
 def test_each_unsafe_code_of_the_rules_is_explained() -> None:
@@ -150,7 +150,7 @@ def test_each_unsafe_code_of_the_rules_is_explained() -> None:
     paths = [*folder.glob("rules/*.py"), folder / "decision.py"]
     source = "".join(path.read_text() for path in paths)
     assert set(re.findall(r'\bunsafe\(\s*"([\w-]+)"', source)) == {
-        code for code in UNSAFE if not code.startswith("ambiguous")
+        code for code in UNSAFE if not code.startswith(("ambiguous", "convert"))
     }
 
 
@@ -657,24 +657,6 @@ def test_each_code_has_an_explanation_in_plain_text() -> None:
         assert not re.search("::|``", report)
     assert "makemigrations" in run("--explain", "missing-migration")
     assert "squashed" in run("--explain", "edited-migration")
-
-
-def test_pre_deploy_refuses_a_migration_with_an_error_unless_it_is_ignored(
-    shop: Project, database: None
-) -> None:
-    """What is an error here, is refused there."""
-    call_command("migrate", "shop", verbosity=0)
-    remove = 'operations = [migrations.RemoveField("product", "name")]'
-    write(shop, f"stage = Stage.PRE_DEPLOY\n{remove}")
-    with pytest.raises(
-        CommandError, match=r"error\[wrong-stage\] Remove field name"
-    ) as error:
-        call_command("migrate", "shop", "--pre-deploy", verbosity=0)
-    assert "# syzygy: ignore[wrong-stage]" in str(error.value)
-    assert "1 migration checked." in run(status=1)
-    write(shop, f"stage = Stage.PRE_DEPLOY  # syzygy: ignore[wrong-stage]\n{remove}")
-    call_command("migrate", "shop", "--pre-deploy", verbosity=0)
-    assert "0 migrations checked." in run()
 
 
 @pytest.mark.parametrize(

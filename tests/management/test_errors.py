@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from io import StringIO
 from typing import Any
 
@@ -26,6 +29,7 @@ from tests.support.books import (
     rename_by_conversion,
 )
 from tests.support.fields import char
+from tests.support.project import Project
 
 PRE = "--pre-deploy"
 
@@ -268,3 +272,22 @@ def test_rehearsal_fails_for_a_column_of_the_real_database(books: Books) -> None
     execute("ALTER TABLE shop_book ADD name varchar(10)")
     books.add(*rename_by_conversion("title", "name", char(default="")))
     assert_rehearsal_fails_as_migrate_does("the old release also has name")
+
+
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+def test_closed_pipe_causes_no_traceback(
+    project: Project, database: None, unbuffered: str
+) -> None:
+    reading_end, writing_end = os.pipe()
+    os.close(reading_end)
+    result = subprocess.run(
+        [sys.executable, "-m", "django", "migrate", "--plan"],
+        env=project.environment(PYTHONUNBUFFERED=unbuffered),
+        stdout=writing_end,
+        stderr=subprocess.PIPE,
+        text=True,
+        check=False,
+    )
+    os.close(writing_end)
+    assert result.returncode == 1
+    assert result.stderr == "The command has stopped, because its output was closed.\n"

@@ -469,7 +469,9 @@ def test_package_that_needs_its_own_removal_runs_it_by_the_fallback(
         migrate(PRE)
     del settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK
     migrate(PRE, verbosity=1)
-    assert "shop.0002_remove runs pre-deploy by a fallback" in capsys.readouterr().out
+    assert (
+        "shop.0002_remove: It runs pre-deploy by a fallback" in capsys.readouterr().out
+    )
     migrate()
     assert applied() == ["0001", "0002", "0003", "0004"]
     assert columns().keys() == {"id", "name", "old"}

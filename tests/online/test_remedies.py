@@ -288,3 +288,9 @@ def test_remedy_for_several_locks_is_given_once(shop: Books, settings: Any) -> N
     for text in (message, check_migrations(), migrate("--plan"), migrate()):
         assert text.count("Remove atomic = False") == 1
         assert all(f"000{number}_step" in text for number in (2, 3, 4))
+
+
+def test_mixed_migration_with_a_long_lock_gets_one_split(shop: Books) -> None:
+    write(shop, 2, f'm.RemoveField("book", "pages"), {ADD}, {PYTHON}')
+    for message in (check_migrations(), refusal()):
+        assert message.count("File 1") == 1

@@ -201,7 +201,10 @@ def test_new_release_inserts_between_two_reverted_migrations(
     books: Books, arguments: list[str]
 ) -> None:
     books.deploy(n=REQUIRED)
-    books.add(m.RunSQL("SELECT 1", "INSERT INTO shop_book (title) VALUES ('new')"))
+    books.add(
+        m.RunSQL("SELECT 1", "INSERT INTO shop_book (title) VALUES ('new')"),
+        stage="post_deploy",
+    )
     books.add(m.RemoveField("book", "n"))
     migrate()
     migrate(*arguments)

@@ -15,8 +15,17 @@ from django.core.management import CommandError, call_command
 from django.db import connection, connections
 from django.db import migrations as m
 from django.db.migrations.state import ProjectState
-from django.db.models import F, Index, IntegerField, ManyToManyField
-from django.db.models.functions import Round
+from django.db.models import (
+    Case,
+    Count,
+    F,
+    Index,
+    IntegerField,
+    ManyToManyField,
+    Max,
+    When,
+)
+from django.db.models.functions import ExtractYear, Now, Round
 from django.utils import timezone
 
 from syzygy.operations import ConvertFields
@@ -336,7 +345,9 @@ def test_migrate_does_not_wait_without_query_statistics(
             '(SELECT "shop_book"."code" FROM "shop_book") UNION (SELECT $1)',
             "shop_book.code",
         ),
+        ("select id from shop_book where code in ($1) order by id", "shop_book.code"),
         # MySQL's.
+        ("SELECT `shop_book` . `id` FROM `shop_book` ORDER BY CODE", "shop_book.code"),
         ("SELECT CODE FROM `shop_book`", "shop_book.code"),
         ("SELECT `shop_book` . `code` FROM `shop_book` LIMIT ?", "shop_book.code"),
         ("SELECT `b` . `code` FROM `shop` . `shop_book` AS `b`", "shop_book.code"),
@@ -430,3 +441,26 @@ def test_migrate_waits_for_exactly_what_each_operation_drops(
     migrate("--pre-deploy", "--undo", start, "--wait", "9")
     migrate("--undo", start, "--wait", "9")
     assert list(filter(None, found)) == list(filter(None, [forward, back]))
+
+
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite counts no queries.")
+def test_keywords_of_the_new_release_are_not_its_old_columns(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = "order group limit offset desc end set count max year zone last"
+    fields = {name: IntegerField(null=True) for name in names.split()}
+    rollout = Rollout(project, dict(fields), [])
+    rollout.develop(*[m.RemoveField("product", name) for name in fields])
+    rollout.begin()
+
+    def run_queries(seconds: float) -> None:
+        serve(rollout.new)
+        list(rollout.new.order_by(F("id").desc(nulls_last=True))[1:3])
+        labels = {"a": ExtractYear(Now()), "b": Case(When(id=1, then=1))}
+        list(rollout.new.values(**labels).annotate(Count("id"), Max("id")))
+        execute("select id from shop_product where id > 0 order by id limit 1")
+
+    monkeypatch.setattr("time.sleep", run_queries)
+    need_counts()
+    run_queries(0)
+    migrate("--wait", "1")

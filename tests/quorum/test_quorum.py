@@ -97,6 +97,17 @@ def test_ten_clusters_reach_a_quorum(clusters: Clusters, redis: dict[str, Any]) 
     check_quorum(clusters, redis, 10)
 
 
+def test_cache_in_memory_is_refused_with_a_setting_that_works(
+    clusters: Clusters, redis_port: int
+) -> None:
+    process = clusters.start(THREE, MIGRATION_QUORUM_BACKEND=BACKEND)
+    assert process.end() == 1
+    _, _, advice = process.output.partition("add to the settings:")
+    settings: dict[str, Any] = {}
+    exec(advice.replace("HOST:6379", f"127.0.0.1:{redis_port}"), {}, settings)
+    check_quorum(clusters, settings)
+
+
 def test_quorum_works_with_django_redis(clusters: Clusters, redis_port: int) -> None:
     location = f"redis://127.0.0.1:{redis_port}/1"
     check_quorum(clusters, meet("django_redis.cache.RedisCache", location))

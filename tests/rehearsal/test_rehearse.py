@@ -848,3 +848,15 @@ def test_since_works_without_the_files_that_a_squashed_migration_replaces(
     report = run.rehearse("default", find_deployed("default", "HEAD"))
     assert report.log[0] == "migrate --pre-deploy: shop.0002_size"
     assert not report.findings
+
+
+def test_unique_constraint_is_not_blamed_for_a_foreign_key(books: Books) -> None:
+    books.deploy()
+    books.add(
+        m.CreateModel("Note", [("id", BigAutoField(primary_key=True))]),
+        m.AddField("note", "book", ForeignKey("shop.book", CASCADE)),
+        m.AlterUniqueTogether("note", {("book", "id")}),
+    )
+    report = rehearse(["shop.0001"])
+    assert not report.findings, as_text(report)
+    assert "The old release can't delete rows of shop.Book" in as_text(report)

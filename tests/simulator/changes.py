@@ -514,7 +514,7 @@ class ToggleSubclass(FieldChange):
 class RenameKeepingColumn(FieldChange):
     """Rename a field but keep its column (``db_column``), as makemigrations says."""
 
-    # Django doesn't detect the rename of a field that also changes in another way.
+    # No rename is detected if another change takes the old name.
     stands_alone = True
     accepts_key = True
 

@@ -25,10 +25,13 @@ THROUGH = "Link"
 
 
 def get_field_names(model_name: str) -> list[str]:
-    """Return the possible field names of a model: few, so that changes collide."""
+    """Return the possible field names of a model: few, so that changes collide.
+
+    Some are keywords of SQL, on which a statement without quotes fails.
+    """
     if model_name in PARENTS:
-        return ["x", "y", "z"]
-    return ["a", "b", "c", "d", "e"]
+        return ["x", "y", "limit"]
+    return ["a", "b", "c", "group", "order"]
 
 
 class Kind(StrEnum):

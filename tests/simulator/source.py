@@ -73,6 +73,7 @@ def create_unique_index(name, table, column):
     # On SQLite, Django loses an undeclared index whenever it copies the table.
     if connection.vendor == "sqlite":
         return []
+    column = connection.ops.quote_name(column)
     create = f"CREATE UNIQUE INDEX {name} ON {table} ({column})"
     drop = f"DROP INDEX {name}"
     if connection.vendor == "mysql":
@@ -211,6 +212,8 @@ def _render_column_options(field: Field) -> list[str]:
         options.append("null=True")
     if field.db_column:
         options.append(f"db_column={field.db_column!r}")
+        # With a new label, Django wouldn't detect a rename that keeps the column.
+        options.append(f"verbose_name={field.db_column!r}")
     if not field.db_constraint:
         options.append("db_constraint=False")
     if field.default is not None:
@@ -318,8 +321,9 @@ def _render_recipe(change: changes.HandWritten, model: Model) -> str:
             removal = f"migrations.RemoveField({model_name!r}, {name!r})"
             return f"migrations.SeparateDatabaseAndState(state_operations=[{removal}])"
         case changes.DropForgottenColumn():
-            drop = f"ALTER TABLE {table} DROP COLUMN {name}"
-            add = f"ALTER TABLE {table} ADD COLUMN {name} integer NULL"
+            column = f"`{name}`" if VENDOR == "mysql" else f'"{name}"'
+            drop = f"ALTER TABLE {table} DROP COLUMN {column}"
+            add = f"ALTER TABLE {table} ADD COLUMN {column} integer NULL"
             return f"migrations.RunSQL({drop!r}, {add!r})"
         case changes.AddAndValidateCheck():
             check = _render_rule(model, Rule(RuleKind.CHECK, [name]))

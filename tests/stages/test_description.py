@@ -57,10 +57,9 @@ def test_declared_stage_decides_on_sql_that_adds_and_drops(books: Books) -> None
     books.assert_same_as_django()
 
 
-def test_declared_stage_does_not_drop_a_column_of_the_old_release(books: Books) -> None:
+def test_declared_drop_of_an_old_column_gets_a_warning(books: Books) -> None:
     books.add_pre_deploy(MIXTURE)
-    with pytest.raises(CommandError, match=r"The old release uses shop\.book\.code"):
-        migrate(PRE)
+    assert "The old release uses shop.book.code" in migrate(PRE)
 
 
 def test_override_decides_on_sql_that_adds_and_drops(

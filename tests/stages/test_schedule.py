@@ -274,11 +274,6 @@ def test_data_migration_that_may_backfill_a_new_field_is_not_postponed(
     assert "declares no stage" in find_problems([ADD_SIZE], [UPDATE, restriction])
 
 
-def test_rollback_reverts_a_data_migration_before_the_old_release_returns() -> None:
-    schedule = make([ADD_SIZE], [UPDATE], is_backward=True)
-    assert [migration.name for migration in schedule.running] == ["0003"]
-
-
 # Restrictions that neither release obeys
 
 

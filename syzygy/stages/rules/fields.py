@@ -191,8 +191,9 @@ def refuse_taken_column(column: str, old_name: str, new_name: str) -> Verdict:
     return unsafe(
         "replace-field",
         f"The column {column} belongs to the field {old_name} of the old release.",
-        f"If {old_name} was renamed to {new_name}, let makemigrations write a rename "
-        "in place of the removal and the addition. That keeps the values.\n"
+        f"If {old_name} was renamed to {new_name}, delete the files of the removal and "
+        "of the addition, and run makemigrations. It writes a rename, which keeps the "
+        "values.\n"
         f"Otherwise give {new_name} another db_column, or add it in a later rollout. "
         f"That loses the values of {old_name}.",
     )

@@ -111,7 +111,7 @@ def _describe_function(function: object) -> object:
     return [function, getattr(function, "__code__", None)]
 
 
-def _simplify(value: Any) -> object:  # noqa: PLR0911 - one for each type
+def _simplify(value: Any) -> object:
     """Return a value as JSON can store it."""
     if value is None or isinstance(value, (str, int, float)):
         return value
