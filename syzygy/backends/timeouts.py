@@ -23,7 +23,7 @@ from django.db import DatabaseError, InternalError, OperationalError, transactio
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from syzygy.backends import errors
-from syzygy.backends.base import Backend, Blocker
+from syzygy.backends.base import Backend
 from syzygy.utils import internals
 from syzygy.utils.output import say
 from syzygy.utils.sql.locks import locks_shared_table, locks_table
@@ -77,6 +77,104 @@ class RunningMigration:
             self.started_code = description
 
 
+class OwnTransactions:
+    """Tracks the transactions and table locks that users' SQL opens by itself."""
+
+    def __init__(self, backend: Backend) -> None:
+        self.backend = backend
+        self.connection = backend.connection
+        # What the SQL has opened on MySQL, whose drivers don't report it.
+        self._open_scopes: set[Scope] = set()
+        # The statement that resets a timeout which is set for the SQL, or "".
+        self._reset_sql = ""
+        # Such a statement that has run in a transaction, which may yet be rolled back.
+        self._uncommitted_reset_sql = ""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the SQL has an open transaction, or on MySQL has locked tables."""
+        return bool(self._open_scopes) or self.backend.has_own_transaction()
+
+    @property
+    def has_locked_tables(self) -> bool:
+        """Whether the SQL is between LOCK TABLES and UNLOCK TABLES."""
+        return Scope.TABLE_LOCKS in self._open_scopes
+
+    def track(
+        self,
+        run: Callable[[], T],
+        control: Control,
+        context: dict[str, Any],
+        *,
+        has_timeout: bool,
+    ) -> T:
+        """Call ``run``, and note the scopes. ``context`` is the execute wrapper's."""
+        if self.connection.vendor != "mysql":
+            return run()
+        if control.commits_midway:
+            # Any of the statements may be the one that fails.
+            self._open_scopes |= control.opens
+        result = run()
+        if control.commits_midway and (has_timeout or control.opens):
+            # The driver returns after the first statement. Django would ignore that a
+            # later one has failed, or has timed out.
+            while context["cursor"].nextset():
+                pass
+        self._open_scopes = (self._open_scopes | control.opens) - control.closes
+        return result
+
+    @contextmanager
+    def limiting_lock_waits(self, seconds: float, control: Control) -> Iterator[None]:
+        """Set a lock timeout, unless it is 0, until the SQL leaves nothing open."""
+        if seconds and not self._reset_sql:
+            self._reset_sql = self.backend.set_lock_timeout(
+                seconds, spans_commits=control.commits_midway
+            )
+        try:
+            yield
+        except DatabaseError:
+            self._reset_after_error()
+            raise
+        if not self.is_open:
+            self._reset_timeout()
+
+    @contextmanager
+    def cleaning_up(self) -> Iterator[None]:
+        """Leave no timeout behind the block, and after an error no transaction."""
+        try:
+            yield
+        except BaseException:
+            if self.is_open:
+                # With Django, the end of the process does this. Here, other statements
+                # follow, which must not commit half of the transaction.
+                self._open_scopes.clear()
+                self.backend.roll_back_own_transaction()
+            self._reset_sql = self._reset_sql or self._uncommitted_reset_sql
+            self._reset_after_error()
+            raise
+        finally:
+            self._uncommitted_reset_sql = ""
+        # Python code may have ended its transaction through the driver.
+        self._open_scopes.clear()
+        self._reset_timeout()
+
+    def _reset_timeout(self) -> None:
+        reset_sql = self._reset_sql
+        if not reset_sql:
+            return
+        self._reset_sql = ""
+        if self.connection.in_atomic_block:
+            self._uncommitted_reset_sql = reset_sql
+        self.backend.execute(reset_sql)
+
+    def _reset_after_error(self) -> None:
+        """Reset the timeout, unless that has to wait for the end of a transaction."""
+        if self.connection.in_atomic_block or self.is_open:
+            return
+        if self._reset_sql and self.connection.is_usable():
+            self._reset_timeout()
+
+
 class LockTimeouts:
     """An execute wrapper that sets a lock timeout for statements that lock a table.
 
@@ -90,33 +188,19 @@ class LockTimeouts:
         self.timeout = backend.get_lock_timeout() or 0.0
         self.give_up_after: float = GIVE_UP_AFTER
         self.statement = ""
+        self.own_transactions = OwnTransactions(backend)
         self.reports_delays = True
         self._is_retrying = False
         # There are several if a migration calls "migrate".
         self._migrations: list[RunningMigration] = []
         self._is_in_callers_transaction = self.connection.in_atomic_block
-        # What users' SQL has opened on MySQL, whose drivers don't report it.
-        self._open_scopes: set[Scope] = set()
-        # The statement that resets a timeout which is set for users' SQL, or "".
-        self._reset_sql = ""
-        # Such a statement that has run in a transaction, which may yet be rolled back.
-        self._uncommitted_reset_sql = ""
-
-    @property
-    def is_in_own_transaction(self) -> bool:
-        """Whether users' SQL has an open transaction, or on MySQL has locked tables."""
-        return bool(self._open_scopes) or self.backend.has_own_transaction()
-
-    @property
-    def has_locked_tables(self) -> bool:
-        """Whether users' SQL is between LOCK TABLES and UNLOCK TABLES."""
-        return Scope.TABLE_LOCKS in self._open_scopes
 
     def __call__(self, execute: Callable[..., T], sql: str, *args: Any) -> T:
         """Run a statement of the connection."""
-        in_transaction = self.connection.in_atomic_block or self.is_in_own_transaction
+        connection = self.connection
+        in_transaction = connection.in_atomic_block or self.own_transactions.is_open
         control = get_control(
-            str(sql), self.connection.vendor, in_transaction=in_transaction
+            str(sql), connection.vendor, in_transaction=in_transaction
         )
         if self._must_run_as_written(control):
             return self._run_as_written(control, execute, sql, *args)
@@ -124,7 +208,9 @@ class LockTimeouts:
 
     def _must_run_as_written(self, control: Control) -> bool:
         """Return whether SQL can't be given a transaction and be retried in it."""
-        if self.is_in_own_transaction or control.leaves_open or control.commits_midway:
+        if self.own_transactions.is_open:
+            return True
+        if control.leaves_open or control.commits_midway:
             return True
         if not self.connection.in_atomic_block:
             # This includes a script that is one transaction, from BEGIN to COMMIT.
@@ -142,53 +228,22 @@ class LockTimeouts:
         # A timeout would abort Django's transaction, and no caller would retry it.
         may_time_out = self._is_retrying or not connection.in_atomic_block
         has_timeout = may_time_out and locks_shared_table(str(sql), connection.vendor)
+        run = partial(execute, sql, *args)
         if has_timeout:
             self.statement = sql
-            self._set_timeout(control)
-        if control.commits_midway or not connection.in_atomic_block:
-            self._note_commit()
-        run = partial(execute, sql, *args)
-        try:
+            if connection.vendor == "mysql" and not control.commits_midway:
+                # A timeout rolls back only the statement.
+                run = partial(self.retry, run)
+        timeout = self.timeout if has_timeout else 0
+        with self.own_transactions.limiting_lock_waits(timeout, control):
+            if control.commits_midway or not connection.in_atomic_block:
+                self._note_commit()
             with self._reporting_delay(sql) if has_timeout else nullcontext():
-                if connection.vendor == "mysql":
-                    result = self._run_on_mysql(
-                        control, run, context=args[-1], has_timeout=has_timeout
-                    )
-                else:
-                    result = run()
-        except DatabaseError:
-            self._reset_after_error()
-            raise
-        if control.ends_transaction:
-            self._note_commit()
-        if not self.is_in_own_transaction:
-            self._reset_timeout()
-        return result
-
-    def _run_on_mysql(
-        self,
-        control: Control,
-        run: Callable[[], T],
-        context: dict[str, Any],
-        *,
-        has_timeout: bool,
-    ) -> T:
-        """Call ``run``, and note the scopes. ``context`` is the execute wrapper's."""
-        if control.commits_midway:
-            # Any of the statements may be the one that fails.
-            self._open_scopes |= control.opens
-            result = run()
-            if has_timeout or control.opens:
-                # The driver returns after the first statement. Django would ignore
-                # that a later one has failed, or has timed out.
-                while context["cursor"].nextset():
-                    pass
-        elif has_timeout:
-            # A timeout rolls back only the statement.
-            result = self.retry(run)
-        else:
-            result = run()
-        self._open_scopes = (self._open_scopes | control.opens) - control.closes
+                result = self.own_transactions.track(
+                    run, control, context=args[-1], has_timeout=has_timeout
+                )
+            if control.ends_transaction:
+                self._note_commit()
         return result
 
     def _note_commit(self) -> None:
@@ -197,28 +252,6 @@ class LockTimeouts:
         if self.connection.features.can_rollback_ddl:
             # Inside Syzygy's transaction, Django's schema editor has a savepoint.
             internals.forget_savepoints(self.connection)
-
-    def _set_timeout(self, control: Control) -> None:
-        if self.timeout and not self._reset_sql:
-            self._reset_sql = self.backend.set_lock_timeout(
-                self.timeout, spans_commits=control.commits_midway
-            )
-
-    def _reset_timeout(self) -> None:
-        reset_sql = self._reset_sql
-        if not reset_sql:
-            return
-        self._reset_sql = ""
-        if self.connection.in_atomic_block:
-            self._uncommitted_reset_sql = reset_sql
-        self.backend.execute(reset_sql)
-
-    def _reset_after_error(self) -> None:
-        """Reset the timeout, unless that has to wait for the end of a transaction."""
-        if self.connection.in_atomic_block or self.is_in_own_transaction:
-            return
-        if self._reset_sql and self.connection.is_usable():
-            self._reset_timeout()
 
     def _run_with_retries(self, execute: Callable[..., T], sql: str, *args: Any) -> T:
         vendor = self.connection.vendor
@@ -276,6 +309,12 @@ class LockTimeouts:
                 return migration
         return None
 
+    def _limit_without_transaction(self, run: Callable[[], T]) -> T:
+        if not self.timeout:
+            return run()
+        with self.backend.limiting_lock_waits(self.timeout):
+            return run()
+
     def _limit_in_savepoint(self, run: Callable[[], T]) -> T:
         with transaction.atomic(self.connection.alias):
             return self.limit(run)
@@ -322,7 +361,7 @@ class LockTimeouts:
         def attempt() -> None:
             self._migrations.append(migration)
             try:
-                with self._cleaning_up():
+                with self.own_transactions.cleaning_up():
                     run()
             except LockNotGranted as error:
                 if not migration.is_repeatable:
@@ -345,32 +384,6 @@ class LockTimeouts:
         else:
             # Each statement is retried by itself.
             attempt()
-
-    @contextmanager
-    def _cleaning_up(self) -> Iterator[None]:
-        """Leave no timeout behind the block, and after an error no transaction."""
-        try:
-            yield
-        except BaseException:
-            if self.is_in_own_transaction:
-                # With Django, the end of the process does this. Here, other statements
-                # follow, which must not commit half of the transaction.
-                self._open_scopes.clear()
-                self.backend.roll_back_own_transaction()
-            self._reset_sql = self._reset_sql or self._uncommitted_reset_sql
-            self._reset_after_error()
-            raise
-        finally:
-            self._uncommitted_reset_sql = ""
-        # Python code may have ended its transaction through the driver.
-        self._open_scopes.clear()
-        self._reset_timeout()
-
-    def _limit_without_transaction(self, run: Callable[[], T]) -> T:
-        if not self.timeout:
-            return run()
-        with self.backend.limiting_lock_waits(self.timeout):
-            return run()
 
     def retry(self, run: Callable[[], T]) -> T:
         """Call ``run`` until it gets its locks, and return its result.
@@ -397,15 +410,20 @@ class LockTimeouts:
                     raise
                 if not self._may_keep_waiting(error):
                     raise
-                attempts += 1
-                self._handle_timeout(error, deadline, is_first=attempts == 1)
+                cause = self._investigate(error)
+                if time.monotonic() > deadline:
+                    message = f"Gave up waiting for a lock. {cause}"
+                    raise LockNotGranted(message) from error
+            attempts += 1
+            if attempts == 1:
+                say(f"Waiting for a lock. {cause}")
             pause = min(_MAX_PAUSE, attempts**2 / 10)
             jitter = random.uniform(0.5, 1.5)  # noqa: S311 - it's no secret
             time.sleep(pause * jitter)
 
     def _may_keep_waiting(self, error: OperationalError) -> bool:
         """Return whether clients can bear the locks that stay during a retry."""
-        if self.is_in_own_transaction:
+        if self.own_transactions.is_open:
             # A deadlock has rolled back the earlier statements of the transaction.
             return errors.get_code(error) not in errors.DEADLOCK
         migration = self._find_unrepeatable()
@@ -420,37 +438,24 @@ class LockTimeouts:
             return False
         return not self.backend.blocks_clients(migration.new_tables)
 
-    def _handle_timeout(
-        self, timeout: OperationalError, deadline: float, *, is_first: bool
-    ) -> None:
-        """Cancel any autovacuum, and name the blocking session after the first timeout.
-
-        Raises :class:`LockNotGranted` if ``time.monotonic()`` is past ``deadline``.
-        """
-        cause = self._investigate(timeout)
-        if time.monotonic() > deadline:
-            message = f"Gave up waiting for a lock. {cause}"
-            raise LockNotGranted(message) from timeout
-        if is_first:
-            say(f"Waiting for a lock. {cause}")
-
     def _investigate(self, timeout: OperationalError) -> str:
         """Cancel any autovacuum, and return why a lock wasn't granted."""
         if errors.get_code(timeout) in errors.DEADLOCK:
             return "The server has detected a deadlock with another session."
-        if self.is_in_own_transaction:
+        if self.own_transactions.is_open:
             # A query would come between the statements of that transaction.
             return "Another session holds it."
         try:
             blocker = self.backend.find_blocker(self.statement)
-            if blocker is not None:
-                self.backend.cancel_autovacuum(blocker.table)
+            if blocker is None:
+                return "The table is constantly in use."
+            self.backend.cancel_autovacuum(blocker.table)
         except DatabaseError as error:
             if errors.is_cancellation(error):
                 raise
             reason = errors.get_reason(error)
             return f"The session that holds the lock is unknown: {reason}"
-        return _describe_blocker(blocker)
+        return " ".join(blocker.description.split())
 
 
 def _describe_stop(migration: RunningMigration) -> str:
@@ -481,12 +486,6 @@ def _describe_stop(migration: RunningMigration) -> str:
     )
 
 
-def _describe_blocker(blocker: Blocker | None) -> str:
-    if blocker is None:
-        return "The table is constantly in use."
-    return " ".join(blocker.description.split())
-
-
 def lock_timeouts(backend: Backend) -> AbstractContextManager[object]:
     """Give the statements of a connection lock timeouts, if the server has them."""
     if not backend.has_lock_timeout:
@@ -506,9 +505,9 @@ def get_lock_timeouts(connection: BaseDatabaseWrapper) -> LockTimeouts | None:
 
 
 def is_in_own_transaction(connection: BaseDatabaseWrapper) -> bool:
-    """Return :attr:`LockTimeouts.is_in_own_transaction` for a connection."""
+    """Return :attr:`OwnTransactions.is_open` for a connection."""
     timeouts = get_lock_timeouts(connection)
-    return timeouts is not None and timeouts.is_in_own_transaction
+    return timeouts is not None and timeouts.own_transactions.is_open
 
 
 def retry(connection: BaseDatabaseWrapper, run: Callable[[], T]) -> T:

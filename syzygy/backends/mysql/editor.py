@@ -109,7 +109,7 @@ class MySQLEditor(Editor):
     def _is_guarded(self, table: str) -> bool:
         timeouts = get_lock_timeouts(self.connection)
         # A user's SQL that has locked its tables blocks writes to them anyway.
-        if timeouts is not None and timeouts.has_locked_tables:
+        if timeouts is not None and timeouts.own_transactions.has_locked_tables:
             return False
         return self.syzygy_options.is_guarded(table)
 
