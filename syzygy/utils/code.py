@@ -34,6 +34,8 @@ _METHODS_OF_OPERATION = (
     "database_forwards",
     "state_forwards",
 )
+# Field gets these from total_ordering(), so their code isn't in Django's files.
+_DERIVED_COMPARISONS = {"__ge__", "__gt__", "__le__"}
 # The kinds of objects that stand for a function, and the attribute that has it.
 _HOLDERS_OF_FUNCTIONS = {
     MethodType: "__func__",
@@ -109,9 +111,8 @@ def find_project_methods(cls: type, *names: str) -> list[object]:
     for base in cls.__mro__:
         if base not in (object, type):
             defined = vars(base)
-            attributes += [
-                defined[name] for name in names or defined if name in defined
-            ]
+            wanted = names or defined.keys() - _DERIVED_COMPARISONS
+            attributes += [defined[name] for name in wanted if name in defined]
     return [
         attribute
         for attribute in attributes
