@@ -153,8 +153,6 @@ class PrebuiltObjects:
 
         ``statements`` are those of the migration.
         """
-        if not self.database.is_in_use:
-            return
         entries = _find_prebuilt(self.database)
         leftovers = [entry for entry in entries if entry.key not in self._keys]
         invalid = []
@@ -186,11 +184,6 @@ def _is_interruption(error: BaseException) -> bool:
     if isinstance(error, Error):
         return errors.is_interruption(error)
     return isinstance(error, (timeouts.LockNotGranted, KeyboardInterrupt))
-
-
-def has_leftovers(database: Database) -> bool:
-    """Return whether ``backfill`` or an interrupted run has left prebuilt objects."""
-    return database.is_in_use and bool(_find_prebuilt(database))
 
 
 def forget_taken_over_columns(

@@ -25,7 +25,7 @@ from syzygy.online.obstacles import (
     suggest_separate_files,
 )
 from syzygy.online.planner import OnlinePlanner
-from syzygy.online.prebuilt import forget_taken_over_columns, has_leftovers
+from syzygy.online.prebuilt import forget_taken_over_columns
 from syzygy.operations import find_conversions
 from syzygy.rows.defaults import get_purpose
 from syzygy.stages.description import describe, flatten
@@ -94,7 +94,10 @@ class Alteration:
         """Yield the steps that do the slow work, and then the migration's own step."""
         database = self.database
         backend = database.backend
-        yield from forget_taken_over_columns(database, self._is_declared)
+        entries = database.journal.get_entries() if database.is_in_use else []
+        has_leftovers = any(entry.key.kind.is_prebuilt for entry in entries)
+        if has_leftovers:
+            yield from forget_taken_over_columns(database, self._is_declared)
         obstacle = self._find_obstacle()
         has_large_table = may_concern_large_table(
             database, [self.migration], self.state
@@ -105,7 +108,7 @@ class Alteration:
         collect_sql = partial(self._collect_sql, options)
         yield from self._resumption.steps(collect_sql)
         # Collecting the SQL takes as long as running it on small tables.
-        if database.is_preview or has_large_table or has_leftovers(database):
+        if database.is_preview or has_large_table or has_leftovers:
             collected = collect_sql(self._resumption.get_remaining())
         else:
             collected = CollectedSQL()
@@ -114,10 +117,13 @@ class Alteration:
         try:
             if is_online:
                 yield from online_planner.steps(collected, self.get_resulting_state())
-            yield from prebuilt.drop_conflicting_leftovers(
-                collected.statements, self._is_obsolete
+            if has_leftovers:
+                yield from prebuilt.drop_conflicting_leftovers(
+                    collected.statements, self._is_obsolete
+                )
+            step = self._make_step(
+                collected, online_planner, options, obstacle, entries
             )
-            step = self._make_step(collected, online_planner, options, obstacle)
             yield replace(step, may_concern_large_table=has_large_table)
         except (Exception, KeyboardInterrupt) as error:
             yield from online_planner.abort(error)
@@ -255,15 +261,17 @@ class Alteration:
         online_planner: OnlinePlanner,
         options: EditorOptions,
         obstacle: Obstacle | None,
+        entries: Sequence[Entry],
     ) -> Step:
         backend = self.database.backend
         is_atomic = self.migration.atomic and backend.can_enclose_migrations()
         # The prologue runs first in the migration's transaction.
-        lock_sql = online_planner.get_lock_sql(collected.statements)
-        refresh_sql = self._get_refresh_sql()
         prologue = []
         if is_atomic:
-            prologue = self._get_isolation_sql() + lock_sql + refresh_sql
+            prologue += self._get_isolation_sql()
+            prologue += online_planner.get_lock_sql(collected.statements)
+            if any(entry.key.kind is Kind.SYNC_TRIGGER for entry in entries):
+                prologue += backend.get_refresh_triggers_sql()
         statements = [Statement(sql, needs_no_scan=True) for sql in prologue]
         statements += online_planner.replace(collected.statements)
         options = replace(options, replacements=online_planner.get_replacements())
@@ -316,16 +324,6 @@ class Alteration:
         if not level or find_conversions([migration]):
             return []
         return [f"SET TRANSACTION ISOLATION LEVEL {level}"]
-
-    def _get_refresh_sql(self) -> list[str]:
-        """Return the SQL that refreshes the sync triggers, if there are any."""
-        statements = self.database.backend.get_refresh_triggers_sql()
-        if not (statements and self.database.is_in_use):
-            return []
-        entries = self.database.journal.get_entries()
-        if any(entry.key.kind is Kind.SYNC_TRIGGER for entry in entries):
-            return statements
-        return []
 
     # What a preview has to know about the steps that it doesn't run.
 
