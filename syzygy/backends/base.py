@@ -147,6 +147,10 @@ class FilePosition(NamedTuple):
 LogPosition: TypeAlias = str | FilePosition
 
 
+class OwnQuery(str):
+    """The SQL of :meth:`Backend.query_rows`, as execute wrappers get it."""
+
+
 class Backend:
     """Queries and statements for one connection.
 
@@ -237,9 +241,9 @@ class Backend:
                 self.execute_ddl(statement)
 
     def query_rows(self, sql: str, *params: Any) -> list[Any]:
-        """Return the rows of a query."""
+        """Return the rows of a query, which must not change the database."""
         with self.connection.cursor() as cursor:
-            cursor.execute(sql, params or None)
+            cursor.execute(OwnQuery(sql), params or None)
             return list(cursor.fetchall())
 
     def query_value(self, sql: str, *params: object) -> Any:

@@ -23,7 +23,7 @@ from django.db.migrations import Migration
 
 from syzygy import conf
 from syzygy.backends import get_backend
-from syzygy.backends.base import Backend
+from syzygy.backends.base import Backend, OwnQuery
 from syzygy.backends.errors import CannotLock, get_reason, is_cancellation
 from syzygy.journal.loader import Recorder
 from syzygy.utils import internals, output
@@ -123,7 +123,8 @@ class _SessionLock:
         can_roll_back = (
             connection.in_atomic_block and connection.features.can_rollback_ddl
         )
-        if can_roll_back or not self.was_taken or _HARMLESS.fullmatch(str(sql)):
+        is_harmless = isinstance(sql, OwnQuery) or _HARMLESS.fullmatch(str(sql))
+        if can_roll_back or is_harmless or not self.was_taken:
             return execute(sql, *args)
         self.check()
         # The lock may still be lost, for example while the statement waits for a row.
