@@ -459,6 +459,10 @@ class Backend:
         """Return whether a table exists. A tenant sees only its own schema."""
         return table in self.connection.introspection.table_names()
 
+    def is_empty(self) -> bool:
+        """Return whether the database has no table, in any schema."""
+        return not self.connection.introspection.table_names()
+
     def read_size(self, table: str) -> TableSize | None:
         """Return the size of a table, or ``None`` if it is missing or unmeasurable."""
         return None
@@ -721,6 +725,9 @@ class Backend:
         The caller has begun a transaction, unless the statement can't run in one.
         """
         return nullcontext()
+
+    def set_local_lock_timeout(self, seconds: float) -> None:
+        """Limit all lock waits until the open transaction ends."""
 
     def set_lock_timeout(self, seconds: float, *, spans_commits: bool) -> str:
         """Limit the lock waits of a user's SQL that has transactions of its own.

@@ -4,6 +4,9 @@ A statement that waits for the lock of a table blocks every query that comes aft
 So the statement waits only briefly, and is then retried. In a transaction, the whole
 transaction is retried, unless it has run Python code of the project.
 
+A transaction without the project's code or SQL gets the timeout once. In any other, it
+is set and reset around each such statement, so that the rest runs as with Django.
+
 A user's SQL may have transactions or table locks of its own. It gets the timeout too,
 but no transaction around it, and nothing that it may have committed is retried.
 """
@@ -190,7 +193,11 @@ class LockTimeouts:
         self.statement = ""
         self.own_transactions = OwnTransactions(backend)
         self.reports_delays = True
+        # Whether the database had no tables when the command began.
+        self.is_database_new = False
         self._is_retrying = False
+        # Whether the timeouts are set until the open transaction ends.
+        self._is_transaction_limited = False
         # There are several if a migration calls "migrate".
         self._migrations: list[RunningMigration] = []
         self._is_in_callers_transaction = self.connection.in_atomic_block
@@ -255,8 +262,12 @@ class LockTimeouts:
 
     def _run_with_retries(self, execute: Callable[..., T], sql: str, *args: Any) -> T:
         vendor = self.connection.vendor
-        if not locks_table(str(sql), vendor):
+        if self.is_database_new or not locks_table(str(sql), vendor):
             return execute(sql, *args)
+        if self._is_transaction_limited:
+            self.statement = sql
+            with self._reporting_delay(sql):
+                return execute(sql, *args)
 
         in_transaction = self.connection.in_atomic_block
         if vendor == "postgresql" and not self.connection.autocommit:
@@ -349,6 +360,27 @@ class LockTimeouts:
             self.backend.limiting_lock_waits(self.timeout),
         ):
             return run()
+
+    @contextmanager
+    def atomic(self) -> Iterator[None]:
+        """Run the block in a transaction that gets its timeouts once, at the start.
+
+        The block must have neither code nor SQL of the project, and the caller has to
+        retry it. On MySQL, which can't roll back DDL, this does nothing.
+        """
+        # The timeouts would stay for the rest of an enclosing transaction.
+        is_outermost = self.connection.autocommit and not self.own_transactions.is_open
+        is_wanted = is_outermost and not self.is_database_new
+        with self.backend.migration_transaction(sees_commits=False):
+            if is_wanted and self.connection.in_atomic_block:
+                self.backend.limit_idle_time(IDLE_SECONDS)
+                if self.timeout:
+                    self.backend.set_local_lock_timeout(self.timeout)
+                self._is_transaction_limited = True
+            try:
+                yield
+            finally:
+                self._is_transaction_limited = False
 
     def run_migration(
         self, run: Callable[[], None], migration: RunningMigration
@@ -520,6 +552,14 @@ def retry(connection: BaseDatabaseWrapper, run: Callable[[], T]) -> T:
     if timeouts is None:
         return run()
     return timeouts.retry(run)
+
+
+def retry_atomic(connection: BaseDatabaseWrapper, run: Callable[[], T]) -> T:
+    """Like :func:`retry`, with each attempt in :meth:`LockTimeouts.atomic`."""
+    timeouts = get_lock_timeouts(connection)
+    if timeouts is None:
+        return run()
+    return timeouts.retry(timeouts.atomic()(run))
 
 
 def run_migration(

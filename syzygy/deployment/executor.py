@@ -11,6 +11,7 @@ from django.core.management.base import OutputWrapper
 from django.db.migrations.exceptions import IrreversibleError
 from django.db.migrations.state import ProjectState
 
+from syzygy.backends.timeouts import get_lock_timeouts
 from syzygy.deployment.recording import RolloutRecorder
 from syzygy.deployment.reporting import Reporter
 from syzygy.deployment.work_locks import excluding_backfill
@@ -92,6 +93,10 @@ class Executor(ExecutorHooks):
     def migrate(self, *args: Any, **options: Any) -> ProjectState:
         """Run all steps, and return the state in which they leave the database."""
         state = options["state"]
+        timeouts = get_lock_timeouts(self.connection)
+        if timeouts and not self.database.is_in_use:
+            # A new tenant's migrations, for example, may lock the shared tables.
+            timeouts.is_database_new = self.database.backend.is_empty()
         for warning in self.find_warnings():
             output.say(f"WARNING: {warning}")
         self._check_resuming()

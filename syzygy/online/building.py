@@ -239,7 +239,7 @@ class Builder:
             owner=self.owner,
             table=table,
         )
-        run = partial(timeouts.retry, self.connection, attempt)
+        run = partial(timeouts.retry_atomic, self.connection, attempt)
         return replace(step, run=run)
 
 

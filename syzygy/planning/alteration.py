@@ -426,6 +426,10 @@ class Alteration:
             raise
 
     def _begin_transaction(self) -> AbstractContextManager[object]:
+        lock_timeouts = timeouts.get_lock_timeouts(self.database.connection)
+        editor_class = self.database.editor_class
+        if lock_timeouts and project_code.is_plain_ddl(self.migration, editor_class):
+            return lock_timeouts.atomic()
         # With an older snapshot, a conversion would neither copy nor verify the rows
         # that clients have written before it got the table's lock.
         converts = bool(find_conversions([self.migration]))

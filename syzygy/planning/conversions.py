@@ -126,7 +126,8 @@ def _make_trigger_step(
         f"Create the sync triggers for {table}.{columns}", statements, owner, table
     )
     attempt = partial(database.backend.create_triggers, table, statements)
-    return replace(step, run=partial(timeouts.retry, database.connection, attempt))
+    run = partial(timeouts.retry_atomic, database.connection, attempt)
+    return replace(step, run=run)
 
 
 def _record_status(

@@ -124,12 +124,14 @@ class Database:
         if len(statements) == 1:
             # A single statement may be one that can't run in a transaction.
             attempt = partial(self.backend.execute_ddl, statements[0])
+            run = partial(timeouts.retry, self.connection, attempt)
         else:
             attempt = partial(self.backend.execute_all, statements)
+            run = partial(timeouts.retry_atomic, self.connection, attempt)
         return Step(
             kind=StepKind.SCHEMA,
             description=description,
-            run=partial(timeouts.retry, self.connection, attempt),
+            run=run,
             owner=owner,
             table=table,
             statements=[

@@ -13,9 +13,10 @@ from django.db.migrations import Migration, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation
 
 from syzygy.operations import Backfill
-from syzygy.stages.description import Description, describe, flatten
+from syzygy.stages.description import Description, describe, flatten, get_parts
 from syzygy.utils.code import (
     KNOWN_PACKAGES,
+    find_project_methods,
     get_package,
     has_own_apply,
     runs_project_code,
@@ -33,6 +34,14 @@ def may_be_slow(migration: Migration) -> bool:
     if any(description.runs_project_code for description in descriptions):
         return True
     return any(_computes_values(inner) for inner in flatten(migration.operations))
+
+
+def is_plain_ddl(migration: Migration, editor_class: type) -> bool:
+    """Return whether only Django's schema editor sends a migration's statements."""
+    if may_be_slow(migration) or find_project_methods(editor_class):
+        return False
+    descriptions = describe(migration.operations, migration.app_label)
+    return not any(part.may_write_rows for part in get_parts(descriptions))
 
 
 def watch(migration: Migration, on_start: Callable[[str], None]) -> Migration:

@@ -42,6 +42,8 @@ from syzygy.utils.sql.transactions import Control, get_control
 
 # The catalog.
 
+# Lower OIDs belong to the server's own tables.
+_FIND_ANY_TABLE = "SELECT 1 FROM pg_class WHERE relkind = 'r' AND oid >= 16384 LIMIT 1"
 _FIND_COLUMN = """
     SELECT NOT attnotnull, pg_get_expr(adbin, adrelid)
     FROM pg_attribute
@@ -307,6 +309,9 @@ class PostgreSQLBackend(Backend):
             return tenant_schemas.has_table(self, schema, table)
         return super().has_table(table)
 
+    def is_empty(self) -> bool:
+        return not self.query_rows(_FIND_ANY_TABLE)
+
     def read_size(self, table: str) -> TableSize | None:
         [size] = self.query_rows(_FIND_SIZE, self.quote(table))
         rows, data_bytes, total_bytes = size
@@ -475,14 +480,16 @@ class PostgreSQLBackend(Backend):
                 yield
             return
         original = self._read_lock_timeout()
-        milliseconds = _to_milliseconds(seconds)
-        # The setting is local, because a pooler may give the session to another client.
-        self.execute(f"SET LOCAL lock_timeout = {milliseconds}")
+        self.set_local_lock_timeout(seconds)
         yield
         # After an error, the rollback resets the timeout. One that a user's script has
         # set stays.
-        if self._read_lock_timeout() == milliseconds:
+        if self._read_lock_timeout() == _to_milliseconds(seconds):
             self.execute(f"SET LOCAL lock_timeout = {original}")
+
+    def set_local_lock_timeout(self, seconds: float) -> None:
+        # The setting is local, because a pooler may give the session to another client.
+        self.execute(f"SET LOCAL lock_timeout = {_to_milliseconds(seconds)}")
 
     def _read_lock_timeout(self) -> int:
         """Return the session's lock timeout in milliseconds, or 0 for no limit."""
@@ -490,17 +497,16 @@ class PostgreSQLBackend(Backend):
         return round(_parse_seconds(setting) * 1000)
 
     def set_lock_timeout(self, seconds: float, *, spans_commits: bool) -> str:
-        assignment = f"lock_timeout = {_to_milliseconds(seconds)}"
         in_transaction = self.has_own_transaction() or (
             self.connection.in_atomic_block and not self.has_left_transaction()
         )
         lasts_long_enough = in_transaction and not spans_commits
         if not lasts_long_enough and not self._is_pooled():
             original = self._read_lock_timeout()
-            self.execute(f"SET SESSION {assignment}")
+            self.execute(f"SET SESSION lock_timeout = {_to_milliseconds(seconds)}")
             return f"SET SESSION lock_timeout = {original}"
         if in_transaction:
-            self.execute(f"SET LOCAL {assignment}")
+            self.set_local_lock_timeout(seconds)
         return ""
 
     def has_own_transaction(self) -> bool:
