@@ -175,7 +175,7 @@ class Backend:
     # roll it back.
     resumes_operations = False
     # Whether one statement drops the temporary defaults of a table, because each ALTER
-    # TABLE may make a client the victim of a deadlock.
+    # TABLE blocks clients, and on MySQL may make one the victim of a deadlock.
     drops_defaults_together = False
     # Whether the catalog reports the maximum length and the precision of a column.
     has_sized_types = True

@@ -142,8 +142,8 @@ def recorded(
 
     for entry in updated:
         journal.save_entry(replace(entry, status=outcome))
-    for entry in ending:
-        journal.delete_entry(entry)
+    # With one statement, because the step's transaction still holds its locks.
+    journal.delete_entries(ending)
 
 
 def _find_updated(

@@ -441,7 +441,12 @@ class Journal:
 
     def delete_entry(self, entry: Entry) -> None:
         """Delete an entry."""
-        self._entries().filter(id=entry.id).delete()
+        self.delete_entries([entry])
+
+    def delete_entries(self, entries: Collection[Entry]) -> None:
+        """Delete entries."""
+        if entries:
+            self._entries().filter(id__in=[entry.id for entry in entries]).delete()
 
     def get_delete_sql(self, entries: Collection[Entry]) -> str:
         """Return the statement that deletes entries."""
@@ -492,9 +497,10 @@ class DraftJournal(Journal):
         """Replace an entry."""
         self._drafts[entry.id] = entry
 
-    def delete_entry(self, entry: Entry) -> None:
-        """Delete an entry."""
-        self._drafts.pop(entry.id, None)
+    def delete_entries(self, entries: Collection[Entry]) -> None:
+        """Delete entries."""
+        for entry in entries:
+            self._drafts.pop(entry.id, None)
 
 
 class TolerantJournal(Journal):

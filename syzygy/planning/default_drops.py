@@ -12,10 +12,12 @@ from functools import partial
 from django.db.migrations.operations.base import Operation
 from django.db.models import Field
 
+from syzygy.backends import timeouts
 from syzygy.backends.editor import EditorOptions
 from syzygy.changes.elements import ElementKey, Elements
 from syzygy.changes.recording import recorded
 from syzygy.changes.schema import TransitionalSchema
+from syzygy.online.prebuilt import PrebuiltObjects
 from syzygy.planning.columns import Name, format_names
 from syzygy.rows.fields import get_field
 from syzygy.stages.graph import MigrationKey
@@ -91,13 +93,20 @@ def _drop_in_table(
         ):
             editor.execute(statement.sql, None)
 
+    prebuilt = PrebuiltObjects(database, owner, None)
+    yield from prebuilt.drop_conflicting_leftovers([statement], lambda entry: False)
+    is_atomic = database.backend.can_enclose_migrations()
+    retry = timeouts.retry_atomic if is_atomic else timeouts.retry
+    noun = "default" if len(columns) == 1 else "defaults"
+    names = format_names(Name(table, column) for column in columns)
     yield Step(
         kind=StepKind.SCHEMA,
-        description=_describe(table, columns),
-        run=run,
+        description=f"Drop the temporary {noun} of {names}",
+        run=partial(retry, database.connection, run),
         owner=owner,
         table=table,
         statements=[statement],
+        is_atomic=is_atomic,
         allow_long_locks=allow_long_locks,
     )
     if database.is_preview:
@@ -107,9 +116,3 @@ def _drop_in_table(
     for column in columns:
         database.forecast.defaults.pop((table, column), None)
     schema.state = restored.state
-
-
-def _describe(table: str, columns: list[str]) -> str:
-    noun = "default" if len(columns) == 1 else "defaults"
-    names = format_names(Name(table, column) for column in columns)
-    return f"Drop the temporary {noun} of {names}"

@@ -231,6 +231,7 @@ class PostgreSQLBackend(Backend):
     has_replication = True
     backfills_online = True
     builds_online = True
+    drops_defaults_together = True
     has_unique_constraints_as_indexes = False
     sql_assign = "NEW.{} := {}"
     sql_assignment_separator = "; "
