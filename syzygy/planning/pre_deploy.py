@@ -11,6 +11,7 @@ from syzygy.changes.schema import TransitionalSchema
 from syzygy.changes.strategies.base import PlannedRollout
 from syzygy.constants import Stage
 from syzygy.online import prebuilt
+from syzygy.operations import find_conversions
 from syzygy.planning import refusals, temporary
 from syzygy.planning.planner import Planner
 from syzygy.planning.selection import divide_by_stage
@@ -58,7 +59,7 @@ class PreDeployPlanner(Planner):
         # No replica can replay the changes of a transaction that is still open.
         if self.connection.in_atomic_block or not aliases or not timeout:
             return
-        if self._has_rollout():
+        if self.schedule.selected or self.loader.get_unapplied():
             wait = replicas.wait_until_replayed
         else:
             # Lag alone mustn't hold up a deployment without migrations. But an earlier
@@ -70,10 +71,6 @@ class PreDeployPlanner(Planner):
             description=f"Wait for {names} to catch up",
             run=partial(wait, self.connection, timeout),
         )
-
-    def _has_rollout(self) -> bool:
-        """Return whether any migration is selected or pending."""
-        return bool(self.schedule.selected or self.loader.get_unapplied())
 
     def _validate(self, schema: TransitionalSchema) -> None:
         super()._validate(schema)
@@ -92,7 +89,8 @@ class PreDeployPlanner(Planner):
         )
 
     def _check_steps(self, schema: TransitionalSchema) -> Steps:
-        if self._has_rollout():
+        # The state of the rollout takes a replay of all migrations.
+        if find_conversions([*self.schedule.selected, *self.loader.get_unapplied()]):
             rollout = self._get_rollout(schema)
             self.synchronizer.select(rollout)
             self.synchronizer.refuse_missing_privileges()
