@@ -766,6 +766,10 @@ class Backend:
         """
         return True
 
+    def get_early_lock_sql(self, sql: str) -> list[str]:
+        """Return statements that take the locks of DDL on the tables that exist now."""
+        return []
+
     def find_blocker(self, statement: str) -> Blocker | None:
         """Return the session that blocks a statement, or ``None`` if there is none."""
         return None

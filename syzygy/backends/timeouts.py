@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import copy_context
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from threading import Timer
 from typing import Any, TypeVar
@@ -44,6 +44,10 @@ IDLE_SECONDS = 25
 _MAX_PAUSE = 2
 # A statement is reported as slow this many seconds after its lock timeout has passed.
 _SLOW_AFTER = 0.3
+# Only an attempt that fails within this many seconds changes the order of the locks.
+# After a slower one, a table would stay locked during the slow work, and PostgreSQL
+# would end a client that has waited for a second as the victim of a deadlock.
+_REORDER_WITHIN = 0.7
 
 
 class LockNotGranted(CommandError):
@@ -68,11 +72,21 @@ class RunningMigration:
     # The time.monotonic() after which no statement is retried, once the migration isn't
     # repeatable.
     deadline: float | None = None
+    # The LOCK statements that precede its operations. See LockTimeouts._reorder().
+    first_locks: list[str] = field(default_factory=list)
+    # The time.monotonic() at which the last attempt began to take locks.
+    began: float = 0
 
     @property
     def is_repeatable(self) -> bool:
         """Whether a rollback reverts all that the migration has done so far."""
         return not self.started_code and not self.has_committed
+
+    def take_first_locks(self, backend: Backend) -> None:
+        """Take the locks that earlier attempts have failed to get."""
+        self.began = time.monotonic()
+        for statement in self.first_locks:
+            backend.execute_ddl(statement)
 
     def note_code(self, description: str) -> None:
         """Note that Python code of the project is about to run."""
@@ -392,6 +406,7 @@ class LockTimeouts:
 
         def attempt() -> None:
             self._migrations.append(migration)
+            self.statement = ""
             try:
                 with self.own_transactions.cleaning_up():
                     run()
@@ -400,8 +415,10 @@ class LockTimeouts:
                     error.add_note(_describe_stop(migration))
                 raise
             except OperationalError as error:
-                is_about_lock = errors.get_code(error) in errors.LOCK_NOT_GRANTED
-                if not is_about_lock or migration.is_repeatable:
+                if errors.get_code(error) not in errors.LOCK_NOT_GRANTED:
+                    raise
+                if migration.is_repeatable:
+                    self._reorder(migration)
                     raise
                 cause = self._investigate(error)
                 message = f"Gave up waiting for a lock. {cause}"
@@ -416,6 +433,22 @@ class LockTimeouts:
         else:
             # Each statement is retried by itself.
             attempt()
+
+    def _reorder(self, migration: RunningMigration) -> None:
+        """Begin the next attempt with the lock that this one has failed to get.
+
+        Clients that write to two tables in the other order hold the second table while
+        they wait for the first.
+        """
+        seconds = time.monotonic() - migration.began
+        if not migration.is_atomic or seconds > _REORDER_WITHIN:
+            return
+        if self.statement in migration.first_locks:
+            failed = [self.statement]
+        else:
+            failed = self.backend.get_early_lock_sql(self.statement)
+        others = [lock for lock in migration.first_locks if lock not in failed]
+        migration.first_locks = failed + others
 
     def retry(self, run: Callable[[], T]) -> T:
         """Call ``run`` until it gets its locks, and return its result.

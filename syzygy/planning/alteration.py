@@ -411,7 +411,7 @@ class Alteration:
                 self._check_builds(online_planner)
                 for statement in prologue:
                     backend.execute_ddl(statement)
-                returned_state = self._run_operations(bound, running.note_code)
+                returned_state = self._run_operations(bound, running)
                 online_planner.prebuilt.forget_taken_over()
             self.known_result = bound.result or returned_state
 
@@ -455,7 +455,7 @@ class Alteration:
         raise CommandError(f"{problem} The migration wasn't {outcome}.\n{advice}")
 
     def _run_operations(
-        self, bound: states.BoundMigration, on_code: Callable[[str], None]
+        self, bound: states.BoundMigration, running: timeouts.RunningMigration
     ) -> ProjectState:
         journal = self.database.journal
         if self.claim:
@@ -465,11 +465,12 @@ class Alteration:
             # Reverse SQL and custom operations don't follow the state, so the catalog
             # has to confirm the temporary changes.
             outcome = EntryStatus.INTENDED
-        watched = project_code.watch(bound.migration, on_code)
+        watched = project_code.watch(bound.migration, running.note_code)
         with (
             recorded(journal, self.before, self.after, self._owner_of_changes, outcome),
             self._resumption.tracking(watched) as migration,
         ):
+            running.take_first_locks(self.database.backend)
             if self.run_and_record:
                 return self.run_and_record(bound.state, migration)
             with self.database.connection.schema_editor() as editor:

@@ -558,6 +558,9 @@ class PostgreSQLBackend(Backend):
         except errors.Declined:
             return True  # The host hides pg_locks.
 
+    def get_early_lock_sql(self, sql: str) -> list[str]:
+        return locks.get_early_lock_sql(self, sql)
+
     def find_blocker(self, statement: str) -> Blocker | None:
         with transaction.atomic(self.connection.alias):
             rows = self.query_rows(_FIND_BLOCKER, statement)

@@ -13,7 +13,13 @@ from syzygy.backends.postgresql.predictions import (
     VOLATILE_DEFAULT,
 )
 from syzygy.backends.statements import Access, Obstacle, Statement
-from syzygy.utils.sql.locks import ACCESS_EXCLUSIVE, NO_LOCK, SHARE_ROW_EXCLUSIVE, Work
+from syzygy.utils.sql.locks import (
+    ACCESS_EXCLUSIVE,
+    NO_LOCK,
+    SHARE_ROW_EXCLUSIVE,
+    Work,
+    get_locking,
+)
 from syzygy.utils.sql.text import (
     NAME,
     QUALIFIED_NAME,
@@ -35,6 +41,10 @@ _RESOLVE_TABLE = """
     LEFT JOIN pg_index ON indexrelid = target
     JOIN pg_class c ON c.oid = coalesce(indrelid, target)
     JOIN pg_namespace n ON n.oid = relnamespace
+"""
+_MAY_LOCK = """
+    SELECT relkind IN ('r', 'p') AND has_table_privilege(oid, 'UPDATE')
+    FROM pg_class WHERE oid = to_regclass(%s)
 """
 _FIND_PARTITIONED_INDEX = """
     SELECT 1 FROM pg_class c JOIN pg_index ON indrelid = c.oid
@@ -103,6 +113,22 @@ def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[
     for table in find_names(statement.sql, _REFERENCED_TABLE, "postgresql"):
         accesses.append(Access(unquote(table), SHARE_ROW_EXCLUSIVE))
     return accesses
+
+
+def get_early_lock_sql(backend: Backend, sql: str) -> list[str]:
+    """See :meth:`Backend.get_early_lock_sql`. Only the first DDL of a script counts."""
+    for statement in parse(sql, "postgresql"):
+        if not statement.search(r"^(ALTER TABLE|CREATE (UNIQUE )?INDEX)\b"):
+            continue
+        referenced = find_names(statement.sql, _REFERENCED_TABLE, "postgresql")
+        locks = dict.fromkeys(referenced, SHARE_ROW_EXCLUSIVE)
+        locks[statement.table] = get_locking(statement.sql, "postgresql").lock
+        return [
+            f"LOCK TABLE {table} IN {lock.name} MODE"
+            for table, lock in locks.items()
+            if backend.query_value(_MAY_LOCK, table)
+        ]
+    return []
 
 
 def find_named_tables(backend: Backend, script: SQL) -> set[str]:
