@@ -28,6 +28,7 @@ _KEYWORDS = re.compile(
         | FOR\ (NO\ )?(KEY\ )?(UPDATE|SHARE) | SKIP\ LOCKED | PARTITION\ BY
         | ON\ (CONFLICT|DUPLICATE\ KEY) | (RANGE|ROWS)\ BETWEEN | CURRENT\ ROW
         | (?<=[`"?)\d]\ )(END|SET) | NULL\ END | ^(DELETE|INSERT|UPDATE)
+        | ^DECLARE\ .*?\ FOR
         # These are reserved on PostgreSQL, MySQL and MariaDB.
         | ALL | AND | ASC | CASE | CURRENT_(DATE|TIME|TIMESTAMP|USER) | DEFAULT | DESC
         | DISTINCT | ELSE | FALSE | FROM | (GROUP|ORDER)\ BY | HAVING | IN | INNER
@@ -42,6 +43,8 @@ _TABLE = re.compile(
     r"(?=(?: AS)?(?: (?P<alias>\w+))?)",
     re.IGNORECASE,
 )
+# In these phrases, FROM and UPDATE aren't followed by the name of a table.
+_BEFORE_NO_TABLE = re.compile(r"\b(EXTRACT ?\( ?\w+ FROM|UPDATE OF)\b", re.IGNORECASE)
 # A name after "::" is a type, and a name before "(" is a function.
 _COLUMN = re.compile(r"(?<!:)\b(?:(?P<qualifier>\w+)\.)?(?P<column>\w+)\b(?! ?\()")
 _LABEL = re.compile(r" AS (\w+)", re.IGNORECASE)
@@ -113,7 +116,7 @@ def parse_query(text: str) -> Query:
 
     tables = []
     tables_by_alias = {}
-    for table, alias in _TABLE.findall(text):
+    for table, alias in _TABLE.findall(_BEFORE_NO_TABLE.sub("", text)):
         tables.append(table)
         if alias:
             tables_by_alias[alias] = table

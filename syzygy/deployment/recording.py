@@ -1,6 +1,7 @@
 """Records in the journal how far a command has brought its rollout."""
 
 from syzygy.constants import Stage
+from syzygy.deployment.reversals import record_reversal
 from syzygy.journal.records import Kind, Status
 from syzygy.journal.rollouts import RolloutTracker
 from syzygy.planning import rewritten_history
@@ -60,6 +61,7 @@ class RolloutRecorder:
         if planner.schedule.migration_plan:
             self.loader.applied_migrations = recorder.applied_migrations()
         recorder.forget_completed_parts()
+        record_reversal(planner)
         if not isinstance(planner, PostDeployPlanner):
             self.rollouts.end_pre_deploy()
         elif undo:

@@ -5,6 +5,7 @@ either release gives the same answer. Only the advice on leftovers needs the fil
 Reading the status takes no lock.
 """
 
+import shlex
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any
@@ -17,6 +18,7 @@ from syzygy.backends import get_backend
 from syzygy.backends.errors import Declined
 from syzygy.backends.replicas import find_replicas
 from syzygy.constants import Stage
+from syzygy.deployment.reversals import find_second_stages
 from syzygy.journal.loader import History
 from syzygy.journal.records import Entry, Kind, Rollout, Status
 from syzygy.journal.tables import TolerantJournal
@@ -51,6 +53,8 @@ class StatusReport:
     alias: str
     # The open rollouts and the last rollout, the oldest first.
     rollouts: list[Rollout]
+    # The arguments of the commands that complete a rollback.
+    second_stages: list[list[str]]
     postponed: list[MigrationKey]
     temporary: list[Entry]
     enqueued: list[EnqueuedBackfill]
@@ -84,9 +88,11 @@ class StatusReport:
         return self._get_rollout_step(option)
 
     def _get_rollout_step(self, option: str) -> str:
-        undoing = self._find_rollout_to_undo()
-        if undoing is not None:
-            command = f"migrate --undo {undoing.id}{option}"
+        if self.second_stages:
+            command = ", and then: ".join(
+                f"migrate {shlex.join(arguments)}{option}"
+                for arguments in self.second_stages
+            )
             return f"When only the old release is running: {command}"
         unfinished = self._find_last_unfinished_rollout()
         if unfinished is None:
@@ -102,17 +108,6 @@ class StatusReport:
         if self.unreadable or self.malformed or self._find_last_unfinished_rollout():
             return False
         return bool(self.held or self.temporary)
-
-    def _find_rollout_to_undo(self) -> Rollout | None:
-        """Return the oldest rollout that is being undone along with all later ones."""
-        oldest = None
-        for rollout in reversed(self.rollouts):
-            # "--undo ID" also reverts all later rollouts, so don't suggest the command
-            # if another rollout has begun since.
-            if rollout.status is not Status.UNDOING:
-                break
-            oldest = rollout
-        return oldest
 
     def _find_last_unfinished_rollout(self) -> Rollout | None:
         for rollout in reversed(self.rollouts):
@@ -161,6 +156,7 @@ def read_status(connection: BaseDatabaseWrapper) -> StatusReport:
     report = StatusReport(
         alias=connection.alias,
         rollouts=rollouts,
+        second_stages=find_second_stages(journal),
         postponed=postponed,
         temporary=temporary,
         lock_holder=lock_holder,

@@ -79,6 +79,8 @@ class Kind(Enum):
     DROPPED_UNIQUE_TOGETHER = "dropped unique_together"
     WIDENED_COLUMN = "widened column"
     SYNC_TRIGGER = "sync trigger"
+    # The target of a rollback between its stages. See Journal.get_reversals().
+    REVERSAL = "reversal"
     # Of a column, or of a table if the name of the column is "".
     HELD_DROP = "held drop"
     # These exist only while a migration runs, after it was interrupted, and after the

@@ -386,9 +386,17 @@ class Journal:
     # Entries.
 
     def get_entries(self) -> list[Entry]:
-        """Return the entries, the oldest first."""
+        """Return the entries except for the reversals, the oldest first."""
         rows = self._read(self._entries())
-        return [_to_entry(row) for row in rows]
+        return [_to_entry(row) for row in rows if row["kind"] != Kind.REVERSAL.value]
+
+    def get_reversals(self) -> list[Entry]:
+        """Return an entry for each ``migrate APP NAME`` that has a rollback to finish.
+
+        Its owner is that target. It serves only for advice, and no step depends on it.
+        """
+        rows = self._read(self._entries())
+        return [_to_entry(row) for row in rows if row["kind"] == Kind.REVERSAL.value]
 
     def find_entry(self, key: EntryKey) -> Entry | None:
         """Return the entry with this key, if there is one."""

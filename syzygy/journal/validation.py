@@ -123,7 +123,7 @@ def _is_migration(stored: object) -> bool:
 def _is_table(kind: Kind, name: str, quote: Callable[[str], str]) -> bool:
     if not _is_text(name):
         return False
-    if kind is Kind.UNFINISHED_STATEMENT:
+    if kind in {Kind.REVERSAL, Kind.UNFINISHED_STATEMENT}:
         return not name
     # db_table may have a schema, and the name of the database before that.
     return _is_identifier(name, quote, max_qualifiers=2)

@@ -203,8 +203,12 @@ def _find_unrepeated(
     for other in subject.earlier:
         conversion = other.description.conversion
         if conversion:
-            if other.model == drop.model and drop.name in conversion.backwards:
+            if other.model != drop.model or drop.name not in conversion.backwards:
+                continue
+            if other.stage is Stage.POST_DEPLOY or other.migration is subject.migration:
                 return []
+            # A conversion that ends before the rollout is only a copy.
+            copies.append(LostCopy(other, subject, drop))
         elif other.is_data_migration:
             mentions = read_mentions(
                 other.description, other.judged, only_copies=only_copies

@@ -19,7 +19,7 @@ from syzygy.lint.source import is_ignored
 from syzygy.lint.subject import Subject, get_subjects
 from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.refills import find_refills, find_reversed_code
-from syzygy.stages.rules.verdicts import FALLBACK, describe_failure
+from syzygy.stages.rules.verdicts import FALLBACK, UNDO_CODE, describe_failure
 from syzygy.stages.schedule import Schedule
 from syzygy.utils.advice import Place, describe_places
 
@@ -86,10 +86,13 @@ def _find_risks_of_reversal(
         return
     verdict = schedule.verdicts[judged.key]
     if verdict.stage is Stage.PRE_DEPLOY:
+        reason = "A migration that it depends on has to be reverted now."
+        if verdict.code == UNDO_CODE:
+            reason = verdict.reason
         yield Risk(
             judged.migration,
             "This data migration is reverted before the old release starts, while the "
-            f"new release is still running. {verdict.reason}",
+            f"new release is still running. {reason}",
         )
         return
     refills = find_refills(judged, schedule.judged)
@@ -99,8 +102,8 @@ def _find_risks_of_reversal(
             judged.migration,
             f"This data migration may refill {names}, but it is reverted only after "
             "the rollback.",
-            "If the old release needs these values, stop the new release, and finish "
-            "the undo before you start the old release.",
+            "If it does, stop the new release, and finish the undo before you start "
+            "the old release. Otherwise it overwrites what the old release writes.",
         )
 
 

@@ -9,6 +9,7 @@ from django.utils import timezone
 
 from syzygy.constants import Stage
 from syzygy.deployment.executor import Executor
+from syzygy.deployment.reversals import find_second_stages
 from syzygy.journal.records import Entry, Rollout, Status
 from syzygy.planning.drop_delay import get_due_time
 from syzygy.planning.request import Goal
@@ -108,26 +109,29 @@ class NextCommands:
         yield f"  {self.format('--undo', str(rollout.id))}"
 
     def _describe_second_stage(self) -> Iterator[str]:
-        heading = self._get_heading_of_second_stage()
-        if heading:
-            yield heading
+        second_stages = []
+        if self.planner.request.abandons_later_migrations:
+            second_stages = find_second_stages(self.journal)
+        if second_stages and not self.planner.selection.moves_forward:
+            yield AFTER_ROLLBACK
+            for arguments in second_stages:
+                # The rollouts don't record that --undo skips what is irreversible.
+                fake = ["--fake"] if self.undo and self.options["fake"] else []
+                yield f"  {self.format(*arguments, *fake)}"
+        elif self._has_post_deploy_stage():
+            yield AFTER_ROLLOUT
             yield f"  {self.format_second_stage()}"
 
-    def _get_heading_of_second_stage(self) -> str:
-        """Return when to run the second stage, or "" if nothing is left for it."""
-        if self.undo:
-            return AFTER_ROLLBACK if self.undo.migrations else ""
-        changes = self._find_temporary_changes()
-        if self.find_postponed() or changes:
-            return AFTER_ROLLBACK if self._is_reverting(changes) else AFTER_ROLLOUT
-        if self.schedule.is_backward:
-            return ""
+    def _has_post_deploy_stage(self) -> bool:
+        """Return whether anything is left to do after the rollout."""
+        if self.undo or self.schedule.is_backward:
+            return False
+        if self.find_postponed() or self._find_temporary_changes():
+            return True
         due_times = [get_due_time(drop.since) for drop in self.journal.get_held_drops()]
         has_due_drop = any(due_time <= timezone.now() for due_time in due_times)
         # If nothing else is left, "migrate" still has to record the rollout's end.
-        if has_due_drop or self.rollout or self._has_expanded_rollout():
-            return AFTER_ROLLOUT
-        return ""
+        return has_due_drop or bool(self.rollout) or self._has_expanded_rollout()
 
     def _find_temporary_changes(self) -> list[Entry]:
         """Return the temporary changes of this release that its second stage ends."""
@@ -143,13 +147,6 @@ class NextCommands:
             and entry.owner in owners
             and app_label in {None, entry.owner[0]}
         ]
-
-    def _is_reverting(self, changes: list[Entry]) -> bool:
-        """Return whether the run, or an earlier one that it repeats, goes backwards."""
-        if self.schedule.selected or self.planner.request.goal is not Goal.MIGRATION:
-            return self.schedule.is_backward
-        applied = self.planner.loader.applied_migrations
-        return any(change.owner not in applied for change in changes)
 
     def _has_expanded_rollout(self) -> bool:
         """Return whether the last rollout is this release's, and awaits ``migrate``."""

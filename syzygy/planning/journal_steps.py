@@ -80,7 +80,7 @@ def drop_unused_journal(database: Database, schedule: Schedule) -> Steps:
     has_journal = journal.exists() or forecast.creates(ROLLOUTS_TABLE)
     if not has_journal:
         return
-    if journal.get_entries() or journal.get_last():
+    if schedule.postponed or journal.get_entries() or journal.get_last():
         return
     yield _make_step(
         description="Drop the journal, which is empty",

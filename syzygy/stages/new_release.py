@@ -113,6 +113,12 @@ class NewRelease:
         keeps_column = field is not None and field.db_column
         if not keeps_column:
             self.removed.add(old_key)
+        # Django removes a field's constraints before the rename, and adds them again.
+        for key in list(self.removed_constraints):
+            names = key.definition
+            if key.model == model and isinstance(names, frozenset) and name in names:
+                new_names = (names - {name}) | {rename.new.name}
+                self.removed_constraints.add(ConstraintKey(model, new_names))
 
     def _record_constraints(
         self, operation: Operation, model: ModelKey, state: ProjectState

@@ -6,10 +6,18 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.db import IntegrityError
 from django.db.migrations.loader import MigrationLoader
-from django.db.models import CASCADE, CharField, Field, ForeignKey, IntegerField
+from django.db.models import (
+    CASCADE,
+    CharField,
+    Field,
+    ForeignKey,
+    IntegerField,
+    UniqueConstraint,
+)
 
-from tests.support.books import Books, column, migrate
+from tests.support.books import Books, column, execute, migrate
 from tests.support.changes import develop
 from tests.support.sources import check_migrations, refusal, write
 
@@ -109,3 +117,15 @@ def test_each_command_says_what_to_do_with_the_file(books: Books) -> None:
     books.project.path("shop", "0002_step").unlink()
     rename_and_deploy(books, shelf())
     assert column("place") == ["attic"]
+
+
+def test_unique_constraint_holds_during_the_rollout(books: Books) -> None:
+    def unique(name: str) -> dict[str, Any]:
+        return {"constraints": [UniqueConstraint(fields=[name], name="once")]}
+
+    books.deploy("'a', 'attic'", options=unique("place"), place=shelf())
+    changes = {"Book.place": None, "Book.shelf": shelf(), "Book": unique("shelf")}
+    make_migrations(books, changes)
+    migrate("--pre-deploy")
+    with pytest.raises(IntegrityError):
+        execute("INSERT INTO shop_book (title, place) VALUES ('b', 'attic')")

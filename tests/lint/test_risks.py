@@ -8,8 +8,8 @@ import pytest
 from django.core.management import call_command
 from django.db.models import IntegerField
 
-from tests.support.books import Books, applied, column, migrate, query
-from tests.support.sources import check_migrations, write
+from tests.support.books import Books, applied, column, execute, migrate, query
+from tests.support.sources import check_migrations, refusal, write
 
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
 DROP = 'm.RemoveField("book", "pages")'
@@ -121,14 +121,15 @@ def test_restored_column_is_refilled_before_the_old_release_starts(
     assert column("pages") == [7]
 
 
-def test_declared_refill_is_inverted_with_a_warning(shop: Books) -> None:
+def test_declared_refill_does_not_overwrite_the_old_release(shop: Books) -> None:
     write(shop, 2, ADD)
     write(shop, 3, COPY_BY_SQL, "stage = Stage.PRE_DEPLOY")
     write(shop, 4, DROP, ACCEPTED)
     migrate()
-    assert "may refill shop.book.pages" in migrate("--pre-deploy", "--undo")
+    migrate("--pre-deploy", "--undo")
+    execute("UPDATE shop_book SET pages = pages + 1")
     migrate("--undo")
-    assert column("pages") == [7]
+    assert column("pages") == [8]
 
 
 def test_data_migration_is_no_reason_to_refuse_a_rollback(shop: Books) -> None:
@@ -138,3 +139,14 @@ def test_data_migration_is_no_reason_to_refuse_a_rollback(shop: Books) -> None:
     migrate()
     assert "WARNING: shop.0004_step" in migrate("--pre-deploy", "--undo")
     assert applied() == ["0001", "0002"]
+
+
+@pytest.mark.parametrize("comment", ["", "# syzygy: ignore[wrong-stage]"])
+def test_declared_stage_does_not_end_a_conversion_early(
+    shop: Books, comment: str
+) -> None:
+    sides = '{"total": models.F("pages")}, {"pages": models.F("total")}'
+    stage = f"stage = Stage.PRE_DEPLOY  {comment}"
+    write(shop, 2, f'{ADD}, ConvertFields("book", {sides})', stage)
+    write(shop, 3, DROP)
+    assert "error[copy-then-drop]" in refusal()

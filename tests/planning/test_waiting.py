@@ -346,6 +346,11 @@ def test_migrate_does_not_wait_without_query_statistics(
             "shop_book.code",
         ),
         ("select id from shop_book where code in ($1) order by id", "shop_book.code"),
+        ("select extract(year from date) from shop_book", "shop_book.date"),
+        (
+            "SELECT shop_book.code FROM shop_book FOR UPDATE OF shop_book",
+            "shop_book.code",
+        ),
         # MySQL's.
         ("SELECT `shop_book` . `id` FROM `shop_book` ORDER BY CODE", "shop_book.code"),
         ("SELECT CODE FROM `shop_book`", "shop_book.code"),
@@ -447,7 +452,7 @@ def test_migrate_waits_for_exactly_what_each_operation_drops(
 def test_keywords_of_the_new_release_are_not_its_old_columns(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    names = "order group limit offset desc end set count max year zone last"
+    names = "order group limit offset desc end set count max year zone last cursor hold"
     fields = {name: IntegerField(null=True) for name in names.split()}
     rollout = Rollout(project, dict(fields), [])
     rollout.develop(*[m.RemoveField("product", name) for name in fields])
@@ -455,6 +460,7 @@ def test_keywords_of_the_new_release_are_not_its_old_columns(
 
     def run_queries(seconds: float) -> None:
         serve(rollout.new)
+        list(rollout.new.iterator())
         list(rollout.new.order_by(F("id").desc(nulls_last=True))[1:3])
         labels = {"a": ExtractYear(Now()), "b": Case(When(id=1, then=1))}
         list(rollout.new.values(**labels).annotate(Count("id"), Max("id")))

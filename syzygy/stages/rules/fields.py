@@ -50,9 +50,13 @@ _CONVERT_IN_APPLICATION = (
     "Read only the new field in the next release, "
     "and remove the old field in the release after that."
 )
+_OVERRIDE_TYPE = (
+    "If both releases can use the same column, use syzygy.operations.AlterField."
+)
 _RENAME_FIRST = (
     "Deploy the rename first, with the old type and the old column. "
-    "Change the type in a later release."
+    "Change the type in a later release.\n"
+    f"{_OVERRIDE_TYPE}"
 )
 _COLUMN_IS_RENAMED = (
     "The old release needs the old column name, and the new release the new one."
@@ -464,15 +468,12 @@ def _compare_types(name: str, old: Field, new: Field) -> Iterator[Verdict]:
 
 
 def _refuse_incompatible_type(name: str, old: Field, new: Field) -> Verdict:
-    override = (
-        "If both releases can use the same column, use syzygy.operations.AlterField."
-    )
     if not can_compute(old, new):
         return unsafe(
             "alter-type",
             "The old release and the new release store the values in different "
             "formats.",
-            f"{_CONVERT_IN_APPLICATION}\n{override}",
+            f"{_CONVERT_IN_APPLICATION}\n{_OVERRIDE_TYPE}",
         )
     type_name = new.get_internal_type().removesuffix("Field").lower()
     column = f"{name}_{type_name}"
@@ -480,5 +481,5 @@ def _refuse_incompatible_type(name: str, old: Field, new: Field) -> Verdict:
         "alter-type",
         "No column type is compatible with both releases.",
         f'Give the field a new column: add db_column="{column}", '
-        f"and run makemigrations again.\n{override}",
+        f"and run makemigrations again.\n{_OVERRIDE_TYPE}",
     )

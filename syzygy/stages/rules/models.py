@@ -61,8 +61,8 @@ def refuse_existing_table(table: str) -> Verdict:
         "If a model was renamed, run makemigrations for the rename alone, and then for "
         "its other changes. Another db_table would lose the rows.\n"
         'If it was moved, see "Move a model to another app" in the documentation. '
-        "For a many-to-many field, let makemigrations write the migration: "
-        "it keeps the table."
+        "For a many-to-many field, delete the files of the removal and of the "
+        "addition, and run makemigrations: it keeps the table."
     )
     return unsafe("existing-table", f"The table {table} already exists.", fix)
 
