@@ -48,7 +48,7 @@ def counting() -> Iterator[Counter[str]]:
 
 # The limits are about 5% above the counts.
 @pytest.mark.parametrize(
-    ("size", "trips", "models"), [("small", 1, 1), ("large", 1, 1)]
+    ("size", "trips", "models"), [("small", 205, 80), ("large", 282, 130)]
 )
 def test_rollout_keeps_its_limits(
     books: Books, size: str, trips: int, models: int

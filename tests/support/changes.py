@@ -468,7 +468,7 @@ CHANGES = [
            [m.AlterField("Deal", "note", IntegerField(default=1))]),
     change("create-then-delete-it", {}, {"Offer.brand": brand()}, {"Offer": None}),
     change("reference-to-number", {"Product.brand": brand()}, {"Product.brand": None},
-           {"Product.brand_id": IntegerField(default=1)}, refused="depends on"),
+           {"Product.brand_id": IntegerField(default=1)}, refused="was renamed"),
     change("remove-then-add-it", {"Product.note": char(null=True)},
            {"Product.note": None},
            {"Product.note": char(null=True)}, refused="another name"),
