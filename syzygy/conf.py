@@ -7,7 +7,6 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from datetime import timedelta
 from functools import cache
 from importlib.metadata import distributions
 from importlib.util import find_spec
@@ -67,12 +66,6 @@ def _is_timeout(value: object) -> bool:
     if isinstance(value, bool):  # It is a subclass of int.
         return False
     return isinstance(value, int | float) and value > 0
-
-
-def _is_delay(value: object) -> bool:
-    if value is None:
-        return True
-    return isinstance(value, timedelta) and value >= timedelta(0)
 
 
 def _is_size(value: object) -> bool:
@@ -186,16 +179,6 @@ SETTINGS = {
             "rewrite. With ``None``, it only warns."
         ),
     ),
-    "MIGRATION_DROP_DELAY": _Setting(
-        default=None,
-        accepts=_is_delay,
-        example="datetime.timedelta(days=7)",
-        text=(
-            "How long after a rollout ``migrate`` :doc:`keeps the columns and tables "
-            "<drop-delay>` that the rollout has removed. By default, they are dropped "
-            "immediately."
-        ),
-    ),
     "MIGRATION_BACKFILL_PAUSE": _Setting(
         default=None,
         accepts=_is_function,
@@ -271,6 +254,16 @@ def is_set(name: str) -> bool:
     For some settings, an explicit ``None`` differs from the default.
     """
     return hasattr(settings, name)
+
+
+def find_removed() -> Iterator[str]:
+    """Yield a message for a removed setting on which the project may still rely."""
+    if getattr(settings, "MIGRATION_DROP_DELAY", None) is not None:
+        yield (
+            'MIGRATION_DROP_DELAY was removed: "migrate" now drops columns and tables '
+            'at once. Read "Keep the data of a removed field" in the documentation, '
+            "and then delete the setting."
+        )
 
 
 def find_malformed() -> Iterator[str]:

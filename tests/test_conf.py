@@ -161,7 +161,6 @@ def test_quorum_backend_that_cannot_be_built_is_an_error(
         ("MIGRATION_LOCK_TIMEOUT", True, "True"),
         ("MIGRATION_ONLINE_DDL", 1, "1"),
         ("MIGRATION_REDUCED_STATES", "off", "'off'"),
-        ("MIGRATION_DROP_DELAY", 7, "7"),
         ("MIGRATION_LONG_LOCK_LIMIT", "50MB", "'50MB'"),
         ("MIGRATION_BACKFILL_PAUSE", 5, "5"),
         ("MIGRATION_BACKFILL_PAUSE", "missing.pause", "'missing.pause'"),

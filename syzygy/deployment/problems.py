@@ -76,7 +76,7 @@ def _refuse_all_problems(planner: PreDeployPlanner) -> None:
         paragraphs.append(describe_acceptances(acceptances))
     paragraphs.append("Nothing was applied.")
     refusal = CommandError("\n\n".join(paragraphs))
-    refusals.note_causes(refusal, planner.journal, loader, planner.selection)
+    refusals.note_forgotten_migrate(refusal, planner.journal, planner.selection)
     raise refusal from None
 
 

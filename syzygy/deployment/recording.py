@@ -2,12 +2,10 @@
 
 from syzygy.constants import Stage
 from syzygy.deployment.reversals import record_reversal
-from syzygy.journal.records import Kind, Status
+from syzygy.journal.records import Status
 from syzygy.journal.rollouts import RolloutTracker
-from syzygy.planning import rewritten_history
 from syzygy.planning.planner import Planner
 from syzygy.planning.post_deploy import PostDeployPlanner
-from syzygy.planning.request import Goal
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_key
 from syzygy.steps.step import Step
@@ -30,7 +28,6 @@ class RolloutRecorder:
         undo = planner.selection.undo
         if undo:
             self.rollouts.set_status(undo.rollouts, Status.UNDOING)
-            self.journal.forget_ended_holds()
             return
         if schedule.is_backward or not self.database.is_in_use:
             return
@@ -42,7 +39,7 @@ class RolloutRecorder:
             stages |= dict.fromkeys(postponed, Stage.POST_DEPLOY)
             self.rollouts.begin_pre_deploy(stages, known)
         elif self.database.is_rollout:
-            self.rollouts.begin_post_deploy(running, postponed, known)
+            self.rollouts.begin_post_deploy(running, known)
 
     def begin_step(self, step: Step) -> None:
         """Record whether a migration that is about to be applied is faked."""
@@ -68,28 +65,20 @@ class RolloutRecorder:
             # While orphans remain, the newer release can still finish the undo.
             if not self.find_orphans():
                 self.rollouts.set_status(undo.rollouts, Status.UNDONE)
-        elif planner.request.goal is Goal.DROP_NOW:
-            self.rollouts.end_drop(self.loader.applied_migrations)
         else:
             self._end_post_deploy(planner)
-        self.journal.forget_ended_holds()
 
     def _end_post_deploy(self, planner: PostDeployPlanner) -> None:
-        held = {get_key(migration) for migration in planner.find_held()}
-        # Nothing but the hold may be on record for a column whose migration is deleted.
-        for entry in rewritten_history.find_stranded(planner.history):
-            if entry.key.kind is Kind.HELD_DROP:
-                held.add(entry.owner)
         if (
             planner.request.abandons_later_migrations
             and not planner.selection.moves_forward
         ):
-            self.rollouts.withdraw(self._find_left_out(held))
+            self.rollouts.withdraw(self._find_left_out())
         known = self.loader.get_known()
         applied = known.intersection(self.loader.applied_migrations)
-        self.rollouts.end_post_deploy(applied, held, planner.request.app_label)
+        self.rollouts.end_post_deploy(applied, planner.request.app_label)
 
-    def _find_left_out(self, held: set[MigrationKey]) -> set[MigrationKey]:
+    def _find_left_out(self) -> set[MigrationKey]:
         """Return the pending migrations of open rollouts that come after the target.
 
         This release may not have their files.
@@ -98,7 +87,7 @@ class RolloutRecorder:
         app_labels: set[str | None] = {migration.app_label for migration in running}
         app_labels.add(self.planner.request.app_label)
         unfinished = self.journal.get_open_migrations()
-        pending = unfinished.difference(self.loader.applied_migrations, held)
+        pending = unfinished.difference(self.loader.applied_migrations)
         return {
             (app_label, name) for app_label, name in pending if app_label in app_labels
         }

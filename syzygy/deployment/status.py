@@ -21,24 +21,20 @@ from syzygy.constants import Stage
 from syzygy.deployment.reversals import find_second_stages
 from syzygy.journal.loader import History
 from syzygy.journal.records import Entry, Kind, Rollout, Status
-from syzygy.journal.tables import TolerantJournal
-from syzygy.planning import drop_delay, rewritten_history
-from syzygy.planning.columns import Name
+from syzygy.journal.tables import HAS_HELD_DROPS, TolerantJournal
+from syzygy.planning import rewritten_history
 from syzygy.rows.ranges import EnqueuedBackfill, find_enqueued
 from syzygy.stages.graph import MigrationKey
-from syzygy.utils.output import format_database_options, format_time
+from syzygy.utils.output import format_database_options
 
 _DESCRIPTIONS = {
     Status.EXPANDING: '"migrate --pre-deploy" has begun, and has not succeeded yet',
     Status.EXPANDED: 'pre-deployed, waiting for "migrate"',
     Status.APPLYING: '"migrate" has begun, and has not succeeded yet',
-    Status.HOLDING: "ended, and its drops are held back",
     Status.COMPLETE: "complete",
     Status.UNDOING: "being undone",
     Status.UNDONE: "undone",
 }
-# These kinds of entries have their own sections in the report.
-_LISTED_SEPARATELY = {Kind.HELD_DROP, Kind.ENQUEUED_BACKFILL}
 _SECONDS_PER_UNIT = {
     "day": 86_400,
     "hour": 3_600,
@@ -60,10 +56,6 @@ class StatusReport:
     enqueued: list[EnqueuedBackfill]
     # A description of the process that is migrating, if there is one.
     lock_holder: str | None
-    # The columns and tables whose drop MIGRATION_DROP_DELAY holds back.
-    held: list[Entry]
-    # The queries that have used those columns and tables meanwhile.
-    warnings: list[str]
     # The aliases of the read replicas.
     replicas: list[str]
     # Why the report omits some rows of the journal: they are from a newer version of
@@ -81,6 +73,8 @@ class StatusReport:
         option = format_database_options(self.alias)
         if self.lock_holder:
             return "Wait for the process that is migrating."
+        if HAS_HELD_DROPS in self.unreadable:
+            return "Finish the rollout as the warning says."
         if self.unreadable:
             return f"With a newer version of Syzygy: migrate --status{option}"
         if self.malformed:
@@ -107,20 +101,15 @@ class StatusReport:
         """Whether all rollouts have ended, and the journal still has entries."""
         if self.unreadable or self.malformed or self._find_last_unfinished_rollout():
             return False
-        return bool(self.held or self.temporary)
+        return bool(self.temporary)
 
     def _find_last_unfinished_rollout(self) -> Rollout | None:
         for rollout in reversed(self.rollouts):
-            status = rollout.status
-            if not status.is_closed and status is not Status.HOLDING:
+            if not rollout.status.is_closed:
                 return rollout
         return None
 
     def _get_cleanup_step(self, option: str) -> str:
-        if self.held:
-            due_times = [drop_delay.get_due_time(drop.since) for drop in self.held]
-            first_due = format_time(min(due_times))
-            return f"After {first_due}, to drop what is held: migrate{option}"
         # Nothing is left over of a migration for which "backfill" has built objects.
         prebuilt = {entry.owner for entry in self.temporary if entry.prebuilt_for}
         if any(entry.owner not in prebuilt for entry in self.temporary):
@@ -151,7 +140,7 @@ def read_status(connection: BaseDatabaseWrapper) -> StatusReport:
     temporary = [
         entry
         for entry in journal.get_entries()
-        if entry.key.kind not in _LISTED_SEPARATELY
+        if entry.key.kind is not Kind.ENQUEUED_BACKFILL
     ]
     report = StatusReport(
         alias=connection.alias,
@@ -161,8 +150,6 @@ def read_status(connection: BaseDatabaseWrapper) -> StatusReport:
         temporary=temporary,
         lock_holder=lock_holder,
         lock_problem=lock_problem,
-        held=journal.get_held_drops(),
-        warnings=list(drop_delay.find_recent_uses(journal)),
         enqueued=find_enqueued(journal),
         unreadable=sorted(journal.problems),
         malformed=sorted(journal.malformed),
@@ -210,11 +197,6 @@ def as_text(report: StatusReport) -> str:
         "Enqueued backfills:",
         [_describe_enqueued_backfill(backfill) for backfill in report.enqueued],
     )
-    lines += _format_section(
-        "Held back by MIGRATION_DROP_DELAY:",
-        [_describe_held_drop(drop) for drop in report.held],
-    )
-    lines += [f"WARNING: {warning}" for warning in report.warnings]
     lines += [f"WARNING: {problem}" for problem in report.unreadable]
     lines += [f"WARNING: {problem}" for problem in report.malformed]
     lines += _format_section("Replicas:", report.replicas)
@@ -252,13 +234,6 @@ def _describe_enqueued_backfill(backfill: EnqueuedBackfill) -> str:
     return f"{name}, for {migration}: {progress}"
 
 
-def _describe_held_drop(drop: Entry) -> str:
-    name = Name(drop.key.table, drop.key.column).describe()
-    migration = ".".join(drop.owner)
-    due_time = drop_delay.get_due_time(drop.since)
-    return f"{name}, for {migration}, until {format_time(due_time)}"
-
-
 def _format_age(moment: datetime) -> str:
     """Return the time since ``moment`` in its largest unit, such as "3 hours"."""
     age = timezone.now() - moment
@@ -278,8 +253,7 @@ def as_json(report: StatusReport) -> dict[str, Any]:
         "rollouts": [_serialize_rollout(rollout) for rollout in report.rollouts],
         "postponed": [".".join(key) for key in report.postponed],
         "temporary": [_serialize_entry(entry) for entry in report.temporary],
-        "held": [_serialize_held_drop(drop) for drop in report.held],
-        "warnings": report.warnings + report.unreadable + report.malformed,
+        "warnings": report.unreadable + report.malformed,
         "enqueued": [_serialize_backfill(backfill) for backfill in report.enqueued],
         "replicas": report.replicas,
         "lock": report.lock_holder or report.lock_problem or None,
@@ -307,16 +281,6 @@ def _serialize_entry(entry: Entry) -> dict[str, object]:
         "column": entry.key.column,
         "migration": ".".join(entry.owner),
         "since": entry.since.isoformat(),
-    }
-
-
-def _serialize_held_drop(drop: Entry) -> dict[str, object]:
-    return {
-        "table": drop.key.table,
-        "column": drop.key.column or None,
-        "migration": ".".join(drop.owner),
-        "since": drop.since.isoformat(),
-        "until": drop_delay.get_due_time(drop.since).isoformat(),
     }
 
 

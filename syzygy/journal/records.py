@@ -26,8 +26,6 @@ class Status(Enum):
     EXPANDED = "expanded"
     # "migrate" has begun without a preceding "migrate --pre-deploy".
     APPLYING = "applying"
-    # The rollout has ended, but MIGRATION_DROP_DELAY holds back some migrations.
-    HOLDING = "holding"
     COMPLETE = "complete"
     UNDOING = "undoing"
     UNDONE = "undone"
@@ -81,8 +79,6 @@ class Kind(Enum):
     SYNC_TRIGGER = "sync trigger"
     # The target of a rollback between its stages. See Journal.get_reversals().
     REVERSAL = "reversal"
-    # Of a column, or of a table if the name of the column is "".
-    HELD_DROP = "held drop"
     # These exist only while a migration runs, after it was interrupted, and after the
     # "backfill" command.
     PREBUILT_INDEX = "prebuilt index"
@@ -105,7 +101,6 @@ class Kind(Enum):
             return False
         return self not in {
             Kind.UNFINISHED_STATEMENT,
-            Kind.HELD_DROP,
             Kind.ENQUEUED_BACKFILL,
         }
 

@@ -31,13 +31,10 @@ class RolloutTracker:
         ``stages`` has the pending migrations, and ``known`` all migrations of this
         release.
         """
-        # The rollouts of held migrations have ended.
-        held = self.journal.get_held_migrations()
-        pending = [key for key in stages if key not in held]
-        has_pending = bool(pending)
+        has_pending = bool(stages)
         self._forget_deleted(known, has_pending=has_pending)
         last = self.journal.get_last()
-        unclaimed = self._find_unclaimed(pending)
+        unclaimed = self._find_unclaimed(stages)
         migrations = {key: RolloutMigration(stages[key]) for key in unclaimed}
         if last and _is_retry(last, known, has_pending=has_pending):
             # No release has gone out since the failure, so this is the same rollout.
@@ -47,8 +44,8 @@ class RolloutTracker:
             self.current = last
         elif migrations:
             self.current = self.journal.add(Status.EXPANDING, migrations)
-        elif pending:
-            self.current = self._find_owner(pending)
+        elif has_pending:
+            self.current = self._find_owner(stages)
         else:
             self.record_release_without_migrations(known)
 
@@ -60,7 +57,7 @@ class RolloutTracker:
         if last.status is Status.UNDOING:
             # The rollback is called off.
             self.current = last
-        elif last.status in {Status.COMPLETE, Status.HOLDING}:
+        elif last.status is Status.COMPLETE:
             # The rollback of this release must not undo the release before it.
             self.journal.add(Status.COMPLETE, {})
 
@@ -103,20 +100,15 @@ class RolloutTracker:
     def begin_post_deploy(
         self,
         running: Collection[MigrationKey],
-        held: Collection[MigrationKey],
         known: Container[MigrationKey],
     ) -> None:
         """Record that a plain ``migrate`` is about to change the database.
 
-        It applies the migrations in ``running``, and holds back those in ``held``.
+        It applies the migrations in ``running``.
         ``known`` has all migrations of this release.
         """
         self._forget_deleted(known, has_pending=False)
-        migrations = {}
-        for key in self._find_unclaimed(running):
-            migrations[key] = RolloutMigration()
-        for key in self._find_unclaimed(held):
-            migrations[key] = RolloutMigration(Stage.POST_DEPLOY)
+        migrations = {key: RolloutMigration() for key in self._find_unclaimed(running)}
         if migrations:
             self.current = self.journal.add(Status.APPLYING, migrations)
         else:
@@ -125,56 +117,29 @@ class RolloutTracker:
     def end_post_deploy(
         self,
         applied: Container[MigrationKey],
-        held: Container[MigrationKey],
         app_label: str | None,
     ) -> None:
         """End the rollouts that a plain ``migrate`` of one app, or all, has completed.
 
         ``applied`` has the applied migrations that this release knows, so an older
-        release can't complete the rollout of a newer one. A rollout with ``held``
-        migrations stays open.
+        release can't complete the rollout of a newer one.
         """
         has_later_completed = False
         for rollout in reversed(self.journal.get_open()):
-            pending = [key for key in rollout.migrations if key not in applied]
-            held_back = [key for key in pending if key in held]
-            is_rest_held = held_back == pending
+            is_applied = all(key in applied for key in rollout.migrations)
             if app_label is None:
                 # If a later rollout is complete, this one's release was withdrawn.
-                accepts_missing_file = has_later_completed and not _has_first_parts(
-                    rollout
-                )
-                has_ended = is_rest_held or accepts_missing_file
-            elif pending:
-                has_ended = is_rest_held
+                is_withdrawn = has_later_completed and not _has_first_parts(rollout)
+                has_ended = is_applied or is_withdrawn
             else:
-                has_ended = self._is_last_app(rollout, app_label)
+                has_ended = is_applied and self._is_last_app(rollout, app_label)
             if not has_ended:
                 continue
-            if held_back:
-                self._end(rollout, Status.HOLDING)
-            else:
-                self._end(rollout, Status.COMPLETE)
+            rollout.status = Status.COMPLETE
+            self.journal.save(rollout)
+            if self.current is None or self.current.id < rollout.id:
+                self.current = rollout
             has_later_completed = True
-
-    def end_drop(self, applied: Container[MigrationKey]) -> None:
-        """Close the rollouts that ``migrate --drop-now`` has completed.
-
-        That command is no deployment, so it leaves an expanded rollout open.
-        """
-        for rollout in self.journal.get_open():
-            if rollout.status not in {Status.HOLDING, Status.APPLYING}:
-                continue
-            if all(key in applied for key in rollout.migrations):
-                self._end(rollout, Status.COMPLETE)
-
-    def _end(self, rollout: Rollout, status: Status) -> None:
-        if rollout.status is status:
-            return
-        rollout.status = status
-        self.journal.save(rollout)
-        if self.current is None or self.current.id < rollout.id:
-            self.current = rollout
 
     def _is_last_app(self, rollout: Rollout, app_label: str) -> bool:
         """Return whether migrating an app leaves nothing to do for a rollout.

@@ -18,7 +18,6 @@ from django.apps.registry import Apps
 from django.core.management import CommandError
 from django.db import DatabaseError, models
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import Model, QuerySet
 from django.utils import timezone
 
@@ -48,6 +47,12 @@ ENTRIES_TABLE = "syzygy_temporary_change"
 # new row, and keep reading the earlier formats. Never drop or rename a column: earlier
 # releases have to be able to read a row in order to refuse it.
 VERSION = 1
+
+HAS_HELD_DROPS = (
+    "The journal has drops that MIGRATION_DROP_DELAY holds back, and that setting was "
+    "removed. Nothing was changed. First apply or undo these drops with the earlier "
+    "version of Syzygy."
+)
 
 
 class Journal:
@@ -257,31 +262,16 @@ class Journal:
             }
         return first_parts
 
-    def get_postponed(self) -> set[MigrationKey]:
-        """Return the migrations that open rollouts have postponed.
-
-        Some of them may be applied by now.
-        """
-        rollouts = [
-            rollout
-            for rollout in self.get_open()
-            if rollout.status not in {Status.EXPANDING, Status.UNDOING}
-        ]
+    def get_postponed_by_deployed(self) -> set[MigrationKey]:
+        """Return the postponed migrations whose pre-deploy stage has succeeded."""
         postponed = set()
-        for rollout in rollouts:
+        for rollout in self.get_open():
+            if rollout.status is not Status.EXPANDED:
+                continue
             for key, recorded in rollout.migrations.items():
                 if recorded.stage is Stage.POST_DEPLOY:
                     postponed.add(key)
         return postponed
-
-    def get_postponed_by_deployed(self) -> set[MigrationKey]:
-        """Return the postponed migrations whose pre-deploy stage has succeeded."""
-        deployed = [
-            rollout
-            for rollout in self.get_open()
-            if rollout.status in {Status.EXPANDED, Status.HOLDING}
-        ]
-        return _collect_migrations(deployed) & self.get_postponed()
 
     def add(
         self, status: Status, migrations: Mapping[MigrationKey, RolloutMigration]
@@ -335,53 +325,6 @@ class Journal:
         table = self.qualify(ROLLOUTS_TABLE)
         literal = get_backend(self.connection).interpolate("%s", [migrations])
         return f"UPDATE {table} SET migrations = {literal} WHERE id = {rollout.id}"
-
-    # Held drops.
-
-    def get_held_migrations(self) -> set[MigrationKey]:
-        """Return the pending migrations that wait for a drop to become due.
-
-        The drop may be their own, or that of a migration that they depend on.
-        """
-        holding = [
-            rollout for rollout in self.get_open() if rollout.status is Status.HOLDING
-        ]
-        pending = self._select_pending(holding)
-        owners = {drop.owner for drop in self.get_held_drops()}
-        return pending | owners
-
-    def get_held_drops(self) -> list[Entry]:
-        """Return an entry for each column and table that a held migration drops."""
-        drops = self._get_recorded_drops()
-        if not drops:
-            return []
-        staying = [
-            rollout
-            for rollout in self.get_open()
-            if rollout.status is not Status.UNDOING
-        ]
-        pending = self._select_pending(staying)
-        return [drop for drop in drops if drop.owner in pending]
-
-    def forget_ended_holds(self) -> None:
-        """Delete the entries of drops that have run, or whose rollout was undone."""
-        recorded = self._get_recorded_drops()
-        if not recorded:
-            return
-        still_held = self.get_held_drops()
-        for drop in recorded:
-            if drop not in still_held:
-                self.delete_entry(drop)
-
-    def _get_recorded_drops(self) -> list[Entry]:
-        entries = self.get_entries()
-        return [entry for entry in entries if entry.key.kind is Kind.HELD_DROP]
-
-    def _select_pending(self, rollouts: list[Rollout]) -> set[MigrationKey]:
-        if not rollouts:
-            return set()
-        applied = MigrationRecorder(self.connection).applied_migrations()
-        return _collect_migrations(rollouts).difference(applied)
 
     # Entries.
 
@@ -547,6 +490,8 @@ def naming_privileges() -> Iterator[None]:
 
 def describe_unknown_format(row: Row) -> str | None:
     """Return a sentence about a row that this version can't read, or else ``None``."""
+    if row.get("kind") == "held drop" or row["status"] == "holding":
+        return HAS_HELD_DROPS
     if isinstance(row["version"], int) and row["version"] > VERSION:
         unknown = f"the format version {row['version']}"
     elif "kind" in row and row["kind"] not in {kind.value for kind in Kind}:

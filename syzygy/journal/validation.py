@@ -33,7 +33,7 @@ Row: TypeAlias = Mapping[str, Any]
 
 _PREBUILT_NAME = re.compile(rf"{PREBUILT_PREFIX}[0-9a-f]+")
 _SYNC_TRIGGER_NAME = re.compile(rf"{SYNC_TRIGGER_PREFIX}[0-9a-f]+_[0-9a-f]+")
-# A time in these years can be converted to any time zone, and a delay can be added.
+# A time in these years can be converted to any time zone.
 _YEARS = range(1970, 3000)
 
 
@@ -136,8 +136,7 @@ def _is_column(kind: Kind, name: str, quote: Callable[[str], str]) -> bool:
         return bool(_SYNC_TRIGGER_NAME.fullmatch(name))
     if kind.is_prebuilt and kind is not Kind.PREBUILT_COLUMN:
         return bool(_PREBUILT_NAME.fullmatch(name))
-    is_whole_table = kind is Kind.HELD_DROP and not name
-    if is_whole_table or kind is Kind.UNFINISHED_STATEMENT:
+    if kind is Kind.UNFINISHED_STATEMENT:
         return True
     if kind is Kind.DROPPED_UNIQUE_TOGETHER:
         return all(_is_identifier(column, quote) for column in name.split(", "))
@@ -197,11 +196,6 @@ def _is_sync_trigger(definition: Definition) -> bool:
     return _is_list(definition.get("unfilled"), _is_text)
 
 
-def _is_held_drop(definition: Definition) -> bool:
-    calls = definition.get("calls")
-    return isinstance(calls, dict) and all(map(_is_count, calls.values()))
-
-
 def _has_final_name(definition: Definition) -> bool:
     return _is_text(definition.get("name"))
 
@@ -225,7 +219,6 @@ _DEFINITIONS: dict[Kind, Callable[[Definition], bool]] = {
     Kind.TEMPORARY_DEFAULT: _is_temporary_default,
     Kind.WIDENED_COLUMN: _is_type,
     Kind.SYNC_TRIGGER: _is_sync_trigger,
-    Kind.HELD_DROP: _is_held_drop,
     Kind.PREBUILT_INDEX: _has_final_name,
     Kind.PREBUILT_CONSTRAINT: _has_final_name,
     Kind.SHADOW_COLUMN: _has_final_name,

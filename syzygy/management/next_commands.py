@@ -4,17 +4,12 @@ import shlex
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from django.db.migrations import Migration
-from django.utils import timezone
-
 from syzygy.constants import Stage
 from syzygy.deployment.executor import Executor
 from syzygy.deployment.reversals import find_second_stages
 from syzygy.journal.records import Entry, Rollout, Status
-from syzygy.planning.drop_delay import get_due_time
 from syzygy.planning.request import Goal
-from syzygy.stages.split import get_key
-from syzygy.utils.output import format_database_options, format_time
+from syzygy.utils.output import format_database_options
 
 AFTER_ROLLOUT = "Next, roll out the new release. After the rollout, run:"
 AFTER_ROLLBACK = "When only the old release is running, finish the undo:"
@@ -67,14 +62,6 @@ class NextCommands:
             options["undo"] = str(self.undo.rollouts[0].id)
         return self.format(*get_goal_arguments(options))
 
-    def find_postponed(self) -> list[Migration]:
-        """Return the postponed migrations, except those whose drops are held back."""
-        postponed = self.schedule.postponed
-        if not postponed:
-            return []
-        held = self.journal.get_held_migrations()
-        return [migration for migration in postponed if get_key(migration) not in held]
-
     def describe(self) -> Iterator[str]:
         """Yield the lines for a run that has succeeded. The next command comes last."""
         yield from self._describe_opposite()
@@ -126,19 +113,17 @@ class NextCommands:
         """Return whether anything is left to do after the rollout."""
         if self.undo or self.schedule.is_backward:
             return False
-        if self.find_postponed() or self._find_temporary_changes():
+        if self.schedule.postponed or self._find_temporary_changes():
             return True
-        due_times = [get_due_time(drop.since) for drop in self.journal.get_held_drops()]
-        has_due_drop = any(due_time <= timezone.now() for due_time in due_times)
         # If nothing else is left, "migrate" still has to record the rollout's end.
-        return has_due_drop or bool(self.rollout) or self._has_expanded_rollout()
+        return bool(self.rollout) or self._has_expanded_rollout()
 
     def _find_temporary_changes(self) -> list[Entry]:
         """Return the temporary changes of this release that its second stage ends."""
         entries = self.journal.get_entries()
         if not entries:
             return []
-        owners = self.planner.loader.get_known() - self.journal.get_held_migrations()
+        owners = self.planner.loader.get_known()
         app_label = self.planner.request.app_label
         return [
             entry
@@ -157,15 +142,11 @@ class NextCommands:
 
     def _describe_remaining_work(self) -> Iterator[str]:
         """Yield the command for the work that a plain ``migrate`` has left."""
-        due_times = [hold.until for hold in self.planner.selection.holds if hold.until]
         if self.planner.violated:
             yield "Correct the rows, and then run:"
             yield f"  {self.format_second_stage()}"
         elif self.planner.request.goal is Goal.APP and self._has_expanded_rollout():
             yield "To finish the rollout in the other apps, run:"
-            yield f"  {self.format()}"
-        elif due_times:
-            yield f"After {format_time(min(due_times))}, to drop what is held, run:"
             yield f"  {self.format()}"
 
 

@@ -14,12 +14,11 @@ from django.db.migrations.exceptions import IrreversibleError
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
-from syzygy import conf
 from syzygy.backends.errors import Declined
 from syzygy.changes.translation import locate
 from syzygy.constants import Stage
 from syzygy.deployment.executor import Executor
-from syzygy.journal.records import Entry, Kind
+from syzygy.journal.records import Entry
 from syzygy.journal.tables import Journal
 from syzygy.management.next_commands import NextCommands
 from syzygy.planning.planner import Planner
@@ -89,7 +88,7 @@ class Summary:
     def _describe_later_stage(self) -> str:
         """Return when the postponed migrations run, or "" if no stage follows."""
         if not self._is_pre_deploy:
-            return "after the drop delay" if self._schedule.postponed else ""
+            return ""
         if self._schedule.is_backward or self.planner.selection.undo:
             return "after the rollback"
         return "after the rollout"
@@ -118,7 +117,6 @@ class Summary:
         else:
             self._print_changes_of_newer_release()
             self._print_orphaned_migrations()
-            self._print_holds()
 
     def print_unrestored(self) -> None:
         """Print the unrestored columns and constraints, and the rows at fault."""
@@ -227,11 +225,6 @@ class Summary:
                 self._print_violations(migration.app_label, migration.operations)
         if is_shortened and not self.options["plan"]:
             self.stdout.write("  With -v 2, all operations are listed.")
-        has_drops = not is_backward and any(postponed.values())
-        if has_drops and conf.get("MIGRATION_DROP_DELAY"):
-            self.stdout.write(
-                "  MIGRATION_DROP_DELAY holds back those that drop a column or a table."
-            )
 
     def _may_shorten(self, migration: Migration) -> bool:
         if self._is_complete:
@@ -242,15 +235,11 @@ class Summary:
     @cached_property
     def _destructive_by_postponed(self) -> dict[Migration, list[str]]:
         """The migrations that run later, with their operations that destroy data."""
-        if self._is_pre_deploy:
-            postponed = self._commands.find_postponed()
-        else:
-            postponed = self._schedule.postponed
         return {
             migration: find_destructive_operations(
                 self.planner, migration, self._state_without_postponed
             )
-            for migration in postponed
+            for migration in self._schedule.postponed
         }
 
     @cached_property
@@ -292,8 +281,6 @@ class Summary:
         for entry in self._journal.get_entries():
             if entry.owner in known or entry.prebuilt_for:
                 continue
-            if entry.key.kind is Kind.HELD_DROP:
-                continue
             if locate(self.planner.state, entry.key):
                 foreign.append(entry)
         return foreign
@@ -310,11 +297,3 @@ class Summary:
         )
         for app_label, name in orphans:
             self.stdout.write(f"  {app_label}.{name}")
-
-    def _print_holds(self) -> None:
-        holds = self.planner.selection.holds
-        if not holds:
-            return
-        self._print_heading("Held back by MIGRATION_DROP_DELAY:")
-        for hold in holds:
-            self.stdout.write(f"  {hold.describe()}")

@@ -5,7 +5,7 @@ each step before it asks for the next one, and ``preview/`` takes the same steps
 runs none. ``pre_deploy.py`` and ``post_deploy.py`` have what the stages do differently.
 
 Which migrations run
-    ``request.py``, ``selection.py``, ``undo.py`` and ``drop_delay.py``.
+    ``request.py``, ``selection.py`` and ``undo.py``.
 What is refused
     ``refusals.py``, and what is only pointed out: ``warnings.py``. They ask
     ``restores.py``, ``rewritten_history.py``, ``newer_release.py`` and

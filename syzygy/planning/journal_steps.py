@@ -26,14 +26,14 @@ def create_tables(
         yield _make_step("Create django_migrations", recorder.ensure_schema, sql)
     if _needs_journal(database, schedule) and not journal.exists():
         sql = journal.get_create_sql()
-        if _is_journal_optional(database, schedule, stage):
+        if _is_journal_optional(database, stage):
             create = partial(_try_to_create_journal, database, sql)
         else:
             create = partial(journal.create_tables, sql)
         yield _make_step("Create the journal", create, sql)
 
 
-def _is_journal_optional(database: Database, schedule: Schedule, stage: Stage) -> bool:
+def _is_journal_optional(database: Database, stage: Stage) -> bool:
     """Return whether the journal is created only to record the rollout for --undo.
 
     If a later step needs an entry after all, it fails before it changes anything.
@@ -42,7 +42,7 @@ def _is_journal_optional(database: Database, schedule: Schedule, stage: Stage) -
     if database.backend.resumes_operations:
         # Besides, MySQL hides an existing journal from a user who may not read it.
         return False
-    return stage is Stage.POST_DEPLOY and not schedule.postponed
+    return stage is Stage.POST_DEPLOY
 
 
 def _try_to_create_journal(database: Database, sql: Sequence[str]) -> None:

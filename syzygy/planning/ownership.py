@@ -7,7 +7,7 @@ Only ``--undo`` and a named target also end the changes of later migrations.
 """
 
 from collections.abc import Collection
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from syzygy.journal.loader import Loader
 from syzygy.journal.records import Entry
@@ -34,10 +34,7 @@ class Ownership:
 
     def owns(self, entry: Entry) -> bool:
         """Return whether the command ends a temporary change."""
-        return self.owns_migration(entry.owner)
-
-    def owns_migration(self, key: MigrationKey) -> bool:
-        """Return whether the command ends the temporary changes of a migration."""
+        key = entry.owner
         if key in self.kept:
             return False
         app_label, _ = key
@@ -45,25 +42,15 @@ class Ownership:
 
 
 def find_ownership(journal: Journal, loader: Loader, selection: Selection) -> Ownership:
-    """Return which temporary changes a command ends. Those of a held migration stay."""
+    """Return which temporary changes a command ends."""
     goal = selection.request.goal
     if selection.undo:
-        owned = _for_undo(selection.undo, journal)
-    elif goal is Goal.MIGRATION:
-        owned = _for_target(loader, selection)
-    elif goal in {Goal.APP, Goal.DROP_NOW}:
-        owned = _for_app(loader, selection)
-    else:
-        owned = _for_all_apps(loader)
-    held = {get_key(hold.migration) for hold in selection.holds}
-    return replace(owned, kept=held.union(owned.kept))
-
-
-def _for_all_apps(loader: Loader) -> Ownership:
-    """Return what a plain ``migrate`` owns: the migrations of this release.
-
-    So an older release doesn't end the changes of a newer one.
-    """
+        return _for_undo(selection.undo, journal)
+    if goal is Goal.MIGRATION:
+        return _for_target(loader, selection)
+    if goal is Goal.APP:
+        return _for_app(loader, selection)
+    # Only this release's, so that an older one doesn't end the changes of a newer one.
     return Ownership(migrations=loader.get_known())
 
 

@@ -95,7 +95,6 @@ class Planner(ABC):
         undo = self.selection.undo
         self.selection = select(self.history, self.request, undo, targets)
         refusals.check_selection(self.loader, self.selection)
-        self._make_schedule()
         return self.schedule.migration_plan
 
     def find_warnings(self) -> Iterator[str]:
@@ -188,10 +187,6 @@ class Planner(ABC):
         return (yield from Applier(*arguments, self.stage).steps(declared, actual))
 
     # What the stages do differently.
-
-    @abstractmethod
-    def _make_schedule(self) -> None:
-        """Decide which of the selected migrations are postponed."""
 
     @abstractmethod
     def _check_steps(self, schema: TransitionalSchema) -> Steps:

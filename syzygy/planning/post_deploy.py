@@ -2,18 +2,14 @@
 
 from functools import partial
 
-from django.db.migrations import Migration
-
-from syzygy.changes import strategies
 from syzygy.changes.elements import Elements
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.constants import Stage
 from syzygy.journal.records import Entry, Kind
 from syzygy.online import prebuilt
-from syzygy.planning import drop_delay, refusals, temporary, waiting
+from syzygy.planning import temporary, waiting
 from syzygy.planning.ownership import Ownership, find_ownership
 from syzygy.planning.planner import Planner
-from syzygy.planning.request import Goal
 from syzygy.planning.rollback import is_only_recorded
 from syzygy.steps.step import JournalUpdate, Steps
 
@@ -22,18 +18,6 @@ class PostDeployPlanner(Planner):
     """Plans the post-deploy stage, and makes all columns as strict as declared."""
 
     stage = Stage.POST_DEPLOY
-
-    def _make_schedule(self) -> None:
-        """Leave out the migrations that ``MIGRATION_DROP_DELAY`` holds back."""
-        request = self.request
-        if request.goal is Goal.DROP_NOW or request.ignores_drop_delay:
-            return
-        if not self.selection.applies_migrations:
-            return
-        migrations = self.selection.migrations
-        holds = drop_delay.select_holds(self.database, self.history, migrations)
-        self.selection = self.selection.with_holds(holds)
-        refusals.check_holds(self.database, self.history, self.selection)
 
     def _check_steps(self, schema: TransitionalSchema) -> Steps:
         yield from self.synchronizer.check_rows()
@@ -70,19 +54,11 @@ class PostDeployPlanner(Planner):
         yield from temporary.backfill_unique_fields(
             self.database, schema, keys, is_optional=False
         )
-        # Data migrations may overtake a held migration, and then omit its columns.
-        yield from self._relax_for_held(schema)
-
-    def _relax_for_held(self, schema: TransitionalSchema) -> Steps:
-        """Yield the temporary changes that let the release omit the held columns."""
-        held = self.schedule.postponed
-        yield from temporary.relax(self.database, schema, held)
 
     def _follow_migrations(self, schema: TransitionalSchema) -> Steps:
         """Yield the steps that end the temporary changes, as far as the rows allow."""
         database = self.database
         owned = self._find_ownership()
-        yield from self._relax_for_held(schema)
         yield from self._drop_withdrawn_triggers(owned)
         elements = self._find_strict_elements(schema)
         yield from temporary.backfill_unique_fields(
@@ -92,7 +68,6 @@ class PostDeployPlanner(Planner):
         forget_ended = partial(schema.forget_ended, is_own=owned.owns)
         yield JournalUpdate(forget_ended)
         yield from self._drop_abandoned_prebuilt(schema, owned)
-        yield from drop_delay.begin(database, self.selection.holds)
 
     def _drop_abandoned_prebuilt(
         self, schema: TransitionalSchema, owned: Ownership
@@ -139,19 +114,4 @@ class PostDeployPlanner(Planner):
         if not schema.entries:
             return {}
         owned = self._find_ownership()
-        elements = schema.get_restored_elements(owned.owns)
-        # The release relies on the elements that held migrations relax. They stay as
-        # they are, whichever migration owns their temporary changes.
-        held = self.find_held()
-        held_elements = strategies.relax(held, schema.models, self.connection)
-        return {
-            key: element
-            for key, element in elements.items()
-            if key not in held_elements
-        }
-
-    def find_held(self) -> list[Migration]:
-        """Return the migrations that stay held, even if the targets leave them out."""
-        ends = self._find_ownership().owns_migration
-        holds = self.selection.holds
-        return drop_delay.find_staying(self.journal, self.history, holds, ends)
+        return schema.get_restored_elements(owned.owns)

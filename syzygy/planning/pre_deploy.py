@@ -1,7 +1,9 @@
 """The steps of ``migrate --pre-deploy``, which make the transitional schema."""
 
+from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
@@ -16,6 +18,7 @@ from syzygy.planning import refusals, temporary
 from syzygy.planning.planner import Planner
 from syzygy.planning.selection import divide_by_stage
 from syzygy.stages.destructive_sql import find_destructive_sql
+from syzygy.stages.schedule import MigrationPlan
 from syzygy.stages.split import is_applied
 from syzygy.steps.resume import interrupted
 from syzygy.steps.step import Step, StepKind, Steps
@@ -26,18 +29,24 @@ class PreDeployPlanner(Planner):
 
     stage = Stage.PRE_DEPLOY
 
+    def select(self, targets: Iterable[Any]) -> MigrationPlan:
+        """Make the schedule for Django's targets, and return the migrations that run.
+
+        Raises ``CommandError``, ``InvalidMigrationPlan`` and ``StageError``.
+        """
+        super().select(targets)
+        if self.selection.migrations and self.database.is_in_use:
+            self._make_schedule()
+        return self.schedule.migration_plan
+
     def _make_schedule(self) -> None:
         """Postpone the migrations that aren't compatible with the old release."""
-        database = self.database
-        if not self.selection.migrations or not database.is_in_use:
-            return
-        refusals.refuse_reuse_of_held_names(database, self.history, self.selection)
         schedule = divide_by_stage(self.history, self.selection)
         if self.selection.applies_migrations:
             problems = [*schedule.problems, *find_destructive_sql(schedule)]
             schedule = schedule._replace(problems=problems)
         self.selection = replace(self.selection, schedule=schedule)
-        refusals.check_stages(database, self.loader, self.selection)
+        refusals.refuse_ambiguous_schedule(self.journal, self.selection)
         self._note_applied_parts()
 
     def _note_applied_parts(self) -> None:

@@ -10,10 +10,9 @@ Two kinds of refusals need more than a planner, and are made further up:
 read: in the command, and in ``undo.py``.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Sequence
 
 from django.core.management import CommandError
-from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
 from django.db.migrations.exceptions import InvalidMigrationPlan, IrreversibleError
 
@@ -22,15 +21,11 @@ from syzygy.changes import strategies
 from syzygy.changes.elements import is_indexed_as_text
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.changes.strategies.base import PlannedRollout
-from syzygy.constants import Stage
 from syzygy.journal.loader import History, Loader
 from syzygy.journal.records import Status
 from syzygy.journal.tables import Journal
 from syzygy.planning import restores, taken_over_tables
-from syzygy.planning.columns import Name, find_names
-from syzygy.planning.drop_delay import Hold, advise_drop_now, find_drops
 from syzygy.planning.newer_release import describe_unusable_table
-from syzygy.planning.request import Goal
 from syzygy.planning.rewritten_history import find_foreign_records
 from syzygy.planning.rollback import is_only_recorded
 from syzygy.planning.selection import Selection
@@ -40,14 +35,11 @@ from syzygy.planning.undo import (
     find_missing,
     find_replacement,
 )
-from syzygy.stages.description import describe_parts
-from syzygy.stages.graph import MigrationKey, find_squashes
+from syzygy.stages.graph import find_squashes
 from syzygy.stages.kept_fields import find_kept_fields
-from syzygy.stages.ordering import find_blockers, may_overtake
+from syzygy.stages.ordering import may_overtake
 from syzygy.stages.schedule import Schedule
-from syzygy.stages.split import get_graph_key, get_key
-from syzygy.stages.unsupported import judge_for_server
-from syzygy.steps.database import Database
+from syzygy.stages.split import get_graph_key
 from syzygy.steps.resume import interrupted
 from syzygy.utils.output import format_database_options, format_migration
 
@@ -56,21 +48,10 @@ from syzygy.utils.output import format_database_options, format_migration
 
 def check_selection(loader: Loader, selection: Selection) -> None:
     """Refuse a command whose targets or rollouts this release can't reach."""
-    refuse_unknown_drop(loader, selection)
     refuse_both_directions(selection.schedule)
     if selection.undo:
         refuse_undo_without_files(loader, selection.undo)
         refuse_undo_of_dependency(loader, selection.undo, selection.migrations)
-
-
-def refuse_unknown_drop(loader: Loader, selection: Selection) -> None:
-    """Refuse ``--drop-now`` for a migration that this release doesn't have."""
-    if selection.request.goal is not Goal.DROP_NOW:
-        return
-    for key in selection.targets:
-        if key not in loader.graph.nodes:
-            name = format_migration(key)
-            raise CommandError(f"This release has no migration {name}.", returncode=2)
 
 
 def refuse_both_directions(schedule: Schedule) -> None:
@@ -130,104 +111,10 @@ def refuse_undo_of_dependency(
                 )
 
 
-# The migrations that MIGRATION_DROP_DELAY holds back, in a plain "migrate".
-
-
-def check_holds(database: Database, history: History, selection: Selection) -> None:
-    """Refuse to hold a migration without which the release can't work."""
-    held_names = {get_key(hold.migration): hold.names for hold in selection.holds}
-    _refuse_reused_names(history, selection.migrations, held_names)
-    refuse_held_rename(history.loader, selection.holds)
-    refuse_needed_migration(database.journal, history, selection)
-
-
-def _refuse_reused_names(
-    history: History,
-    migrations: Sequence[Migration],
-    held_names: Mapping[MigrationKey, Collection[Name]],
-) -> None:
-    """Refuse to keep a column or a table whose name the release uses again."""
-    keys = {get_key(migration) for migration in migrations}
-    are_all_held = keys.issubset(held_names)
-    keeps_names = any(held_names.values())
-    if are_all_held or not keeps_names:
-        return
-    state = history.get_state()
-    for migration in migrations:
-        migration.mutate_state(state, preserve=False)
-    needed_names = find_names(state)
-    for key, names in held_names.items():
-        reused_names = needed_names.intersection(names)
-        if reused_names:
-            name = min(reused_names).describe()
-            reason = f"This release needs the name {name}."
-            raise _make_hold_error(history.loader, key, reason)
-
-
-def refuse_held_rename(loader: Loader, holds: Iterable[Hold]) -> None:
-    """Refuse to hold a rename: the transitional schema doesn't have the new name."""
-    for hold in holds:
-        for part in describe_parts(hold.migration):
-            if part.renamed:
-                reason = f"This release needs the rename in {hold.migration} now."
-                raise _make_hold_error(loader, hold.cause, reason)
-
-
-def refuse_needed_migration(
-    journal: Journal, history: History, selection: Selection
-) -> None:
-    """Refuse to hold a migration that the release would need before its rollout."""
-    holds = {get_key(hold.migration): hold for hold in selection.holds}
-    if not holds:
-        return
-    # If "migrate --pre-deploy" has postponed a migration, the release works without
-    # that migration.
-    never_postponed = holds.keys() - journal.get_postponed()
-    if not never_postponed:
-        return
-    state = history.get_state()
-    for judged in judge_for_server(selection.migrations, state, history.connection):
-        if judged.key not in never_postponed:
-            continue
-        verdict = judged.verdict
-        is_needed_early = judged.first_part or verdict.needs is Stage.PRE_DEPLOY
-        if verdict.safe and not is_needed_early:
-            continue
-        reason = f"This release needs {judged.migration} now."
-        if judged.first_part:
-            reason += ' "migrate --pre-deploy" would apply only the part that it needs.'
-        raise _make_hold_error(history.loader, holds[judged.key].cause, reason)
-
-
-def _make_hold_error(loader: Loader, held: MigrationKey, reason: str) -> CommandError:
-    advice = advise_drop_now(loader, held)
-    return CommandError(f"{reason} Nothing was applied.\n{advice}")
-
-
 # The schedule of "migrate --pre-deploy".
 
 
-def refuse_reuse_of_held_names(
-    database: Database, history: History, selection: Selection
-) -> None:
-    """Refuse a release that needs the name of a column or a table that is held."""
-    held = _find_held_drops(database.journal, selection)
-    if not held:
-        return
-    drops = find_drops(database, history, selection.migrations)
-    held_names = {key: drops[key] for key in held}
-    _refuse_reused_names(history, selection.migrations, held_names)
-
-
-def check_stages(database: Database, loader: Loader, selection: Selection) -> None:
-    """Refuse a schedule that would break a release, or drop held data."""
-    refuse_ambiguous_schedule(database.journal, loader, selection)
-    refuse_early_drop(database.journal, loader, selection)
-
-
-def refuse_ambiguous_schedule(
-    journal: Journal, loader: Loader, selection: Selection
-) -> None:
+def refuse_ambiguous_schedule(journal: Journal, selection: Selection) -> None:
     """Raise ``StageError`` with the problems that ``stages/schedule.py`` has found."""
     problems = selection.schedule.problems
     if not problems:
@@ -235,26 +122,8 @@ def refuse_ambiguous_schedule(
     refusal, *others = (problem.error for problem in problems)
     for other in others:
         refusal.add_note(str(other))
-    note_causes(refusal, journal, loader, selection)
+    note_forgotten_migrate(refusal, journal, selection)
     raise refusal
-
-
-def refuse_early_drop(journal: Journal, loader: Loader, selection: Selection) -> None:
-    """Refuse a held migration that a fallback in the settings would run now."""
-    held = _find_held_drops(journal, selection)
-    for migration in selection.schedule.running:
-        key = get_key(migration)
-        if key in held:
-            reason = f"This release needs {migration} before the rollout."
-            raise _make_hold_error(loader, key, reason)
-
-
-def _find_held_drops(journal: Journal, selection: Selection) -> set[MigrationKey]:
-    """Return the selected migrations whose drops are held."""
-    if not selection.applies_migrations:
-        return set()
-    owners = {entry.owner for entry in journal.get_held_drops()}
-    return owners & selection.keys
 
 
 # An interrupted migration on MySQL, before the command completes its last operation.
@@ -288,8 +157,6 @@ def check_database(
     """Refuse a schedule that can't run on the database as it is."""
     loader = history.loader
     refuse_squash_of_unfinished(schema.journal, loader)
-    refuse_held_target(loader, selection)
-    refuse_hold_in_transaction(schema.connection, selection.holds)
     refuse_mismatched_journal(loader, schema)
     if selection.undo:
         refuse_undo_of_other_history(loader, selection.undo)
@@ -300,7 +167,7 @@ def check_database(
 
 
 def refuse_squash_of_unfinished(journal: Journal, loader: Loader) -> None:
-    """Refuse a squash of a migration that is partially applied, or held."""
+    """Refuse a squash of a migration that is partially applied."""
     squashed = loader.get_known() - loader.graph.nodes.keys()
     if not squashed:
         return
@@ -312,47 +179,6 @@ def refuse_squash_of_unfinished(journal: Journal, loader: Loader) -> None:
             'Nothing was applied. Run "migrate" with a release from before the '
             "squash first."
         )
-    held = squashed.intersection(journal.get_held_migrations())
-    if held:
-        name = format_migration(min(held))
-        raise CommandError(
-            f"MIGRATION_DROP_DELAY holds back {name}, and this release has "
-            "squashed it. Nothing was applied. Leave it out of the squash, or drop "
-            "its data for good with a release from before the squash: "
-            f"migrate --drop-now {name}"
-        )
-
-
-def refuse_held_target(loader: Loader, selection: Selection) -> None:
-    """Refuse a held migration as the target, if later migrations have overtaken it."""
-    if selection.request.goal is not Goal.MIGRATION:
-        return
-    for hold in selection.holds:
-        key = get_key(hold.migration)
-        if key not in selection.targets:
-            continue
-        descendants = loader.graph.backwards_plan(key)
-        if any(descendant in loader.applied_migrations for descendant in descendants):
-            raise CommandError(
-                f"{hold.migration} can't be a target: MIGRATION_DROP_DELAY holds "
-                "it back, and later migrations are applied. Nothing was changed. "
-                "To revert them, use --undo."
-            )
-
-
-def refuse_hold_in_transaction(
-    connection: BaseDatabaseWrapper, holds: Iterable[Hold]
-) -> None:
-    """Refuse to begin a drop delay in a transaction, where no rollout is recorded."""
-    if not connection.in_atomic_block:
-        return
-    for hold in holds:
-        if hold.is_new:
-            raise CommandError(
-                f"MIGRATION_DROP_DELAY holds back {hold.migration}, and the delay "
-                "can't begin inside a transaction. Nothing was applied. Run "
-                '"migrate" outside of transaction.atomic().'
-            )
 
 
 def refuse_mismatched_journal(loader: Loader, schema: TransitionalSchema) -> None:
@@ -475,23 +301,14 @@ def refuse_incompatible_operations(
     try:
         strategies.validate(rollout)
     except CommandError as refusal:
-        _note_forgotten_migrate(refusal, rollout.schema.journal, selection)
+        note_forgotten_migrate(refusal, rollout.schema.journal, selection)
         raise
 
 
 # What earlier rollouts have to do with a refusal of "migrate --pre-deploy".
 
 
-def note_causes(
-    refusal: Exception, journal: Journal, loader: Loader, selection: Selection
-) -> None:
-    """Add to a refusal the unfinished rollouts and held migrations that cause it."""
-    _note_forgotten_migrate(refusal, journal, selection)
-    if selection.schedule.problems:
-        _note_held_blockers(refusal, journal, loader, selection)
-
-
-def _note_forgotten_migrate(
+def note_forgotten_migrate(
     refusal: Exception, journal: Journal, selection: Selection
 ) -> None:
     """Add to a refusal each earlier rollout that waits for its ``migrate``."""
@@ -506,15 +323,3 @@ def _note_forgotten_migrate(
                 f'its release is live, run "migrate{option}" with the code of that '
                 "release, and then this command again."
             )
-
-
-def _note_held_blockers(
-    refusal: Exception, journal: Journal, loader: Loader, selection: Selection
-) -> None:
-    """Add to a refusal the held migrations that this release can't overtake."""
-    held = _find_held_drops(journal, selection)
-    blockers = set()
-    for key in selection.keys - journal.get_held_migrations():
-        blockers.update(find_blockers(loader.graph, key, held))
-    for blocker in sorted(blockers):
-        refusal.add_note(advise_drop_now(loader, blocker))

@@ -13,7 +13,6 @@ class Goal(Enum):
     APP = auto()  # migrate APP
     MIGRATION = auto()  # migrate APP NAME
     UNDO = auto()  # migrate --undo
-    DROP_NOW = auto()  # migrate --drop-now APP.NAME
 
 
 class Faking(Enum):
@@ -29,7 +28,7 @@ class Request:
     """The options of a ``migrate`` command."""
 
     goal: Goal = Goal.ALL_APPS
-    # The argument of --undo or --drop-now, or else the label of the app, if any.
+    # The argument of --undo, or else the label of the app, if any.
     argument: str = ""
     faking: Faking = Faking.NONE
     # The argument of --wait, in seconds.
@@ -39,8 +38,6 @@ class Request:
     # Whether a test or a test runner prepares a test database.
     is_test: bool = False
     allow_long_locks: bool = False
-    # For a rehearsal, and for the warnings about later steps.
-    ignores_drop_delay: bool = False
 
     @property
     def app_label(self) -> str | None:

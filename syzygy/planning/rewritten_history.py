@@ -40,25 +40,17 @@ def find_stranded(history: History) -> list[Entry]:
     if not candidates:
         return []
     models = loader.project_state()
-    declared = find_declared(models)
-    tables = {Name(name.table) for name in declared}
-    stranded = []
-    for entry in candidates:
-        if entry.key.kind is Kind.HELD_DROP:
-            is_declared = _get_subject(entry) in declared | tables
-        else:
-            is_declared = locate(models, entry.key) is not None
-        if not is_declared and not _will_end(history, entry):
-            stranded.append(entry)
-    return stranded
+    return [
+        entry
+        for entry in candidates
+        if locate(models, entry.key) is None and not _will_end(history, entry)
+    ]
 
 
 def _may_be_stranded(loader: Loader, entry: Entry) -> bool:
     kind = entry.key.kind
     is_relaxed = kind.is_transitional and kind is not Kind.SYNC_TRIGGER
-    if not is_relaxed and kind is not Kind.HELD_DROP:
-        return False
-    return _has_lost_owner(loader, entry)
+    return is_relaxed and _has_lost_owner(loader, entry)
 
 
 def _has_lost_owner(loader: Loader, entry: Entry) -> bool:

@@ -1,7 +1,7 @@
 """Selects the migrations that a command applies, reverts or leaves pending."""
 
 from collections.abc import Container, Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any
 
 from django.db.migrations import Migration
@@ -9,12 +9,11 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.constants import Stage
 from syzygy.journal.loader import History, Loader
-from syzygy.planning.drop_delay import Hold
-from syzygy.planning.request import Goal, Request
+from syzygy.planning.request import Request
 from syzygy.planning.undo import Undo, plan_undo
 from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.graph import MigrationKey
-from syzygy.stages.schedule import MigrationPlan, Schedule, make_schedule
+from syzygy.stages.schedule import Schedule, make_schedule
 from syzygy.stages.split import get_key
 from syzygy.stages.squashed import find_early_squashes
 from syzygy.stages.unsupported import judge_for_server
@@ -37,8 +36,6 @@ class Selection:
     # The selected migrations as their files have them, in the order of applying them.
     migrations: list[Migration] = field(default_factory=list)
     schedule: Schedule = field(default_factory=_make_empty_schedule)
-    # The migrations that MIGRATION_DROP_DELAY leaves pending.
-    holds: list[Hold] = field(default_factory=list)
 
     @property
     def keys(self) -> set[MigrationKey]:
@@ -52,12 +49,8 @@ class Selection:
 
     @property
     def moves_forward(self) -> bool:
-        """Whether the command applies a migration, or begins to hold one."""
-        if self.schedule.is_backward:
-            return False
-        if self.schedule.migration_plan:
-            return True
-        return any(hold.is_new for hold in self.holds)
+        """Whether the command applies a migration."""
+        return bool(self.schedule.migration_plan) and not self.schedule.is_backward
 
     def withdraws(self, key: MigrationKey) -> bool:
         """Return whether the command reverts a migration, or abandons a pending one."""
@@ -73,17 +66,6 @@ class Selection:
             return True
         return any(migration.app_label == app_label for migration in selected)
 
-    def with_holds(self, holds: list[Hold]) -> "Selection":
-        """Return a selection in which these migrations are postponed."""
-        held = [hold.migration for hold in holds]
-        migration_plan = [
-            (migration, is_backward)
-            for migration, is_backward in self.schedule.migration_plan
-            if migration not in held
-        ]
-        schedule = self.schedule._replace(migration_plan=migration_plan, postponed=held)
-        return replace(self, schedule=schedule, holds=holds)
-
 
 def select(
     history: History, request: Request, undo: Undo | None, targets: Iterable[Any]
@@ -96,10 +78,6 @@ def select(
     targets = list(targets)
     if undo:
         migration_plan = plan_undo(undo, history)
-    elif request.goal is Goal.DROP_NOW:
-        app_label, _, name = request.argument.partition(".")
-        targets = [(app_label, name)]
-        migration_plan = _plan_drop(history, (app_label, name))
     else:
         overtaken = _find_overtaken(history.loader, targets)
         migration_plan = history.migration_plan(overtaken + targets)
@@ -111,14 +89,6 @@ def select(
         migration_plan, postponed=[], verdicts={}, is_backward=is_backward
     )
     return Selection(request, undo, targets, migrations, schedule)
-
-
-def _plan_drop(history: History, key: MigrationKey) -> MigrationPlan:
-    """Return the migration plan of ``--drop-now``, if the migration is pending."""
-    loader = history.loader
-    if key not in loader.graph.nodes or key in loader.applied_migrations:
-        return []
-    return history.migration_plan([key])
 
 
 def _find_overtaken(loader: Loader, targets: list[Any]) -> list[MigrationKey]:

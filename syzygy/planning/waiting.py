@@ -174,35 +174,6 @@ class Use(NamedTuple):
     excerpt: str
 
 
-def read_uses(backend: Backend, name: Name) -> list[Use]:
-    """Return each query that has used a column or a table, on the primary or a replica.
-
-    The list is empty if the servers keep no statistics, or if this user may not read
-    them.
-    """
-    table, column = name
-    read_calls = partial(_read_all_calls, table=table)
-    calls_by_alias = {"": read_calls(backend)}
-    for alias in replicas.find_replicas(backend.connection):
-        with suppress(replicas.Unavailable):  # A warning has been printed.
-            calls_by_alias[alias] = replicas.query(alias, read_calls)
-
-    uses = []
-    for alias, calls_by_query in calls_by_alias.items():
-        for query, calls in calls_by_query.items():
-            parsed = parse_query(query)
-            # A query for all columns comes from "migrate" itself.
-            if not parsed.uses(table, column) or parsed.reads_all_columns:
-                continue
-            use = Use(
-                id=_get_query_id(alias, query),
-                calls=int(calls),
-                excerpt=_get_excerpt(query, column or table),
-            )
-            uses.append(use)
-    return uses
-
-
 def _get_query_id(alias: str, query: str) -> str:
     identity = f"{alias} {query}".encode()
     digest = sha256(identity).hexdigest()

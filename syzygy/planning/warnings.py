@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.journal.loader import History
 from syzygy.journal.records import Kind
-from syzygy.planning import drop_delay, rewritten_history
+from syzygy.planning import rewritten_history
 from syzygy.planning.selection import Selection
 from syzygy.rows.orphans import describe_orphans
 from syzygy.steps.database import Database
@@ -15,11 +15,6 @@ def find_warnings(
     database: Database, history: History, selection: Selection
 ) -> Iterator[str]:
     """Yield what the user has to know before the first step."""
-    if selection.applies_migrations:
-        migrations = selection.migrations
-        unheld_drops = drop_delay.describe_unheld_drops(database, history, migrations)
-        if unheld_drops:
-            yield unheld_drops
     if not database.journal.exists():
         return
     stranded = rewritten_history.find_stranded(history)

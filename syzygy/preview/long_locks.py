@@ -128,8 +128,8 @@ def describe_postponed_locks(plan: Sequence[PlannedStep]) -> Iterator[str]:
 
 
 def _plan_post_deploy(pre_deploy: Planner) -> list[PlannedStep]:
-    # A held migration also takes its lock, only later. Waiting takes no lock.
-    request = replace(pre_deploy.request, ignores_drop_delay=True, wait=0)
+    # Waiting takes no lock.
+    request = replace(pre_deploy.request, wait=0)
     post_deploy = PostDeployPlanner(pre_deploy.connection, request)
     post_deploy.select(pre_deploy.selection.targets)
     return make_plan(post_deploy, validates=False)

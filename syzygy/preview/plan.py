@@ -145,13 +145,11 @@ def make_plan(planner: Planner, *, validates: bool = True) -> list[PlannedStep]:
 def make_both_plans(pre_deploy: Planner) -> tuple[list[PlannedStep], list[PlannedStep]]:
     """Return the steps of ``migrate --pre-deploy``, and those of the next ``migrate``.
 
-    The second plan starts where the first one ends, and includes held migrations.
-    Neither is validated.
+    The second plan starts where the first one ends. Neither is validated.
     """
     preview = pre_deploy.for_preview()
     first_plan = _assess_preview(preview, validates=False)
-    request = replace(pre_deploy.request, ignores_drop_delay=True)
-    post_deploy = PostDeployPlanner(pre_deploy.connection, request)
+    post_deploy = PostDeployPlanner(pre_deploy.connection, pre_deploy.request)
     post_deploy.continue_preview(preview)
     post_deploy.select(pre_deploy.selection.targets)
     return first_plan, _assess_preview(post_deploy, validates=False)

@@ -1,6 +1,6 @@
 """What an operation does, as far as its class and its SQL show.
 
-The rules, the ordering, the linter, the drop delay, the wait, the plan and resuming all
+The rules, the ordering, the linter, the wait, the plan and resuming all
 read a :class:`Description`, so that they agree. It needs neither a project state nor a
 database. ``drops.py`` looks up its drops in a state.
 """

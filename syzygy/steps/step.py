@@ -20,7 +20,6 @@ class StepKind(Enum):
     MIGRATION = "migration"  # Applies or reverts a migration.
     SCHEMA = "schema"  # Creates or ends a temporary change, or prebuilds an object.
     BACKFILL = "backfill"  # Updates rows, with a transaction for each batch.
-    HOLD = "hold"  # Records that the delay of a drop begins.
     CHECK = "check"  # Only reads.
     JOURNAL = "journal"  # Creates or drops the tables that record migrations.
 

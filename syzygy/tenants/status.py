@@ -13,7 +13,6 @@ _DESCRIPTIONS = {
     ),
     SchemaState.EXPANDED: 'pre-deployed, waiting for "migrate"',
     SchemaState.APPLYING: 'where "migrate" has begun, and has not succeeded yet',
-    SchemaState.HOLDING: "with drops that MIGRATION_DROP_DELAY holds back",
     SchemaState.UNDOING: "being undone",
     SchemaState.RELAXED: "with temporary changes left over",
 }

@@ -38,7 +38,6 @@ class SchemaState(Enum):
     EXPANDING = "expanding"
     EXPANDED = "expanded"
     APPLYING = "applying"
-    HOLDING = "holding"
     UNDOING = "undoing"
     RELAXED = "relaxed"  # All rollouts have ended, but temporary changes are left over.
 
@@ -179,18 +178,11 @@ def _get_state_of_work(
     rollouts: list[RolloutSummary], pending: set[MigrationKey], has_entries: bool
 ) -> SchemaState:
     """Return the state that the rollouts and the pending migrations amount to."""
-    held: set[MigrationKey] = set()
-    is_holding = False
     for rollout in reversed(rollouts):
-        if rollout.status is Status.HOLDING:
-            is_holding = True
-            held.update(rollout.migrations)
-        elif not rollout.status.is_closed:
+        if not rollout.status.is_closed:
             return SchemaState(rollout.status.value)
-    if pending - held:
+    if pending:
         return SchemaState.PENDING
-    if is_holding:
-        return SchemaState.HOLDING
     if has_entries:
         return SchemaState.RELAXED
     return SchemaState.CURRENT

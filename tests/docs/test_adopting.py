@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
 from pathlib import Path
-from typing import Any
 
 import pytest
 from django.db import connection, migrations
@@ -73,21 +71,16 @@ def test_old_release_passes_its_tests_with_the_transitional_schema(
     succeed(new, "migrate --check --pre-deploy")
 
 
-def test_removing_syzygy_leaves_the_database_of_plain_django(
-    books: Books, settings: Any
-) -> None:
-    settings.MIGRATION_DROP_DELAY = timedelta(days=7)
+def test_removing_syzygy_leaves_the_database_of_plain_django(books: Books) -> None:
     books.deploy("'Emma', 'x'", shelf=char())
     books.add(migrations.RemoveField("Book", "shelf"))
     books.add(*rename_by_conversion("title", "name", char(default="")))
     books.add(migrations.AddField("Book", "pages", IntegerField(null=True)))
     books.add(Backfill("Book", "pages", 1), atomic=False)
     migrate("--pre-deploy")
-    migrate()
     assert "0002" not in applied()
     assert read_status()["next"] != "Nothing."
 
-    settings.MIGRATION_DROP_DELAY = None
     migrate()
     assert read_status()["next"] == "Nothing."
     page = (ROOT / "docs" / "adopting.rst").read_text()

@@ -60,7 +60,6 @@ DEFINITIONS: dict[Kind, dict[str, Any]] = {
     Kind.TEMPORARY_DEFAULT: {"purpose": "new", "is_null": True},
     Kind.WIDENED_COLUMN: {"type": "BigIntegerField", "max_length": None},
     Kind.SYNC_TRIGGER: {"unfilled": []},
-    Kind.HELD_DROP: {"calls": {}},
     Kind.PREBUILT_INDEX: {"name": "x", "ahead": "post_deploy"},
     Kind.PREBUILT_CONSTRAINT: {"name": "x", "ahead": "post_deploy"},
     Kind.PREBUILT_COLUMN: {"ahead": "post_deploy"},
@@ -241,9 +240,17 @@ MALFORMED: dict[str, tuple[Kind, str, Mapping[str, Any]]] = {
     ),
     "unchecked status": (Kind.DROPPED_UNIQUE, "isbn", {"status": "backfilled"}),
     "unknown status": (Kind.DROPPED_UNIQUE, "isbn", {"status": "x"}),
-    "quotes in a table": (Kind.HELD_DROP, "", {"table_name": 'a`"; DROP TABLE "`b'}),
-    "quotes in a column": (Kind.HELD_DROP, 'a`"; DROP TABLE "`b', {}),
-    "line break": (Kind.HELD_DROP, "x", {"migration": "a\nDROP TABLE shop_book;"}),
+    "quotes in a table": (
+        Kind.DROPPED_NOT_NULL,
+        "x",
+        {"table_name": 'a`"; DROP TABLE "`b'},
+    ),
+    "quotes in a column": (Kind.DROPPED_NOT_NULL, 'a`"; DROP TABLE "`b', {}),
+    "line break": (
+        Kind.DROPPED_NOT_NULL,
+        "x",
+        {"migration": "a\nDROP TABLE shop_book;"},
+    ),
     "SQL as a size": (
         Kind.WIDENED_COLUMN,
         "title",
@@ -251,13 +258,12 @@ MALFORMED: dict[str, tuple[Kind, str, Mapping[str, Any]]] = {
     ),
     "no parameters": (Kind.TEMPORARY_DEFAULT, "title", {"definition": {}}),
     "list": (Kind.DROPPED_NOT_NULL, "title", {"definition": []}),
-    "counts": (Kind.HELD_DROP, "x", {"definition": {"calls": {"a": "b"}}}),
     "ranges": (
         Kind.ENQUEUED_BACKFILL,
         "title",
         {"definition": {**DEFINITIONS[Kind.ENQUEUED_BACKFILL], "bounds": [1]}},
     ),
-    "time": (Kind.HELD_DROP, "x", {"since": "9999-12-30 00:00:00"}),
+    "time": (Kind.DROPPED_NOT_NULL, "x", {"since": "9999-12-30 00:00:00"}),
 }
 
 
@@ -275,9 +281,9 @@ SQL_AS_SIZE = {"type": "CharField", "max_length": "9); DROP TABLE x; --"}
 @pytest.mark.parametrize(
     ("kind", "invalid", "value"),
     [
-        (Kind.HELD_DROP, "app", LINE),
-        (Kind.HELD_DROP, "table_name", LINE),
-        (Kind.HELD_DROP, "column_name", LINE),
+        (Kind.DROPPED_NOT_NULL, "app", LINE),
+        (Kind.DROPPED_NOT_NULL, "table_name", LINE),
+        (Kind.DROPPED_NOT_NULL, "column_name", LINE),
         (Kind.UNFINISHED_STATEMENT, "table_name", "shop_book"),
         (Kind.DROPPED_UNIQUE_TOGETHER, "column_name", 'a, b`"; DROP TABLE "`c'),
         (Kind.PREBUILT_INDEX, "definition", {"name": LINE}),
@@ -388,12 +394,12 @@ def test_foreign_key_stays_when_a_temporary_default_is_dropped(books: Books) -> 
 
 def test_no_column_of_a_model_is_recommended_for_a_drop(shop: Books) -> None:
     for name in (connection.ops.quote_name("title"), "TITLE"):
-        forge(Kind.HELD_DROP, name)
+        forge(Kind.DROPPED_NOT_NULL, name)
     assert "DROP" not in migrate()
 
 
 def test_no_column_of_a_join_table_is_recommended_for_a_drop(shop: Books) -> None:
-    forge(Kind.HELD_DROP, "from_book_id", table_name="shop_book_related")
+    forge(Kind.DROPPED_NOT_NULL, "from_book_id", table_name="shop_book_related")
     assert "DROP" not in migrate()
 
 

@@ -6,11 +6,11 @@ Never change ``journal_2_0.json`` or the tables below. A new format gets a new f
 from __future__ import annotations
 
 import json
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
+from django.core.management import CommandError
 from django.db import connection, models
 from django.db import migrations as m
 from django.db.migrations.state import ProjectState
@@ -66,7 +66,7 @@ def install(rollouts: list[Any], changes: list[Any]) -> None:
 
 
 def deploy_three_releases(books: Books) -> None:
-    """Complete a rollout, hold the drop of the next one, and pre-deploy the third."""
+    """Complete a rollout, and pre-deploy the next two."""
     positive = models.CheckConstraint(condition=models.Q(pages__gt=0), name="positive")
     books.deploy(
         "'a', 'x', '12', 1, 1, NULL",
@@ -79,13 +79,10 @@ def deploy_three_releases(books: Books) -> None:
             "shop.Book", models.CASCADE, null=True, db_column="sequel"
         ),
     )
-    for operation in (
-        m.AddField("Book", "size", models.IntegerField(null=True)),
-        m.RemoveField("Book", "sequel"),
-    ):
-        books.add(operation)
-        migrate("--pre-deploy")
-        migrate()
+    books.add(m.AddField("Book", "size", models.IntegerField(null=True)))
+    migrate()
+    books.add(m.RemoveField("Book", "sequel"))
+    migrate("--pre-deploy")
     books.add(
         m.AddField("Book", "stock", models.IntegerField(default=3)),
     )
@@ -109,8 +106,7 @@ def deploy_three_releases(books: Books) -> None:
 
 
 @pytest.fixture
-def upgraded(books: Books, settings: Any) -> Books:
-    settings.MIGRATION_DROP_DELAY = timedelta(days=36_500)
+def upgraded(books: Books) -> Books:
     deploy_three_releases(books)
     for table in JOURNAL:
         execute(f"DROP TABLE {table}")
@@ -119,12 +115,9 @@ def upgraded(books: Books, settings: Any) -> Books:
     return books
 
 
-def test_rollout_is_finished(upgraded: Books, settings: Any) -> None:
+def test_rollout_is_finished(upgraded: Books) -> None:
     migrate()
-    assert [drop["column"] for drop in read_status()["held"]] == ["sequel"]
     assert column("n") == [12]
-    settings.MIGRATION_DROP_DELAY = None
-    migrate()
     upgraded.assert_same_as_django()
     assert read_status()["next"] == "Nothing."
 
@@ -143,3 +136,20 @@ def test_status_shows_the_entries_that_only_some_servers_have(books: Books) -> N
     status = read_status()
     assert not status["warnings"]
     assert len(status["temporary"] + status["enqueued"]) == len(FROZEN["other changes"])
+
+
+@pytest.mark.parametrize(
+    "update",
+    [
+        "UPDATE syzygy_rollout SET status = 'holding' WHERE id = 2",
+        "UPDATE syzygy_temporary_change SET kind = 'held drop' WHERE id = 1",
+    ],
+)
+def test_held_drop_of_a_release_candidate_is_refused(
+    upgraded: Books, update: str
+) -> None:
+    execute(update)
+    with pytest.raises(CommandError, match="with the earlier version"):
+        migrate()
+    assert column("sequel") == [None]
+    assert "as the warning says" in read_status()["next"]

@@ -6,7 +6,6 @@ import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -367,22 +366,6 @@ def assert_leftovers_can_be_dropped(name: str, output: str) -> None:
     execute("INSERT INTO shop_book (title) VALUES ('new')")
 
 
-@pytest.mark.parametrize("is_recorded_again", [False, True])
-@pytest.mark.parametrize("is_nullable", [False, True])
-def test_history_is_rewritten_while_a_drop_is_held(
-    books: Books, settings: Any, is_nullable: bool, is_recorded_again: bool
-) -> None:
-    settings.MIGRATION_DROP_DELAY = timedelta(days=7)
-    books.deploy(code=char(null=is_nullable))
-    books.add(REMOVE_CODE)
-    roll_out()
-    rewrite_history(books, is_recorded_again=is_recorded_again)
-    books.project.add("shop", "0002_index", [ADD_INDEX])
-    roll_out()
-    assert_leftovers_can_be_dropped("shop_book.code", migrate())
-    assert not [line for line in schema() if "code" in line]
-
-
 def test_history_is_rewritten_during_a_conversion(shop: Books) -> None:
     shop.add(*CONVERSION)
     migrate(PRE)
@@ -403,25 +386,18 @@ def test_postponed_drop_is_faked(shop: Books) -> None:
     assert_leftovers_can_be_dropped("shop_book.code", migrate())
 
 
-@pytest.mark.parametrize(
-    ("removal", "options"),
-    [(REMOVE_CODE, {"managed": False}), (m.DeleteModel("Book"), {})],
-    ids=["column of an unmanaged model", "table"],
-)
-def test_held_drop_is_not_recommended_if_a_model_has_it_again(
-    books: Books, settings: Any, removal: Any, options: dict[str, Any]
+def test_drop_is_not_recommended_if_an_unmanaged_model_has_the_column(
+    books: Books,
 ) -> None:
-    settings.MIGRATION_DROP_DELAY = timedelta(days=7)
     books.deploy(code=char())
-    books.add(removal)
-    roll_out()
+    books.add(REMOVE_CODE)
+    migrate(PRE)
+    options = {"managed": False}
     delete_file(books, 1)
     delete_file(books, 2)
     book = m.CreateModel("Book", [KEY, ("title", char()), ("code", char())], options)
     books.project.add("shop", "0001_step", [book])
-    output = migrate()
-    assert "DROP" not in output.replace("MIGRATION_DROP_DELAY", "")
-    assert ("stays as it is" in output) == bool(options)
+    assert "DROP" not in migrate()
 
 
 def test_column_that_a_pending_migration_drops_is_no_leftover(shop: Books) -> None:
@@ -518,10 +494,7 @@ def test_error_of_a_temporary_change_names_its_migration(shop: Books) -> None:
         (m.RemoveField("Note", "related"), "shop_note_related"),
     ],
 )
-def test_rollback_warns_of_orphaned_rows(
-    shop: Books, settings: Any, removal: Any, table: str
-) -> None:
-    settings.MIGRATION_DROP_DELAY = timedelta(days=7)
+def test_rollback_warns_of_orphaned_rows(shop: Books, removal: Any, table: str) -> None:
     book = "book", ForeignKey("shop.Book", CASCADE, null=True)
     related: Any = "related", ManyToManyField("shop.Book", related_name="+")
     shop.add(m.CreateModel("Note", [KEY, book, related]))
@@ -532,7 +505,7 @@ def test_rollback_warns_of_orphaned_rows(
     else:
         execute("INSERT INTO shop_note_related (note_id, book_id) VALUES (1, 1)")
     shop.add(removal)
-    roll_out()
+    migrate(PRE)
     assert "WARNING" not in migrate(PRE, "--undo", "--plan")
     execute("DELETE FROM shop_book")
     warning = f"refers to a deleted row in {table}: 1. This query finds them: (.*)"

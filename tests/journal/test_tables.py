@@ -21,10 +21,10 @@ from syzygy.stages.graph import MigrationKey
 
 FIRST = "shop", "0002_first"
 SECOND = "shop", "0003_second"
-HELD_DROP = Entry(
-    EntryKey(Kind.HELD_DROP, "shop_book", "code"),
+DROPPED_NOT_NULL = Entry(
+    EntryKey(Kind.DROPPED_NOT_NULL, "shop_book", "code"),
     FIRST,
-    {"calls": {}},
+    {},
     EntryStatus.DONE,
 )
 
@@ -47,7 +47,7 @@ def test_journal_with_a_row_is_not_dropped(journal: Journal, row: str) -> None:
     if row == "rollout":
         journal.add(Status.COMPLETE, {})
     else:
-        journal.add_entry(HELD_DROP)
+        journal.add_entry(DROPPED_NOT_NULL)
     journal.drop_tables_if_empty()
     assert Journal(connection).exists()
 
@@ -65,22 +65,8 @@ def test_migration_counts_as_postponed_only_if_its_release_may_be_live(
     journal: Journal, status: Status, is_postponed: bool, is_deployed: bool
 ) -> None:
     postpone(journal, status, FIRST)
-    assert (FIRST in journal.get_postponed()) is is_postponed
+    assert (FIRST in journal.get_postponed_by_deployed()) is is_postponed
     assert (FIRST in journal.get_postponed_by_deployed()) is is_deployed
-
-
-def test_migration_is_held_by_its_drop_or_by_its_rollout(journal: Journal) -> None:
-    postpone(journal, Status.EXPANDED, FIRST)
-    journal.add_entry(HELD_DROP)
-    postpone(journal, Status.HOLDING, SECOND)
-    journal.forget_ended_holds()
-    assert journal.get_held_migrations() == {FIRST, SECOND}
-
-
-def test_hold_ends_when_its_rollout_is_being_undone(journal: Journal) -> None:
-    postpone(journal, Status.UNDOING, FIRST)
-    journal.add_entry(HELD_DROP)
-    assert journal.get_held_drops() == []
 
 
 # Which rollouts a command changes.
@@ -117,7 +103,7 @@ def test_later_rollout_does_not_end_one_with_a_first_part(journal: Journal) -> N
     postpone(journal, Status.EXPANDED, FIRST)
     journal.set_first_part(FIRST, {0: "AddField"})
     postpone(journal, Status.EXPANDED, SECOND)
-    RolloutTracker(journal).end_post_deploy({SECOND}, held=(), app_label=None)
+    RolloutTracker(journal).end_post_deploy({SECOND}, app_label=None)
     assert read_statuses(journal) == [Status.EXPANDED, Status.COMPLETE]
 
 
@@ -126,15 +112,8 @@ def test_migrating_one_app_ends_only_a_rollout_that_it_completes(
     journal: Journal, app_label: str, applied: set[MigrationKey]
 ) -> None:
     postpone(journal, Status.EXPANDED, FIRST)
-    RolloutTracker(journal).end_post_deploy(applied, held=(), app_label=app_label)
+    RolloutTracker(journal).end_post_deploy(applied, app_label=app_label)
     assert read_statuses(journal) == [Status.EXPANDED]
-
-
-def test_drop_ends_neither_a_deployment_nor_another_hold(journal: Journal) -> None:
-    postpone(journal, Status.HOLDING, FIRST)
-    postpone(journal, Status.EXPANDED, SECOND)
-    RolloutTracker(journal).end_drop(applied={SECOND})
-    assert read_statuses(journal) == [Status.HOLDING, Status.EXPANDED]
 
 
 def test_undo_marks_no_other_rollout(journal: Journal) -> None:

@@ -70,12 +70,6 @@ def make_parser() -> argparse.ArgumentParser:
         help="run the backfill command before each stage",
     )
     scenario.add_argument(
-        "--drop-delay",
-        dest="has_drop_delay",
-        action=argparse.BooleanOptionalAction,
-        help="set MIGRATION_DROP_DELAY",
-    )
-    scenario.add_argument(
         "--disruption-rate",
         type=float,
         help="the share of statements at which a command is disrupted, from 0 to 1",

@@ -10,7 +10,7 @@ from tests.load.clients import Client, Site
 from tests.load.ledger import Ledger, Release, Writes, check_tables
 from tests.load.project import LoadedProject
 from tests.load.results import Fault, Statistics
-from tests.load.scenarios import APP_LABEL, TEAMS, Scenario
+from tests.load.scenarios import TEAMS, Scenario
 from tests.simulator.databases import Database, Schema
 from tests.support.processes import ForkServer
 
@@ -58,8 +58,6 @@ class Deployment:
         with self.site.serving():
             for rollout in rollouts:
                 rollout()
-            if self.scenario.holds_drop and self.site.live_releases == [self.new]:
-                self.end_drop_delay()
 
     def deploy(self) -> None:
         self.run_backfill("backfill")
@@ -80,22 +78,13 @@ class Deployment:
             for ledger in self.get_ledgers():
                 ledger.finish_backfills()
 
-        if self.scenario.holds_drop:
-            # The ledgers keep the values, which a rollback has to find.
-            self.check_rows()
-        else:
-            self.check_end(self.old, self.new, self.reference.deployed_schema)
+        self.check_end(self.old, self.new, self.reference.deployed_schema)
 
     def roll_back(self) -> None:
         self.run_command("migrate --pre-deploy --undo")
         self.replace_release(self.new, self.old)
         self.run_command("migrate --undo --wait 0")
         self.check_end(self.new, self.old, self.reference.reverted_schema)
-
-    def end_drop_delay(self) -> None:
-        held_migration = f"{APP_LABEL}.{self.project.migration_names[-1]}"
-        self.run_command(f"migrate --wait 0 --drop-now {held_migration}")
-        self.check_end(self.old, self.new, self.reference.deployed_schema)
 
     def run_backfill(self, command: str) -> None:
         """Run the command in each schema, if the scenario asks for it."""

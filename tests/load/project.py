@@ -28,7 +28,6 @@ MOST_DISRUPTIONS = 20
 # What each client sends before a disrupted command runs again.
 REQUESTS_AFTER_DISRUPTION = 5
 SETTINGS = """
-import datetime
 
 from tests.settings import MIGRATION_MODULES, SECRET_KEY
 
@@ -36,7 +35,6 @@ DATABASES = {{"default": {database!r}}}
 INSTALLED_APPS = ["syzygy", "tests.shop"]
 USE_I18N = False
 """
-DROP_DELAY_SETTING = "MIGRATION_DROP_DELAY = datetime.timedelta(days=1)\n"
 # The shop is both shared and per tenant.
 TENANT_SETTINGS = """
 DATABASES["default"]["ENGINE"] = "django_tenants.postgresql_backend"
@@ -97,8 +95,6 @@ class LoadedProject:
     def install_old_release(self) -> None:
         """Write the settings and the first migration, and create the tables."""
         settings = SETTINGS.format(database=self.database.settings)
-        if self.scenario.has_drop_delay:
-            settings += DROP_DELAY_SETTING
         if self.scenario.has_tenants:
             settings += TENANT_SETTINGS
         (self.folder / "load_settings.py").write_text(settings)

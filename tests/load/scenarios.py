@@ -152,7 +152,6 @@ class Scenario:
     rollouts: int
     # Whether the "backfill" command runs before each stage of a deployment.
     runs_backfill: bool
-    has_drop_delay: bool
     # The share of a command's statements at which the command is disrupted.
     disruption_rate: float
     has_tenants: bool = False
@@ -173,11 +172,6 @@ class Scenario:
             for operations in change.migrations
         ]
 
-    @property
-    def holds_drop(self) -> bool:
-        """Whether MIGRATION_DROP_DELAY holds back the last migration."""
-        return self.has_drop_delay and "remove-field" in self.changes
-
 
 def generate_scenario(seed: int) -> Scenario:
     """Return the scenario of a seed."""
@@ -187,6 +181,5 @@ def generate_scenario(seed: int) -> Scenario:
         changes=rng.sample(list(CHANGES), rng.randint(1, 4)),
         rollouts=rng.choice([1, 2, 2, 3]),
         runs_backfill=rng.random() < 0.5,
-        has_drop_delay=rng.random() < 0.7,
         disruption_rate=rng.choice([0.02, 0.05, 0.12]),
     )

@@ -30,7 +30,7 @@ def run_under_load(arguments: str) -> subprocess.CompletedProcess[str]:
 
 def test_no_write_is_lost_while_commands_are_disrupted() -> None:
     process = run_under_load(
-        "--seeds 0 --rollouts 2 --backfill --drop-delay --disruption-rate 0.03 "
+        "--seeds 0 --rollouts 2 --backfill --disruption-rate 0.03 "
         "--changes add-unique-field,widen,convert,backfill,not-null,check,remove-field"
     )
     assert process.returncode == 0, process.stdout

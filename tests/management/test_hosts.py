@@ -10,7 +10,6 @@ import tempfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -341,19 +340,6 @@ def test_missing_journal_allows_no_long_lock(guarded: Books) -> None:
     ):
         migrate()
     assert schema() == original
-
-
-@only_postgresql
-def test_drop_is_not_held_without_the_journal(shop: Books, settings: Any) -> None:
-    settings.MIGRATION_DROP_DELAY = timedelta(days=1)
-    shop.add(ADD_STOCK)
-    shop.add(m.RemoveField("Book", "n"))
-    with (
-        as_role(shop, NO_CREATE),
-        pytest.raises(CommandError, match="needs the privilege CREATE"),
-    ):
-        migrate()
-    assert applied() == ["0001"]
 
 
 @only_postgresql

@@ -41,7 +41,7 @@ def _release(books: Books) -> None:
         ({"stage": "post_deploy"}, COMPLETE),
         ({"pre_deploy": True, "stage": Stage.PRE_DEPLOY}, PRE_DEPLOYED),
         ({"pre_deploy": True, "stage": Stage.POST_DEPLOY}, PRE_DEPLOYED),
-        ({"undo": False, "drop_now": None, "quorum": "1", "wait": "0"}, COMPLETE),
+        ({"undo": False, "quorum": "1", "wait": "0"}, COMPLETE),
         # Django accepts these.
         ({"verbosity": False, "interactive": None, "fake": 0, "plan": "1"}, DEPLOYED),
     ],
@@ -67,8 +67,6 @@ def test_stage_that_was_asked_for_runs(
         ("migrate", {"pre_deploy": True, "stage": "post_deploy"}),
         ("migrate", {"fake": "false"}),
         ("migrate", {"allow_long_locks": "no"}),
-        ("migrate", {"drop_now": ""}),
-        ("migrate", {"drop_now": True}),
         ("migrate", {"undo": ""}),
         ("migrate", {"format": "JSON", "plan": True}),
         ("migrate", {"quorum": 1.5}),
@@ -104,25 +102,9 @@ def test_flag_and_keyword_must_agree() -> None:
 
 def test_empty_argument_does_not_apply_everything() -> None:
     """A script has passed a variable that isn't set."""
-    with pytest.raises(CommandError, match="drop-now"):
-        migrate("--drop-now", "")
+    with pytest.raises(CommandError, match="undo"):
+        migrate("--undo", "")
     assert applied() == DEPLOYED
-
-
-@pytest.mark.parametrize("argument", ["shop", "--undo"])
-def test_drop_now_has_no_other_target(argument: str) -> None:
-    with pytest.raises(CommandError, match="--drop-now can't be combined"):
-        migrate("--drop-now", "shop.0003_step", argument)
-    assert applied() == DEPLOYED
-
-
-def test_test_database_gets_the_drop_delay_after_its_setup(
-    books: Books, settings: Any
-) -> None:
-    settings.MIGRATION_DROP_DELAY = timedelta(days=7)
-    books.count_as_test_database()
-    migrate()
-    assert applied() == PRE_DEPLOYED
 
 
 def test_caller_of_handle_gets_the_stage_too() -> None:
@@ -157,3 +139,11 @@ def test_prune_runs_only_apart_from_a_preview(preview: str) -> None:
     migrate("shop", preview)
     migrate("shop", "--prune")
     assert applied() == COMPLETE
+
+
+@pytest.mark.parametrize("command", ["check", "migrate"])
+def test_removed_drop_delay_is_an_error(command: str, settings: Any) -> None:
+    settings.MIGRATION_DROP_DELAY = timedelta(days=7)
+    with pytest.raises(CommandError, match="MIGRATION_DROP_DELAY was removed"):
+        call_command(command)
+    assert applied() == DEPLOYED

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import shlex
-from datetime import timedelta
 from io import StringIO
 from typing import Any
 
@@ -211,18 +210,6 @@ def test_next_command_restores_a_constraint_once_the_rows_are_corrected(
     execute("DELETE FROM shop_book")
     run_next_command(text)
     assert snapshot() == before
-
-
-def test_next_command_drops_what_is_held(books: Books, settings: Any) -> None:
-    settings.MIGRATION_DROP_DELAY = timedelta(days=1)
-    books.deploy(code=char())
-    books.add(REMOVE_CODE)
-    text = run_next_command(migrate(PRE))
-    assert "to drop what is held" in text
-    assert not find_commands(migrate(PRE))
-    settings.MIGRATION_DROP_DELAY = timedelta(microseconds=1)
-    run_next_command(text)
-    assert applied() == ["0001", "0002"]
 
 
 def test_next_command_finishes_the_other_apps(books: Books) -> None:

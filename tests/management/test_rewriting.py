@@ -397,8 +397,8 @@ def test_following_the_hint_for_a_rename_ends_the_error(books: Books) -> None:
 
     [command] = re.findall(r'"(migrate .*?)"', hint)
     run(*command.split())
-    [path] = re.findall(r"delete the file (\S+) and the migrations that depend", hint)
-    Path(path).unlink()
+    assert "delete its file and those that depend on it" in hint
+    books.project.path("shop", "0002_step").unlink()
     books.project.path("shop", "0003_step").unlink()
     make(models)
 

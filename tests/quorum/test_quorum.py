@@ -388,7 +388,7 @@ def test_only_clusters_that_are_alive_at_the_same_time_count(
         ),
         ({"quorum": 0}, 2, "at least 1"),
         ({"quorum": 2, "MIGRATION_LOCK": False}, 1, "needs the migration lock"),
-        ({"quorum": 2, "MIGRATION_QUORUM_BACKEND": None}, 1, "Add to the settings"),
+        ({"quorum": 2, "MIGRATION_QUORUM_BACKEND": None}, 1, "add to the settings"),
         (
             {"quorum": 2, "MIGRATION_QUORUM_BACKEND": "missing"},
             1,
@@ -451,7 +451,6 @@ def join(
         ([], ["--pre-deploy"]),
         ([], ["--fake"]),
         ([], ["--undo", "--noinput"]),
-        ([], ["--drop-now", "shop.0001"]),
         ([], ["--quorum=8"]),
         (["shop"], ["shop", "zero"]),
     ],

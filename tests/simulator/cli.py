@@ -14,7 +14,6 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory, mkdtemp
 
@@ -81,9 +80,6 @@ def make_parser() -> argparse.ArgumentParser:
         help="partition the tables (only on PostgreSQL)",
     )
     parser.add_argument(
-        "--drop-delay", action="store_true", help="set MIGRATION_DROP_DELAY"
-    )
-    parser.add_argument(
         "--shrink", action="store_true", help="reduce each fault, and print it as JSON"
     )
     parser.add_argument(
@@ -103,7 +99,7 @@ def get_histories(options: argparse.Namespace) -> Iterator[tuple[str, History]]:
     pipelines = set(options.pipelines) - set(options.skip_pipelines)
     for seed in options.seeds or get_new_seeds(options.minutes):
         history = generate_history(seed, pipelines, has_partitions=options.partitions)
-        yield f"seed {seed}", replace(history, has_drop_delay=options.drop_delay)
+        yield f"seed {seed}", history
 
 
 def get_new_seeds(minutes: float) -> Iterator[int]:

@@ -17,7 +17,6 @@ import traceback
 from collections.abc import Callable
 from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import dataclass
-from datetime import timedelta
 from enum import Enum, auto
 from pathlib import Path
 from typing import Any, NoReturn
@@ -91,8 +90,6 @@ class Command:
     confirms_renames: bool = False
     # The number of the writing statement before which the process is killed.
     kill_at: int | None = None
-    # The setting MIGRATION_DROP_DELAY.
-    drop_delay: timedelta | None = None
     # Whether migrate may only send the DDL that --plan lists.
     compares_plan: bool = True
 
@@ -218,7 +215,6 @@ def _set_up_project(command: Command) -> None:
         ).start()
     else:
         override_settings(INSTALLED_APPS=["syzygy", *APPS]).enable()
-        override_settings(MIGRATION_DROP_DELAY=command.drop_delay).enable()
     mock.patch.multiple(
         MigrationQuestioner,
         ask_rename=lambda *question: command.confirms_renames,

@@ -74,8 +74,6 @@ class History:
     has_large_tables: bool = False
     extra: Extra = Extra.NONE
     has_partitions: bool = False
-    # Whether MIGRATION_DROP_DELAY is set.
-    has_drop_delay: bool = False
 
 
 def dump_history(history: History) -> dict[str, Any]:
@@ -84,7 +82,6 @@ def dump_history(history: History) -> dict[str, Any]:
         "has_large_tables": history.has_large_tables,
         "extra": history.extra,
         "has_partitions": history.has_partitions,
-        "has_drop_delay": history.has_drop_delay,
         "first_release": _dump_changes(history.first_release),
         "rollouts": [_dump_rollout(rollout) for rollout in history.rollouts],
     }
@@ -115,7 +112,6 @@ def load_history(data: dict[str, Any]) -> History:
         has_large_tables=data["has_large_tables"],
         extra=Extra(data["extra"]),
         has_partitions=data.get("has_partitions", False),
-        has_drop_delay=data.get("has_drop_delay", False),
     )
 
 

@@ -1,9 +1,8 @@
 """Plays a history: builds each release, and deploys it with its rollout's pipeline."""
 
 import logging
-import re
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from itertools import chain
 from pathlib import Path
 
@@ -20,8 +19,6 @@ from tests.simulator.results import Outcome, Result, Stop
 from tests.simulator.traffic import Traffic
 
 logger = logging.getLogger(__name__)
-
-FIND_HELD_DROPS = "SELECT 1 FROM syzygy_temporary_change WHERE kind = 'held drop'"
 
 
 class Refusal(Exception):
@@ -70,8 +67,6 @@ class Simulation:
         self.are_rows_proven = False
         # When the first rollout after that of the deployed release began, for --undo.
         self.undo_time: str | None = None
-        # Whether this rollout has needed "migrate --drop-now".
-        self.has_dropped_early = False
         self.runs_backfill = False
 
     def run(self) -> Result:
@@ -83,7 +78,6 @@ class Simulation:
             for rollout in self.history.rollouts:
                 self.rollouts += 1
                 self._roll_out(rollout)
-            self._drop_what_is_held()
         except Stop as stop:
             message = " ".join(str(stop).split())
             return Result(stop.outcome, message, self.rollouts, self.refusals)
@@ -121,9 +115,6 @@ class Simulation:
         self.are_rows_proven = self.is_complete and bool(self.reference.resting_keys)
         self.undo_time = self.undo_time or datetime.now(UTC).isoformat(" ")
         self._correct_rows()
-        self.has_dropped_early = False
-        if self.rollouts == len(self.history.rollouts):
-            self._let_drop_delay_pass()
         # An administrator who changes the schema by hand would have to use the prebuilt
         # columns.
         self.runs_backfill = (
@@ -192,7 +183,6 @@ class Simulation:
     def _deploy_with_downtime(self) -> None:
         """Apply all migrations while no release is live, as after a refusal."""
         self.traffic.stop("old")
-        self._free_held_names()
         report = self._try_migrate()
         if report.status is Status.ROWS_REJECTED and not self.are_rows_proven:
             raise Stop(
@@ -267,7 +257,6 @@ class Simulation:
 
     def _deploy_and_revert(self, *target: str) -> None:
         self._begin_rollout()
-        removed_values = self.traffic.get_removed_values()
         self._stop("old")
         self._post_deploy()
         self.traffic.keys += self.reference.give_up_resting_rows()
@@ -279,8 +268,6 @@ class Simulation:
             self._promote_new_release()
             return
         self._start("old", self.deployed)
-        if self.history.has_drop_delay and not self.has_dropped_early:
-            self.traffic.ledger.update(removed_values)
         self.traffic.serve()
         self._stop("new")
         self._migrate(*target)
@@ -315,7 +302,6 @@ class Simulation:
 
     def _pre_deploy(self, *target: str) -> None:
         """Run ``migrate --pre-deploy``, or raise ``Refusal``."""
-        self._free_held_names("--pre-deploy", *target)
         if not self._migrate_unless_refused("--pre-deploy", *target):
             raise Refusal
         self.is_complete = False
@@ -329,10 +315,6 @@ class Simulation:
 
     def _check_complete(self) -> None:
         """Compare the database with plain Django's, and let the new release serve."""
-        if self._is_holding():
-            self.traffic.serve()
-            self.is_complete = False
-            return
         step = self.traffic.step
         compare_schemas(self.database.read_schema(), self.latest.schema, step)
         with self.traffic.expecting_success("new", "read"):
@@ -347,8 +329,7 @@ class Simulation:
         self._correct_rows()
         # The old release may have postponed migrations of its own.
         self._migrate(build=self.deployed)
-        if not self._is_holding():
-            compare_schemas(self.database.read_schema(), self.deployed.schema, step)
+        compare_schemas(self.database.read_schema(), self.deployed.schema, step)
         self.undo_time = None
 
     def _start(self, role: str, build: Build) -> None:
@@ -379,48 +360,6 @@ class Simulation:
         if self.history.has_large_tables:
             self.database.enlarge_tables()
 
-    # Delayed drops.
-
-    def _is_holding(self) -> bool:
-        if "syzygy_rollout" not in self.database.connection.introspection.table_names():
-            return False
-        return bool(self.database.query_rows(FIND_HELD_DROPS))
-
-    def _let_drop_delay_pass(self) -> None:
-        if self._is_holding():
-            self.database.execute(
-                "UPDATE syzygy_temporary_change SET since = '2020-01-01 00:00:00'"
-            )
-
-    def _free_held_names(self, *arguments: str) -> None:
-        """Run the ``--drop-now`` commands that this command's refusal would ask for."""
-        dropped = set()
-        while self.history.has_drop_delay:
-            report = run_command(self._make_command(["migrate", *arguments, "--check"]))
-            advice = re.search(r"migrate --drop-now (\S+)", report.error)
-            if not advice or advice[1] in dropped:
-                return
-            dropped.add(advice[1])
-            self.has_dropped_early = True
-            report = self._try_migrate("--drop-now", advice[1])
-            if report.status is Status.ROWS_REJECTED and not self.are_rows_proven:
-                raise Stop(
-                    Outcome.IMPOSSIBLE, f"the rows need a correction: {report.error}"
-                )
-            self._check_success(report)
-
-    def _drop_what_is_held(self) -> None:
-        """In the end, the database has to be that of plain Django all the same."""
-        if self.deployed is not self.latest or not self._is_holding():
-            return
-        self.traffic.start("new", self.traffic.releases.pop("old"))
-        for _ in range(2):  # After a forgotten "migrate", the first one begins a delay.
-            self._correct_rows()
-            self._let_drop_delay_pass()
-            self._post_deploy()
-        if self._is_holding():
-            raise Stop(Outcome.SCHEMA, "a drop is still held after its delay")
-
     # Running migrate.
 
     def _make_command(
@@ -428,10 +367,9 @@ class Simulation:
     ) -> Command:
         folder = (build or self.latest).project.folder
         role = None if self.history.extra is Extra.NONE else extras.OWNER_ROLE
-        delay = timedelta(days=7) if self.history.has_drop_delay else None
         if arguments[0] == "migrate":
             arguments = [*arguments, "--noinput"]
-        return Command(folder, self.database, arguments, role=role, drop_delay=delay)
+        return Command(folder, self.database, arguments, role=role)
 
     def _run(self, command: Command) -> Report:
         report = run_command(command)

@@ -64,13 +64,6 @@ def test_fixed_seeds_have_no_fault_with_partitions() -> None:
     simulate("--seeds", "1,3", "--partitions")
 
 
-@pytest.mark.skipif(
-    VENDOR != "sqlite", reason="The choice of what is held needs no server."
-)
-def test_fixed_seeds_have_no_fault_with_a_drop_delay() -> None:
-    simulate("--seeds", "1,3", "--drop-delay", "--pipelines", "normal,undo")
-
-
 @pytest.mark.parametrize(
     "vendor",
     [

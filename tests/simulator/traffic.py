@@ -77,19 +77,6 @@ class Traffic:
         for key in self.keys:
             self._write(role, key)
 
-    def get_removed_values(self) -> dict[Cell, int]:
-        """Return the part of the ledger that only the old release reads."""
-        kept = {KEY_IDENTITY, *self.converted}
-        kept_models = set()
-        for model in self.releases["new"].design.get_models():
-            kept_models.add(model.identity)
-            kept.update(field.identity for field in model.fields.values())
-        return {
-            cell: number
-            for cell, number in self.ledger.items()
-            if cell.model_identity not in kept_models or cell.field_identity not in kept
-        }
-
     def check_values(self, role: str) -> None:
         """Check that a release reads what was last written, by whichever release."""
         release = self.releases[role]

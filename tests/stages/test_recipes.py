@@ -1,6 +1,5 @@
 """Changes that are safe go out, and similar ones that aren't are still held back."""
 
-from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -165,17 +164,12 @@ def test_rollback_keeps_the_column_of_an_overtaken_drop(forgotten: Books) -> Non
     assert column("code") == ["abc"]
 
 
-def test_addition_overtakes_sql_that_follows_a_held_drop(
-    forgotten: Books, settings: Any
-) -> None:
-    settings.MIGRATION_DROP_DELAY = timedelta(days=7)
+def test_addition_overtakes_sql_that_follows_a_postponed_drop(forgotten: Books) -> None:
     forgotten.add(m.RemoveField("Book", "n"))
     forgotten.add(m.RunSQL(DROP_CODE))
     forgotten.add(ADD_STOCK)
     migrate(PRE)
-    migrate()
     assert applied() == ["0001", "0002", "0005"]
-    settings.MIGRATION_DROP_DELAY = None
     migrate()
     forgotten.assert_same_as_django()
 
@@ -289,16 +283,14 @@ def test_old_constraint_implies_nothing_under_another_collation(books: Books) ->
 
 
 @pytest.mark.parametrize("names", [("title", "note"), ("title",)])
-def test_constraint_that_a_held_migration_has_lifted_implies_nothing(
-    books: Books, settings: Any, names: tuple[str, ...]
+def test_constraint_that_a_postponed_migration_has_lifted_implies_nothing(
+    books: Books, names: tuple[str, ...]
 ) -> None:
-    settings.MIGRATION_DROP_DELAY = timedelta(days=7)
     options = {"unique_together": {("title",)}}
     fields = {name: char(null=True) for name in ("n", "code", "note")}
     books.deploy(options=options, **fields)
     books.add(m.AlterUniqueTogether("Book", {("n",)}), m.RemoveField("Book", "code"))
     migrate(PRE)
-    migrate()
     books.add(m.AddConstraint("Book", unique(*names)))
     assert is_postponed(books)
     execute("INSERT INTO shop_book (title, note) VALUES ('a', 'b'), ('a', 'b')")

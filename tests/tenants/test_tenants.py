@@ -442,15 +442,6 @@ def test_tenant_with_a_forged_rollout_is_named(shop: Shop) -> None:
     assert "acme: The journal is damaged or forged" in fail(shop, "migrate")
 
 
-def test_held_drop_is_applied_when_it_is_due(shop: Shop) -> None:
-    shop.write("config/settings.py", "from datetime import timedelta")
-    shop.write("config/settings.py", "MIGRATION_DROP_DELAY = timedelta(days=7)")
-    succeed(shop, "migrate")
-    execute("UPDATE acme.syzygy_temporary_change SET since = since - interval '8 days'")
-    succeed(shop, "migrate")
-    assert find_tenants("name, email, phone") == ["template", "globex"]
-
-
 def test_tenants_get_the_same_schema_from_the_shared_migrations(shop: Shop) -> None:
     """This release changes the graph: it skips a constraint and splits a migration."""
     unique = 'models.UniqueConstraint(fields=["name"], name="one_name")'

@@ -54,7 +54,6 @@ _OPTIONS_OF_GOAL = (
     "migration_name",
     "fake",
     "undo",
-    "drop_now",
     "tenant",
 )
 
@@ -352,8 +351,7 @@ class Command(Interruptible, DropIn, migrate_schemas.Command):  # type: ignore[m
                 if isinstance(step, Step):
                     self._announce(step.description)
                     step.run()
-        # A schema still waits for anything else, such as a held drop that becomes due
-        # meanwhile.
+        # A schema still waits for anything else that it drops.
         options["waited_for"] = [sorted(removals.dropped), sorted(removals.defaults)]
 
     @contextmanager
