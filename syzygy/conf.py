@@ -133,8 +133,8 @@ SETTINGS = {
         example="False",
         text=(
             "Whether ``migrate`` takes a lock, so that one process at a time migrates "
-            "a database. It also covers the work locks of ``backfill``. Turn it off "
-            "only if a proxy in front of the database can't hold a lock."
+            "a database. Turn it off only if a proxy in front of the database can't "
+            "hold a lock."
         ),
     ),
     "MIGRATION_LOCK_TIMEOUT": _Setting(

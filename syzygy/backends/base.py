@@ -193,7 +193,7 @@ class Backend:
     always_waits_for_rows = False
     # Whether the server can have replicas.
     has_replication = False
-    # Whether the migration lock and the work locks are locks on files.
+    # Whether the migration lock is a lock on a file.
     locks_files = False
 
     # The condition with which a trigger compares two values.
@@ -208,7 +208,7 @@ class Backend:
     # The warning that is shown before a conversion changes the columns and triggers of
     # a large table.
     conversion_warning: str | None = None
-    # What to do after the migration lock or a work lock was lost.
+    # What to do after the migration lock was lost.
     lost_lock_advice = "Run the command again."
     # The NAME of a database for a rehearsal.
     scratch_database = "syzygy_rehearsal_{}"
@@ -814,15 +814,6 @@ class Backend:
         Closing the generator releases the lock. A lost lock may also raise Django's
         ``Error``. Confirming the lock sends no statement through this connection.
         Raises ``CannotLock`` if the host lacks what the lock needs.
-        """
-        while True:
-            yield True
-
-    def attempt_work_locks(self, names: Sequence[str]) -> Generator[bool, None, None]:
-        """Try to take all of the named locks, or none of them.
-
-        The generator behaves like that of :meth:`attempt_migration_lock`. The names
-        consist of letters and digits, and have at most 24 characters.
         """
         while True:
             yield True

@@ -75,7 +75,7 @@ class Declined(Exception):
 
 
 class CannotLock(Exception):
-    """The migration lock or a work lock can't work here. The message says why."""
+    """The migration lock can't work here. The message says why."""
 
 
 class CannotProbe(Exception):

@@ -4,6 +4,6 @@ Begin with ``executor.py``, which runs each step of ``migrate``. ``problems.py``
 refuse the command first, ``reporting.py`` and ``progress.py`` show the steps, and
 ``recording.py`` keeps the record of the rollout. ``status.py`` is ``migrate --status``.
 
-``backfill.py`` selects the work of the ``backfill`` command, ``workers.py`` hands that
-work to a task queue, and ``work_locks.py`` keeps ``migrate`` from doing the same work.
+``backfill.py`` selects the work of the ``backfill`` command, and ``workers.py`` hands
+that work to a task queue.
 """

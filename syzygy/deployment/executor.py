@@ -14,7 +14,6 @@ from django.db.migrations.state import ProjectState
 from syzygy.backends.timeouts import get_lock_timeouts
 from syzygy.deployment.recording import RolloutRecorder
 from syzygy.deployment.reporting import Reporter
-from syzygy.deployment.work_locks import excluding_backfill
 from syzygy.journal.loader import Loader, Recorder
 from syzygy.planning.planner import Planner
 from syzygy.planning.pre_deploy import PreDeployPlanner
@@ -101,11 +100,10 @@ class Executor(ExecutorHooks):
             output.say(f"WARNING: {warning}")
         self._check_resuming()
         self._check_long_locks(state)
-        with excluding_backfill(self.planner, state):
-            self._run_all(self.planner.steps(state))
-            self._record_replacements()
-            if self.database.is_in_use:
-                self.rollout_recorder.end()
+        self._run_all(self.planner.steps(state))
+        self._record_replacements()
+        if self.database.is_in_use:
+            self.rollout_recorder.end()
         unfinished = interrupted.find_pending(
             self.journal, self.loader.applied_migrations
         )

@@ -20,10 +20,9 @@ from syzygy.backends.replicas import find_replicas
 from syzygy.constants import Stage
 from syzygy.deployment.reversals import find_second_stages
 from syzygy.journal.loader import History
-from syzygy.journal.records import Entry, Kind, Rollout, Status
-from syzygy.journal.tables import HAS_HELD_DROPS, TolerantJournal
+from syzygy.journal.records import Entry, Rollout, Status
+from syzygy.journal.tables import HAS_REMOVED_KIND, TolerantJournal
 from syzygy.planning import rewritten_history
-from syzygy.rows.ranges import EnqueuedBackfill, find_enqueued
 from syzygy.stages.graph import MigrationKey
 from syzygy.utils.output import format_database_options
 
@@ -53,7 +52,6 @@ class StatusReport:
     second_stages: list[list[str]]
     postponed: list[MigrationKey]
     temporary: list[Entry]
-    enqueued: list[EnqueuedBackfill]
     # A description of the process that is migrating, if there is one.
     lock_holder: str | None
     # The aliases of the read replicas.
@@ -73,7 +71,7 @@ class StatusReport:
         option = format_database_options(self.alias)
         if self.lock_holder:
             return "Wait for the process that is migrating."
-        if HAS_HELD_DROPS in self.unreadable:
+        if HAS_REMOVED_KIND in self.unreadable:
             return "Finish the rollout as the warning says."
         if self.unreadable:
             return f"With a newer version of Syzygy: migrate --status{option}"
@@ -110,9 +108,7 @@ class StatusReport:
         return None
 
     def _get_cleanup_step(self, option: str) -> str:
-        # Nothing is left over of a migration for which "backfill" has built objects.
-        prebuilt = {entry.owner for entry in self.temporary if entry.prebuilt_for}
-        if any(entry.owner not in prebuilt for entry in self.temporary):
+        if self.temporary:
             return (
                 "Temporary changes are left over. If rows violate the models, correct "
                 "them. Then name the last migration of the app: "
@@ -137,20 +133,14 @@ def read_status(connection: BaseDatabaseWrapper) -> StatusReport:
             lock_holder = backend.describe_migration_lock_holder()
     except Declined as reason:
         lock_problem = f"unknown ({reason})"
-    temporary = [
-        entry
-        for entry in journal.get_entries()
-        if entry.key.kind is not Kind.ENQUEUED_BACKFILL
-    ]
     report = StatusReport(
         alias=connection.alias,
         rollouts=rollouts,
         second_stages=find_second_stages(journal),
         postponed=postponed,
-        temporary=temporary,
+        temporary=journal.get_entries(),
         lock_holder=lock_holder,
         lock_problem=lock_problem,
-        enqueued=find_enqueued(journal),
         unreadable=sorted(journal.problems),
         malformed=sorted(journal.malformed),
         replicas=find_replicas(connection),
@@ -193,10 +183,6 @@ def as_text(report: StatusReport) -> str:
         "Temporary changes:",
         [_describe_entry(entry) for entry in report.temporary],
     )
-    lines += _format_section(
-        "Enqueued backfills:",
-        [_describe_enqueued_backfill(backfill) for backfill in report.enqueued],
-    )
     lines += [f"WARNING: {problem}" for problem in report.unreadable]
     lines += [f"WARNING: {problem}" for problem in report.malformed]
     lines += _format_section("Replicas:", report.replicas)
@@ -226,14 +212,6 @@ def _describe_entry(entry: Entry) -> str:
     return f"{entry.describe()}, for {migration}, {age} old"
 
 
-def _describe_enqueued_backfill(backfill: EnqueuedBackfill) -> str:
-    key = backfill.entry.key
-    name = f"{key.table}.{key.column}"
-    migration = ".".join(backfill.entry.owner)
-    progress = backfill.describe()
-    return f"{name}, for {migration}: {progress}"
-
-
 def _format_age(moment: datetime) -> str:
     """Return the time since ``moment`` in its largest unit, such as "3 hours"."""
     age = timezone.now() - moment
@@ -254,7 +232,6 @@ def as_json(report: StatusReport) -> dict[str, Any]:
         "postponed": [".".join(key) for key in report.postponed],
         "temporary": [_serialize_entry(entry) for entry in report.temporary],
         "warnings": report.unreadable + report.malformed,
-        "enqueued": [_serialize_backfill(backfill) for backfill in report.enqueued],
         "replicas": report.replicas,
         "lock": report.lock_holder or report.lock_problem or None,
         "next": report.next_step,
@@ -281,13 +258,4 @@ def _serialize_entry(entry: Entry) -> dict[str, object]:
         "column": entry.key.column,
         "migration": ".".join(entry.owner),
         "since": entry.since.isoformat(),
-    }
-
-
-def _serialize_backfill(backfill: EnqueuedBackfill) -> dict[str, object]:
-    return {
-        "table": backfill.entry.key.table,
-        "column": backfill.entry.key.column,
-        "migration": ".".join(backfill.entry.owner),
-        "ranges": backfill.count(),
     }

@@ -1,9 +1,6 @@
 """Ensure that one process at a time migrates a database, and each migration runs once.
 
-The work locks do the same for a piece of slow work, which the ``backfill`` command may
-do in place of ``migrate``.
-
-A process that has lost a lock changes nothing more, because another process may have
+A process that has lost the lock changes nothing more, because another process may have
 taken over. It never takes the lock again: its plan would be out of date.
 """
 
@@ -11,9 +8,8 @@ import re
 import sys
 import threading
 import time
-from collections.abc import Callable, Collection, Generator, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from hashlib import sha256
 from typing import NamedTuple, TypeVar
 
 from django.core.management import CommandError
@@ -26,21 +22,15 @@ from syzygy.backends import get_backend
 from syzygy.backends.base import Backend, OwnQuery
 from syzygy.backends.errors import CannotLock, get_reason, is_cancellation
 from syzygy.journal.loader import Recorder
-from syzygy.utils import internals, output
+from syzygy.utils import internals
 
 T = TypeVar("T")
 
 _LOST = "This command has lost the migration lock, so another process may be migrating."
-_LOST_WORK = (
-    "This command has lost the lock that kept other processes from doing the same work."
-)
 # These statements change nothing: a read by the ORM, and the control of a session. A
 # RunSQL may have further statements after a semicolon.
 _HARMLESS = re.compile(r"""(SELECT ["`]|SET |SHOW )[^;]*""")
 _RETRY_INTERVAL = 0.3  # Seconds.
-_NAMES_SHOWN = 3
-# Servers limit the length of a lock's name.
-_DIGEST_LENGTH = 24
 
 
 class LockUnavailable(CommandError):
@@ -55,19 +45,12 @@ class _Holder(NamedTuple):
 
 
 class _SessionLock:
-    """One or more locks of the server, which a connection needs to change anything.
+    """The migration lock, which a connection needs to change anything."""
 
-    ``attempts`` is from :meth:`Backend.attempt_work_locks`. ``lost_message`` is the
-    first sentence of the error if the lock is lost.
-    """
-
-    def __init__(
-        self, backend: Backend, attempts: Generator[bool, None, None], lost_message: str
-    ) -> None:
+    def __init__(self, backend: Backend) -> None:
         self.backend = backend
         self.connection = backend.connection
-        self.attempts = attempts
-        self.lost_message = lost_message
+        self.attempts = backend.attempt_migration_lock()
         self.was_taken = False
 
     def try_to_take(self) -> bool:
@@ -92,7 +75,7 @@ class _SessionLock:
         if not self.was_taken:
             return
         advice = self.backend.lost_lock_advice
-        message = f"{self.lost_message} The command changes nothing more. {advice}"
+        message = f"{_LOST} The command changes nothing more. {advice}"
         # The check may be part of the cleanup after an error, which mustn't get lost.
         cause = sys.exception()
         if isinstance(cause, Error):
@@ -134,8 +117,6 @@ class _SessionLock:
 
 # The migration locks that are taken.
 _migration_locks: dict[_Holder, _SessionLock] = {}
-# The names of the work locks that are taken.
-_work_lock_names: dict[_Holder, frozenset[str]] = {}
 
 
 def _get_holder(connection: BaseDatabaseWrapper) -> _Holder:
@@ -161,8 +142,7 @@ def migration_lock(
         return
     # A failure to connect has nothing to do with the lock.
     connection.ensure_connection()
-    backend = get_backend(connection)
-    lock = _SessionLock(backend, backend.attempt_migration_lock(), _LOST)
+    lock = _SessionLock(get_backend(connection))
     with lock.guarding():
         if not lock.try_to_take():
             say("Another process is migrating this database. Waiting for it to finish.")
@@ -175,80 +155,6 @@ def migration_lock(
             yield
         finally:
             del _migration_locks[holder]
-
-
-@contextmanager
-def work_locks(
-    connection: BaseDatabaseWrapper, names: Collection[str]
-) -> Iterator[None]:
-    """Wait until no other process has any of these locks, and take them all.
-
-    The locks are released at the end of the block, or if the process dies.
-    ``MIGRATION_LOCK = False`` turns them off.
-    """
-    with try_work_locks(connection, names) as attempt:
-        if not attempt():
-            _announce_wait(connection, names)
-            backend = get_backend(connection)
-            while not attempt():
-                time.sleep(_RETRY_INTERVAL)
-                # Otherwise the server may close the connection as idle.
-                backend.query_value("SELECT 1")
-        yield
-
-
-def _announce_wait(connection: BaseDatabaseWrapper, names: Collection[str]) -> None:
-    busy = [name for name in sorted(names) if not _is_free(connection, name)]
-    subject = ", ".join(busy[:_NAMES_SHOWN]) or "the same table"
-    output.say(
-        f'"backfill" or "migrate" is working on {subject}. '
-        'Waiting for it to finish. It is safe to stop "backfill" instead.'
-    )
-
-
-def _is_free(connection: BaseDatabaseWrapper, name: str) -> bool:
-    """Try to take a lock, release it, and return whether it was free."""
-    with try_work_locks(connection, [name]) as attempt:
-        return attempt()
-
-
-@contextmanager
-def try_work_locks(
-    connection: BaseDatabaseWrapper, names: Collection[str]
-) -> Iterator[Callable[[], bool]]:
-    """Provide a function that takes all of these locks, or none of them.
-
-    The function doesn't wait, and returns whether it has succeeded. The locks are kept
-    until the end of the block. If they are lost, the connection's next change or commit
-    raises ``CommandError``.
-    """
-    holder = _get_holder(connection)
-    # A migration may call "migrate", and then the thread has some locks already.
-    taken_before = _work_lock_names.get(holder, frozenset())
-    missing = set(names) - taken_before
-    if not missing or not conf.get("MIGRATION_LOCK"):
-        yield lambda: True
-        return
-
-    def attempt() -> bool:
-        is_taken = lock.try_to_take()
-        if is_taken:
-            _work_lock_names[holder] = taken_before | missing
-        return is_taken
-
-    digests = sorted(_get_digest(name) for name in missing)
-    backend = get_backend(connection)
-    lock = _SessionLock(backend, backend.attempt_work_locks(digests), _LOST_WORK)
-    try:
-        with lock.guarding():
-            yield attempt
-    finally:
-        _work_lock_names[holder] = taken_before
-
-
-def _get_digest(name: str) -> str:
-    digest = sha256(name.encode()).hexdigest()
-    return digest[:_DIGEST_LENGTH]
 
 
 def claim(recorder: Recorder, migration: Migration, *, is_applied: bool) -> None:

@@ -79,15 +79,12 @@ class Kind(Enum):
     SYNC_TRIGGER = "sync trigger"
     # The target of a rollback between its stages. See Journal.get_reversals().
     REVERSAL = "reversal"
-    # These exist only while a migration runs, after it was interrupted, and after the
-    # "backfill" command.
+    # These exist only while a migration runs, and after it was interrupted.
     PREBUILT_INDEX = "prebuilt index"
     PREBUILT_CONSTRAINT = "prebuilt constraint"
     PREBUILT_COLUMN = "prebuilt column"
     SHADOW_COLUMN = "shadow column of a type change"
     UNFINISHED_STATEMENT = "unfinished statement"
-    # Its ranges of keys, and which of them are done.
-    ENQUEUED_BACKFILL = "enqueued backfill"
 
     @property
     def is_prebuilt(self) -> bool:
@@ -99,10 +96,7 @@ class Kind(Enum):
         """Whether it belongs to the schema that the two releases share."""
         if self.is_prebuilt:
             return False
-        return self not in {
-            Kind.UNFINISHED_STATEMENT,
-            Kind.ENQUEUED_BACKFILL,
-        }
+        return self not in {Kind.REVERSAL, Kind.UNFINISHED_STATEMENT}
 
 
 class EntryStatus(Enum):
@@ -121,18 +115,6 @@ class Purpose(Enum):
     NEW = "new"  # The old release doesn't know the column.
     LEAVING = "leaving"  # The new release doesn't know the column.
     EARLY = "early"  # A postponed migration declares this db_default.
-
-
-class RangeStatus(Enum):
-    """The progress of a range of an enqueued backfill.
-
-    A range stays ``STARTED`` if its worker is killed.
-    """
-
-    QUEUED = "queued"
-    STARTED = "started"
-    FAILED = "failed"
-    DONE = "done"
 
 
 class EntryKey(NamedTuple):
@@ -157,14 +139,6 @@ class Entry:
     status: EntryStatus
     since: datetime = field(default_factory=timezone.now)
     id: int | None = None
-
-    @property
-    def prebuilt_for(self) -> Stage | None:
-        """The stage for which ``backfill`` has built this object, if it has."""
-        # The journal stores the stage under this key.
-        if "ahead" not in self.definition:
-            return None
-        return Stage(self.definition["ahead"])
 
     def describe(self) -> str:
         """Name the entry, such as "shop_book.code: temporary default"."""

@@ -24,7 +24,6 @@ from django.utils import timezone
 from syzygy.backends import errors, get_backend
 from syzygy.constants import Stage
 from syzygy.journal.records import (
-    Definition,
     Entry,
     EntryKey,
     EntryStatus,
@@ -48,10 +47,12 @@ ENTRIES_TABLE = "syzygy_temporary_change"
 # releases have to be able to read a row in order to refuse it.
 VERSION = 1
 
-HAS_HELD_DROPS = (
-    "The journal has drops that MIGRATION_DROP_DELAY holds back, and that setting was "
-    "removed. Nothing was changed. First apply or undo these drops with the earlier "
-    "version of Syzygy."
+# The kinds of entries that only a release candidate of 2.0 has written.
+_REMOVED_KINDS = ("enqueued backfill", "held drop")
+HAS_REMOVED_KIND = (
+    "The journal has a drop that MIGRATION_DROP_DELAY holds back, or the ranges of an "
+    "enqueued backfill. These entries are no longer supported. Nothing was changed. "
+    "First apply or undo their migrations with the earlier version of Syzygy."
 )
 
 
@@ -365,22 +366,6 @@ class Journal:
         details = self._get_details(entry)
         self._entries().filter(id=entry.id).update(**details)
 
-    def update_definition(
-        self, entry: Entry, update: Callable[[Definition], None]
-    ) -> None:
-        """Let ``update`` modify the stored definition of an entry, if it still exists.
-
-        Several processes may do this at once.
-        """
-        rows = self._entries().filter(id=entry.id)
-        with get_backend(self.connection).read_committed():
-            # Unlike select_for_update(), this also takes a lock on SQLite.
-            rows.update(status=entry.status.value)
-            for row in self._fetch(rows):
-                definition = row["definition"]
-                update(definition)
-                rows.update(definition=definition)
-
     def put_entry(self, entry: Entry) -> None:
         """Record an entry, in place of any entry with the same key."""
         existing = self.find_entry(entry.key)
@@ -490,8 +475,8 @@ def naming_privileges() -> Iterator[None]:
 
 def describe_unknown_format(row: Row) -> str | None:
     """Return a sentence about a row that this version can't read, or else ``None``."""
-    if row.get("kind") == "held drop" or row["status"] == "holding":
-        return HAS_HELD_DROPS
+    if row.get("kind") in _REMOVED_KINDS or row["status"] == "holding":
+        return HAS_REMOVED_KIND
     if isinstance(row["version"], int) and row["version"] > VERSION:
         unknown = f"the format version {row['version']}"
     elif "kind" in row and row["kind"] not in {kind.value for kind in Kind}:

@@ -24,7 +24,6 @@ from syzygy.journal.records import (
     EntryStatus,
     Kind,
     Purpose,
-    RangeStatus,
     Status,
 )
 
@@ -167,10 +166,6 @@ def _is_entry_status(kind: Kind, status: object) -> bool:
 def _is_definition(kind: Kind, definition: object) -> bool:
     if not isinstance(definition, dict):
         return False
-    if "ahead" in definition:
-        is_stage = _is_value_of(Stage, definition["ahead"])
-        if not (kind.is_prebuilt and is_stage):
-            return False
     is_valid = _DEFINITIONS.get(kind)
     return is_valid is None or is_valid(definition)
 
@@ -200,20 +195,6 @@ def _has_final_name(definition: Definition) -> bool:
     return _is_text(definition.get("name"))
 
 
-def _is_enqueued_backfill(definition: Definition) -> bool:
-    return (
-        _is_count(definition.get("position"))
-        and _is_text(definition.get("code"))
-        and isinstance(definition.get("bounds"), list)
-        and _is_list(definition.get("ranges"), _is_range_status)
-        and len(definition["ranges"]) == len(definition["bounds"]) + 1
-    )
-
-
-def _is_range_status(value: object) -> bool:
-    return _is_value_of(RangeStatus, value)
-
-
 # The other kinds have no parameters.
 _DEFINITIONS: dict[Kind, Callable[[Definition], bool]] = {
     Kind.TEMPORARY_DEFAULT: _is_temporary_default,
@@ -222,5 +203,4 @@ _DEFINITIONS: dict[Kind, Callable[[Definition], bool]] = {
     Kind.PREBUILT_INDEX: _has_final_name,
     Kind.PREBUILT_CONSTRAINT: _has_final_name,
     Kind.SHADOW_COLUMN: _has_final_name,
-    Kind.ENQUEUED_BACKFILL: _is_enqueued_backfill,
 }

@@ -279,7 +279,7 @@ class Summary:
         known = self.planner.loader.get_known()
         foreign = []
         for entry in self._journal.get_entries():
-            if entry.owner in known or entry.prebuilt_for:
+            if entry.owner in known:
                 continue
             if locate(self.planner.state, entry.key):
                 foreign.append(entry)

@@ -1,7 +1,6 @@
 """Tells which statements invalidate a prebuilt index, constraint or shadow column.
 
-The ``backfill`` command doesn't build an object that a pending statement invalidates,
-and ``migrate`` drops an object that one of its own statements invalidates. The argument
+``migrate`` drops an object that one of its own statements invalidates. The argument
 ``editor`` is the class of the schema editor, which has Django's SQL templates.
 """
 
@@ -62,26 +61,6 @@ def redefines_table(
         return False
     new_table = unquote(statement.get_placeholder("new_table"))
     return table in {statement.table, new_table}
-
-
-def invalidates_statement(
-    editor: type[BaseDatabaseSchemaEditor], statement: Statement, other: Statement
-) -> bool:
-    """Return whether a statement changes a table or a column that ``other`` names."""
-    referenced_table = unquote(other.get_placeholder("to_table"))
-    referenced_column = unquote(other.get_placeholder("to_column"))
-    for table in (other.table, referenced_table):
-        if table and redefines_table(editor, statement, table):
-            return True
-    changed_columns = find_changed_columns(editor, statement)
-    if statement.table == referenced_table and referenced_column in changed_columns:
-        return True
-    if statement.table != other.table:
-        return False
-    # The names after REFERENCES belong to the referenced table.
-    own_sql, _, _ = other.sql.partition(" REFERENCES ")
-    own_names = find_names(own_sql)
-    return not own_names.isdisjoint(changed_columns)
 
 
 def drops_constraint(statement: Statement) -> bool:

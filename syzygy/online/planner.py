@@ -25,7 +25,6 @@ from syzygy.backends.postgresql import online, partitions, shadow_columns
 from syzygy.backends.postgresql.online import Build, Recipe
 from syzygy.backends.postgresql.shadow_columns import ColumnSwap
 from syzygy.backends.statements import QuotedColumn, Statement
-from syzygy.constants import Stage
 from syzygy.online.building import Builder
 from syzygy.online.null_backfills import NullBackfills
 from syzygy.online.obstacles import ACCEPT_LOCK, ALSO_CREATES_TARGET, ALSO_RENAMES
@@ -69,20 +68,12 @@ class _Replacement:
 class OnlinePlanner:
     """Does the slow work of the migration ``owner`` before the migration runs.
 
-    ``prebuilt_for`` is set by the ``backfill`` command. It is the first stage in which
-    the prebuilt objects may exist.
-
     After :meth:`steps`, ``obstacle`` says why some of the work can't be done online,
     or is "". ``remedy`` is "" if the cause is another operation of the same migration.
     ``caveats`` says why the SQL may differ from the plan.
     """
 
-    def __init__(
-        self,
-        database: Database,
-        owner: MigrationKey | None,
-        prebuilt_for: Stage | None = None,
-    ) -> None:
+    def __init__(self, database: Database, owner: MigrationKey | None) -> None:
         self.database = database
         self.connection = database.connection
         self.backend = database.backend
@@ -92,7 +83,7 @@ class OnlinePlanner:
         self.obstacle = ""
         self.remedy = ""
         self.caveats: list[str] = []
-        self.prebuilt = PrebuiltObjects(database, owner, prebuilt_for)
+        self.prebuilt = PrebuiltObjects(database, owner)
         self.builder = Builder(self.prebuilt, self.caveats)
         self._swap_steps = SwapSteps(database, owner)
         self._nulls = NullBackfills(database, owner)
@@ -297,9 +288,7 @@ class OnlinePlanner:
         for shadow in swap.columns:
             yield from self.builder.add_shadow_column(shadow)
         yield self._swap_steps.make_backfill_step(swap)
-        # The "backfill" command swaps no columns, and leaves the wait to "migrate".
-        if not self.prebuilt.prebuilt_for:
-            yield self._swap_steps.make_snapshot_step(swap)
+        yield self._swap_steps.make_snapshot_step(swap)
         yield self._swap_steps.make_analyze_step(swap)
         # The SQL that takes over the indexes and constraints of each shadow column. A
         # shadow's ``key`` is that of Django's statement that changes the type.

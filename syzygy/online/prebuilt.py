@@ -20,7 +20,6 @@ from syzygy.backends import errors, timeouts
 from syzygy.backends.postgresql import online
 from syzygy.backends.statements import Statement
 from syzygy.changes.translation import locate
-from syzygy.constants import Stage
 from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
 from syzygy.online import conflicts
 from syzygy.stages.graph import MigrationKey
@@ -36,18 +35,13 @@ CLEANUP_SECONDS = 20
 class PrebuiltObjects:
     """The objects that this run builds or reuses for the migration ``owner``.
 
-    ``prebuilt_for`` is set by the ``backfill`` command. It is the first stage in which
-    the objects may exist. ``partitions`` has the unquoted names of the partitions that
-    get an object.
+    ``partitions`` has the unquoted names of the partitions that get an object.
     """
 
-    def __init__(
-        self, database: Database, owner: MigrationKey | None, prebuilt_for: Stage | None
-    ) -> None:
+    def __init__(self, database: Database, owner: MigrationKey | None) -> None:
         self.database = database
         self.journal = database.journal
         self.owner = owner
-        self.prebuilt_for = prebuilt_for
         self.partitions: set[str] = set()
         self._keys: set[EntryKey] = set()
         # The objects that can't reject a write.
@@ -57,8 +51,6 @@ class PrebuiltObjects:
         self, kind: Kind, table: str, name: str, definition: dict[str, str]
     ) -> Entry:
         """Return the journal entry of an object that is about to be built."""
-        if self.prebuilt_for:
-            definition = {**definition, "ahead": self.prebuilt_for.value}
         return Entry(
             key=EntryKey(kind, table, name),
             owner=self.owner or ("", ""),
@@ -250,7 +242,7 @@ def clean_up(
             yield _make_deletion(database, entry)
         elif is_abandoned(entry):
             abandoned.append(entry)
-        elif not entry.prebuilt_for:
+        else:
             interrupted_tables.add(entry.key.table)
     yield from drop_prebuilt(database, abandoned)
     if interrupted_tables and not database.is_preview:

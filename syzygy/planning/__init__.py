@@ -15,8 +15,7 @@ The steps of the migrations
     ``alteration.py``.
 The steps around the migrations
     ``waiting.py``, ``journal_steps.py``, ``conversions.py``, ``temporary.py`` and
-    ``default_drops.py``. ``ownership.py`` decides which temporary changes end, and
-    ``obsolete_prebuilt.py`` which prebuilt objects are dropped.
+    ``default_drops.py``. ``ownership.py`` decides which temporary changes end.
 
 ``columns.py`` names the columns and tables of a state for all of these.
 """

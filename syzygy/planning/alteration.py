@@ -36,7 +36,7 @@ from syzygy.steps.collecting import CollectedSQL, Collector
 from syzygy.steps.concerned_tables import may_concern_large_table
 from syzygy.steps.database import Database
 from syzygy.steps.resume.resumption import Resumption
-from syzygy.steps.step import MigrationRun, Source, Step, StepKind, Steps
+from syzygy.steps.step import MigrationRun, Step, StepKind, Steps
 from syzygy.utils import internals, states
 from syzygy.utils.sql.transactions import find_isolation_level
 from syzygy.utils.states import model_key
@@ -275,9 +275,6 @@ class Alteration:
         statements = [Statement(sql, needs_no_scan=True) for sql in prologue]
         statements += online_planner.replace(collected.statements)
         options = replace(options, replacements=online_planner.get_replacements())
-        source = None
-        if self.database.is_preview:
-            source = Source(collected.statements, self.get_resulting_state())
         return Step(
             kind=StepKind.MIGRATION if self.migration_run else StepKind.SCHEMA,
             description=self.description,
@@ -297,7 +294,6 @@ class Alteration:
             caveats=[*collected.caveats, *online_planner.caveats],
             obstacle=obstacle or self._explain(online_planner),
             migration_run=self.migration_run,
-            source=source,
         )
 
     def _find_table(self) -> str:

@@ -93,7 +93,7 @@ def _drop_in_table(
         ):
             editor.execute(statement.sql, None)
 
-    prebuilt = PrebuiltObjects(database, owner, None)
+    prebuilt = PrebuiltObjects(database, owner)
     yield from prebuilt.drop_conflicting_leftovers([statement], lambda entry: False)
     is_atomic = database.backend.can_enclose_migrations()
     retry = timeouts.retry_atomic if is_atomic else timeouts.retry

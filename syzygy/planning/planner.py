@@ -11,11 +11,9 @@ from django.db.migrations.state import ProjectState
 from syzygy.changes.schema import AppOperation, TransitionalSchema
 from syzygy.constants import Stage
 from syzygy.journal.loader import History, Loader
-from syzygy.journal.records import Entry
 from syzygy.journal.tables import Journal
 from syzygy.planning import (
     journal_steps,
-    obsolete_prebuilt,
     refusals,
 )
 from syzygy.planning.applying import Applier
@@ -115,14 +113,6 @@ class Planner(ABC):
             migrations += self.loader.get_unapplied()
             state = self.history.get_state([(each, True) for each in migrations])
         return concerned_tables.may_concern_large_table(database, migrations, state)
-
-    def find_obsolete_prebuilt(self) -> list[Entry]:
-        """Return the objects that ``backfill`` has built, and this command drops."""
-        if self.stage is Stage.PRE_DEPLOY:
-            find = obsolete_prebuilt.find_before_rollout
-        else:
-            find = obsolete_prebuilt.find_after_rollout
-        return find(self.journal, self.history, self.selection)
 
     def steps(self, state: ProjectState, *, validates: bool = True) -> Steps:
         """Yield the steps of the command.

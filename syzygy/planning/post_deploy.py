@@ -73,11 +73,8 @@ class PostDeployPlanner(Planner):
         self, schema: TransitionalSchema, owned: Ownership
     ) -> Steps:
         """Yield the steps that drop the prebuilt objects that no migration will use."""
-        obsolete = self.find_obsolete_prebuilt()
 
         def is_abandoned(entry: Entry) -> bool:
-            if entry.prebuilt_for:
-                return entry in obsolete
             if not self.request.abandons_later_migrations:
                 return False
             has_owner = all(entry.owner)  # Without an owner, the key has empty names.

@@ -12,7 +12,6 @@ from syzygy.backends import replicas
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.changes.strategies.base import PlannedRollout
 from syzygy.constants import Stage
-from syzygy.online import prebuilt
 from syzygy.operations import find_conversions
 from syzygy.planning import refusals, temporary
 from syzygy.planning.planner import Planner
@@ -107,8 +106,6 @@ class PreDeployPlanner(Planner):
 
     def _precede_migrations(self, schema: TransitionalSchema) -> Steps:
         schedule = self.schedule
-        obsolete = self.find_obsolete_prebuilt()
-        yield from prebuilt.drop_prebuilt(self.database, obsolete)
         if schedule.migration_plan and not schedule.is_backward:
             # The data migrations that run now may omit the columns that are about to be
             # dropped.

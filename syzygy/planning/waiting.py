@@ -12,7 +12,6 @@ from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
 from functools import partial
-from hashlib import sha256
 from typing import NamedTuple
 
 from django.core.management import CommandError
@@ -46,8 +45,6 @@ QUIET_SECONDS = 5
 POLL_SECONDS = 0.5
 # How many characters of a query a message quotes.
 EXCERPT_LENGTH = 200
-# In seconds. This period covers all queries since the server began to count.
-_TEN_YEARS = 10 * 365 * 86_400
 
 
 class Removals(NamedTuple):
@@ -161,33 +158,6 @@ def find_used_defaults(query: str, columns: Iterable[Name]) -> Names:
     """Return the ``columns`` that a query omits, if the query is an INSERT."""
     parsed = parse_query(query)
     return {name for name in columns if parsed.omits(name.table, name.column)}
-
-
-class Use(NamedTuple):
-    """A query that uses a column or a table, and how often it has run.
-
-    ``id`` is a digest of the query's text and its database alias.
-    """
-
-    id: str
-    calls: int
-    excerpt: str
-
-
-def _get_query_id(alias: str, query: str) -> str:
-    identity = f"{alias} {query}".encode()
-    digest = sha256(identity).hexdigest()
-    return digest[:12]
-
-
-def _read_all_calls(backend: Backend, table: str) -> dict[str, int]:
-    """Return how often each query that mentions a table has run on one server."""
-    try:
-        with backend.optional():
-            calls = backend.read_query_statistics(re.escape(table), _TEN_YEARS)
-    except Declined:
-        return {}
-    return calls or {}
 
 
 def wait_until_unused(database: Database, removals: Removals, limit: float) -> Steps:

@@ -50,7 +50,13 @@ class _Assignment:
 # Backfills of a model's field.
 
 
-def backfill(rows: Rows, name: str, value: object, within: KeyRange = ALL_KEYS) -> None:
+def backfill(
+    rows: Rows,
+    name: str,
+    value: object,
+    within: KeyRange = ALL_KEYS,
+    before_batch: Callable[[], None] = lambda: None,
+) -> None:
     """Set the field ``name`` to a constant or an expression, in batches.
 
     Raises ``CommandError`` if the session can't see all rows, or if the database
@@ -58,7 +64,7 @@ def backfill(rows: Rows, name: str, value: object, within: KeyRange = ALL_KEYS) 
     """
     _require_visible_rows(rows, name)
     set_field = partial(_set_value, rows, name=name, value=value)
-    run_in_batches(rows, set_field, within=within)
+    run_in_batches(rows, set_field, within=within, before_batch=before_batch)
 
 
 def backfill_each(
@@ -66,6 +72,7 @@ def backfill_each(
     name: str,
     compute: Callable[[Model], object],
     within: KeyRange = ALL_KEYS,
+    before_batch: Callable[[], None] = lambda: None,
 ) -> None:
     """Set the field ``name`` to what ``compute`` returns for each row, in batches.
 
@@ -73,7 +80,7 @@ def backfill_each(
     """
     _require_visible_rows(rows, name)
     set_field = partial(_set_computed_values, rows, name=name, compute=compute)
-    run_in_batches(rows, set_field, within=within)
+    run_in_batches(rows, set_field, within=within, before_batch=before_batch)
 
 
 def backfill_defaults(

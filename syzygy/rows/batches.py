@@ -114,6 +114,7 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
     process: Callable[[Rows], object],
     *,
     minimum_size: int | None = None,
+    before_batch: Callable[[], None] = lambda: None,
     on_commit: Callable[[int], None] = lambda count: None,
     within: KeyRange = ALL_KEYS,
     locks_rows: bool = True,
@@ -123,7 +124,8 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
     A batch has as many rows as are processed in ``BATCH_SECONDS``, but at least
     ``minimum_size``, which defaults to ``SMALLEST_BATCH``. ``on_commit`` is called with
     the number of rows in each batch. Only the rows with keys ``within`` the range are
-    used. Clear ``locks_rows`` if ``process`` only reads.
+    used. Clear ``locks_rows`` if ``process`` only reads. ``before_batch`` may raise an
+    error to stop the work.
 
     Raises ``CommandError`` with the first row that the database rejects, or if a client
     keeps a row locked for too long.
@@ -147,6 +149,7 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
     progress = _RowCount(table, total, started=time.monotonic())
 
     while position != last_key:
+        before_batch()
         pause = poll_pause(connection)
         show_progress(progress.describe(pause), progress.done / total)
         if pause:
@@ -176,8 +179,9 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
                 raise
             if len(keys) == 1:
                 key = format_key(keys[0])
-                message = f"Row {key} of {table} can't be changed: {error}"
-                raise CommandError(message) from error
+                raise CommandError(
+                    f"Row {key} of {table} can't be changed: {error}"
+                ) from error
             size.bisect(len(keys))
             continue
         on_commit(len(keys))

@@ -34,17 +34,6 @@ class MigrationRun:
 
 
 @dataclass(frozen=True)
-class Source:
-    """Django's own statements for a step, and the project state after them.
-
-    The ``backfill`` command selects its work from these statements.
-    """
-
-    statements: Sequence[Statement]
-    state: ProjectState
-
-
-@dataclass(frozen=True)
 class Step:
     """One unit of work. The executor calls ``run``."""
 
@@ -74,8 +63,6 @@ class Step:
     # Why the step can't run online.
     obstacle: Obstacle | None = None
     migration_run: MigrationRun | None = None
-    # Set only in a preview.
-    source: Source | None = None
 
     @property
     def migration(self) -> str | None:

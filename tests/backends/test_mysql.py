@@ -247,11 +247,9 @@ def test_size_of_a_table_that_has_grown_is_not_from_a_cache(books: Books) -> Non
 def test_locks_of_another_session_are_not_granted(database: None) -> None:
     with client() as other:
         backends = get_backend(other.db), get_backend(connection)
-        migration_locks = [backend.attempt_migration_lock() for backend in backends]
-        work_locks = [backend.attempt_work_locks(["a"]) for backend in backends]
-        for first, second in (migration_locks, work_locks):
-            with closing(first), closing(second):
-                assert (next(first), next(second)) == (True, False)
+        first, second = [backend.attempt_migration_lock() for backend in backends]
+        with closing(first), closing(second):
+            assert (next(first), next(second)) == (True, False)
 
 
 def test_replica_that_is_running_but_behind_has_not_replayed(

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 from django.db import OperationalError, connection, transaction
 from django.db import migrations as m
 from django.db.models import (
@@ -42,7 +42,12 @@ from tests.support.books import (
     query,
 )
 from tests.support.fields import char
-from tests.support.interference import before_statement, other_session, press_ctrl_c
+from tests.support.interference import (
+    before_statement,
+    leave_prebuilt_objects,
+    other_session,
+    press_ctrl_c,
+)
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
@@ -360,7 +365,7 @@ def test_shadow_column_is_rebuilt_if_its_trigger_was_ever_disabled(
     large: Books,
 ) -> None:
     large.add(WIDEN)
-    call_command("backfill", verbosity=0)
+    leave_prebuilt_objects()
     execute("""
         ALTER TABLE shop_book DISABLE TRIGGER USER;
         UPDATE shop_book SET n = 7;

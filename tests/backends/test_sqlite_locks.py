@@ -1,4 +1,4 @@
-"""On SQLite, a lock is a file, or for a database in memory an entry of a set."""
+"""On SQLite, a lock is a file, or for a database in memory a lock of threads."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from django.core.management import CommandError
 
 from syzygy.backends.errors import CannotLock
-from syzygy.backends.sqlite.file_locks import lock_all
+from syzygy.backends.sqlite.file_locks import try_to_lock
 from syzygy.backends.sqlite.memory_locks import attempt_in_memory
 from tests.settings import VENDOR
 
@@ -17,13 +17,13 @@ pytestmark = pytest.mark.skipif(VENDOR != "sqlite", reason="It is about SQLite."
 
 
 def is_free(path: Path) -> bool:
-    with ExitStack() as taken_locks:
-        return lock_all([path], taken_locks)
+    with try_to_lock(path) as is_locked:
+        return is_locked
 
 
 def test_lock_in_memory_has_one_holder_at_a_time() -> None:
-    with closing(attempt_in_memory("default", ["a", "b"])) as second:
-        with closing(attempt_in_memory("default", ["b"])) as first:
+    with closing(attempt_in_memory("default")) as second:
+        with closing(attempt_in_memory("default")) as first:
             assert next(first)
             assert not next(second)
         assert next(second)
@@ -33,9 +33,9 @@ def test_holder_of_a_removed_file_leaves_the_file_of_the_next(tmp_path: Path) ->
     path = tmp_path / "lock"
     with ExitStack() as second:
         with ExitStack() as first:
-            assert lock_all([path], first)
+            assert first.enter_context(try_to_lock(path))
             path.unlink()
-            assert lock_all([path], second)
+            assert second.enter_context(try_to_lock(path))
         assert not is_free(path)
 
 

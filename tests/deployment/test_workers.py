@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,18 +9,11 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from django.core.management import CommandError
-from django.db import connection
-from django.db.migrations import CreateModel, RunSQL
-from django.db.migrations.loader import MigrationLoader
-from django.db.migrations.recorder import MigrationRecorder
+from django.db.migrations import CreateModel
 from django.db.models import BinaryField, CompositePrimaryKey, IntegerField, UUIDField
+from django.db.models.functions import Coalesce
 
-from syzygy.deployment import workers
-from syzygy.journal.records import RangeStatus
-from syzygy.journal.tables import Journal
 from syzygy.operations import Backfill
-from syzygy.rows.ranges import EnqueuedBackfill
 from tests.settings import VENDOR
 from tests.support.books import (
     Books,
@@ -29,7 +21,6 @@ from tests.support.books import (
     column,
     execute,
     migrate,
-    only_postgresql,
     only_servers,
     query,
 )
@@ -119,37 +110,49 @@ def queue(books: Books) -> Iterator[Queue]:
         process.signal(signal.SIGKILL)
 
 
-def read_progress() -> dict[str, int]:
-    [entry] = json.loads(migrate("--status", "--format", "json"))["enqueued"]
-    return {status: count for status, count in entry["ranges"].items() if count}
-
-
-def test_range_of_a_killed_worker_is_filled_by_another(queue: Queue) -> None:
+def test_rows_of_a_killed_worker_are_enqueued_again(queue: Queue) -> None:
     worker = queue.start_worker_that_waits(50)
-    assert "shop_book.n, for shop.0002_fill: 0 of 3 ranges done, 1 started" in migrate(
-        "--status"
-    )
     worker.signal(signal.SIGKILL)
     worker.end()
     (queue.folder / "wait-50").unlink()
     queue.work()
+    assert "enqueued 1 task." in queue.run("backfill", "--enqueue")
+    queue.work()
     assert column("n") == FILLED
-    assert read_progress() == {"done": 3}
     migrate()
     assert applied() == ["0001", "0002"]
-    assert "Enqueued" not in migrate("--status")
 
 
 @only_servers
-def test_no_other_process_works_on_the_range_of_a_live_worker(queue: Queue) -> None:
-    worker = queue.start_worker_that_waits(50)
-    queue.work()
-    assert read_progress() == {"started": 1, "done": 2}
+def test_each_row_is_computed_once_by_repeated_tasks_and_migrate(queue: Queue) -> None:
+    queue.run("backfill", "--enqueue")
+    first = queue.start_worker_that_waits(50)
     migrating, output = queue.start("migrate")
-    wait_until(lambda: "is working on range 1 of shop_book.n" in output.read_text())
+    wait_until(lambda: "Waiting for a lock" in output.read_text())
+    second, _ = queue.start("db_worker", "--batch", "--no-startup-delay")
     (queue.folder / "wait-50").unlink()
-    assert (worker.end(), migrating.end()) == (0, 0)
+    assert (first.end(), second.end(), migrating.end()) == (0, 0, 0)
     assert sorted(queue.get_calls()) == list(range(1, ROWS + 1))
+    assert column("n") == FILLED
+
+
+def test_second_backfill_reads_only_rows_that_the_first_has_filled(
+    books: Books,
+) -> None:
+    number = IntegerField(null=True)
+    books.deploy("'a', NULL, NULL", n=number, k=number)
+    queue = Queue(books)
+    second = Backfill("Book", "k", Coalesce("n", 0))
+    books.add(Backfill("Book", "n", 7), second, atomic=False)
+    migrate("--pre-deploy")
+    assert "field k" not in queue.run("backfill", "--enqueue")
+    queue.work()
+    assert "field k on Book: enqueued" in queue.run("backfill", "--enqueue")
+    books.execute_in_both("INSERT INTO shop_book (title) VALUES ('b')")
+    queue.work()
+    assert column("k") == [7, None]
+    migrate()
+    assert column("k") == [7, 7]
 
 
 @only_servers
@@ -175,7 +178,6 @@ def test_ranges_of_composite_keys_cover_every_row(books: Books) -> None:
 def test_only_the_ranges_that_have_failed_are_enqueued_again(queue: Queue) -> None:
     (queue.folder / "fail-150").touch()
     queue.work()
-    assert read_progress() == {"failed": 1, "done": 2}
     (queue.folder / "fail-150").unlink()
     assert "enqueued 1 task." in queue.run("backfill", "--enqueue")
     queue.work()
@@ -201,7 +203,6 @@ def test_worker_with_other_code_fails_and_changes_nothing(queue: Queue) -> None:
 @only_sqlite
 def test_tasks_do_nothing_after_a_rollback(queue: Queue) -> None:
     migrate("--pre-deploy", "--undo")
-    assert "Enqueued" not in migrate("--status")
     queue.work()
     assert set(query("SELECT status FROM django_tasks_database_dbtaskresult")) == {
         ("SUCCESSFUL",)
@@ -223,80 +224,13 @@ def test_unknown_queue_is_refused(books: Books) -> None:
     assert 'TASKS has no queue "slow"' in result.stderr
 
 
-@only_postgresql
-def test_worker_that_has_lost_its_lock_changes_no_row(queue: Queue) -> None:
-    worker = queue.start_worker_that_waits(1)
-    execute(
-        "SELECT pg_terminate_backend(pid, 60000) FROM pg_locks "
-        "JOIN pg_database d ON d.oid = database "
-        "WHERE locktype = 'advisory' AND datname = current_database()"
-    )
-    (queue.folder / "wait-1").unlink()
-    worker.end()
-    assert set(column("n")) == {None}
-    queue.work()
-    assert column("n") == FILLED
-
-
-# Tasks that run in this process, without a queue.
-
-STEP = "shop", "0002_step"
-
-
-def record_ranges(books: Books) -> EnqueuedBackfill:
-    """Postpone a backfill of the books, and record its ranges as --enqueue does."""
-    operation = Backfill("Book", "n", 7)
-    books.add(operation, atomic=False)
-    migrate("--pre-deploy")
-    loader = MigrationLoader(connection)
-    return EnqueuedBackfill.create(
-        Journal(connection),
-        owner=STEP,
-        position=0,
-        digest=workers.get_source_digest(loader.get_migration(*STEP), operation),
-        rows=loader.project_state().apps.get_model("shop", "Book").objects.all(),
-        field_name="n",
-    )
-
-
-def run_task(digest: str) -> None:
-    workers.backfill_range.func("default", "shop.0002_step", 0, digest, [None, None])
-
-
-@only_sqlite
-@pytest.mark.parametrize("event", ["none", "applied", "undoing", "done", "edited"])
-def test_task_that_is_out_of_date_changes_no_row(books: Books, event: str) -> None:
-    books.deploy("'a', NULL", n=IntegerField(null=True))
-    enqueued = record_ranges(books)
-    digest = enqueued.digest
-    if event == "applied":
-        MigrationRecorder(connection).record_applied(*STEP)
-    elif event == "undoing":
-        execute("UPDATE syzygy_rollout SET status = 'undoing'")
-    elif event == "done":
-        enqueued.set_status(Journal(connection), 0, RangeStatus.DONE)
-    elif event == "edited":
-        digest = "of an earlier version"
-    run_task(digest)
-    assert column("n") == ([7] if event == "none" else [None])
-
-
-@only_sqlite
-@pytest.mark.parametrize("operations", [[], [RunSQL("")]], ids=["none", "other"])
-def test_worker_whose_migration_has_no_backfill_says_so(
-    books: Books, operations: list[Any]
-) -> None:
-    books.deploy("'a', NULL", n=IntegerField(null=True))
-    enqueued = record_ranges(books)
-    books.correct(*operations)
-    with pytest.raises(workers.CodeMismatch, match="its code differs"):
-        run_task(enqueued.digest)
-
-
 @only_sqlite
 def test_keys_that_a_task_cannot_carry_are_refused(books: Books) -> None:
     books.deploy(id=BinaryField(primary_key=True), n=IntegerField(null=True))
     rows = ", ".join(f"(x'{key:02x}', 'a')" for key in range(ROWS))
     execute(f"INSERT INTO shop_book (id, title) VALUES {rows}")
-    with pytest.raises(CommandError, match="can't carry the primary keys"):
-        record_ranges(books)
+    books.add(Backfill("Book", "n", 7), atomic=False)
+    migrate("--pre-deploy")
+    books.project.packages["django_tasks_database"] = None  # type: ignore[assignment]
+    result = books.project.run("backfill", "--enqueue", SYZYGY_TEST_APPS=APPS)
+    assert "can't carry the primary keys" in result.stderr

@@ -31,6 +31,7 @@ from tests.support.books import (
     read_status,
 )
 from tests.support.fields import char
+from tests.support.interference import leave_prebuilt_objects
 from tests.support.planned import recording_ddl
 from tests.support.schema import schema
 
@@ -60,16 +61,9 @@ DEFINITIONS: dict[Kind, dict[str, Any]] = {
     Kind.TEMPORARY_DEFAULT: {"purpose": "new", "is_null": True},
     Kind.WIDENED_COLUMN: {"type": "BigIntegerField", "max_length": None},
     Kind.SYNC_TRIGGER: {"unfilled": []},
-    Kind.PREBUILT_INDEX: {"name": "x", "ahead": "post_deploy"},
-    Kind.PREBUILT_CONSTRAINT: {"name": "x", "ahead": "post_deploy"},
-    Kind.PREBUILT_COLUMN: {"ahead": "post_deploy"},
-    Kind.SHADOW_COLUMN: {"name": "x", "ahead": "post_deploy"},
-    Kind.ENQUEUED_BACKFILL: {
-        "position": 0,
-        "code": "x",
-        "bounds": [],
-        "ranges": ["queued"],
-    },
+    Kind.PREBUILT_INDEX: {"name": "x"},
+    Kind.PREBUILT_CONSTRAINT: {"name": "x"},
+    Kind.SHADOW_COLUMN: {"name": "x"},
 }
 # The fields of the model, and the objects that an administrator has added.
 TARGETS = [
@@ -233,11 +227,6 @@ MALFORMED: dict[str, tuple[Kind, str, Mapping[str, Any]]] = {
     "column as an index": (Kind.PREBUILT_INDEX, "title", {"table_name": "nowhere"}),
     "trigger of the project": (Kind.SYNC_TRIGGER, "audit", {}),
     "SQL after a name": (Kind.SYNC_TRIGGER, "syzygy_convert_1_2; DROP TABLE x", {}),
-    "other kind as prebuilt": (
-        Kind.DROPPED_UNIQUE,
-        "by_hand",
-        {"definition": {"ahead": "post_deploy"}},
-    ),
     "unchecked status": (Kind.DROPPED_UNIQUE, "isbn", {"status": "backfilled"}),
     "unknown status": (Kind.DROPPED_UNIQUE, "isbn", {"status": "x"}),
     "quotes in a table": (
@@ -258,11 +247,6 @@ MALFORMED: dict[str, tuple[Kind, str, Mapping[str, Any]]] = {
     ),
     "no parameters": (Kind.TEMPORARY_DEFAULT, "title", {"definition": {}}),
     "list": (Kind.DROPPED_NOT_NULL, "title", {"definition": []}),
-    "ranges": (
-        Kind.ENQUEUED_BACKFILL,
-        "title",
-        {"definition": {**DEFINITIONS[Kind.ENQUEUED_BACKFILL], "bounds": [1]}},
-    ),
     "time": (Kind.DROPPED_NOT_NULL, "x", {"since": "9999-12-30 00:00:00"}),
 }
 
@@ -426,7 +410,7 @@ def test_prebuilt_column_is_safe_once_it_is_taken_over(
     books.deploy("'a'")
     books.count_as_large()
     books.add(ADD_PREQUEL)
-    call_command("backfill", verbosity=0)
+    leave_prebuilt_objects()
     assert column("prequel_id") == [None]
     if is_faked:
         migrate("--fake")
@@ -451,7 +435,7 @@ def test_prebuilt_column_that_a_release_has_written_outlives_its_field(
     books.deploy("'a'")
     books.count_as_large()
     books.add(ADD_PREQUEL)
-    call_command("backfill", verbosity=0)
+    leave_prebuilt_objects()
     execute("UPDATE shop_book SET prequel_id = 1")
     if is_faked:
         migrate("--fake")
@@ -470,7 +454,7 @@ def test_column_that_keeps_its_mark_is_safe_while_a_model_has_it(books: Books) -
     books.deploy("'a'")
     books.count_as_large()
     books.add(ADD_PREQUEL)
-    call_command("backfill", verbosity=0)
+    leave_prebuilt_objects()
     execute("DELETE FROM syzygy_temporary_change")
     migrate("--fake")
     for table in ('"shop_book"', 'public"."shop_book', "shop_book"):

@@ -135,7 +135,7 @@ def test_status_shows_the_entries_that_only_some_servers_have(books: Books) -> N
     install(FROZEN["rollouts"], FROZEN["other changes"])
     status = read_status()
     assert not status["warnings"]
-    assert len(status["temporary"] + status["enqueued"]) == len(FROZEN["other changes"])
+    assert len(status["temporary"]) == len(FROZEN["other changes"])
 
 
 @pytest.mark.parametrize(
@@ -143,11 +143,10 @@ def test_status_shows_the_entries_that_only_some_servers_have(books: Books) -> N
     [
         "UPDATE syzygy_rollout SET status = 'holding' WHERE id = 2",
         "UPDATE syzygy_temporary_change SET kind = 'held drop' WHERE id = 1",
+        "UPDATE syzygy_temporary_change SET kind = 'enqueued backfill' WHERE id = 1",
     ],
 )
-def test_held_drop_of_a_release_candidate_is_refused(
-    upgraded: Books, update: str
-) -> None:
+def test_removed_kind_of_entry_is_refused(upgraded: Books, update: str) -> None:
     execute(update)
     with pytest.raises(CommandError, match="with the earlier version"):
         migrate()

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 from django.db import connection
 from django.db import migrations as m
 from django.db.migrations.loader import MigrationLoader
@@ -40,6 +40,7 @@ from tests.support.books import (
     read_status,
 )
 from tests.support.fields import char
+from tests.support.interference import leave_prebuilt_objects
 from tests.support.moments import client
 from tests.support.schema import JOURNAL, schema, snapshot
 
@@ -605,7 +606,7 @@ def prepare_new_type(books: Books) -> None:
     """Leave a shadow column with its sync trigger."""
     books.count_as_large()
     books.add(m.AlterField("Book", "pages", BigIntegerField(null=True)))
-    call_command("backfill", verbosity=0)
+    leave_prebuilt_objects()
     assert query("SELECT kind FROM syzygy_temporary_change")
 
 

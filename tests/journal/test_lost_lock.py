@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from io import StringIO
 from pathlib import Path
 from typing import Any
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 from django.db import connection, transaction
 from django.db import migrations as m
 from django.db.migrations.recorder import MigrationRecorder
@@ -196,18 +195,6 @@ def test_script_that_begins_with_a_setting_does_not_run(books: Books) -> None:
     books.add(m.RunSQL("SELECT 7"), m.RunSQL(script), atomic=False)
     with before("SELECT 7", lose_locks), pytest.raises(CommandError, match=LOST):
         migrate()
-    assert column("n") == [None, None]
-
-
-@only_postgresql
-def test_backfill_command_stops_without_its_work_lock(books: Books) -> None:
-    books.add(Backfill("Book", "n", 1), atomic=False)
-    migrate("--pre-deploy")
-    with (
-        before("UPDATE .shop_book", lose_locks),
-        pytest.raises(CommandError, match="has lost the lock"),
-    ):
-        call_command("backfill", stdout=StringIO())
     assert column("n") == [None, None]
 
 

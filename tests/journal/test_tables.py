@@ -53,19 +53,18 @@ def test_journal_with_a_row_is_not_dropped(journal: Journal, row: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "is_postponed", "is_deployed"),
+    ("status", "is_deployed"),
     [
-        (Status.EXPANDING, False, False),
-        (Status.UNDOING, False, False),
-        (Status.APPLYING, True, False),
-        (Status.EXPANDED, True, True),
+        (Status.EXPANDING, False),
+        (Status.UNDOING, False),
+        (Status.APPLYING, False),
+        (Status.EXPANDED, True),
     ],
 )
 def test_migration_counts_as_postponed_only_if_its_release_may_be_live(
-    journal: Journal, status: Status, is_postponed: bool, is_deployed: bool
+    journal: Journal, status: Status, is_deployed: bool
 ) -> None:
     postpone(journal, status, FIRST)
-    assert (FIRST in journal.get_postponed_by_deployed()) is is_postponed
     assert (FIRST in journal.get_postponed_by_deployed()) is is_deployed
 
 

@@ -67,7 +67,7 @@ def make_parser() -> argparse.ArgumentParser:
         "--backfill",
         dest="runs_backfill",
         action=argparse.BooleanOptionalAction,
-        help="run the backfill command before each stage",
+        help="run the backfill command before the post-deploy stage",
     )
     scenario.add_argument(
         "--disruption-rate",

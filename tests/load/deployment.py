@@ -60,7 +60,6 @@ class Deployment:
                 rollout()
 
     def deploy(self) -> None:
-        self.run_backfill("backfill")
         self.run_command("migrate --pre-deploy")
         if self.scenario.is_sabotaged:
             with self.site.paused():
@@ -71,7 +70,7 @@ class Deployment:
             for ledger in self.get_ledgers():
                 for change in self.scenario.get_entries():
                     ledger.backfills |= change.backfills
-        self.run_backfill("backfill --post-deploy")
+        self.run_backfill("backfill")
         # The old release has stopped, so there is no need to watch for its queries.
         self.run_command("migrate --wait 0")
         with self.site.paused():

@@ -150,7 +150,7 @@ class Scenario:
     changes: list[str]
     # 1 deploys the new release, 2 then rolls it back, and 3 then deploys it again.
     rollouts: int
-    # Whether the "backfill" command runs before each stage of a deployment.
+    # Whether the "backfill" command runs before the post-deploy stage.
     runs_backfill: bool
     # The share of a command's statements at which the command is disrupted.
     disruption_rate: float

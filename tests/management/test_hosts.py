@@ -42,7 +42,7 @@ from django.utils import timezone
 from syzygy import Stage
 from syzygy.backends import get_backend
 from syzygy.backends.postgresql import advisory_locks
-from syzygy.journal.lock import migration_lock, work_locks
+from syzygy.journal.lock import migration_lock
 from syzygy.operations import AlterField, Backfill, ConvertFields
 from tests.settings import DATABASES, VENDOR
 from tests.support.books import (
@@ -158,20 +158,6 @@ def test_progress_without_a_connection_is_mentioned_once(shop: Books) -> None:
         call_command("migrate", stdout=output)
     assert output.getvalue().count(message) == 1
     shop.assert_same_as_django()
-
-
-@only_postgresql
-def test_work_lock_is_released_before_the_migration_lock(shop: Books) -> None:
-    count = (
-        "SELECT count(*) FROM pg_locks JOIN pg_database d ON d.oid = database "
-        "WHERE locktype = 'advisory' AND datname = current_database()"
-    )
-    default = connections["default"]
-    with migration_lock(default, print):
-        with work_locks(default, ["one", "two"]):
-            assert query(count) == [(3,)]
-        assert query(count) == [(1,)]
-    assert query(count) == [(0,)]
 
 
 @only_mysql

@@ -74,7 +74,6 @@ def test_stage_that_was_asked_for_runs(
         ("migrate", {"wait": True}),
         ("migrate", {"wait": -1}),
         ("migrate", {"wait": timedelta(minutes=1)}),
-        ("backfill", {"post_deploy": "false"}),
         ("backfill", {"database": "nowhere"}),
         ("backfill", {"enqueue": ""}),
         ("check_migrations", {"since": "HEAD", "all": True}),
@@ -141,9 +140,9 @@ def test_prune_runs_only_apart_from_a_preview(preview: str) -> None:
     assert applied() == COMPLETE
 
 
-@pytest.mark.parametrize("command", ["check", "migrate"])
+@pytest.mark.parametrize("command", ["check --tag syzygy", "migrate"])
 def test_removed_drop_delay_is_an_error(command: str, settings: Any) -> None:
     settings.MIGRATION_DROP_DELAY = timedelta(days=7)
     with pytest.raises(CommandError, match="MIGRATION_DROP_DELAY was removed"):
-        call_command(command)
+        call_command(*command.split())
     assert applied() == DEPLOYED

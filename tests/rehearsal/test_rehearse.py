@@ -204,8 +204,7 @@ def test_problem_that_is_not_reproduced_gets_a_note(
         (m.RunSQL("DROP TABLE nowhere"), '"migrate" fails', ""),
         (
             m.RunSQL("SELECT 1", "ALTER TABLE shop_product DROP COLUMN name"),
-            '--pre-deploy", the old release fails to run '
-            "SELECT, INSERT, UPDATE, DELETE on",
+            "the old release fails to run SELECT, INSERT, UPDATE, DELETE on",
             "Fix the reverse of this operation.",
         ),
         (

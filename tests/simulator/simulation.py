@@ -115,14 +115,7 @@ class Simulation:
         self.are_rows_proven = self.is_complete and bool(self.reference.resting_keys)
         self.undo_time = self.undo_time or datetime.now(UTC).isoformat(" ")
         self._correct_rows()
-        # An administrator who changes the schema by hand would have to use the prebuilt
-        # columns.
-        self.runs_backfill = (
-            rollout.runs_backfill and rollout.pipeline is not Pipeline.FAKED
-        )
-        if rollout.pipeline is Pipeline.KILLED and self.runs_backfill:
-            self._kill(["backfill"], rollout.kill_post_deploy_at)
-        self._backfill()
+        self.runs_backfill = rollout.runs_backfill
         pipelines = {
             Pipeline.NORMAL: self._deploy,
             Pipeline.REPEATED: self._deploy_repeating_commands,
@@ -291,11 +284,11 @@ class Simulation:
         self.traffic.serve()
         self._backfill()
 
-    def _backfill(self, *arguments: str) -> None:
+    def _backfill(self) -> None:
         """If the rollout uses backfill, run it with the latest files, then serve."""
         if not self.runs_backfill:
             return
-        self._check_success(self._run(self._make_command(["backfill", *arguments])))
+        self._check_success(self._run(self._make_command(["backfill"])))
         self.traffic.serve()
         if len(self.traffic.releases) == 1:
             self._correct_rows()
@@ -340,7 +333,7 @@ class Simulation:
         self.traffic.stop(role)
         self._correct_rows()
         if role == "old":
-            self._backfill("--post-deploy")
+            self._backfill()
 
     def _promote_new_release(self) -> None:
         self.traffic.start("old", self.traffic.releases.pop("new"))

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from typing import Any
 
+import pytest
+from django.core.management import call_command
 from django.db import connection
 
 
@@ -37,6 +40,18 @@ def after_each_statement(pattern: str, action: Callable[[], object]) -> Iterator
 
     with connection.execute_wrapper(wrap):
         yield
+
+
+def leave_prebuilt_objects() -> None:
+    """End ``migrate`` on PostgreSQL before the first migration's own transaction.
+
+    As after a kill, it doesn't clean up.
+    """
+    with (
+        before_statement("LOCK TABLE .*django_migrations", sys.exit),
+        pytest.raises(SystemExit),
+    ):
+        call_command("migrate", verbosity=0)
 
 
 def press_ctrl_c() -> None:

@@ -112,7 +112,6 @@ _CREATE_UPDATE_TRIGGER = (
 _AS_UTF8_BYTES = "CAST(CONVERT({} USING utf8mb4) AS BINARY)"
 # The names of locks are shared by all databases of a server.
 _MIGRATION_LOCK = "CONCAT('syzygy:', SHA2(DATABASE(), 224))"
-_WORK_LOCK = "CONCAT('syzygy:', SHA2(CONCAT(DATABASE(), ' ', %s), 224))"
 
 # The errors of SHOW CREATE TABLE if the table doesn't exist yet, or if find_table() has
 # found a word in a RunSQL that isn't a table name (1064: syntax error, 1103: incorrect
@@ -479,20 +478,6 @@ class MySQLBackend(Backend):
             release = f"DO RELEASE_LOCK({_MIGRATION_LOCK})"
             server.clean_up_session(self.connection, release)
 
-    def attempt_work_locks(self, names: Sequence[str]) -> Generator[bool, None, None]:
-        try:
-            while not self._take_work_locks(names):
-                self._release_work_locks(names)
-                yield False
-            yield from self._confirm_session()
-        finally:
-            self._release_work_locks(names)
-
-    def _take_work_locks(self, names: Sequence[str]) -> bool:
-        """Take the locks in order. Stop and return ``False`` if one isn't free."""
-        sql = f"SELECT GET_LOCK({_WORK_LOCK}, 0)"
-        return all(self.query_value(sql, name) for name in names)
-
     def _confirm_session(self) -> Iterator[bool]:
         """Yield whether the connection still has the session that has taken a lock.
 
@@ -502,12 +487,6 @@ class MySQLBackend(Backend):
         session = self.connection.connection
         while True:
             yield self.connection.connection is session
-
-    def _release_work_locks(self, names: Sequence[str]) -> None:
-        # The session may also hold the migration lock, so each lock is released by its
-        # name.
-        calls = ", ".join(f"RELEASE_LOCK({_WORK_LOCK})" for _ in names)
-        server.clean_up_session(self.connection, f"DO {calls}", names)
 
     def describe_migration_lock_holder(self) -> str | None:
         connection_id = self.query_value(f"SELECT IS_USED_LOCK({_MIGRATION_LOCK})")

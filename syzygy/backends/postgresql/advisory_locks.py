@@ -1,15 +1,13 @@
-"""The migration lock and the work locks.
+"""The migration lock.
 
-An open transaction of a second connection holds the locks, so that they work through
-PgBouncer. All locks of a command share that connection: a nested lock is taken after a
-savepoint, and released by the rollback to it. No process keeps a snapshot while it
-waits, because CREATE INDEX CONCURRENTLY would wait for that.
+An open transaction of a second connection holds the lock, so that it works through
+PgBouncer. No process keeps a snapshot while it waits, because CREATE INDEX CONCURRENTLY
+would wait for that.
 """
 
-import os
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Iterator
 from contextlib import closing, contextmanager, suppress
-from threading import Timer, get_ident
+from threading import Timer
 
 from django.db import OperationalError
 
@@ -19,7 +17,6 @@ from syzygy.backends.base import Backend
 # Seconds for which one of the two connections waits for a pool to serve it.
 POOL_SECONDS = 10
 
-_NO_TRANSACTION = 0  # libpq's PQTRANS_IDLE.
 # Keeps the server from ending a connection that does nothing but hold a lock.
 _DISABLE_IDLE_TIMEOUTS = """
     SELECT set_config(name, '0', true)
@@ -27,10 +24,7 @@ _DISABLE_IDLE_TIMEOUTS = """
         AS timeouts (name)
     WHERE current_setting(name, true) IS NOT NULL
 """
-_TRY_LOCKS = """
-    SELECT bool_and(pg_try_advisory_xact_lock(hashtext(name), {schema}))
-    FROM unnest(ARRAY[{names}]) AS name
-"""
+_TRY_LOCK = "SELECT pg_try_advisory_xact_lock(hashtext('syzygy migrate'), hashtext(%s))"
 _FIND_HOLDER = """
     SELECT pid FROM pg_locks
     JOIN pg_database ON pg_database.oid = database
@@ -43,18 +37,10 @@ _DESCRIBE_PROCESS = """
     FROM pg_stat_activity WHERE pid = %s
 """
 
-# The connection that holds the locks, by process, thread and alias. A forked process
-# can't use the connection of its parent.
-_holders: dict[tuple[int, int, str], Backend] = {}
 
-
-def attempt(
-    backend: Backend, names: Sequence[str], schema: str
-) -> Generator[bool, None, None]:
-    """See :meth:`Backend.attempt_work_locks`. The locks belong to ``schema``."""
-    schema_hash = backend.interpolate("hashtext(%s)", [schema])
-    literals = ", ".join(f"'syzygy {name}'" for name in names)
-    try_locks = _TRY_LOCKS.format(schema=schema_hash, names=literals)
+def attempt(backend: Backend, schema: str) -> Generator[bool, None, None]:
+    """See :meth:`Backend.attempt_migration_lock`. The lock belongs to ``schema``."""
+    try_lock = backend.interpolate(_TRY_LOCK, [schema])
     is_pooled = has_pooler(backend)
     with (
         _connecting(backend, is_pooled=is_pooled) as holder,
@@ -62,23 +48,19 @@ def attempt(
         holder.connection.cursor() as cursor,
     ):
         while True:
-            with _scope_of_locks(holder):
-                if holder.query_value(try_locks):
+            with _scope_of_lock(holder):
+                if holder.query_value(try_lock):
                     if is_pooled:
                         _require_answer(backend, other=holder)
                     while True:
                         yield True
-                        cursor.execute("SELECT 1")  # It fails if the locks are lost.
+                        cursor.execute("SELECT 1")  # It fails if the lock is lost.
             yield False
 
 
 @contextmanager
 def _connecting(backend: Backend, *, is_pooled: bool) -> Iterator[Backend]:
-    """Provide the connection that holds the locks. The outermost block closes it."""
-    key = os.getpid(), get_ident(), backend.connection.alias
-    if key in _holders:
-        yield _holders[key]
-        return
+    """Provide the connection that holds the lock."""
     with closing(backend.copy_connection()) as connection:
         holder = Backend(connection)
         try:
@@ -89,23 +71,14 @@ def _connecting(backend: Backend, *, is_pooled: bool) -> Iterator[Backend]:
             reason = errors.get_reason(error)
             message = f"It needs a second connection, which was refused: {reason}"
             raise errors.CannotLock(message) from error
-        _holders[key] = holder
-        try:
-            yield holder
-        finally:
-            del _holders[key]
+        yield holder
 
 
 @contextmanager
-def _scope_of_locks(holder: Backend) -> Iterator[None]:
-    """Release the locks that the block takes, and no others, at its end."""
-    if is_in_transaction(holder):
-        holder.execute("SAVEPOINT locks")
-        release = ["ROLLBACK TO locks", "RELEASE locks"]
-    else:
-        holder.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
-        holder.execute(_DISABLE_IDLE_TIMEOUTS)
-        release = ["ROLLBACK"]
+def _scope_of_lock(holder: Backend) -> Iterator[None]:
+    """Release the lock that the block takes, at its end."""
+    holder.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
+    holder.execute(_DISABLE_IDLE_TIMEOUTS)
     session = holder.connection.connection
     try:
         yield
@@ -113,8 +86,7 @@ def _scope_of_locks(holder: Backend) -> Iterator[None]:
         # A session that has ended has no locks. The next check or attempt reports that.
         if not session.closed:
             with suppress(OperationalError):
-                for statement in release:
-                    holder.execute(statement)
+                holder.execute("ROLLBACK")
 
 
 def _require_answer(backend: Backend, other: Backend) -> None:
@@ -145,12 +117,6 @@ def has_pooler(backend: Backend) -> bool:
     # A pooler makes up the process ID that it reports to the driver.
     reported_pid = backend.connection.connection.info.backend_pid
     return bool(actual_pid != reported_pid)
-
-
-def is_in_transaction(backend: Backend) -> bool:
-    """Return whether the session has a transaction, even one unknown to Django."""
-    status = backend.connection.connection.info.transaction_status
-    return bool(status != _NO_TRANSACTION)
 
 
 def describe_holder(backend: Backend, schema: str) -> str | None:

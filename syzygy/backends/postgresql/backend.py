@@ -601,11 +601,8 @@ class PostgreSQLBackend(Backend):
         return list(statistics.find_gaps(self))
 
     def attempt_migration_lock(self) -> Generator[bool, None, None]:
-        return self.attempt_work_locks(["migrate"])
-
-    def attempt_work_locks(self, names: Sequence[str]) -> Generator[bool, None, None]:
         # The schema is read here, because the lock's connection may have another.
-        yield from advisory_locks.attempt(self, names, self._find_history_schema())
+        yield from advisory_locks.attempt(self, self._find_history_schema())
 
     def committing_separately(self, sql: str) -> AbstractContextManager[object]:
         # DDL with a lock timeout has a transaction already. Other DDL may refuse one.

@@ -193,18 +193,6 @@ def find_retyped_column(statement: Statement) -> str | None:
     return match["column"]
 
 
-def is_lossless(backend: Backend, statement: Statement) -> bool:
-    """Return whether a statement gives a column a type that can store its values."""
-    changes = statement.get_placeholder("changes")
-    match = re.match(r"ALTER COLUMN (.+?) TYPE (\w+)", changes)
-    if match is None:
-        return False
-    column, new_type = match.groups()
-    table = statement.get_placeholder("table")
-    old = _read_definition(backend, table, column)
-    return (old.type, new_type) in _LOSSLESS
-
-
 def find_column_swap(
     backend: Backend, statements: Sequence[Statement], table: str, forecast: Forecast
 ) -> ColumnSwap:

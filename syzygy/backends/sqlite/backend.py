@@ -3,8 +3,8 @@
 import os
 import re
 import sqlite3
-from collections.abc import Generator, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,10 +16,10 @@ from syzygy.backends.base import Backend, Column
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.sqlite.editor import SQLiteEditor
 from syzygy.backends.sqlite.file_locks import (
-    lock_all,
     open_lock_file,
-    read_file_ids,
+    read_file_id,
     require_locks,
+    try_to_lock,
 )
 from syzygy.backends.sqlite.memory_locks import attempt_in_memory
 from syzygy.backends.sqlite.objects import read_objects
@@ -27,9 +27,6 @@ from syzygy.backends.statements import Access, Statement, TableSize
 from syzygy.utils.sql.locks import Blocks, Lock, Work
 
 DATABASE_LOCK = Lock(Blocks.WRITES, "database lock")
-
-# The migration lock is a work lock with this name.
-_MIGRATION_LOCK = "migrate"
 
 _FIND_COLUMN = (
     'SELECT NOT "notnull", dflt_value FROM pragma_table_xinfo(%s) WHERE name = %s'
@@ -190,28 +187,25 @@ class SQLiteBackend(Backend):
         return bool(self.query_rows(_FIND_SYNC_TRIGGERS, name))
 
     def attempt_migration_lock(self) -> Generator[bool, None, None]:
-        return self.attempt_work_locks([_MIGRATION_LOCK])
-
-    def attempt_work_locks(self, names: Sequence[str]) -> Generator[bool, None, None]:
         database_file = self._find_file()
         if not database_file:
-            yield from attempt_in_memory(self.connection.alias, names)
+            yield from attempt_in_memory(self.connection.alias)
             return
-        # Each lock is a lock on a file beside the database.
+        # The lock is on a file beside the database.
         require_locks(Path(database_file).parent)
-        paths = [_get_lock_path(database_file, name) for name in names]
+        path = _get_lock_path(database_file)
         while True:
-            with ExitStack() as taken_locks:
-                if lock_all(paths, taken_locks):
-                    # Another process can lock a new file if one of these is removed.
-                    file_ids = read_file_ids(paths)
+            with try_to_lock(path) as is_locked:
+                if is_locked:
+                    # Another process can lock a new file if this one is removed.
+                    file_id = read_file_id(path)
                     while True:
-                        yield read_file_ids(paths) == file_ids
+                        yield read_file_id(path) == file_id
             yield False
 
     def describe_migration_lock_holder(self) -> str | None:
         database_file = self._find_file()
-        path = _get_lock_path(database_file, _MIGRATION_LOCK)
+        path = _get_lock_path(database_file)
         if not database_file or not path.exists():
             return None
         with open_lock_file(path, os.O_RDONLY) as file:
@@ -227,5 +221,5 @@ class SQLiteBackend(Backend):
         return str(path)
 
 
-def _get_lock_path(database_file: str, name: str) -> Path:
-    return Path(f"{database_file}-{name}-lock")
+def _get_lock_path(database_file: str) -> Path:
+    return Path(f"{database_file}-migrate-lock")

@@ -1,8 +1,8 @@
-"""Locks on files, which serve as the migration lock and the work locks."""
+"""The lock on a file that serves as the migration lock."""
 
 import os
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import TextIO
@@ -29,17 +29,8 @@ def require_locks(folder: Path) -> None:
         raise CannotLock(f"Files can't be locked in {folder}.")
 
 
-def lock_all(paths: Sequence[Path], taken_locks: ExitStack) -> bool:
-    """Lock the files in order. Stop and return ``False`` if one isn't free."""
-    for path in paths:
-        is_locked = taken_locks.enter_context(_try_to_lock(path))
-        if not is_locked:
-            return False
-    return True
-
-
 @contextmanager
-def _try_to_lock(path: Path) -> Iterator[bool]:
+def try_to_lock(path: Path) -> Iterator[bool]:
     """Try to lock a file, and provide whether that succeeded.
 
     After a success, the file is removed at the end of the block.
@@ -78,9 +69,9 @@ def open_lock_file(path: Path, flags: int) -> TextIO:
     return os.fdopen(os.open(path, flags, 0o666))
 
 
-def read_file_ids(paths: Sequence[Path]) -> list[int]:
-    """Return the inode numbers of those files that exist."""
-    return [path.stat().st_ino for path in paths if path.exists()]
+def read_file_id(path: Path) -> int | None:
+    """Return the inode number of a file, or ``None`` if it doesn't exist."""
+    return path.stat().st_ino if path.exists() else None
 
 
 def _is_removed(file: TextIO) -> bool:
