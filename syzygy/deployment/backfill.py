@@ -87,8 +87,10 @@ class Job:
         operation.where = Q((f"{operation.name}__isnull", True))
         fields = self.state.models[self.model].fields
         for other in self.earlier:
-            if other.model == self.model and other.operation.name in fields:
-                operation.where &= Q((f"{other.operation.name}__isnull", False))
+            name = other.operation.name
+            has_field = name in fields or name.removesuffix("_id") in fields
+            if other.model == self.model and has_field:
+                operation.where &= Q((f"{name}__isnull", False))
         check()
         try:
             operation.update_rows(

@@ -49,7 +49,7 @@ def record_reversal(planner: Planner) -> None:
 
 
 def _supersedes(planner: Planner, reversal: Entry) -> bool:
-    """Return whether a command decides anew where the app of a rollback ends."""
+    """Return whether a command finishes a rollback, or gives it another target."""
     app_label, _ = reversal.owner
     if planner.request.app_label not in {None, app_label}:
         return False

@@ -104,8 +104,8 @@ class RolloutTracker:
     ) -> None:
         """Record that a plain ``migrate`` is about to change the database.
 
-        It applies the migrations in ``running``.
-        ``known`` has all migrations of this release.
+        It applies the migrations in ``running``. ``known`` has all migrations of this
+        release.
         """
         self._forget_deleted(known, has_pending=False)
         migrations = {key: RolloutMigration() for key in self._find_unclaimed(running)}

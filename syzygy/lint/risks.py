@@ -108,7 +108,7 @@ def _find_risks_of_reversal(
 
 
 def _describe_missed_rows(subject: Subject) -> Iterator[str]:
-    """Yield what goes wrong with rows that are written after a data migration."""
+    """Yield the risks for rows that are written after a data migration."""
     migration = subject.migration
     for lost in find_lost_copies(subject):
         if not is_ignored(COPY_THEN_DROP, migration, subject.position):

@@ -11,9 +11,11 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.models import (
     CASCADE,
     CharField,
+    CheckConstraint,
     Field,
     ForeignKey,
     IntegerField,
+    Q,
     UniqueConstraint,
 )
 
@@ -129,3 +131,18 @@ def test_unique_constraint_holds_during_the_rollout(books: Books) -> None:
     migrate("--pre-deploy")
     with pytest.raises(IntegrityError):
         execute("INSERT INTO shop_book (title, place) VALUES ('b', 'attic')")
+
+
+def test_check_constraint_holds_if_its_migration_is_declared(books: Books) -> None:
+    def check(name: str) -> dict[str, Any]:
+        return {"constraints": [CheckConstraint(condition=~Q((name, "")), name="set")]}
+
+    books.deploy("'a', 'attic'", options=check("place"), place=shelf())
+    changes = {"Book.place": None, "Book.shelf": shelf(), "Book": check("shelf")}
+    make_migrations(books, changes)
+    [last] = MigrationLoader(None).graph.leaf_nodes("shop")
+    books.declare_pre_deploy(*last)
+    books.project.forget(*last)
+    migrate("--pre-deploy")
+    with pytest.raises(IntegrityError):
+        execute("INSERT INTO shop_book (title, place) VALUES ('b', '')")
