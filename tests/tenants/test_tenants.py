@@ -473,6 +473,12 @@ def test_quorum_is_waited_for_before_any_schema_is_changed(shop: Shop) -> None:
     succeed(shop, "migrate --shared")  # Only the tenants have something to do.
     backend = 'MIGRATION_QUORUM_BACKEND = "syzygy.quorum.backends.cache.CacheQuorum"'
     shop.write("config/settings.py", backend)
+    assert "isn't shared between processes. Nothing" in fail(shop, "migrate --quorum 2")
+    cache = {
+        "BACKEND": "django.core.cache.backends.filebased.FileBasedCache",
+        "LOCATION": str(shop.folder / "cache"),
+    }
+    shop.write("config/settings.py", f"CACHES = {{'default': {cache!r}}}")
     assert "1 of 2 clusters" in fail(
         shop, "migrate --quorum 2 --quorum-timeout 0.1", code=3
     )
