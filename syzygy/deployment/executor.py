@@ -2,13 +2,9 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import closing
-from copy import copy
-from dataclasses import replace
 from typing import Any
 
-from django.core.management import CommandError
 from django.core.management.base import OutputWrapper
-from django.db.migrations.exceptions import IrreversibleError
 from django.db.migrations.state import ProjectState
 
 from syzygy.backends.timeouts import get_lock_timeouts
@@ -18,10 +14,9 @@ from syzygy.journal.loader import Loader, Recorder
 from syzygy.planning.planner import Planner
 from syzygy.planning.pre_deploy import PreDeployPlanner
 from syzygy.preview.long_locks import LongLockGuard
-from syzygy.preview.plan import assess, make_plan
+from syzygy.preview.plan import assess
 from syzygy.stages.schedule import MigrationPlan
 from syzygy.steps.resume import interrupted
-from syzygy.steps.resume.advice import CannotResume
 from syzygy.steps.step import Begin, JournalUpdate, Step, Steps
 from syzygy.utils import output
 from syzygy.utils.internals import ExecutorHooks
@@ -98,7 +93,6 @@ class Executor(ExecutorHooks):
             timeouts.is_database_new = self.database.backend.is_empty()
         for warning in self.find_warnings():
             output.say(f"WARNING: {warning}")
-        self._check_resuming()
         self._check_long_locks(state)
         self._run_all(self.planner.steps(state))
         self._record_replacements()
@@ -116,21 +110,6 @@ class Executor(ExecutorHooks):
         """Run steps of ``backfill``, which belong to no rollout."""
         self._assesses_steps = self.database.backend.backfills_online
         self._run_all(steps)
-
-    def _check_resuming(self) -> None:
-        """Refuse the command before its first step if a migration can't be resumed."""
-        schedule = self.planner.schedule
-        if not interrupted.may_be_refused(self.journal, self.loader, schedule):
-            return
-        without_waiting = copy(self.planner)
-        without_waiting.request = replace(self.planner.request, wait=0)
-        try:
-            make_plan(without_waiting)
-        except CannotResume:
-            raise
-        except (CommandError, IrreversibleError):
-            # The command is about to fail with this error, if the preview is right.
-            return
 
     def _check_long_locks(self, state: ProjectState) -> None:
         """Refuse the command before its first step if it would take a long lock."""

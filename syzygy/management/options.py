@@ -4,6 +4,7 @@
 reaches the command as it is, under the option's ``dest``.
 """
 
+import re
 from argparse import OPTIONAL, SUPPRESS, Action, ArgumentTypeError
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -11,10 +12,12 @@ from typing import Any
 from django.core.management import CommandError, CommandParser
 
 from syzygy.constants import Stage
+from syzygy.steps.database import ResumeAt
 from syzygy.utils import internals
 
 # The texts that a flag accepts. Any other text, such as "false", would count as true.
 _TRUE_TEXTS = {"1", "true", "yes"}
+_PLACE = re.compile(r"(?P<label>.+):(?P<operation>\d+)(\.(?P<statement>\d+))?")
 
 
 def read_seconds(text: str) -> float:
@@ -31,6 +34,17 @@ def read_name(text: str) -> str:
     if not text:
         raise ArgumentTypeError("The value is empty.")
     return text
+
+
+def read_place(text: str) -> ResumeAt:
+    """Return where a migration is to continue. This is the ``type`` of an option."""
+    match = re.fullmatch(
+        r"(?P<label>.+):(?P<operation>\d+)(\.(?P<statement>\d+))?", text
+    )
+    if match is None:
+        raise ArgumentTypeError(f"{text} isn't a place such as shop.0002_order:3.")
+    statement = int(match["statement"]) if match["statement"] else None
+    return ResumeAt(match["label"], int(match["operation"]), statement)
 
 
 def add_pre_deploy_option(parser: CommandParser) -> None:

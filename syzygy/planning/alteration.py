@@ -131,6 +131,7 @@ class Alteration:
         if database.is_preview:
             self._draft_journal(collected.statements)
             prebuilt.forget_all()
+            self._resumption.point.forget()
         self._remember_defaults()
         yield from prebuilt.drop_unused()
         if database.is_in_use and not self.is_backward:

@@ -27,6 +27,8 @@ from syzygy.stages.fields import find_field
 from syzygy.stages.split import get_graph_key, get_key
 from syzygy.steps.concerned_tables import may_concern_large_table
 from syzygy.steps.database import Database
+from syzygy.steps.resume.interrupted import find_point
+from syzygy.steps.resume.progress import Subject
 from syzygy.steps.step import Steps, StepsToState
 from syzygy.utils.states import copy_models
 
@@ -77,7 +79,10 @@ class Applier:
         """Yield the steps that apply a migration, or the rest of it."""
         is_soft_applied = False
         if self.selection.request.faking is Faking.INITIAL:
-            is_soft_applied, _ = self.history.detect_soft_applied(state, migration)
+            # The tables of an interrupted migration may exist without their keys.
+            subject = Subject(get_graph_key(migration))
+            if find_point(self.database.journal, subject) is None:
+                is_soft_applied, _ = self.history.detect_soft_applied(state, migration)
         alteration = make_alteration(
             self.database, self.history, migration, state, is_backward=False
         )

@@ -22,6 +22,8 @@ from syzygy.planning.columns import Name, format_names
 from syzygy.rows.fields import get_field
 from syzygy.stages.graph import MigrationKey
 from syzygy.steps.database import Database
+from syzygy.steps.resume import interrupted
+from syzygy.steps.resume.progress import find_unfinished
 from syzygy.steps.step import Step, StepKind, Steps
 from syzygy.utils.states import ModelKey, get_model
 
@@ -93,6 +95,7 @@ def _drop_in_table(
         ):
             editor.execute(statement.sql, None)
 
+    interrupted.refuse_altering(find_unfinished(database.journal), [statement])
     prebuilt = PrebuiltObjects(database, owner)
     yield from prebuilt.drop_conflicting_leftovers([statement], lambda entry: False)
     is_atomic = database.backend.can_enclose_migrations()

@@ -12,6 +12,8 @@ from syzygy.planning.alteration import Alteration
 from syzygy.stages.ordering import overtakes_dropped_column
 from syzygy.stages.split import get_graph_key, get_key
 from syzygy.steps.database import Database
+from syzygy.steps.resume.interrupted import find_point
+from syzygy.steps.resume.progress import Subject
 from syzygy.steps.step import MigrationRun, Step, StepKind
 
 
@@ -58,6 +60,7 @@ def make_fake_step(
     history: History, migration: Migration, *, is_backward: bool
 ) -> Step:
     """Return the step that only records a migration as applied, or as reverted."""
+    migration_run = MigrationRun(migration, is_backward, is_fake=True)
 
     def run() -> None:
         if is_backward:
@@ -65,6 +68,8 @@ def make_fake_step(
         else:
             claim(history.recorder, migration, is_applied=False)
             history.apply_migration(ProjectState(), migration, fake=True)
+        if point := find_point(history.loader.journal, Subject.of(migration_run)):
+            point.forget()
 
     outcome = "reverted" if is_backward else "applied"
     return Step(
@@ -72,5 +77,5 @@ def make_fake_step(
         description=f"Record it as {outcome}, without running it",
         run=run,
         owner=get_key(migration),
-        migration_run=MigrationRun(migration, is_backward, is_fake=True),
+        migration_run=migration_run,
     )

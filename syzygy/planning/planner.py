@@ -26,7 +26,7 @@ from syzygy.planning.warnings import find_warnings
 from syzygy.stages.schedule import MigrationPlan, Schedule
 from syzygy.steps import concerned_tables
 from syzygy.steps.database import Database, DatabaseUse
-from syzygy.steps.resume.interrupted import complete_interrupted
+from syzygy.steps.resume import interrupted
 from syzygy.steps.step import Begin, JournalUpdate, Steps, StepsToState
 
 
@@ -127,10 +127,15 @@ class Planner(ABC):
         self.synchronizer = Synchronizer(database, self.history, self.schedule)
         # With --undo, --fake skips only the irreversible migrations.
         only_records = self.request.is_fake and not self.selection.undo
-        if validates and not only_records:
-            refusals.refuse_resuming_without_column(self.loader)
-        refusals.refuse_abandoned_drop(self.journal, self.loader, self.selection)
-        yield from complete_interrupted(database, self.loader)
+        if validates:
+            interrupted.refuse_unknown_option(database, self.loader)
+        yield from interrupted.settle(
+            database,
+            self.loader,
+            self.schedule,
+            withdraws=self.request.abandons_later_migrations,
+            only_records=only_records,
+        )
         if database.is_in_use and not only_records:
             yield from self._roll_out(state, validates=validates)
         else:
@@ -208,4 +213,5 @@ def _describe_database(loader: Loader, request: Request) -> Database:
         use=use,
         allow_long_locks=request.allow_long_locks,
         allow_long_locks_in=allow_long_locks_in,
+        resume_at=request.resume_at,
     )

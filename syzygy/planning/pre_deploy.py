@@ -131,7 +131,7 @@ class PreDeployPlanner(Planner):
         postponed = self.schedule.postponed
         if not self.schedule.is_backward:
             # A temporary change would revert what an interrupted migration has done.
-            return interrupted.omit_finished(self.journal, self.loader, postponed)
+            return interrupted.omit_finished(self.journal, postponed)
         # A backward schedule has the latest migration first.
         unapplied = self.loader.get_unapplied()
         return [*reversed(postponed), *unapplied]

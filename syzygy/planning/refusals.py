@@ -6,8 +6,9 @@ function.
 
 Two kinds of refusals need more than a planner, and are made further up:
 ``deployment/problems.py`` refuses the errors of ``check_migrations``, and
-``preview/long_locks.py`` refuses long locks. Wrong options are rejected where they are
-read: in the command, and in ``undo.py``.
+``preview/long_locks.py`` refuses long locks. ``steps/resume/`` has those about
+interrupted migrations. Wrong options are rejected where they are read: in the command,
+and in ``undo.py``.
 """
 
 from collections.abc import Sequence
@@ -40,7 +41,6 @@ from syzygy.stages.kept_fields import find_kept_fields
 from syzygy.stages.ordering import may_overtake
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_graph_key
-from syzygy.steps.resume import interrupted
 from syzygy.utils.output import format_database_options, format_migration
 
 # The selected migrations, in either stage.
@@ -124,28 +124,6 @@ def refuse_ambiguous_schedule(journal: Journal, selection: Selection) -> None:
         refusal.add_note(str(other))
     note_forgotten_migrate(refusal, journal, selection)
     raise refusal
-
-
-# An interrupted migration on MySQL, before the command completes its last operation.
-
-
-def refuse_resuming_without_column(loader: Loader) -> None:
-    """Refuse to resume a migration if a column that it has added is missing."""
-    message = restores.describe_lost_column(loader)
-    if message:
-        raise CommandError(message)
-
-
-def refuse_abandoned_drop(
-    journal: Journal, loader: Loader, selection: Selection
-) -> None:
-    """Refuse to turn back from an interrupted drop, which would lose the column."""
-    withdraws = selection.request.abandons_later_migrations
-    message = interrupted.describe_abandoned_drop(
-        journal, loader, selection.schedule, withdraws=withdraws
-    )
-    if message:
-        raise CommandError(message)
 
 
 # A database that releases use, in either stage.

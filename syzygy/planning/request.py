@@ -4,6 +4,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from syzygy.planning.waiting import Removals
+from syzygy.steps.database import ResumeAt
 
 
 class Goal(Enum):
@@ -38,6 +39,7 @@ class Request:
     # Whether a test or a test runner prepares a test database.
     is_test: bool = False
     allow_long_locks: bool = False
+    resume_at: ResumeAt | None = None
 
     @property
     def app_label(self) -> str | None:

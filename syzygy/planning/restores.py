@@ -183,31 +183,6 @@ def describe_mismatch(loader: Loader, schema: TransitionalSchema) -> str | None:
     return _format_message(problems, _advise(loader, statements))
 
 
-def describe_lost_column(loader: Loader) -> str | None:
-    """Return a message with the fix if an interrupted migration has lost a column.
-
-    On MySQL, the next run would skip the operation that has added the column.
-    """
-    catalog = _Catalog(loader)
-    for point in interrupted.find_pending(loader.journal, loader.applied_migrations):
-        entry = point.entry
-        migration = loader.disk_migrations.get(entry.owner)
-        if migration is None:
-            continue
-        finished = interrupted.select_finished(point, loader)
-        names = _find_added(migration.app_label, finished, catalog.models)
-        missing = {name for name in names if not catalog.has(name)}
-        missing = catalog.select_migrated(missing)
-        if missing:
-            problem = (
-                f"{migration} was interrupted after it had added "
-                f"{format_names(missing)}, which is missing"
-            )
-            sql = loader.journal.get_delete_sql([entry])
-            return _format_message([problem], _advise(loader, [sql]))
-    return None
-
-
 def _describe_entry(entry: Entry, reason: str) -> str:
     return f"{entry.describe()}, for {format_migration(entry.owner)}, but {reason}"
 

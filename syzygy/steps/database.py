@@ -27,6 +27,27 @@ class DatabaseUse(Enum):
     LIVE = auto()  # Releases use it.
 
 
+@dataclass(frozen=True)
+class ResumeAt:
+    """The argument of ``--resume-at``. The numbers count from 1."""
+
+    # The name of the interrupted migration, such as "shop.0002_order".
+    label: str
+    operation: int
+    statement: int | None = None
+
+    @property
+    def place(self) -> str:
+        """The numbers as they are written, such as "3" or "3.2"."""
+        if self.statement is None:
+            return str(self.operation)
+        return f"{self.operation}.{self.statement}"
+
+    def __str__(self) -> str:
+        """Return the argument as it is written."""
+        return f"{self.label}:{self.place}"
+
+
 @dataclass
 class Database:
     """The database that a plan is for."""
@@ -39,6 +60,8 @@ class Database:
     allow_long_locks: bool = False
     # The migrations that have "allow_long_locks = True".
     allow_long_locks_in: Collection[MigrationKey] = ()
+    # The option --resume-at.
+    resume_at: ResumeAt | None = None
     # What the earlier steps of a preview would have changed.
     forecast: Forecast = field(default_factory=Forecast)
     # Whether the command goes on although it may not create the journal.

@@ -1,153 +1,136 @@
-"""Why an interrupted step can't be resumed, and the ways out."""
+"""What a command says about an interrupted migration that it doesn't continue."""
 
-from collections.abc import Iterable
+from enum import Enum
+from typing import NamedTuple
 
 from django.core.management import CommandError
+from django.db.migrations import RunSQL
 
-from syzygy.steps.resume.progress import ResumePoint
-from syzygy.utils.output import pluralize
+from syzygy.steps.database import ResumeAt
+from syzygy.steps.resume.definitions import read_lines
+from syzygy.steps.resume.outline import Outline
+from syzygy.steps.resume.progress import Progress, ResumePoint, drops_data, make_digest
+from syzygy.utils.sql.text import get_scripts
+from syzygy.utils.sql.transactions import get_control
 
-_UNTRUSTED = (
-    "The journal's entry has no valid signature. Either SECRET_KEY has changed, or the "
-    "entry is forged. Its SQL is untrusted, so don't run it."
-)
-_RESTORE_KEY = (
-    "If you have rotated SECRET_KEY, add the old key to SECRET_KEY_FALLBACKS, and run "
-    "the command again."
-)
-
-
-class CannotResume(CommandError):
-    """An interrupted step can't be continued. The message has the ways out."""
+_DONE = "done"
+_TO_DO = "to do"
+_UNKNOWN = "unknown"
+_PARTLY_DONE = "partly done"
 
 
-def refuse_malformed(point: ResumePoint) -> CannotResume:
-    """Return the error for an entry that Syzygy hasn't written."""
-    return CannotResume(
-        f'The journal\'s entry "{point.subject.name}" is damaged or forged. It is '
-        "untrusted, and no SQL in it was run.\n"
-        "Find out who wrote the entry. If a migration was interrupted, revert its "
-        f"changes by hand. {_advise_deletion(point)}"
+class Doubt(Enum):
+    """Why there is no proof. Each value has the reason, and what to do first."""
+
+    SIGNATURE = (
+        "its entry in the journal is untrusted: it is forged or out of date, or "
+        "SECRET_KEY has changed",
+        "If you have rotated SECRET_KEY, add the old key to SECRET_KEY_FALLBACKS, and "
+        "run the command again. Otherwise compare the tables with the models. An "
+        "operation that has run in part may have dropped a foreign key: complete or "
+        "revert that operation by hand.",
+    )
+    TABLES = (
+        "these tables were changed since: {tables}",
+        "Revert that change, or all changes of the migration, and run the command "
+        "again. Otherwise check which of the changes above the tables still have.",
+    )
+    FILE = (
+        "an operation that has run was edited since",
+        "Restore that part of the file, and make your correction in a later operation. "
+        "Or revert by hand what the edited operation and those after it have done.",
+    )
+    CODE = (
+        "its data migration or custom operation has run, and may have to run again",
+        "Code that copies values has to run again, because clients may have written "
+        "since. Code that inserts rows or computes a value from itself must not run "
+        "twice. Complete or revert by hand what has run in part.",
     )
 
 
-def refuse_untrusted_temporary_change(point: ResumePoint) -> CannotResume:
-    """Return the error for a temporary change whose stored SQL must not run."""
-    if point.is_trusted:
-        reason = (
-            "The journal's entry is from before the last migration or rollout. Its "
-            "SQL is untrusted, so don't run it."
-        )
-    else:
-        reason = _UNTRUSTED
-    lines = [
-        "A temporary change was interrupted, and can't be completed. " + reason,
-        "According to the entry, these statements remain:",
-        *_format_statements(point.progress.current.remaining),
-        _RESTORE_KEY,
-        "Otherwise compare the tables with the models, and restore by hand any foreign "
-        f"key or index that is missing. {_advise_deletion(point)}",
+class _Row(NamedTuple):
+    """An operation, or a statement of the one that was interrupted."""
+
+    place: str
+    status: str
+    text: str
+
+
+def refuse(
+    point: ResumePoint, outline: Outline, progress: Progress, doubt: Doubt
+) -> CommandError:
+    """Return the error for a migration that can't be resumed on proof."""
+    reason, fix = doubt.value
+    changed = [
+        table
+        for table, digest in progress.tables.items()
+        if make_digest(read_lines(point.backend, table)) != digest
     ]
-    return CannotResume("\n".join(lines))
-
-
-def refuse_edited(point: ResumePoint) -> CannotResume:
-    """Return the error for a file that no longer describes what has run."""
-    problem = "the part of its file that has run was edited since"
-    fix = (
-        "To keep these changes, restore that part of the file, and run the command "
-        "again. Make your correction in a later operation, or in a new migration."
-    )
-    return _refuse(point, problem, [fix])
-
-
-def refuse_reverted(point: ResumePoint, elements: Iterable[str]) -> CannotResume:
-    """Return the error for elements that have lost the changes of the migration."""
-    problem = "some of its changes were reverted since"
     lines = [
-        "These are again as they were before the migration:",
-        *_format_statements(sorted(elements)),
-        "To continue, make these changes again by hand, and run the command again.",
+        f"{point.subject.describe()} was interrupted, and isn't resumed, because "
+        f"{reason.format(tables=', '.join(changed))}. It stays as it was left.",
+        *_format_rows(point, outline, progress),
+        fix,
+        _advise_option(point, outline),
     ]
-    return _refuse(point, problem, lines)
+    return CommandError("\n".join(lines))
 
 
-def refuse_lost_value(point: ResumePoint, name: str) -> CannotResume:
-    """Return the error for SQL that reads a value of the interrupted session."""
-    problem = f"its SQL reads {name}, which was lost with the session"
-    fix = (
-        "To continue, let the statements that haven't run compute that value again, "
-        "and run the command again."
-    )
-    return _refuse(point, problem, [fix])
-
-
-def refuse_current_operation(point: ResumePoint, *, is_edited: bool) -> CannotResume:
-    """Return the error for one of Django's operations that has run in part."""
-    if is_edited:
-        problem = "an operation that has run in part was edited since"
-        fixes = ["To keep these changes, restore that operation in the file."]
-    else:
-        problem = "Django can't write the remaining statements again"
-        fixes = [_RESTORE_KEY]
-    current = point.progress.current
-    if point.is_trusted and current.tables:
-        statements = pluralize(len(current.ran), "statement")
-        fixes.append(
-            f"To run the edited operation, revert by hand only the last {statements} "
-            "above, and run the command again."
-        )
-    return _refuse(point, problem, fixes)
-
-
-def _refuse(point: ResumePoint, problem: str, fixes: list[str]) -> CannotResume:
+def refuse_place(
+    point: ResumePoint, outline: Outline, resume_at: ResumeAt
+) -> CommandError:
+    """Return the error for a ``--resume-at`` whose place doesn't exist."""
     lines = [
-        f"{point.subject.describe()} was interrupted, and can't be resumed, because "
-        f"{problem}. The migration stays as it was left.",
+        f"{resume_at.label} has no place {resume_at.place}. Nothing was changed.",
+        *_format_rows(point, outline, point.progress),
+        _advise_option(point, outline),
     ]
-    if not point.is_trusted:
-        lines.append(_UNTRUSTED)
-    lines += _describe_what_has_run(point)
-    lines += fixes
-    lines.append(
-        "To start the migration again from its first operation, revert all its changes "
-        f"by hand. {_advise_deletion(point)}"
+    return CommandError("\n".join(lines))
+
+
+def describe_half_done(point: ResumePoint, outline: Outline) -> str:
+    """Return the message for a ``--resume-at`` that leaves half of an operation."""
+    number = point.progress.place.position + 1
+    lines = [
+        f"Operation {number} of {point.subject.label} has run in part. Nothing was "
+        "changed.",
+        *_format_rows(point, outline, point.progress),
+        "Continue at one of its statements, with the operation as it was in the file. "
+        "Or first complete or revert that operation by hand.",
+    ]
+    return "\n".join(lines)
+
+
+def describe_altered_table(point: ResumePoint, table: str) -> str:
+    """Return the message for a step that alters a table of an interrupted migration."""
+    subject = point.subject
+    finishing = "Repeat the interrupted command first"
+    if not subject.is_backward:
+        app_label, _, name = subject.label.partition(".")
+        finishing += f', with the arguments "{app_label} {name}" if it is this one'
+    return (
+        f"{subject.describe()} was interrupted, and no other step may alter {table} "
+        "until it has finished. The steps before this one have run.\n"
+        f"{finishing}. Or, to abandon it, revert its changes by hand, and run this "
+        f"command again with --resume-at {subject.label}:1."
     )
-    return CannotResume("\n".join(lines))
 
 
-def _describe_what_has_run(point: ResumePoint) -> list[str]:
-    progress = point.progress
-    finished = f"{pluralize(progress.position, 'operation')} had finished."
-    if not progress.django_statements and not progress.user_statements:
-        return [finished]
-    lines = [f"{finished} These statements have run:"]
-    omitted = progress.django_statements - len(progress.log)
-    if omitted > 0:
-        lines.append(f"  {pluralize(omitted, 'earlier statement')} of Django's")
-    lines += _format_statements(progress.log)
-    if progress.user_statements:
-        statements = pluralize(progress.user_statements, "statement")
-        lines.append(f"  the first {statements} of the file's own SQL, as it was then")
-    return lines
-
-
-def describe_abandoned_drop(point: ResumePoint, *, is_data_kept: bool) -> str:
+def describe_abandoned_drop(point: ResumePoint, progress: Progress) -> str:
     """Return the message for a command that turns back from an interrupted drop."""
     command = '"migrate --undo"' if point.subject.is_backward else '"migrate"'
     lines = [
-        f"{point.subject.describe()} was interrupted while it dropped a column or a "
-        "table, and this command doesn't complete that drop. Nothing was changed."
+        f"{point.subject.describe()} was interrupted, and may have dropped a column or "
+        "a table. This command doesn't complete that drop. Nothing was changed."
     ]
-    if is_data_kept:
-        lines.append("The drop itself hasn't run.")
-        if not point.is_trusted:
-            lines.append(_UNTRUSTED)
-        lines += _describe_what_has_run(point)
+    ran = progress.statements[: progress.done]
+    has_dropped = progress.has_dropped or drops_data(ran)
+    if not has_dropped and drops_data(progress.remaining) and progress.lines is None:
         lines.append(
-            "To keep the data, revert by hand any statement that has run. "
-            f"{_advise_deletion(point)}"
+            "The drop itself hasn't run. To keep the data, revert these statements by "
+            "hand, and run the command again:"
         )
+        lines += [f"  {_format_statement(sql)}" for sql in ran]
     lines.append(
         f"To complete the drop, repeat the interrupted command, such as {command}, "
         "with the release that ran it. Then run this command again. It restores "
@@ -157,38 +140,88 @@ def describe_abandoned_drop(point: ResumePoint, *, is_data_kept: bool) -> str:
 
 
 def describe_failure(point: ResumePoint) -> str:
-    """Return a note for a statement of an interrupted migration that fails again."""
+    """Return a note for a statement of an interrupted step that fails again."""
     lines = [
         f"{point.subject.describe()} was interrupted, and these statements of one of "
         "its operations remain:",
-        *_format_statements(point.progress.current.remaining),
-        "Correct the cause, in the rows or in the migration's file, and run the "
-        "command again.",
+        *[f"  {_format_statement(sql)}" for sql in point.progress.remaining],
+        "Correct the cause, and run the command again. To edit that operation, first "
+        "revert by hand what it has done.",
     ]
     return "\n".join(lines)
 
 
-def describe_remaining(point: ResumePoint) -> str:
-    """Return a note for a signed statement of a temporary change that has failed."""
-    lines = [
-        "These statements of a temporary change remain:",
-        *_format_statements(point.progress.current.remaining),
-        f"If they can't succeed, make their changes by hand. {_advise_deletion(point)}",
-    ]
-    return "\n".join(lines)
+def list_places(outline: Outline, progress: Progress) -> list[str]:
+    """Return the places that ``--resume-at`` accepts, such as "3" and "3.2"."""
+    end = str(len(outline.operations) + 1)
+    return [*(row.place for row in _list_rows(outline, progress)), end]
 
 
-def _advise_deletion(point: ResumePoint) -> str:
-    journal = point.journal
-    sql = journal.format_sql([journal.get_delete_sql([point.entry])])
-    return f"Then delete the journal's entry, and run the command again:\n{sql}"
+def _advise_option(point: ResumePoint, outline: Outline) -> str:
+    # PLACE isn't filled in, because whoever pastes it may repeat half of a script.
+    end = len(outline.operations) + 1
+    return (
+        f"To continue, run the command with --resume-at {point.subject.label}:PLACE, "
+        f"where PLACE is the first number above that has to run, or {end} if none does."
+    )
 
 
-def _format_statements(statements: Iterable[str]) -> list[str]:
-    """Return a line for each statement. It is a comment, so it can't be pasted."""
+def _format_rows(point: ResumePoint, outline: Outline, progress: Progress) -> list[str]:
     lines = []
-    for sql in statements:
-        # A forged statement must not add a line of its own to a message.
-        characters = [char if char.isprintable() else " " for char in sql]
-        lines.append(f"  -- {''.join(characters)}")
+    for row in _list_rows(outline, progress):
+        status = row.status if point.is_trusted else _UNKNOWN
+        lines.append(f"  {row.place:<5} {status:<12} {row.text}")
     return lines
+
+
+def _list_rows(outline: Outline, progress: Progress) -> list[_Row]:
+    """Return the operations of the file, and the statements of the current one."""
+    current = progress.place.position
+    rows = [
+        _Row(str(position + 1), _get_status(outline, progress, position), op.describe())
+        for position, op in enumerate(outline.operations)
+    ]
+    statements = []
+    for index, sql in enumerate(progress.statements):
+        status = _DONE if index < progress.done else _TO_DO
+        if index == progress.done and progress.lines is not None:
+            status = _UNKNOWN
+        place = f"{current + 1}.{index + 1}"
+        statements.append(_Row(place, status, _format_statement(sql)))
+    if progress.place.part and not statements:
+        statements.append(_Row(f"{current + 1}.1", _TO_DO, "The rest of the operation"))
+    if not outline.has_current_operation(progress):
+        # The statements aren't those of the file, so the migration can't run them.
+        statements = [row._replace(place="") for row in statements]
+    rows[current + 1 : current + 1] = statements
+    return rows
+
+
+def _get_status(outline: Outline, progress: Progress, position: int) -> str:
+    current = progress.place.position
+    if not outline.has_finished_operations(progress):
+        return _UNKNOWN
+    if position < current:
+        return _DONE
+    if position > current:
+        return _UNKNOWN if _leaves_transaction_open(outline, progress) else _TO_DO
+    if progress.done or progress.place.part:
+        return _PARTLY_DONE
+    if progress.is_in_script or progress.lines is not None:
+        return _UNKNOWN
+    return _TO_DO
+
+
+def _leaves_transaction_open(outline: Outline, progress: Progress) -> bool:
+    """Return whether later operations may have run, and couldn't be recorded."""
+    operation = outline.operations[progress.place.position]
+    if not progress.is_in_script or not isinstance(operation, RunSQL):
+        return False
+    sql = operation.reverse_sql if outline.is_backward else operation.sql
+    script = ";\n".join(get_scripts(sql or ""))
+    return get_control(script, "mysql").leaves_open
+
+
+def _format_statement(sql: str) -> str:
+    """Return a statement as a comment on one line, so that it can't be pasted."""
+    return f"-- {' '.join(sql.split())}"

@@ -1,17 +1,18 @@
-"""What each ``migrate`` does first about the steps that were interrupted.
+"""What each ``migrate`` does about the steps that were interrupted.
 
-It completes an operation of Django's that has run in part, so that no plan has to allow
-for half of an operation, such as a column without its foreign key. That also works in a
-release that doesn't have the migration.
+Any command completes a temporary change. A migration is continued only by its own step.
+Meanwhile other commands run, so that the containers of both releases can start, unless
+they alter the migration's tables, or turn back from a drop.
 """
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterable, Sequence
 from copy import copy
+from dataclasses import replace
 from functools import partial
 
+from django.core.management import CommandError
 from django.db import DatabaseError
 from django.db.migrations import Migration
-from django.db.migrations.operations.base import Operation
 
 from syzygy.backends import errors
 from syzygy.backends.editor import EditorOptions
@@ -23,14 +24,11 @@ from syzygy.stages.graph import MigrationKey
 from syzygy.stages.schedule import Schedule
 from syzygy.steps.database import Database
 from syzygy.steps.resume import advice
+from syzygy.steps.resume.definitions import find_altered_tables
+from syzygy.steps.resume.locating import compare_with_catalog, locate
 from syzygy.steps.resume.outline import Outline
-from syzygy.steps.resume.progress import (
-    ResumePoint,
-    Subject,
-    find_unfinished,
-    read_history,
-)
-from syzygy.steps.resume.tracking import drops_data, run_remaining
+from syzygy.steps.resume.progress import Progress, ResumePoint, Subject, find_unfinished
+from syzygy.steps.resume.tracking import run_statements
 from syzygy.steps.step import JournalUpdate, Step, StepKind, Steps
 from syzygy.utils.output import say
 
@@ -50,184 +48,171 @@ def _is_recorded(subject: Subject, applied: Container[MigrationKey]) -> bool:
     return split.is_applied(subject.key, applied) != subject.is_backward
 
 
-def may_be_refused(journal: Journal, loader: Loader, schedule: Schedule) -> bool:
-    """Return whether a command runs an interrupted migration that needs a closer look.
-
-    That is one whose file was edited, whose entry has no valid signature, or whose
-    changes were reverted.
-    """
-    continued = _get_continued(schedule)
+def find_point(journal: Journal, subject: Subject) -> ResumePoint | None:
+    """Return the resume point of a subject, or ``None`` if it wasn't interrupted."""
     for point in find_unfinished(journal):
-        if point.subject not in continued:
-            continue
-        outline = _find_outline(point.subject, loader)
-        if not (point.is_trusted and outline and outline.is_unchanged(point.progress)):
-            return True
-        if point.find_reverted(point.progress.originals):
-            return True
-    return False
+        if point.subject == subject:
+            return point
+    return None
 
 
-def _get_continued(schedule: Schedule) -> set[Subject]:
-    """Return the subjects of the migrations that a command runs."""
-    return {
-        Subject(split.get_graph_key(migration), schedule.is_backward)
-        for migration in schedule.running
-    }
-
-
-def _find_outline(subject: Subject, loader: Loader) -> Outline | None:
-    """Return the outline of a migration, or ``None`` if this release lacks it."""
-    if subject.key is None or subject.key not in loader.graph.nodes:
-        return None
-    return Outline(loader.get_node(subject.key), is_backward=subject.is_backward)
-
-
-def select_finished(point: ResumePoint, loader: Loader) -> Sequence[Operation]:
-    """Return the operations that an interrupted migration has applied, if known."""
-    outline = _find_outline(point.subject, loader)
-    progress = point.progress
-    if outline is None or outline.is_backward:
-        return []
-    if not outline.has_finished_operations(progress):
-        return []
-    return outline.operations[: progress.position]
-
-
-def omit_finished(
-    journal: Journal, loader: Loader, migrations: Sequence[Migration]
-) -> list[Migration]:
+def omit_finished(journal: Journal, migrations: Sequence[Migration]) -> list[Migration]:
     """Return pending migrations without the operations that have already finished."""
-    points = find_pending(journal, loader.applied_migrations)
-    counts = {point.subject: len(select_finished(point, loader)) for point in points}
+    progresses = {point.subject: point.progress for point in find_unfinished(journal)}
     remainders = []
     for migration in migrations:
         remainder = migration
-        subject = Subject(split.get_graph_key(migration), is_backward=False)
-        if count := counts.get(subject):
-            operations = Outline(migration, is_backward=False).operations
-            remainder = copy(migration)
-            remainder.operations = operations[count:]
+        progress = progresses.get(Subject(split.get_graph_key(migration)))
+        if progress and progress.place.position:
+            outline = Outline(migration.operations, is_backward=False)
+            if outline.has_finished_operations(progress):
+                remainder = copy(migration)
+                remainder.operations = outline.operations[progress.place.position :]
         remainders.append(remainder)
     return remainders
 
 
-def describe_abandoned_drop(
-    journal: Journal, loader: Loader, schedule: Schedule, *, withdraws: bool
-) -> str | None:
-    """Return a message with the fix if a command turns back from an interrupted drop.
+def refuse_unknown_option(database: Database, loader: Loader) -> None:
+    """Raise ``CommandError`` if ``--resume-at`` names nothing that was interrupted."""
+    if database.resume_at is None:
+        return
+    points = find_pending(database.journal, loader.applied_migrations)
+    labels = [point.subject.label for point in points]
+    if database.resume_at.label not in labels:
+        advice = "Run the command without --resume-at."
+        if labels:
+            advice = f"--resume-at accepts: {', '.join(labels)}."
+        raise CommandError(
+            f"{database.resume_at.label} isn't a migration that has stopped halfway on "
+            f"MySQL or MariaDB. Nothing was changed. {advice}"
+        )
 
-    The command would go on with a release that needs the column. ``withdraws`` tells
-    that the command abandons the migrations that it doesn't apply.
+
+def refuse_altering(
+    points: Iterable[ResumePoint], statements: Sequence[Statement]
+) -> None:
+    """Raise ``CommandError`` if statements alter a table of an interrupted migration.
+
+    The table could no longer prove how far that migration has come.
     """
-    continued = _get_continued(schedule)
-    for point in find_pending(journal, loader.applied_migrations):
-        subject = point.subject
-        progress = point.progress
-        if subject.key is None or subject in continued:
-            continue
-        if not progress.has_dropped and not progress.current.drops:
-            continue
-        # The pre-deploy stage of a newer release postpones the migration again.
-        is_known = split.get_whole_key(subject.key) in loader.get_known()
-        if is_known and not withdraws and not subject.is_backward:
-            continue
-        is_first = not progress.position and not progress.current.part
-        is_data_kept = is_first and drops_data(progress.current.remaining)
-        return advice.describe_abandoned_drop(point, is_data_kept=is_data_kept)
-    return None
+    for point in points:
+        for statement in statements:
+            for table in find_altered_tables(statement.sql):
+                if table in point.progress.tables or not point.is_trusted:
+                    raise CommandError(advice.describe_altered_table(point, table))
 
 
-def complete_interrupted(database: Database, loader: Loader) -> Steps:
-    """Yield the steps that run the remaining statements of interrupted operations.
+def settle(
+    database: Database,
+    loader: Loader,
+    schedule: Schedule,
+    *,
+    withdraws: bool,
+    only_records: bool,
+) -> Steps:
+    """Locate each interrupted step, and yield the steps that end a temporary change.
 
-    Raises ``CannotResume`` for an entry that is malformed, and for a temporary change
-    whose statements can't be trusted.
+    ``withdraws`` tells that the command abandons the migrations that it doesn't apply,
+    and ``only_records`` that it runs none. Raises ``CommandError`` before any change.
     """
     # DDL would commit the transaction of a test.
     if database.connection.in_atomic_block:
         return
+    running = {
+        Subject(split.get_graph_key(migration), schedule.is_backward): migration
+        for migration in schedule.running
+    }
+    continued = {} if only_records else running
+    resume_at = database.resume_at
+    located = []
     for point in find_unfinished(database.journal):
-        if _is_recorded(point.subject, loader.applied_migrations):
-            yield JournalUpdate(point.forget)
-            continue
-        if point.is_malformed:
-            raise advice.refuse_malformed(point)
-        database.forecast.is_resumed = True
-        if point.subject.key is None:
-            yield from _complete_temporary_change(database, point)
+        subject = point.subject
+        is_named = resume_at is not None and resume_at.label == subject.label
+        progress: Progress | None
+        if _is_recorded(subject, loader.applied_migrations):
+            progress = Progress()
+        elif is_named or subject in continued or subject.key is None:
+            outline = _get_outline(subject, running.get(subject), loader)
+            progress = locate(point, outline, resume_at)
         else:
-            yield from _complete_operation(database, point, loader)
+            progress = compare_with_catalog(point)
+        if subject.key and subject not in running:
+            _refuse_abandoned_drop(point, progress, loader, withdraws=withdraws)
+        if progress is not None:
+            located.append((point, progress))
+    for point, progress in located:
+        if progress.is_empty and point.subject in continued and not database.is_preview:
+            say(describe_continuation(point.subject, Progress()))
+        yield from _record(database, point, progress)
 
 
-def _may_run_stored_sql(point: ResumePoint) -> bool:
-    """Return whether the last command has stored the remaining statements."""
-    history = read_history(point.journal)
-    return point.is_trusted and point.progress.current.history == history
+def _get_outline(
+    subject: Subject, migration: Migration | None, loader: Loader
+) -> Outline:
+    """Return the outline of a migration, which is empty if this release lacks it."""
+    if migration is None and subject.key in loader.graph.nodes:
+        migration = loader.get_node(subject.key)
+    operations = migration.operations if migration else []
+    return Outline(operations, is_backward=subject.is_backward)
 
 
-def _complete_temporary_change(database: Database, point: ResumePoint) -> Steps:
-    # If nothing has run, the planner makes the change again, if it is still needed.
-    if point.progress.current.is_half_done:
-        if not _may_run_stored_sql(point):
-            raise advice.refuse_untrusted_temporary_change(point)
+def _refuse_abandoned_drop(
+    point: ResumePoint, progress: Progress | None, loader: Loader, *, withdraws: bool
+) -> None:
+    """Refuse to go on with a release that needs what a migration has begun to drop."""
+    may_have_dropped = withdraws and progress is None and not point.is_trusted
+    progress = progress or point.progress
+    if not progress.has_begun_to_drop and not may_have_dropped:
+        return
+    # The pre-deploy stage of a newer release postpones the migration again.
+    is_known = point.entry.owner in loader.get_known()
+    if withdraws or not is_known or point.subject.is_backward:
+        raise CommandError(advice.describe_abandoned_drop(point, progress))
+
+
+def _record(database: Database, point: ResumePoint, progress: Progress) -> Steps:
+    """Record what the catalog has shown, and complete a temporary change."""
+    if progress.is_empty:
+        yield JournalUpdate(point.forget)
+        return
+    database.forecast.is_resumed = True
+    yield JournalUpdate(partial(point.save, progress))
+    if point.subject.key is not None:
+        return
+    if point.progress.remaining:
         try:
             yield from complete(database, point)
         except DatabaseError as error:
-            if point.progress.current.remaining:
-                # No migration would run these statements again.
-                error.add_note(advice.describe_remaining(point))
+            if point.progress.remaining:
                 raise
-            _report_failure(error)
+            reason = errors.get_reason(error)
+            say(f"An interrupted statement can't be completed: {reason}")
     yield JournalUpdate(point.forget)
 
 
-def _complete_operation(
-    database: Database, point: ResumePoint, loader: Loader
-) -> Steps:
-    if not point.is_saved:
-        # Record what the catalog has shown, before a step alters the table.
-        yield JournalUpdate(partial(point.save, point.progress))
-    if not _can_complete(point, _find_outline(point.subject, loader)):
-        return
-    try:
-        yield from complete(database, point)
-    except DatabaseError as error:
-        if not database.connection.is_usable():
-            raise
-        # Continue, because this command may be the fix, such as a rollback. If the
-        # command runs the interrupted migration, the statement fails again there.
-        _report_failure(error)
-
-
-def _can_complete(point: ResumePoint, outline: Outline | None) -> bool:
-    """Return whether any command may run the remaining statements of an operation.
-
-    Otherwise they are left to the step of the migration itself.
-    """
-    progress = point.progress
-    current = progress.current
-    if not current.is_half_done or drops_data(current.remaining):
-        return False
-    if not _may_run_stored_sql(point):
-        return False
-    return outline is None or outline.is_unchanged(progress)
-
-
-def _report_failure(error: DatabaseError) -> None:
-    say(f"An interrupted statement can't be completed: {errors.get_reason(error)}")
+def describe_continuation(subject: Subject, progress: Progress) -> str:
+    """Return the line that says where an interrupted migration continues."""
+    place = str(progress.place.position + 1)
+    if progress.remaining:
+        place += f".{progress.done + 1}"
+    return f"{subject.describe()} was interrupted, and continues at operation {place}."
 
 
 def complete(database: Database, point: ResumePoint) -> Steps:
     """Yield the step that runs the remaining statements of a trusted entry."""
-    statements = [Statement(sql) for sql in point.progress.current.remaining]
+    statements = [Statement(sql) for sql in point.progress.remaining]
     # The file decides this, and not the journal.
     allow_long_locks = point.entry.owner in database.allow_long_locks_in
     is_guarded = partial(database.is_guarded, allow_long_locks=allow_long_locks)
 
     def run() -> None:
-        with database.backend.editing(EditorOptions(is_guarded=is_guarded)):
-            run_remaining(point)
+        try:
+            with database.backend.editing(EditorOptions(is_guarded=is_guarded)):
+                run_statements(point, point.progress)
+        except DatabaseError as error:
+            if point.progress.remaining:
+                error.add_note(advice.describe_failure(point))
+            raise
 
     yield Step(
         kind=StepKind.SCHEMA,
@@ -239,7 +224,4 @@ def complete(database: Database, point: ResumePoint) -> Steps:
         allow_long_locks=allow_long_locks,
     )
     # A preview continues as if the step had run.
-    completed = point.progress
-    while completed.current.remaining:
-        completed = completed.after_django_statement()
-    yield JournalUpdate(partial(point.save, completed))
+    point.progress = replace(point.progress, done=len(point.progress.statements))

@@ -1,16 +1,16 @@
 """The journal entry that records how far a migration has run.
 
 Django derives the SQL of its operations from the catalog, and may be unable to write it
-again once half of it has run. So the entry stores that SQL. A user's SQL is in the
-file, and the entry has only a count and a digest of it.
-
-The login of the web application may write to the journal, so the entry is signed.
-Without a valid signature, the stored SQL never runs. The other values can only make
-``migrate`` skip work, as a row in ``django_migrations`` can.
+again once half of it has run. So the entry stores that SQL. The login of the web
+application may write to the journal, so the entry is signed. Nothing is read from an
+entry without a valid signature.
 """
 
+import json
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any
+from hashlib import sha256
+from typing import Any, NamedTuple
 
 from django.core import signing
 from django.core.exceptions import ImproperlyConfigured
@@ -22,17 +22,12 @@ from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
 from syzygy.journal.tables import Journal
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_graph_key, get_whole_key
-from syzygy.steps.resume import effects
-from syzygy.steps.resume.effects import Digests
-from syzygy.steps.resume.fingerprints import make_digest
 from syzygy.steps.step import MigrationRun
 from syzygy.utils.output import format_migration
+from syzygy.utils.sql.actions import find_ddl_actions
 
-# An entry is saved after each statement, so it mustn't grow without a limit.
-_MAX_ORIGINALS = 200
-_LOG_LENGTH = 100
-_LOGGED_CHARACTERS = 300
-_SALT = "syzygy.steps.resume"
+_DIGEST_LENGTH = 32
+_SALT = "syzygy.steps.resume.progress"
 _TEMPORARY = "alter a temporary change"
 
 
@@ -67,149 +62,149 @@ class Subject:
         verb = "unapply" if self.is_backward else "apply"
         return f"{verb} {format_migration(self.key)}"
 
+    @property
+    def label(self) -> str:
+        """What ``--resume-at`` calls the subject, such as "shop.0002_order"."""
+        if self.key is None:
+            return "temporary"
+        return format_migration(get_whole_key(self.key))
+
     def describe(self) -> str:
         """Return the subject of a sentence, such as "Applying shop.0002_order"."""
         if self.key is None:
             return "A temporary change"
         verb = "Reverting" if self.is_backward else "Applying"
-        return f"{verb} {format_migration(get_whole_key(self.key))}"
+        return f"{verb} {self.label}"
 
 
-@dataclass(frozen=True)
-class Current:
-    """The operation that is running, or is the next to run."""
+class Place(NamedTuple):
+    """An operation of the file, and one of its parts, from 0. See ``outline.py``."""
 
-    fingerprint: str = ""
-    # How many of its parts have finished. See outline.py.
+    position: int
     part: int = 0
-    # Whether the part has begun to drop a column, a table or sync triggers.
-    drops: bool = False
-
-    # For one of Django's operations: the statements that have run, and the others.
-    ran: list[str] = field(default_factory=list)
-    remaining: list[str] = field(default_factory=list)
-    # The digest of each table that they alter, from before the first statement.
-    tables: dict[str, str] = field(default_factory=dict)
-    # The result of read_history() when Django wrote them.
-    history: str = ""
-
-    # For a user's SQL: how many statements have run, and the digests of all of them
-    # and of the first one.
-    count: int = 0
-    digest: str = ""
-    first_digest: str = ""
-
-    @property
-    def is_half_done(self) -> bool:
-        """Whether some of Django's statements remain, and others may have run."""
-        # Without a table, nothing shows whether the first statement has run.
-        return bool(self.remaining) and bool(self.ran or not self.tables)
-
-
-@dataclass(frozen=True)
-class Attempt:
-    """A statement that was sent, and may or may not have altered ``table``."""
-
-    table: str = ""
-    # The digest of the table before the statement. It omits the elements that are in
-    # Progress.originals, because they may be reverted and restored by hand.
-    table_digest: str = ""
-    # For a user's statement: what Current.digest is afterwards, and whether the
-    # statement drops a column or a table.
-    statements_digest: str = ""
-    drops: bool = False
-    # The table's elements before the statement. See effects.py.
-    elements: Digests = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
 class Progress:
-    """How far a migration has run."""
+    """How far a migration has run, and how it has left its tables."""
 
-    # The number of operations that have finished, and their digest.
-    position: int = 0
+    # The part that is running, or is the next to run.
+    place: Place = Place(0)  # noqa: RUF009 - it is immutable
+    # The number of operations in the file, and of parts in the current one.
+    operation_count: int = 0
+    part_count: int = 1
+    # The digests of the finished operations, and of the current one.
     digest: str = ""
-    # Whether one of them has dropped a column, a table or sync triggers.
+    fingerprint: str = ""
+
+    # Django's statements for the part, and how many of them have run.
+    statements: list[str] = field(default_factory=list)
+    done: int = 0
+    # While the next statement is under way: the definition of its table before it.
+    lines: list[str] | None = None
+    # Whether the part is code of the project, and has sent a statement.
+    is_in_script: bool = False
+
+    # The digest of each table that Django's statements have altered: as they have left
+    # it, before the current part altered it, and before a finished part did.
+    tables: dict[str, str] = field(default_factory=dict)
+    before_part: dict[str, str] = field(default_factory=dict)
+    before_migration: dict[str, str] = field(default_factory=dict)
+    # A digest of each line that they have removed from the definition of a table.
+    removed: list[str] = field(default_factory=list)
+
+    # Whether a finished part had an effect, was code of the project, or has dropped a
+    # column, a table or sync triggers.
+    has_effect: bool = False
+    has_run_code: bool = False
     has_dropped: bool = False
-    current: Current = field(default_factory=Current)
-    attempt: Attempt = field(default_factory=Attempt)
-    # The last elements that the finished statements have added, dropped or altered,
-    # each with its digest from before the migration.
-    originals: Digests = field(default_factory=dict)
-    # For messages: the last of Django's statements that have run, and the numbers of
-    # all of Django's and of the user's statements.
-    log: list[str] = field(default_factory=list)
-    django_statements: int = 0
-    user_statements: int = 0
+    # The first backfill or conversion that has finished, if no part after it has had an
+    # effect. Clients may have written since, but it can run again.
+    backfill: Place | None = None
+    # For a temporary change: the result of read_history() when it began.
+    history: str = ""
+
+    @property
+    def remaining(self) -> list[str]:
+        """The statements of the part that haven't run, or are under way."""
+        return self.statements[self.done :]
+
+    @property
+    def has_begun_part(self) -> bool:
+        """Whether Django's statements for the part have had an effect."""
+        if _drops_triggers(self.statements):
+            # No definition shows that.
+            return True
+        return self.tables | self.before_part != self.tables
 
     @property
     def has_begun_operation(self) -> bool:
-        """Whether anything of the current operation has run."""
-        current = self.current
-        return bool(current.part or current.ran or current.count)
+        """Whether anything of the current operation has had an effect."""
+        return bool(self.place.part) or self.has_begun_part or self.is_in_script
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing has run, and nothing has to be completed."""
-        return not (self.position or self.has_begun_operation or self.current.remaining)
+        """Whether the migration can run from its beginning, as in Django."""
+        return not (self.has_effect or self.has_begun_part or self.is_in_script)
 
-    def with_current(self, **changes: Any) -> "Progress":
-        """Return a copy with other values in ``current``."""
-        return replace(self, current=replace(self.current, **changes))
+    @property
+    def has_begun_to_drop(self) -> bool:
+        """Whether a part that drops a column, a table or sync triggers has begun."""
+        statements = self.statements
+        return self.has_dropped or drops_data(statements) or _drops_triggers(statements)
 
-    def at_operation(self, position: int, digest: str) -> "Progress":
-        """Return the progress before the operation at a later position."""
-        progress = self.at_next_part()
-        return replace(progress, position=position, digest=digest, current=Current())
+    def after_statement(
+        self, before: list[str], after: dict[str, list[str]]
+    ) -> "Progress":
+        """Return the progress after the next statement has run.
 
-    def at_next_part(self) -> "Progress":
-        """Return the progress before the next part of the current operation."""
-        current = Current(self.current.fingerprint, self.current.part + 1)
-        has_dropped = self.has_dropped or self.current.drops
-        return replace(self, current=current, has_dropped=has_dropped)
+        ``before`` is the earlier definition of its table, and ``after`` has the new
+        definition of each table that it alters.
+        """
+        tables = dict(self.tables)
+        removed = list(self.removed)
+        for table, lines in after.items():
+            tables[table] = make_digest(lines)
+            removed += [make_digest(table, line) for line in set(before) - set(lines)]
+        done = self.done + 1
+        return replace(self, done=done, lines=None, tables=tables, removed=removed)
 
     def at_start_of_part(self) -> "Progress":
-        """Return the progress as if none of Django's current statements had run."""
-        current = self.current
-        kept_in_log = max(0, len(self.log) - len(current.ran))
+        """Return the progress as if none of the part's statements had run."""
+        earlier = self.tables | self.before_part
+        tables = {table: earlier[table] for table in self.before_migration}
         return replace(
-            self,
-            current=Current(current.fingerprint, current.part),
-            attempt=Attempt(),
-            log=self.log[:kept_in_log],
-            django_statements=max(0, self.django_statements - len(current.ran)),
+            self, statements=[], done=0, lines=None, tables=tables, before_part={}
         )
 
-    def after_django_statement(self) -> "Progress":
-        """Return the progress after the first of the remaining statements."""
-        sql, *remaining = self.current.remaining
-        excerpt = sql
-        if len(sql) > _LOGGED_CHARACTERS:
-            excerpt = f"{sql[:_LOGGED_CHARACTERS]}..."
-        return replace(
-            self.with_current(ran=[*self.current.ran, sql], remaining=remaining),
-            attempt=Attempt(),
-            log=[*self.log, excerpt][-_LOG_LENGTH:],
-            django_statements=self.django_statements + 1,
-        )
-
-    def after_user_statement(self, attempt: Attempt) -> "Progress":
-        """Return the progress after a statement of the user's has succeeded."""
-        digest = attempt.statements_digest
-        progress = self.with_current(
-            drops=self.current.drops or attempt.drops,
-            count=self.current.count + 1,
-            digest=digest,
-            first_digest=self.current.first_digest or digest,
-        )
-        user_statements = self.user_statements + 1
-        return replace(progress, attempt=Attempt(), user_statements=user_statements)
+    def after_part(self) -> "Progress":
+        """Return the progress before the next part, or before the next operation."""
+        progress = self
+        if self.statements or self.is_in_script:
+            is_code = self.is_in_script or self.backfill is not None
+            progress = replace(
+                self,
+                statements=[],
+                done=0,
+                is_in_script=False,
+                before_part={},
+                before_migration=self.before_part | self.before_migration,
+                has_effect=True,
+                has_run_code=self.has_run_code or is_code,
+                has_dropped=self.has_begun_to_drop,
+                backfill=None,
+            )
+        position, part = self.place
+        if part + 1 < self.part_count:
+            return replace(progress, place=Place(position, part + 1))
+        digest = make_digest(self.digest, self.fingerprint)
+        return replace(progress, place=Place(position + 1), digest=digest)
 
 
 class ResumePoint:
     """The entry of a subject, which needn't exist yet.
 
-    ``progress`` is what the entry records, corrected by what the catalog shows.
+    Unless the entry ``is_trusted``, its ``progress`` is empty.
     """
 
     def __init__(self, journal: Journal, entry: Entry) -> None:
@@ -219,154 +214,38 @@ class ResumePoint:
         self.entry = entry
         self.subject = Subject.from_name(entry.key.column)
         self.progress = Progress()
-        self.is_malformed = False
-        # Whether the entry is new, or has a valid signature.
         self.is_trusted = True
         if entry.id is not None:
             self._load()
 
     @classmethod
-    def find(
+    def new(
         cls, journal: Journal, subject: Subject, owner: MigrationKey | None
     ) -> "ResumePoint":
-        """Return the resume point of a subject. A new entry belongs to ``owner``."""
+        """Return a resume point whose entry, once it is saved, belongs to ``owner``."""
         key = EntryKey(Kind.UNFINISHED_STATEMENT, table="", column=subject.name)
-        entry = journal.find_entry(key)
-        if entry is None:
-            entry = Entry(key, owner or ("", ""), {}, EntryStatus.DONE)
-        return cls(journal, entry)
+        return cls(journal, Entry(key, owner or ("", ""), {}, EntryStatus.DONE))
 
     def _load(self) -> None:
         stored = dict(self.entry.definition)
         signature = stored.pop("signature", None)
-        if not _has_shape(stored, asdict(Progress())):
-            self.is_malformed = True
-            self.is_trusted = False
-            return
         self.is_trusted = _is_signature(signature, self._get_signed_value(stored))
-        stored["current"] = Current(**stored["current"])
-        stored["attempt"] = Attempt(**stored["attempt"])
-        self.progress = self._compare_with_catalog(Progress(**stored))
-
-    def _compare_with_catalog(self, progress: Progress) -> Progress:
-        progress = self._settle_attempt(progress)
-        if self._is_reverted(progress.current):
-            own = effects.select_tables(progress.originals, progress.current.tables)
-            return self.without_reverted(progress.at_start_of_part(), own)
-        return progress
-
-    def _settle_attempt(self, progress: Progress) -> Progress:
-        """Return the progress with the last statement counted as run, or as not run."""
-        attempt = progress.attempt
-        if not attempt.table:
-            return progress
-        originals = effects.select_tables(progress.originals, [attempt.table])
-        definition = self.backend.read_definition(attempt.table)
-        digest = effects.make_table_digest(attempt.table, definition, originals)
-        if digest == attempt.table_digest:
-            return replace(progress, attempt=Attempt())
-        if self.find_reverted(originals):
-            # A change by hand may explain the difference. The migration is refused
-            # until the table is repaired, and the statement is judged then.
-            return progress
-        # The command has stopped between a statement and recording it.
-        progress = self.with_effect(progress, attempting=progress)
-        if progress.current.remaining:
-            return progress.after_django_statement()
-        return progress.after_user_statement(attempt)
-
-    def _is_reverted(self, current: Current) -> bool:
-        """Return whether the tables show nothing of Django's statements that have run.
-
-        They were reverted by hand, or the entry is a copy from an earlier run.
-        """
-        if not current.ran or not current.tables:
-            return False
-        tables = current.tables.items()
-        return all(self.read_table(table) == digest for table, digest in tables)
-
-    def read_table(self, table: str) -> str:
-        """Return a digest of the definition of a table, which is named as in SQL."""
-        return make_digest(self.backend.read_definition(table))
-
-    def _read_elements(self, table: str) -> Digests:
-        definition = self.backend.read_definition(table)
-        return effects.make_digests(effects.split_definition(table, definition))
-
-    def with_attempt(self, progress: Progress, attempt: Attempt, sql: str) -> Progress:
-        """Return the progress to record while a statement alters ``attempt.table``.
-
-        It omits the originals that the statement may restore, so that after a kill the
-        statement's effect isn't taken for a change by hand.
-        """
-        definition = self.backend.read_definition(attempt.table)
-        lines = effects.split_definition(attempt.table, definition)
-        originals = effects.select_unaffected(progress.originals, sql, lines)
-        digest = effects.make_table_digest(attempt.table, definition, originals)
-        elements = effects.make_digests(lines)
-        attempt = replace(attempt, table_digest=digest, elements=elements)
-        return replace(progress, attempt=attempt, originals=originals)
-
-    def with_effect(self, progress: Progress, attempting: Progress) -> Progress:
-        """Return the progress with the originals of what a statement has changed.
-
-        ``attempting`` is the result of :meth:`with_attempt` for that statement.
-        """
-        attempt = attempting.attempt
-        elements = self._read_elements(attempt.table)
-        changed = effects.find_changed(attempt.elements, elements)
-        # An element that has changed before keeps its first original.
-        affected = {
-            element: original
-            for element, original in progress.originals.items()
-            if element in changed or element not in attempting.originals
-        }
-        originals = list({**progress.originals, **changed, **affected}.items())
-        progress = replace(progress, originals=dict(originals[-_MAX_ORIGINALS:]))
-        return self.without_reverted(progress, affected)
-
-    def without_reverted(self, progress: Progress, originals: Digests) -> Progress:
-        """Return the progress without those of these originals that are restored."""
-        reverted = self.find_reverted(originals)
-        kept = {
-            element: original
-            for element, original in progress.originals.items()
-            if element not in reverted
-        }
-        return replace(progress, originals=kept)
-
-    def find_reverted(self, originals: Digests) -> list[str]:
-        """Return the elements that are again as they were before the migration."""
-        digests: Digests = {}
-        for table in {effects.get_table(element) for element in originals}:
-            digests |= self._read_elements(self.backend.quote(table))
-        return [
-            element
-            for element, original in originals.items()
-            if digests.get(element, "") == original
-        ]
+        if self.is_trusted and self.subject.key is None:
+            self.is_trusted = stored["history"] == read_history(self.journal)
+        if self.is_trusted:
+            stored["place"] = Place(*stored["place"])
+            if stored["backfill"]:
+                stored["backfill"] = Place(*stored["backfill"])
+            self.progress = Progress(**stored)
 
     def _get_signed_value(self, stored: dict[str, Any]) -> str:
         # With the name, the signature is valid for no other migration or direction.
         return make_digest(self.entry.key.column, self.entry.owner, stored)
 
-    @property
-    def is_saved(self) -> bool:
-        """Whether the entry records ``progress``."""
-        stored = self.entry.definition
-        return stored == {**asdict(self.progress), "signature": stored.get("signature")}
-
-    def take_over(self) -> None:
-        """Discard the SQL of an entry without a valid signature, to sign it again."""
-        if not self.is_trusted:
-            progress = self.progress.with_current(ran=[], remaining=[])
-            self.progress = replace(progress, log=[])
-            self.is_trusted = True
-
     def save(self, progress: Progress) -> None:
-        """Record progress. An entry that isn't trusted gets no signature."""
+        """Record progress, and sign it."""
         stored = asdict(progress)
-        signature = _sign(self._get_signed_value(stored)) if self.is_trusted else ""
+        signature = _sign(self._get_signed_value(stored))
         self.entry = replace(self.entry, definition={**stored, "signature": signature})
         if self.entry.id is None:
             self.entry = self.journal.add_entry(self.entry)
@@ -390,6 +269,21 @@ def find_unfinished(journal: Journal) -> list[ResumePoint]:
         for entry in journal.get_entries()
         if entry.key.kind is Kind.UNFINISHED_STATEMENT
     ]
+
+
+def drops_data(statements: Sequence[str]) -> bool:
+    """Return whether statements drop a column or a table."""
+    return any(action.is_drop for action in find_ddl_actions(statements))
+
+
+def _drops_triggers(statements: Sequence[str]) -> bool:
+    return any(sql.startswith("DROP TRIGGER") for sql in statements)
+
+
+def make_digest(*values: object) -> str:
+    """Return a digest of values that JSON can store."""
+    text = json.dumps(values, sort_keys=True)
+    return sha256(text.encode()).hexdigest()[:_DIGEST_LENGTH]
 
 
 def read_history(journal: Journal) -> str:
@@ -420,17 +314,3 @@ def _is_signature(signature: object, value: str) -> bool:
         return signing.Signer(salt=_SALT).unsign(str(signature)) == value
     except (signing.BadSignature, ImproperlyConfigured):
         return False
-
-
-def _has_shape(value: Any, template: Any) -> bool:
-    """Return whether a stored value has the keys and the types of an empty one."""
-    if type(value) is not type(template):
-        return False
-    if isinstance(template, list):
-        return all(_has_shape(item, "") for item in value)
-    if template == {}:
-        return all(_has_shape(item, "") for item in value.values())
-    if isinstance(template, dict):
-        has_keys = value.keys() == template.keys()
-        return has_keys and all(_has_shape(value[key], template[key]) for key in value)
-    return isinstance(value, str) or bool(value >= 0)

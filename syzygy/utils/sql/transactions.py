@@ -80,10 +80,6 @@ _SETS_ISOLATION_LEVEL = (
     r"(?P<level>SERIALIZABLE|REPEATABLE READ|READ (UN)?COMMITTED)\b"
 )
 _DEFINES_ROUTINE = r"^CREATE\b[^(]*\b(TRIGGER|PROCEDURE|FUNCTION|EVENT)\b"
-# These ask about the previous statement, or apply to the next one.
-_CONCERNS_NEIGHBOR = (
-    r"\b(ROW_COUNT|FOUND_ROWS) ?\(|^GET (\w+ )?DIAGNOSTICS\b|^(SET TRANSACTION|USE)\b"
-)
 
 
 def get_control(sql: str, vendor: str, *, in_transaction: bool = False) -> Control:
@@ -161,9 +157,3 @@ def find_isolation_level(sql: SQL) -> str:
         return ""
     match = statements[0].search(_SETS_ISOLATION_LEVEL)
     return match["level"] if match else ""
-
-
-def has_adjacent_statements(sql: SQL) -> bool:
-    """Return whether another statement between those of a MySQL script would matter."""
-    statements = parse(sql, "mysql")
-    return any(statement.search(_CONCERNS_NEIGHBOR) for statement in statements)

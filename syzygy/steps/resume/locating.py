@@ -1,0 +1,174 @@
+"""Where an interrupted migration continues: on proof, or else where the user says."""
+
+from dataclasses import replace
+
+from django.core.management import CommandError
+
+from syzygy.steps.database import ResumeAt
+from syzygy.steps.resume import advice, definitions
+from syzygy.steps.resume.advice import Doubt
+from syzygy.steps.resume.outline import Outline, Recovery, get_recovery
+from syzygy.steps.resume.progress import Place, Progress, ResumePoint, make_digest
+from syzygy.utils.sql.text import matches
+
+
+def locate(
+    point: ResumePoint, outline: Outline, resume_at: ResumeAt | None
+) -> Progress:
+    """Return the progress from which an interrupted migration continues.
+
+    Raises ``CommandError`` if there is no proof, unless ``resume_at`` names a place.
+    """
+    if resume_at and resume_at.label == point.subject.label:
+        return _take_users_word(point, outline, resume_at)
+    if not point.is_trusted:
+        raise advice.refuse(point, outline, point.progress, Doubt.SIGNATURE)
+    progress = compare_with_catalog(point)
+    if progress is None:
+        # A script that was interrupted is the likely cause of the difference.
+        doubt = Doubt.CODE if point.progress.is_in_script else Doubt.TABLES
+        raise advice.refuse(point, outline, point.progress, doubt)
+    if progress.is_empty:
+        return Progress()
+    if _is_edited(progress, outline):
+        raise advice.refuse(point, outline, progress, Doubt.FILE)
+    if progress.statements and not progress.remaining:
+        progress = progress.after_part()
+    if _may_be_stale(progress, outline):
+        raise advice.refuse(point, outline, progress, Doubt.CODE)
+    if progress.backfill:
+        return outline.move(replace(progress, backfill=None), progress.backfill)
+    return _before_filling_nulls(progress)
+
+
+def compare_with_catalog(point: ResumePoint) -> Progress | None:
+    """Return the progress that the tables prove, or ``None`` if they prove none."""
+    if not point.is_trusted:
+        return None
+    progress = point.progress
+    actual = _read_digests(point)
+    if actual == progress.tables and progress.has_begun_part:
+        return replace(progress, lines=None)
+    if actual == progress.tables | progress.before_part:
+        return progress.at_start_of_part()
+    if explained := _explain_by_statement(point, actual):
+        return explained
+    has_run_code = progress.has_run_code or progress.is_in_script
+    if actual == progress.before_part | progress.before_migration and not has_run_code:
+        # The whole migration was reverted by hand.
+        return Progress()
+    return None
+
+
+def _read_digests(point: ResumePoint) -> dict[str, str]:
+    """Return the current digest of each table that a migration has altered."""
+    return {
+        table: make_digest(definitions.read_lines(point.backend, table))
+        for table in point.progress.tables
+    }
+
+
+def _explain_by_statement(
+    point: ResumePoint, actual: dict[str, str]
+) -> Progress | None:
+    """Return the progress if the statement that was under way explains the tables."""
+    progress = point.progress
+    if progress.lines is None:
+        return None
+    sql = progress.remaining[0]
+    after = {
+        table: definitions.read_lines(point.backend, table)
+        for table in definitions.find_altered_tables(sql)
+    }
+    finished = progress.after_statement(progress.lines, after)
+    if finished.tables != actual or not definitions.explains(
+        sql, progress.lines, after
+    ):
+        return None
+    if definitions.is_idempotent(sql):
+        return replace(finished, done=progress.done)
+    for table, lines in after.items():
+        for line in set(lines) - set(progress.lines):
+            # An earlier statement may have been reverted by hand. But an AlterField
+            # itself adds the foreign keys again that it has dropped.
+            is_back = make_digest(table, line) in progress.removed
+            if is_back and not definitions.is_foreign_key(line):
+                return None
+    return finished
+
+
+def _is_edited(progress: Progress, outline: Outline) -> bool:
+    """Return whether the file no longer has the operations that have had an effect."""
+    if progress.has_begun_operation and not outline.has_current_operation(progress):
+        return True
+    return not outline.has_finished_operations(progress)
+
+
+def _may_be_stale(progress: Progress, outline: Outline) -> bool:
+    """Return whether code has run, and an operation remains or was removed since.
+
+    No catalog shows whether the code has to run again. A skipped copy loses what
+    clients have written meanwhile, and a repeated "n = n * 10" corrupts the rows.
+    """
+    if progress.is_in_script or (progress.backfill and progress.statements):
+        return True
+    count = max(progress.operation_count, len(outline.operations))
+    return progress.has_run_code and progress.place.position < count
+
+
+def _before_filling_nulls(progress: Progress) -> Progress:
+    """Repeat the UPDATE that precedes NOT NULL, for the NULLs written meanwhile."""
+    if not progress.done:
+        return progress
+    if matches(progress.statements[progress.done - 1], r"^UPDATE .* IS NULL$", "mysql"):
+        return replace(progress, done=progress.done - 1)
+    return progress
+
+
+def _take_users_word(
+    point: ResumePoint, outline: Outline, resume_at: ResumeAt
+) -> Progress:
+    """Return the progress at a place, with the tables and the file as they are now."""
+    progress = point.progress
+    position = resume_at.operation - 1
+    if resume_at.place not in advice.list_places(outline, progress):
+        raise advice.refuse_place(point, outline, resume_at)
+    if resume_at.statement is None and _is_half_done(point):
+        raise CommandError(advice.describe_half_done(point, outline))
+    if resume_at.place == "1":
+        return Progress()
+    recoveries = {
+        get_recovery(operation, is_backward=outline.is_backward)
+        for operation in outline.operations[:position]
+    }
+    # If the migration stops again, its code has gone stale again.
+    has_run_code = bool(recoveries & {Recovery.ASK, Recovery.REPEAT})
+    progress = replace(
+        progress,
+        lines=None,
+        is_in_script=False,
+        tables=_read_digests(point),
+        has_effect=True,
+        has_run_code=has_run_code or not point.is_trusted,
+        backfill=None,
+    )
+    if resume_at.statement is not None:
+        progress = replace(progress, done=resume_at.statement - 1)
+        return outline.move(progress, progress.place)
+    before_migration = progress.before_part | progress.before_migration
+    progress = replace(progress, before_part={}, before_migration=before_migration)
+    return outline.move(progress.at_start_of_part(), Place(position))
+
+
+def _is_half_done(point: ResumePoint) -> bool:
+    """Return whether an operation of Django's was neither completed nor reverted."""
+    progress = compare_with_catalog(point)
+    if progress is None:
+        # Django adds only the foreign keys again that it finds, so this one is lost.
+        return any(
+            definitions.is_foreign_key_missing(point.backend, sql)
+            for sql in point.progress.remaining
+        )
+    if progress.statements and not progress.remaining:
+        progress = progress.after_part()
+    return bool(progress.remaining or progress.place.part)
