@@ -38,9 +38,7 @@ def read_name(text: str) -> str:
 
 def read_place(text: str) -> ResumeAt:
     """Return where a migration is to continue. This is the ``type`` of an option."""
-    match = re.fullmatch(
-        r"(?P<label>.+):(?P<operation>\d+)(\.(?P<statement>\d+))?", text
-    )
+    match = _PLACE.fullmatch(text)
     if match is None:
         raise ArgumentTypeError(f"{text} isn't a place such as shop.0002_order:3.")
     statement = int(match["statement"]) if match["statement"] else None

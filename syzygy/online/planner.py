@@ -12,10 +12,12 @@ The names of tables and columns are quoted here, as they come from Django's stat
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias
 
+from django.core.management import CommandError
 from django.db import DatabaseError, DataError, ProgrammingError
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
@@ -136,6 +138,25 @@ class OnlinePlanner:
         yield from self.prebuilt.drop_after_failure(error)
 
     # The statements that the migration itself still runs.
+
+    @contextmanager
+    def taking_over(self, *, is_backward: bool) -> Iterator[None]:
+        """Let the migration in the block take over the objects that were prebuilt.
+
+        Raises ``CommandError`` if an index or a constraint is missing. Django's
+        statement would build it again, under a long lock that the plan doesn't have.
+        """
+        if build := self.builder.find_lost_build():
+            kind = "index" if build.is_index else "constraint"
+            outcome = "reverted" if is_backward else "applied"
+            raise CommandError(
+                f"The {kind} {build.name} on {build.table} was prebuilt as "
+                f"{build.temporary_name}, but is now missing or invalid. Another "
+                f"client may have dropped it. The migration wasn't {outcome}.\n"
+                f"Run migrate again to rebuild the {kind} online."
+            )
+        yield
+        self.prebuilt.forget_taken_over()
 
     def get_replacements(self) -> dict[str, _Confirm]:
         """Return the ``replacements`` for the migration's schema editor."""

@@ -1,5 +1,8 @@
 """The steps that apply migrations, each fitted to the transitional schema."""
 
+from collections.abc import Generator
+from dataclasses import replace
+
 from django.db.migrations import AddField, Migration
 from django.db.migrations.state import ProjectState
 
@@ -17,7 +20,7 @@ from syzygy.journal.records import Entry
 from syzygy.online import prebuilt
 from syzygy.operations import find_conversions
 from syzygy.planning import temporary
-from syzygy.planning.alteration import Alteration
+from syzygy.planning.alteration import AlterationPlanner
 from syzygy.planning.conversions import Synchronizer
 from syzygy.planning.migration_steps import make_alteration, make_fake_step
 from syzygy.planning.request import Faking
@@ -25,12 +28,13 @@ from syzygy.planning.selection import Selection
 from syzygy.stages.description import Description, describe, describe_parts
 from syzygy.stages.fields import find_field
 from syzygy.stages.split import get_graph_key, get_key
+from syzygy.steps.alteration import Alteration
 from syzygy.steps.concerned_tables import may_concern_large_table
 from syzygy.steps.database import Database
 from syzygy.steps.resume.interrupted import find_point
 from syzygy.steps.resume.progress import Subject
-from syzygy.steps.step import Steps, StepsToState
-from syzygy.utils.states import copy_models
+from syzygy.steps.step import Begin, JournalUpdate, Step, Steps, StepsToState
+from syzygy.utils.states import advance, copy_models
 
 
 class Applier:
@@ -87,12 +91,12 @@ class Applier:
             self.database, self.history, migration, state, is_backward=False
         )
         if self.database.is_in_use:
-            yield from self._adapt(alteration)
+            alteration = yield from self._adapt(alteration)
         if is_soft_applied:
             yield from self._fake(migration)
+            state = alteration.resulting_state
         else:
-            yield from alteration.steps()
-        state = alteration.get_resulting_state()
+            state = yield from AlterationPlanner(self.database, alteration).steps()
         self._note_applied(migration)
         if self.database.is_in_use:
             migration.mutate_state(self._declared, preserve=False)
@@ -114,11 +118,10 @@ class Applier:
         yield from prebuilt.forget_taken_over_columns(self.database, is_taken_over)
         yield make_fake_step(self.history, migration, is_backward=False)
 
-    def _adapt(self, alteration: Alteration) -> Steps:
-        """Fit the migration of an alteration to the database, before it is applied.
-
-        This modifies the alteration, and yields the steps that have to precede it.
-        """
+    def _adapt(
+        self, alteration: Alteration
+    ) -> Generator[Step | JournalUpdate | Begin, None, Alteration]:
+        """Yield the steps that precede an alteration, and return one that fits them."""
         original = alteration.migration
         historical = self._give_historical_models(original, alteration.state)
         pending = self.loader.get_unapplied()
@@ -131,29 +134,32 @@ class Applier:
         )
         adapter = Adapter(context, is_backward=False)
         adapted = adapter.adapt(historical)
-        alteration.migration = adapted
-        alteration.part_counts = adapter.part_counts
-        alteration.destructive_operations = adapter.destructive_operations
 
-        if self.stage is Stage.PRE_DEPLOY:
-            alteration.state = yield from self._set_early_defaults(
-                adapted, alteration.state
-            )
         state = alteration.state
+        if self.stage is Stage.PRE_DEPLOY:
+            state = yield from self._set_early_defaults(adapted, state)
 
         changes = find_temporary_changes(self._declared, state)
         before = select_staying(changes, original)
         after = with_origins(
             before, adapter.changes, original, self._declared, is_backward=False
         )
-        alteration.before = before
-        alteration.after = after
-        new_keys = after.keys() - before.keys()
-        if new_keys:
+        resulting_state = None
+        if after.keys() - before.keys():
             # A router may exclude the models of the new changes from this database.
-            resulting_state = alteration.get_resulting_state()
-            alteration.after = select_local(self.connection, after, resulting_state)
+            resulting_state = advance(state, adapted)
+            after = select_local(self.connection, after, resulting_state)
         yield from self.synchronizer.verify(adapted, state)
+        return replace(
+            alteration,
+            migration=adapted,
+            state=state,
+            before=before,
+            after=after,
+            destructive_operations=adapter.destructive_operations,
+            part_counts=adapter.part_counts,
+            known_result=resulting_state,
+        )
 
     def _give_historical_models(
         self, migration: Migration, state: ProjectState

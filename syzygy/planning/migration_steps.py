@@ -8,9 +8,9 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.journal.loader import History
 from syzygy.journal.lock import claim
-from syzygy.planning.alteration import Alteration
 from syzygy.stages.ordering import overtakes_dropped_column
 from syzygy.stages.split import get_graph_key, get_key
+from syzygy.steps.alteration import Alteration
 from syzygy.steps.database import Database
 from syzygy.steps.resume.interrupted import find_point
 from syzygy.steps.resume.progress import Subject
@@ -44,7 +44,6 @@ def make_alteration(
         loader.graph, get_graph_key(migration), loader.applied_migrations
     )
     return Alteration(
-        database=database,
         description=description,
         migration=migration,
         state=state,

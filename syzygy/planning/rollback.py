@@ -30,6 +30,7 @@ from syzygy.journal.loader import History
 from syzygy.journal.records import Entry, Kind
 from syzygy.operations import find_conversions
 from syzygy.planning import temporary
+from syzygy.planning.alteration import AlterationPlanner
 from syzygy.planning.conversions import Synchronizer
 from syzygy.planning.migration_steps import make_alteration, make_fake_step
 from syzygy.planning.selection import Selection
@@ -178,7 +179,7 @@ class Reverter:
             after=after,
             destructive_operations=adapter.destructive_operations,
         )
-        yield from alteration.steps()
+        yield from AlterationPlanner(database, alteration).steps()
         reverted = database.read_schema(state)
         yield JournalUpdate(reverted.settle_journal)
 

@@ -26,7 +26,7 @@ from syzygy.changes.elements import (
 from syzygy.changes.schema import AppOperation, TransitionalSchema
 from syzygy.changes.translation import TemporaryChanges, find_temporary_changes
 from syzygy.journal.records import Kind
-from syzygy.planning.alteration import Alteration
+from syzygy.planning.alteration import AlterationPlanner
 from syzygy.planning.default_drops import drop_defaults
 from syzygy.rows import backfills
 from syzygy.rows.defaults import get_purpose
@@ -36,6 +36,7 @@ from syzygy.stages.field_copies import with_options
 from syzygy.stages.fields import find_field
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_key
+from syzygy.steps.alteration import Alteration
 from syzygy.steps.database import Database
 from syzygy.steps.step import (
     Begin,
@@ -122,8 +123,7 @@ def alter(
     new_state = advance(schema.state, migration)
     after = find_temporary_changes(schema.models, new_state)
     description = _describe(before, after) or operation.describe()
-    yield from Alteration(
-        database=database,
+    alteration = Alteration(
         description=description,
         migration=migration,
         state=schema.state,
@@ -132,7 +132,8 @@ def alter(
         after=after,
         only_ends_changes=only_ends_changes,
         known_result=new_state,
-    ).steps()
+    )
+    yield from AlterationPlanner(database, alteration).steps()
     schema.state = new_state
 
 

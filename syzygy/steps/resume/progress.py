@@ -264,9 +264,14 @@ def find_unfinished(journal: Journal) -> list[ResumePoint]:
     """Return the resume point of each step that was interrupted."""
     if not get_backend(journal.connection).resumes_operations:
         return []
+    return select_unfinished(journal, journal.get_entries())
+
+
+def select_unfinished(journal: Journal, entries: Sequence[Entry]) -> list[ResumePoint]:
+    """Return the resume points among some entries of the journal."""
     return [
         ResumePoint(journal, entry)
-        for entry in journal.get_entries()
+        for entry in entries
         if entry.key.kind is Kind.UNFINISHED_STATEMENT
     ]
 

@@ -7,58 +7,54 @@ from functools import partial
 from django.db.migrations import Migration, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation
 
-from syzygy.stages.graph import MigrationKey
+from syzygy.journal.records import Entry
+from syzygy.steps.alteration import Alteration
 from syzygy.steps.collecting import CollectedSQL
 from syzygy.steps.database import Database
 from syzygy.steps.resume import interrupted
 from syzygy.steps.resume.locating import locate
 from syzygy.steps.resume.outline import Outline
-from syzygy.steps.resume.progress import Place, ResumePoint, Subject, find_unfinished
+from syzygy.steps.resume.progress import Place, ResumePoint, Subject, select_unfinished
 from syzygy.steps.resume.tracking import Tracker
-from syzygy.steps.step import JournalUpdate, MigrationRun, Steps
+from syzygy.steps.step import JournalUpdate, Steps
 from syzygy.utils.output import say
 
 
 class Resumption:
     """Makes the step of a migration, or of a temporary change, resumable.
 
-    ``adapted`` has the operations that run, and ``part_counts`` is as in
-    :class:`Outline`. On a server that can roll back DDL, the methods do nothing.
+    On a server that can roll back DDL, the methods do nothing.
     """
 
-    def __init__(
-        self,
-        database: Database,
-        migration_run: MigrationRun | None,
-        owner: MigrationKey | None,
-        adapted: Migration,
-        part_counts: Sequence[int] | None,
-    ) -> None:
+    def __init__(self, database: Database, alteration: Alteration) -> None:
         self.database = database
-        self.adapted = adapted
-        subject = Subject.of(migration_run)
-        written = migration_run.migration if migration_run else adapted
+        self.adapted = alteration.migration
+        subject = Subject.of(alteration.migration_run)
         self.outline = Outline(
-            written.operations, part_counts, is_backward=subject.is_backward
+            alteration.written_migration.operations,
+            alteration.part_counts,
+            is_backward=subject.is_backward,
         )
-        self.point = ResumePoint.new(database.journal, subject, owner)
+        self.point = ResumePoint.new(database.journal, subject, alteration.owner)
         # A transaction of the caller protects a migration that only changes rows.
-        has_ddl = any(operation.reduces_to_sql for operation in adapted.operations)
+        has_ddl = any(operation.reduces_to_sql for operation in self.adapted.operations)
         is_protected = database.connection.in_atomic_block and not has_ddl
         self._is_needed = database.backend.resumes_operations and not is_protected
 
-    def steps(self, collect: Callable[[Migration], CollectedSQL]) -> Steps:
+    def steps(
+        self, entries: Sequence[Entry], collect: Callable[[Migration], CollectedSQL]
+    ) -> Steps:
         """Find where the migration continues, and complete an operation that has begun.
 
-        ``collect`` returns the SQL of a variant of the adapted migration. Raises
-        ``CommandError`` if there is no proof of where it continues, or if it alters a
-        table of another migration that was interrupted.
+        ``entries`` are those of the journal, and ``collect`` returns the SQL of a
+        variant of the adapted migration. Raises ``CommandError`` if there is no proof
+        of where it continues, or if it alters a table of another interrupted migration.
         """
         if not self._is_needed:
             return
         database = self.database
         others = []
-        for point in find_unfinished(database.journal):
+        for point in select_unfinished(database.journal, entries):
             if point.subject == self.point.subject:
                 self.point = point
             else:
