@@ -2,7 +2,7 @@
 
 Begin with ``step.py``. ``database.py`` describes the database that a step is for,
 ``concerned_tables.py`` tells whether a step may concern a large table,
-``alteration.py`` says what a migration is to do, ``collecting.py`` lets Django write its
-SQL, and ``running.py`` runs it. ``resume/`` continues an interrupted step on MySQL, and
-``project_code.py`` finds the Python code that a step mustn't run twice.
+``alteration.py`` says what a migration is to do, ``collecting.py`` lets Django write
+its SQL, and ``running.py`` runs it. ``resume/`` continues an interrupted step on MySQL,
+and ``project_code.py`` finds the Python code that a step mustn't run twice.
 """

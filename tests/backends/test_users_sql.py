@@ -339,7 +339,7 @@ def test_deadlock_in_an_own_transaction_is_not_retried(books: Books) -> None:
     add_each(books, ["START TRANSACTION", NOTE, ALTER, "COMMIT"])
     with before(ALTER, deadlock), pytest.raises(CommandError, match=r"(?i)deadlock"):
         migrate()
-    migrate()
+    migrate("--resume-at", "shop.0002_step:1")
     assert query("SELECT count(*) FROM notes") == [(1,)]
 
 
@@ -379,7 +379,9 @@ def test_own_transaction_is_not_resumed_in_the_middle(
     with pytest.raises(CommandError, match="cannot be null"):
         migrate()
     books.correct(*(m.RunSQL([sql]) for sql in (NOTE, opening, INSERT, closing)))
-    migrate()
+    with pytest.raises(CommandError, match=r"1 +done.*\n +2 +unknown.*\n +3 +unknown"):
+        migrate()
+    migrate("--resume-at", "shop.0002_step:2")
     assert column("title") == titles
     assert query("SELECT count(*) FROM notes") == [(1,)]
 
@@ -406,7 +408,7 @@ def test_cost_grows_with_the_length(books: Books, is_one_operation: bool) -> Non
         with recording(books) as sent:
             migrate()
         saves = [sql for sql in sent if sql.startswith("UPDATE `syzygy_temporary")]
-        assert len(saves) <= count + 2
+        assert len(saves) <= 2 * count
         assert not any("VALUES" in sql for sql in saves)
         sizes.append(max(map(len, saves)))
     assert sizes[1] < sizes[0] + 10

@@ -6,7 +6,7 @@ import secrets
 from typing import Any
 
 import pytest
-from django.db import migrations, models
+from django.db import migrations
 from django.db.migrations.loader import MigrationLoader
 
 from tests.support.books import (
@@ -14,11 +14,9 @@ from tests.support.books import (
     column,
     execute,
     migrate,
-    only_mysql,
     only_postgresql,
 )
 from tests.support.fields import char
-from tests.support.interference import before_statement
 
 
 @pytest.mark.parametrize(("is_unique", "distinct_tokens"), [(False, 1), (True, 3)])
@@ -50,26 +48,3 @@ def test_old_release_truncates_the_items_of_a_widened_array(books: Books) -> Non
     assert column("tags") == [["abcdefgh"]]
     book.save()
     assert column("tags") == [["abc"]]
-
-
-def press_ctrl_c() -> None:
-    raise KeyboardInterrupt
-
-
-@only_mysql
-def test_interrupted_migration_starts_over_without_its_entry(books: Books) -> None:
-    books.deploy("'a'")
-    unique = models.UniqueConstraint(fields=["title"], name="unique_title")
-    books.add(
-        migrations.AddConstraint("Book", unique),
-        migrations.AddField("Book", "note", char(null=True)),
-    )
-    with (
-        before_statement("ALTER TABLE .shop_book. ADD COLUMN", press_ctrl_c),
-        pytest.raises(KeyboardInterrupt),
-    ):
-        migrate()
-    execute("ALTER TABLE shop_book DROP INDEX unique_title")
-    execute("DELETE FROM syzygy_temporary_change WHERE kind = 'unfinished statement'")
-    migrate()
-    books.assert_same_as_django()

@@ -25,10 +25,12 @@ from django.db.models import (
 )
 from django.utils import timezone
 
+from tests.settings import VENDOR
 from tests.support.changes import BASE, Step, develop, part
 from tests.support.fields import brand, char, refer
 from tests.support.kills import run_killed
 from tests.support.project import Project
+from tests.support.resuming import Refusal
 from tests.support.rollout import migrate
 from tests.support.schema import snapshot
 
@@ -84,9 +86,6 @@ KINDS = [
     m.AddField("Product", "label", refer("shop.Label", null=True)),
     m.AddField("Product", "labels", ManyToManyField("shop.Label")),
     m.AddField("Product", "half", part()),
-    m.RunPython(add_row, m.RunPython.noop),
-    m.RunSQL("INSERT INTO shop_brand (name) VALUES ('by SQL')", m.RunSQL.noop),
-    m.RunSQL(["CREATE VIEW names AS SELECT 1", "DROP VIEW names"], m.RunSQL.noop),
     m.AlterField("Product", "brand", brand(default=1)),
     m.AlterField("Product", "size", IntegerField(default=3)),
     m.AlterUniqueTogether("Product", {("brand", "name")}),
@@ -107,6 +106,12 @@ KINDS = [
     m.RemoveField("Product", "similar"),
     m.DeleteModel("Note"),
 ]
+# On MySQL, only the user knows how far these have come. See tests/steps/test_kills.py.
+CODE = [
+    m.RunPython(add_row, m.RunPython.noop),
+    m.RunSQL("INSERT INTO shop_brand (name) VALUES ('by SQL')", m.RunSQL.noop),
+    m.RunSQL(["CREATE VIEW names AS SELECT 1", "DROP VIEW names"], m.RunSQL.noop),
+]
 # In one migration with those above, plain Django would make a foreign key twice, and
 # other names.
 RENAMES = [
@@ -123,7 +128,7 @@ OLD_KINDS = {"AlterIndexTogether"}  # Only files from before Django 5.1 have the
 
 
 def test_each_kind_of_operation_is_completed(project: Project, database: None) -> None:
-    kinds = {type(each).__name__ for each in [*KINDS, *RENAMES]}
+    kinds = {type(each).__name__ for each in [*KINDS, *CODE, *RENAMES]}
     assert kinds >= {*operations.__all__} - OLD_KINDS
     project.add("shop", "0001_initial", BEFORE)
     for alias in connections:
@@ -138,7 +143,8 @@ def test_each_kind_of_operation_is_completed(project: Project, database: None) -
         if django.VERSION >= (6, 1)
         else [e for e in KINDS if getattr(e, "name", "") != "labels"]
     )
-    project.add("shop", "0002_kinds", known)
+    code = [] if VENDOR == "mysql" else CODE
+    project.add("shop", "0002_kinds", [*known, *code])
     project.add("shop", "0003_renames", RENAMES)
     for target in ("0003_renames", "0001_initial"):
         run_killed(project, "shop", target)
@@ -165,6 +171,11 @@ def test_failed_statement_is_retried_although_the_table_has_changed(
     rows.all().delete()
     with connections["default"].cursor() as cursor:
         cursor.execute("ALTER TABLE shop_product ADD COLUMN more integer")
+    if VENDOR == "mysql" and kind is BigIntegerField:
+        with pytest.raises(CommandError) as caught:
+            migrate()
+        refusal = Refusal(str(caught.value))
+        migrate(*refusal.resume_at(refusal.next_place))
     migrate()
     rows.create(number=1)
     with pytest.raises(IntegrityError):

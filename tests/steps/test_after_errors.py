@@ -97,12 +97,26 @@ def test_rollback_does_not_complete_a_drop(books: Books, rollback: list[str]) ->
     migrate(PRE)
     with killed_before(DROP_N):
         migrate()
-    with pytest.raises(CommandError, match="doesn't complete that drop") as caught:
-        migrate(*rollback)
-    [way_out] = re.findall("DELETE FROM .*;", str(caught.value))
-    execute(way_out)
     migrate(*rollback)
     assert column("n") == [7]
+    assert schema() == schema("other")
+
+
+@only_mysql
+def test_rollback_turns_back_from_half_of_a_drop_when_that_is_reverted(
+    books: Books,
+) -> None:
+    books.deploy("'a', 1", sequel=refer("shop.Book", null=True, db_column="sequel"))
+    books.add(m.RemoveField("Book", "sequel"))
+    with killed_before("ALTER TABLE .shop_book. DROP COLUMN"):
+        migrate()
+    with pytest.raises(CommandError, match="The drop itself hasn't run") as caught:
+        migrate("--undo")
+    [name] = re.findall(r"-- ALTER TABLE .* DROP FOREIGN KEY (.*)", str(caught.value))
+    key = "FOREIGN KEY (sequel) REFERENCES shop_book (id)"
+    execute(f"ALTER TABLE shop_book ADD CONSTRAINT {name} {key}")
+    migrate("--undo")
+    assert column("sequel") == [1]
     assert schema() == schema("other")
 
 
@@ -124,13 +138,14 @@ def test_rollback_does_not_overlook_a_finished_drop(
         migrate()
     with pytest.raises(CommandError, match="doesn't complete that drop") as caught:
         migrate("shop", "0001")
-    assert "DELETE" not in str(caught.value)  # The column is gone.
+    assert "keep the data" not in str(caught.value)  # The column is gone.
 
 
 @only_mysql
 def test_deployment_does_not_overlook_an_interrupted_rollback(books: Books) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "n", IntegerField(null=True)))
+    field = IntegerField(null=True)
+    books.add(m.AddField("Book", "n", field), m.AddField("Book", "m", field))
     migrate()
     execute("UPDATE shop_book SET n = 7")
     with killed_before(DROP_N):
@@ -158,8 +173,8 @@ def test_newer_release_does_not_complete_a_drop_before_its_rollout(
 
 @only_mysql
 def test_old_release_does_not_complete_a_drop(books: Books) -> None:
-    books.deploy("'a', 7", n=IntegerField(null=True))
-    books.add(REMOVE_N)
+    books.deploy("'a', 7, 8", n=IntegerField(null=True), m=IntegerField(null=True))
+    books.add(m.RemoveField("Book", "m"), REMOVE_N)
     with killed_before(DROP_N):
         migrate()
     books.project.path("shop", "0002_step").unlink()
@@ -183,7 +198,7 @@ def test_interrupted_conversion_is_completed_before_it_is_undone(
     execute("UPDATE shop_book SET cents = 900")
     with pytest.raises(CommandError, match="repeat the interrupted command") as caught:
         migrate(PRE, "--undo")
-    assert "DELETE" not in str(caught.value)  # The old column is stale.
+    assert "keep the data" not in str(caught.value)  # The old column is stale.
     migrate()
     migrate(PRE, "--undo")
     assert column("n") == [9]

@@ -1,4 +1,4 @@
-"""On MySQL, a migration fails halfway, and is corrected, or its entry is forged."""
+"""On MySQL, a migration stops halfway. It continues on proof, or where it is told."""
 
 from __future__ import annotations
 
@@ -17,32 +17,28 @@ from django.db.migrations.operations.base import Operation
 from django.db.models import (
     BigAutoField,
     CheckConstraint,
+    F,
     Index,
-    ManyToManyField,
     Q,
     UniqueConstraint,
     UUIDField,
 )
 
-from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
-from syzygy.journal.tables import Journal
-from syzygy.steps.database import Database
-from syzygy.steps.resume.interrupted import complete
-from syzygy.steps.resume.progress import find_unfinished
-from syzygy.steps.step import Step
+from syzygy.operations import Backfill
 from tests.support.books import (
     Books,
     applied,
     column,
     execute,
     migrate,
-    migrate_with_django,
     only_mysql,
     query,
+    rename_by_conversion,
 )
 from tests.support.fields import char, refer
-from tests.support.moments import before
+from tests.support.moments import before, client
 from tests.support.planned import read_plan
+from tests.support.resuming import Refusal
 from tests.support.schema import schema
 
 pytestmark = only_mysql
@@ -55,6 +51,9 @@ FAIL = "INSERT INTO missing VALUES (1)"
 FAILING = m.RunSQL(FAIL, m.RunSQL.noop)
 ADD_A = m.AddField("Book", "a", char(10, default="x"))
 ADD_B = m.AddField("Book", "b", char(10, null=True))
+UNIQUE = m.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u"))
+INDEX = m.AddIndex("Book", Index(fields=["title", "id"], name="i"))
+DUPLICATE = "INSERT INTO shop_book (id, title, sequel) VALUES (2, 'a', 1)"
 ADD_X = "ALTER TABLE shop_book ADD x integer"
 
 
@@ -94,18 +93,31 @@ def cancel_at(statement: str, *arguments: str) -> None:
         fail(*arguments)
 
 
-def refuse(*arguments: str) -> str:
-    """Return the message of a command that is refused before any change."""
+def interrupt_at(statement: str, *arguments: str, has_run: bool = False) -> None:
+    """Press Ctrl+C during a statement. As after a kill, nothing more is recorded."""
+
+    def interrupt(run: Any, sql: str, *rest: Any) -> Any:
+        if not re.match(statement, sql):
+            return run(sql, *rest)
+        if has_run:
+            run(sql, *rest)
+        raise KeyboardInterrupt
+
+    with connection.execute_wrapper(interrupt), pytest.raises(KeyboardInterrupt):
+        migrate(*arguments)
+
+
+def reject(*arguments: str) -> str:
+    """Return the message of a command that fails before any change."""
     state = schema(), column("title"), applied()
     message = fail(*arguments)
-    assert "can't be" in message or "forged" in message
     assert (schema(), column("title"), applied()) == state
     return message
 
 
-def run_printed_sql(message: str) -> None:
-    [statement] = re.findall(r"(?m)^\w.*;$", message)
-    execute(statement)
+def refuse(*arguments: str) -> Refusal:
+    """Return the refusal to resume a migration."""
+    return Refusal(reject(*arguments))
 
 
 def read_entry() -> Any:
@@ -139,38 +151,121 @@ def add_earlier_migration(books: Books) -> None:
     )
 
 
+def fail_on_duplicate(books: Books, *operations: Operation, **attributes: Any) -> None:
+    """Run operations and a unique constraint, which fails. Then correct the rows."""
+    books.add(*operations, UNIQUE, **attributes)
+    execute(DUPLICATE)
+    assert "Duplicate" in fail()
+    execute("DELETE FROM shop_book WHERE id = 2")
+
+
 def assert_finished(books: Books) -> None:
     books.assert_same_as_django()
     assert not query(f"SELECT kind FROM {ENTRIES}")
 
 
-# Corrections.
+# What continues by itself.
 
 
-@pytest.mark.parametrize(
-    "corrected",
-    [
-        [ADD_A, m.RunSQL(UPDATE)],
-        [ADD_A, m.RunSQL(UPDATE), m.RunSQL(ADD_X), ADD_B],
-        [ADD_A, m.RunSQL(f"{UPDATE}; -- Once.\n{ADD_X}"), ADD_B],
-        [
-            m.AddField("Book", "a", char(10, default="x", help_text="New.")),
-            m.RunSQL(UPDATE, "DO 1"),
-        ],
-    ],
-    ids=["removed", "inserted", "appended", "without-sql"],
-)
+def test_corrected_rows(books: Books) -> None:
+    fail_on_duplicate(books, ADD_A, INDEX)
+    planned = [sql for step in read_plan() for sql in step["sql"]]
+    assert planned == ["ALTER TABLE `shop_book` ADD CONSTRAINT `u` UNIQUE (`title`)"]
+    assert "continues at operation 3." in migrate()
+    assert_finished(books)
+
+
+@pytest.mark.parametrize("corrected", [[], [ADD_B, UNIQUE], [m.RunSQL(UPDATE)]])
 def test_correction_of_what_has_not_run(books: Books, corrected: list[Any]) -> None:
-    books.add(
-        ADD_A, m.RunSQL(UPDATE), FAILING, m.AddField("Book", "c", char(default=""))
-    )
+    books.add(ADD_A, FAILING, m.AddField("Book", "c", char(default="")))
     fail(PRE)
-    books.correct(*corrected)
-    planned = [sql for step in read_plan(PRE) for sql in step["sql"]]
-    assert not any("concat" in sql or "`a`" in sql for sql in planned)
+    books.correct(ADD_A, *corrected, stage="pre_deploy")
     migrate(PRE)
     migrate()
     assert_finished(books)
+
+
+def test_lock_timeout(books: Books, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("syzygy.backends.timeouts.GIVE_UP_AFTER", 0)
+    books.add(create_link(200, "url"), ADD_B)
+    with client("BEGIN", "SELECT title FROM shop_book"):
+        assert "Gave up waiting" in fail()
+    migrate()
+    assert_finished(books)
+
+
+def test_migration_that_was_reverted_by_hand_starts_again(books: Books) -> None:
+    fail_on_duplicate(books, ADD_B, INDEX, create_link(200, "url"))
+    execute("ALTER TABLE shop_book DROP b, DROP INDEX i; DROP TABLE shop_link")
+    books.correct(ADD_A, UNIQUE)
+    assert "continues at operation 1." in migrate()
+    assert_finished(books)
+
+
+def test_other_tables_may_change(books: Books) -> None:
+    fail_on_duplicate(books, create_link(200, "url"))
+    execute(ADD_X)
+    migrate()
+    assert applied() == ["0001", "0002"]
+
+
+def test_nulls_that_were_written_meanwhile_are_filled(books: Books) -> None:
+    books.add(ADD_B)
+    books.add(m.AlterField("Book", "b", char(10, default="x")))
+    cancel_at("ALTER TABLE .shop_book. MODIFY")
+    execute("UPDATE shop_book SET b = NULL")
+    migrate()
+    assert_finished(books)
+
+
+def test_migration_may_revert_its_own_changes(books: Books) -> None:
+    renames = [m.AlterModelTable("Book", "other"), m.AlterModelTable("Book", None)]
+    fail_on_duplicate(books, INDEX, m.RemoveIndex("Book", "i"), *renames)
+    assert "continues at operation 5." in migrate()
+    assert_finished(books)
+
+
+def test_fake_deletes_the_entry(books: Books) -> None:
+    fail_on_duplicate(books, m.RunSQL(UPDATE.replace("'+'", "''")))
+    execute("ALTER TABLE shop_book ADD CONSTRAINT u UNIQUE (title)")
+    migrate("--fake")
+    assert_finished(books)
+
+
+def test_fake_initial_does_not_skip_half_of_a_migration(books: Books) -> None:
+    books.add(create_link(200, "url"), initial=True)
+    cancel_at("CREATE INDEX")
+    migrate("--fake-initial")
+    assert_finished(books)
+
+
+def test_stored_statement_takes_no_long_lock(books: Books, settings: Any) -> None:
+    books.add(allow_null())
+    cancel_at("ALTER TABLE .shop_book. ADD CONSTRAINT")
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 1
+    assert "--allow-long-locks" in reject()
+    migrate("--allow-long-locks")
+    assert_finished(books)
+
+
+def test_another_process_recognizes_the_operations(books: Books) -> None:
+    known = CheckConstraint(condition=Q(title__in={"a", "b", "c"}), name="known")
+    books.add(
+        m.AddField("Book", "token", UUIDField(default=uuid.uuid4, null=True)),
+        m.AddConstraint("Book", known),
+        m.AlterUniqueTogether("Book", {("title", "id"), ("token", "id")}),
+        m.RunPython(m.RunPython.noop),
+        FAILING,
+        stage="pre_deploy",
+    )
+    assert books.project.run("migrate", PYTHONHASHSEED="1").returncode == 1
+    execute("CREATE TABLE missing (n integer)")
+    done = books.project.run("migrate", PYTHONHASHSEED="2")
+    assert done.returncode == 0, done.stderr
+
+
+# Edited files.
 
 
 @pytest.mark.parametrize(
@@ -179,21 +274,19 @@ def test_correction_of_what_has_not_run(books: Books, corrected: list[Any]) -> N
         [m.AddField("Book", "a", char(20, default="x")), ADD_B],
         [ADD_B, ADD_A],
         [ADD_B],
-        [],
         [m.RunSQL(UPDATE), ADD_A, ADD_B],
     ],
-    ids=["edited", "reordered", "removed", "empty", "inserted"],
+    ids=["edited", "reordered", "removed", "inserted"],
 )
 def test_edit_of_what_has_run_is_refused(books: Books, edited: list[Any]) -> None:
     books.add(ADD_A, ADD_B, FAILING)
     fail(PRE)
     books.correct(*edited)
     add_earlier_migration(books)
-    message = refuse(PRE)
-    assert "ADD COLUMN `a` varchar(10)" in message
-    assert "ADD COLUMN `b`" in message
+    refusal = refuse(PRE)
+    assert "was edited" in refusal.message
+    assert set(refusal.statuses.values()) == {"unknown"}
     execute("ALTER TABLE shop_book DROP a, DROP b")
-    run_printed_sql(message)
     migrate(PRE)
     migrate()
     assert_finished(books)
@@ -204,318 +297,376 @@ def test_restored_file_is_resumed(books: Books) -> None:
     books.add(ADD_A, FAILING)
     fail()
     books.correct(m.AddField("Book", "a", longer))
-    assert "restore that part of the file" in refuse()
+    assert "Restore that part of the file" in refuse().message
     books.correct(ADD_A, m.AlterField("Book", "a", longer))
-    migrate()
-    assert_finished(books)
-
-
-def test_correction_of_the_rest_of_an_operation(books: Books) -> None:
-    books.add(ADD_B, create_link(4000, "url"))
-    assert "too long" in fail()
-    assert "these statements of one of its operations remain" in fail()
-    books.correct(ADD_B, create_link(4000, "kind"))
     migrate()
     assert_finished(books)
 
 
 def test_half_of_an_edited_operation_is_reverted_by_hand(books: Books) -> None:
     books.add(ADD_B, create_link(4000, "url"))
-    fail()
+    assert "too long" in fail()
+    assert "first revert by hand what it has done" in fail()
     books.correct(ADD_B, create_link(200, "url"))
-    message = refuse()
-    assert "CREATE TABLE `shop_link`" in message
-    assert "revert by hand only the last 1 statement" in message
+    refusal = refuse()
+    assert "CREATE TABLE `shop_link`" in refusal.message
+    assert "has no place 2.2" in reject(*refusal.resume_at("2.2"))
     execute("DROP TABLE shop_link")
     migrate()
     assert_finished(books)
 
 
-def test_edited_operation_does_not_lose_its_foreign_key(books: Books) -> None:
-    books.add(allow_null())
-    cancel_at("ALTER TABLE .shop_book. MODIFY")
-    books.correct(allow_null(default=1))
-    assert "DROP FOREIGN KEY" in refuse()
-    books.correct(allow_null())
-    migrate()
-    assert_finished(books)
-
-
-@pytest.mark.parametrize("is_nested", [False, True])
-def test_correction_of_a_script(books: Books, is_nested: bool) -> None:
-    def script(*statements: str) -> Operation:
-        operation = m.RunSQL("; ".join(statements))
-        if is_nested:
-            return m.SeparateDatabaseAndState([ADD_B, operation], [ADD_B])
-        return operation
-
-    books.add(script(UPDATE, ADD_X, FAIL))
-    fail()
-    assert "UPDATE" not in json.dumps(read_entry())
-    for edited in (script(UPDATE, f"{ADD_X} DEFAULT 1", "DO 1"), script(UPDATE)):
-        books.correct(edited)
-        assert "the first 2 statements of the file's own SQL" in refuse()
-    books.correct(script(UPDATE, ADD_X, UPDATE))
-    migrate()
-    assert_finished(books)
-
-
-@pytest.mark.parametrize(
-    "edited", [[], [ADD_A], [m.RunSQL(ADD_X)]], ids=["removed", "replaced", "edited"]
-)
-def test_script_that_has_run_in_part_has_to_stay(
-    books: Books, edited: list[Any]
-) -> None:
-    books.add(ADD_B, m.RunSQL([UPDATE, FAIL]))
-    fail()
-    books.correct(ADD_B, *edited)
-    add_earlier_migration(books)
-    assert "the first 1 statement of the file's own SQL" in refuse()
-
-
 def test_operation_whose_first_part_has_run_is_not_edited(books: Books) -> None:
     # The column is added empty, and becomes unique in a later part.
-    books.add(m.AddField("Book", "token", UUIDField(default=uuid.uuid4, unique=True)))
+    token = m.AddField("Book", "token", UUIDField(default=uuid.uuid4, unique=True))
+    books.add(token)
     cancel_at("ALTER TABLE .shop_book. (?!ADD COLUMN)")
     books.correct(
         m.AddField("Book", "token", char(99, default=uuid.uuid4, unique=True))
     )
-    assert "restore that part of the file" in refuse()
-
-
-def test_statements_after_a_rename_are_not_written_again(books: Books) -> None:
-    books.add(ADD_B)
-    books.add(m.AlterField("Book", "b", char(20, null=True, db_column="c")))
-    cancel_at("ALTER TABLE .shop_book. MODIFY")
-    books.correct(m.AlterField("Book", "b", char(30, null=True, db_column="c")))
-    assert "restore that operation in the file" in refuse()
-
-
-def test_edited_operation_whose_sql_cannot_be_written_is_refused(books: Books) -> None:
-    books.add(create_link(200, "url"))
-    cancel_at("CREATE INDEX")
-    books.correct(create_link(200, "url", condition=Q(id="no number")))
-    assert "restore that operation in the file" in refuse()
-
-
-@pytest.mark.parametrize("statement", [UPDATE, ADD_X], ids=["rows", "table"])
-def test_statement_runs_once_if_the_command_is_killed_after_it(
-    books: Books, statement: str
-) -> None:
-    books.add(m.RunSQL([statement]))
-
-    def kill_afterwards(run: Any, sql: str, *args: Any) -> Any:
-        result = run(sql, *args)
-        if sql == statement:
-            raise SystemExit
-        return result
-
-    with connection.execute_wrapper(kill_afterwards), pytest.raises(SystemExit):
-        migrate()
-    connection.close()
-    migrate()
-    assert_finished(books)
-
-
-def test_stored_statement_takes_no_long_lock(books: Books, settings: Any) -> None:
-    books.add(allow_null())
-    cancel_at("ALTER TABLE .shop_book. ADD CONSTRAINT")
-    books.count_as_large()
-    settings.MIGRATION_LONG_LOCK_LIMIT = 1
-    database = Database(Journal(connection))
-    [point] = find_unfinished(database.journal)
-    step = next(complete(database, point))
-    assert isinstance(step, Step)
-    with pytest.raises(OperationalError, match="would block writes"):
-        step.run()
-    migrate("--allow-long-locks")
-    assert_finished(books)
-
-
-def test_prepared_statement_is_prepared_again(books: Books) -> None:
-    books.add(
-        m.RunSQL(f"{UPDATE}; SET @sql = '{ADD_X}'; PREPARE s FROM @sql; EXECUTE s")
-    )
-    cancel_at("EXECUTE")
-    connection.close()
-    migrate()
-    assert_finished(books)
-
-
-@pytest.mark.parametrize("is_one_operation", [True, False])
-def test_variables_are_set_again(books: Books, is_one_operation: bool) -> None:
-    head = f"SET @x = 7; SET @old = @@time_zone, time_zone = '+05:00'; {UPDATE};"
-    tail = (
-        "UPDATE shop_book SET title = concat(title, @x, hour(from_unixtime(0)));"
-        "SET time_zone = @old"
-    )
-
-    def divide(rest: str) -> list[Operation]:
-        if is_one_operation:
-            return [m.RunSQL(head + rest)]
-        return [m.RunSQL(head), m.RunSQL(rest)]
-
-    books.add(*divide(f"{FAIL}; {tail}"))
-    fail()
-    connection.close()
-    books.correct(*divide(tail))
-    migrate()
-    assert column("title") == ["a+75"]
-
-
-@pytest.mark.parametrize(
-    ("head", "value"),
-    [
-        ("SELECT max(id) INTO @x FROM shop_book", "@x"),
-        (f"SET @y = (SELECT max(id) FROM shop_book); SET @x = @y; {UPDATE}", "@x"),
-        ("INSERT INTO shop_book (title, sequel) VALUES ('b', 1)", "LAST_INSERT_ID()"),
-    ],
-)
-def test_value_of_the_lost_session_is_not_read(
-    books: Books, head: str, value: str
-) -> None:
-    tail = "UPDATE shop_book SET title = {} WHERE id = 1"
-    books.add(m.RunSQL(f"{head}; {FAIL}; {tail.format(value)}"))
-    fail()
-    connection.close()
-    books.correct(m.RunSQL(f"{head}; {tail.format(value)}"))
-    assert f"reads {value}, which was lost" in refuse()
-    books.correct(m.RunSQL(f"{head}; SET @x = 3; {tail.format('@x')}"))
-    migrate()
-    assert column("title")[0] == "3"
-
-
-@pytest.mark.parametrize(
-    ("operation", "reversal"),
-    [
-        (m.AddIndex("Book", Index(fields=["title"], name="i")), "DROP INDEX i"),
-        (m.AlterField("Book", "title", char(90)), "MODIFY title varchar(20) NOT NULL"),
-        (m.RunSQL(ADD_X), "DROP x"),
-    ],
-)
-def test_operation_that_was_reverted_by_hand_is_not_skipped(
-    books: Books, operation: Operation, reversal: str
-) -> None:
-    books.add(operation, FAILING)
-    fail()
-    fail()
-    execute(f"ALTER TABLE shop_book {reversal}")
-    books.correct(operation)
-    run_printed_sql(refuse())
-    migrate()
-    assert_finished(books)
-
-
-UNIQUE = m.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u"))
-DROP_UNIQUE = "ALTER TABLE shop_book DROP INDEX u"
-ADD_UNIQUE = "ALTER TABLE shop_book ADD CONSTRAINT u UNIQUE (title)"
-
-
-def update_rows(apps: Any, editor: Any) -> None:
-    execute("UPDATE shop_book SET title = 'b'", editor.connection.alias)
-
-
-def drop_unique(apps: Any, editor: Any) -> None:
-    execute(DROP_UNIQUE, editor.connection.alias)
-
-
-def interrupt_at(statement: str, *, has_run: bool = False) -> None:
-    """Press Ctrl+C during a statement. As after a kill, nothing more is recorded."""
-
-    def interrupt(run: Any, sql: str, *arguments: Any) -> Any:
-        if not re.match(statement, sql):
-            return run(sql, *arguments)
-        if has_run:
-            run(sql, *arguments)
-        raise KeyboardInterrupt
-
-    with connection.execute_wrapper(interrupt), pytest.raises(KeyboardInterrupt):
-        migrate()
-
-
-@pytest.mark.parametrize(
-    ("last", "statement", "has_run"),
-    [
-        (m.RunPython(update_rows), "UPDATE shop_book", False),
-        (m.RunSQL(ADD_X), ADD_X, False),
-        (m.AlterField("Book", "b", char(30, null=True)), ".* MODIFY .b.", False),
-        (m.AlterField("Book", "b", char(30, null=True)), ".* MODIFY .b.", True),
-    ],
-)
-def test_one_change_that_was_reverted_after_an_interruption_is_not_skipped(
-    books: Books, last: Operation, statement: str, has_run: bool
-) -> None:
-    books.add(UNIQUE, ADD_B, last, stage="pre_deploy")
-    interrupt_at(statement, has_run=has_run)
-    execute(DROP_UNIQUE)
-    # This command doesn't run the migration, and must keep the evidence.
-    migrate("shop", "0001")
-    assert "shop_book.UNIQUE KEY u\n" in refuse()
-    execute(ADD_UNIQUE)
-    migrate()
-    assert_finished(books)
-
-
-def test_statement_that_finished_after_an_interruption_is_not_skipped(
-    books: Books,
-) -> None:
-    books.add(UNIQUE, m.RunSQL(UPDATE), stage="pre_deploy")
-    interrupt_at(".* ADD CONSTRAINT .u.", has_run=True)
-    cancel_at("UPDATE shop_book")
-    execute(DROP_UNIQUE)
-    run_printed_sql(refuse())
-    migrate()
-    assert_finished(books)
-
-
-def test_repair_by_hand_is_not_taken_for_the_interrupted_statement(
-    books: Books,
-) -> None:
-    books.add(m.RunSQL(ADD_X), ADD_B, UNIQUE, stage="pre_deploy")
-    interrupt_at(".* ADD CONSTRAINT .u.")
-    execute("ALTER TABLE shop_book DROP x")
-    refuse()
-    # The columns now have another order.
-    execute(ADD_X)
-    migrate()
-    assert_finished(books)
-
-
-def test_other_changes_by_hand_are_accepted(books: Books) -> None:
-    execute("CREATE INDEX old ON shop_book (title)")
-    prequel = refer("shop.Book", null=True, db_column="prequel")
-    books.add(ADD_B, m.AddField("Book", "prequel", prequel), m.RunPython(update_rows))
-    interrupt_at("UPDATE shop_book")
-    # The new index replaces the implicit index of the foreign key.
-    execute("ALTER TABLE shop_book DROP INDEX old, MODIFY b text, ADD INDEX (prequel)")
-    execute("INSERT INTO shop_book (title, sequel) VALUES ('b', 1)")
-    migrate()
+    refusal = refuse()
+    books.correct(token)
+    assert "has run in part" in reject(*refusal.resume_at("2"))
+    migrate(*refusal.resume_at("1.1"))
     assert applied() == ["0001", "0002"]
 
 
+def test_edit_of_an_operation_with_a_lambda_is_noticed(books: Books) -> None:
+    books.add(m.AddField("Book", "a", char(10, default="x")), FAILING)
+    path = books.project.path("shop", "0002_step")
+    path.write_text(path.read_text().replace("default='x'", "default=lambda: 'x'"))
+    assert books.project.run("migrate").returncode == 1
+    path.write_text(path.read_text().replace("max_length=10", "max_length=200"))
+    assert "was edited" in books.project.run("migrate").stderr
+
+
+# Tables that were changed by hand.
+
+
 @pytest.mark.parametrize(
-    ("operations", "statement"),
+    ("change", "place"),
     [
-        ([m.RemoveConstraint("Book", "u")], ".* DROP INDEX"),
-        ([m.RunSQL("ALTER TABLE shop_book DROP title")], ".* DROP title"),
-        ([m.RunPython(drop_unique), ADD_B], ".* ADD COLUMN"),
-        ([m.RunSQL(f"PREPARE s FROM '{DROP_UNIQUE}'; EXECUTE s; {ADD_X}")], ADD_X),
-        ([m.RunSQL(f"CREATE TEMPORARY TABLE t (n integer); {ADD_X}")], ADD_X),
+        ("DROP INDEX i", "2"),
+        ("DROP INDEX i, MODIFY title varchar(20)", "1"),
+        ("ADD x integer", "3"),
+    ],
+    ids=["reverted", "inexact", "unrelated"],
+)
+def test_changed_table_is_refused(books: Books, change: str, place: str) -> None:
+    fail_on_duplicate(books, m.AlterField("Book", "title", char(90)), INDEX)
+    execute(f"ALTER TABLE shop_book {change}")
+    refusal = refuse()
+    assert "were changed since: shop_book." in refusal.message
+    assert refusal.statuses == {"1": "done", "2": "done", "3": "to do"}
+    assert f"continues at operation {place}." in migrate(*refusal.resume_at(place))
+    if place == "3":
+        execute("ALTER TABLE shop_book DROP x")
+    assert_finished(books)
+
+
+@pytest.mark.parametrize(
+    ("operations", "statement", "change"),
+    [
+        ([UNIQUE], ".* ADD CONSTRAINT", "ADD INDEX for_reports (title)"),
+        ([INDEX, ADD_B], ".* ADD COLUMN", "DROP INDEX i, ADD x integer"),
         (
-            [m.AlterModelTable("Book", "other"), m.AlterModelTable("Book", None)],
-            "RENAME TABLE .other.",
+            [ADD_B, INDEX, m.RemoveField("Book", "title")],
+            ".* DROP COLUMN",
+            "DROP INDEX i, ADD x integer",
+        ),
+        (
+            [
+                ADD_B,
+                m.AddIndex("Book", Index(fields=["b"], name="i")),
+                m.RemoveField("Book", "b"),
+            ],
+            ".* DROP COLUMN",
+            "DROP INDEX i, ADD INDEX i (b, id)",
+        ),
+        (
+            [
+                ADD_B,
+                INDEX,
+                m.RemoveIndex("Book", "i"),
+                m.AddIndex("Book", Index(fields=["b"], name="i")),
+            ],
+            r"CREATE INDEX .*\(.b.\)",
+            "ADD INDEX i (title, id)",
+        ),
+        (
+            [ADD_B, m.AlterField("Book", "b", char(10, null=True, db_default="x"))],
+            ".* ALTER COLUMN",
+            "MODIFY b varchar(5)",
         ),
     ],
-    ids=["operation", "column", "python", "prepared", "temporary", "renamed"],
+    ids=["other", "earlier", "before drop", "uses column", "is back", "other type"],
 )
-def test_migration_may_revert_its_own_changes(
-    books: Books, operations: list[Operation], statement: str
+def test_change_by_hand_is_not_taken_for_the_interrupted_statement(
+    books: Books, operations: list[Operation], statement: str, change: str
 ) -> None:
-    books.add(UNIQUE, *operations, stage="post_deploy")
-    interrupt_at(statement, has_run=True)
-    connection.close()
+    books.add(*operations, stage="post_deploy")
+    interrupt_at(statement)
+    execute(f"ALTER TABLE shop_book {change}")
+    refusal = refuse()
+    assert refusal.statuses[f"{len(operations)}.1"] == "unknown"
+
+
+def test_half_of_an_operation_is_not_left(books: Books) -> None:
+    books.add(allow_null(), ADD_B)
+    cancel_at("ALTER TABLE .shop_book. MODIFY")
+    for change in ("DO 1", ADD_X):
+        execute(change)
+        for place in "12":
+            message = reject("--resume-at", f"shop.0002_step:{place}")
+            assert "Operation 1 of shop.0002_step has run in part" in message
+    refusal = refuse()
+    assert refusal.statuses == {
+        "1": "partly done",
+        "1.1": "done",
+        "1.2": "to do",
+        "1.3": "to do",
+        "2": "to do",
+    }
+    migrate(*refusal.resume_at("1.2"))
+    execute("ALTER TABLE shop_book DROP x")
+    assert_finished(books)
+
+
+def test_operation_that_was_completed_by_hand_is_left(books: Books) -> None:
+    books.add(allow_null(), ADD_B)
+    cancel_at("ALTER TABLE .shop_book. MODIFY")
+    for statement in read_entry()["statements"][1:]:
+        execute(statement)
+    migrate(*refuse().resume_at("2"))
+    assert_finished(books)
+
+
+# The project's code.
+
+
+def copy_title(apps: Any, editor: Any) -> None:
+    execute("UPDATE shop_book SET b = title", editor.connection.alias)
+
+
+def append(apps: Any, editor: Any) -> None:
+    execute(UPDATE, editor.connection.alias)
+
+
+class Send(Operation):
+    """Sends statements through the editor."""
+
+    def __init__(self, statements: list[str]) -> None:
+        self.statements = statements
+
+    def state_forwards(self, *arguments: Any) -> None:
+        pass
+
+    def database_forwards(self, app_label: str, editor: Any, *states: Any) -> None:
+        for statement in self.statements:
+            editor.execute(statement)
+
+
+@pytest.mark.parametrize(
+    "copy", [m.RunPython(copy_title), m.RunSQL("UPDATE shop_book SET b = title")]
+)
+def test_copy_is_not_skipped(books: Books, copy: Operation) -> None:
+    books.add(ADD_B, copy, m.RemoveField("Book", "title"), stage="post_deploy")
+    cancel_at(".* DROP COLUMN")
+    books.execute_in_both("UPDATE shop_book SET title = 'meanwhile'")
+    refusal = refuse()
+    assert refusal.statuses == {"1": "done", "2": "done", "3": "to do"}
+    # The user's word holds for one command.
+    cancel_at(".* DROP COLUMN", *refusal.resume_at("3"))
+    migrate(*refuse().resume_at("2"))
+    assert column("b") == ["meanwhile"]
+    assert_finished(books)
+
+
+@pytest.mark.parametrize(
+    "code", [m.RunPython(append), m.RunSQL(UPDATE), Send([UPDATE])]
+)
+def test_code_is_not_repeated(books: Books, code: Operation) -> None:
+    fail_on_duplicate(books, code)
+    add_earlier_migration(books)
+    for arguments in ([], ["--plan"]):
+        refusal = refuse(*arguments)
+    migrate(*refusal.resume_at("2"))
+    assert_finished(books)
+
+
+def test_code_is_not_skipped_if_the_failed_operation_is_removed(books: Books) -> None:
+    fail_on_duplicate(books, m.RunSQL(UPDATE))
+    books.correct(m.RunSQL(UPDATE))
+    refusal = refuse()
+    assert "or 2 if none does" in refusal.message
+    migrate(*refusal.resume_at("2"))
+    assert_finished(books)
+
+
+@pytest.mark.parametrize("script", [m.RunSQL, Send])
+def test_half_of_a_script_is_not_resumed(books: Books, script: Any) -> None:
+    books.add(ADD_B, script([UPDATE, FAIL]), ADD_A)
+    fail()
+    refusal = refuse()
+    assert refusal.statuses == {"1": "done", "2": "unknown", "3": "to do"}
+    execute("UPDATE shop_book SET title = 'a'")
+    books.correct(ADD_B, script([UPDATE, ADD_X]), ADD_A)
+    migrate(*refusal.resume_at("2"))
+    assert_finished(books)
+
+
+def test_operations_in_an_own_transaction_are_unknown(books: Books) -> None:
+    locking = ["LOCK TABLES shop_book WRITE", UPDATE, FAIL, "UNLOCK TABLES"]
+    books.add(ADD_B, *map(m.RunSQL, locking))
+    fail()
+    assert list(refuse().statuses.values()) == ["done", *4 * ["unknown"]]
+
+
+def test_code_that_the_server_rejects_has_not_run(books: Books) -> None:
+    books.add(ADD_B, m.RunSQL([FAIL, UPDATE]))
+    fail()
+    books.correct(ADD_B, m.RunSQL([UPDATE]))
     migrate()
-    assert applied() == ["0001", "0002"]
+    assert_finished(books)
+
+
+COPY = Backfill("Book", "b", F("title"))
+
+
+@pytest.mark.parametrize("stop", [cancel_at, interrupt_at])
+def test_backfill_before_a_drop_runs_again(books: Books, stop: Any) -> None:
+    books.add(ADD_B, COPY, m.RemoveField("Book", "title"), atomic=False)
+    stop(".* DROP COLUMN")
+    books.execute_in_both(DUPLICATE)
+    migrate()
+    assert column("b") == ["a", "a"]
+
+
+def test_backfill_before_another_change_is_not_skipped(books: Books) -> None:
+    books.add(ADD_B, COPY, ADD_A, m.RemoveField("Book", "title"), atomic=False)
+    cancel_at(".* DROP COLUMN")
+    execute("INSERT INTO shop_book (title, sequel, a) VALUES ('new', 1, '')")
+    refusal = refuse()
+    execute("ALTER TABLE shop_book DROP a")
+    migrate(*refusal.resume_at("2"))
+    assert column("b") == ["a", "new"]
+
+
+def test_conversion_without_triggers_runs_again(books: Books) -> None:
+    books.add(*rename_by_conversion("title", "name", char()))
+    interrupt_at(".* DROP COLUMN")
+    books.execute_in_both("UPDATE shop_book SET title = 'meanwhile'")
+    migrate()
+    assert column("name") == ["meanwhile"]
+
+
+def test_reverting_is_resumed_in_its_own_order(books: Books) -> None:
+    books.add(ADD_A, m.RunSQL("DO 1", UPDATE), ADD_B)
+    migrate()
+    cancel_at(".* DROP COLUMN .a.", "shop", "0001")
+    refusal = refuse("shop", "0001")
+    assert "Reverting shop.0002_step was interrupted" in refusal.message
+    assert re.search(r"3 +to do +Add field a", refusal.message)
+    migrate("shop", "0001", *refusal.resume_at("3"))
+    assert (applied(), column("title")) == (["0001"], ["a+"])
+
+
+# The option.
+
+
+@pytest.mark.parametrize(
+    ("argument", "message"),
+    [
+        ("shop.0002_step:0", "has no place 0"),
+        ("shop.0002_step:5", "has no place 5"),
+        ("shop.0002_step:1.1", "has no place 1.1"),
+        ("shop.0002_step:PLACE", "isn't a place"),
+        ("shop.0002_step", "isn't a place"),
+        ("shop.0001_step:1", "--resume-at accepts: shop.0002_step"),
+    ],
+)
+def test_wrong_place_changes_nothing(books: Books, argument: str, message: str) -> None:
+    fail_on_duplicate(books, ADD_B, m.RunSQL(UPDATE))
+    entry = read_entry()
+    assert message in reject("--resume-at", argument)
+    assert read_entry() == entry
+
+
+def test_plan_begins_at_the_place(books: Books) -> None:
+    fail_on_duplicate(books, ADD_B, m.RunSQL(UPDATE))
+    entry = read_entry()
+    [step] = read_plan(*refuse().resume_at("2"))
+    assert step["sql"][0] == UPDATE
+    assert read_entry() == entry
+
+
+# Other commands.
+
+
+def test_containers_of_both_releases_start(books: Books) -> None:
+    books.add(ADD_B)
+    migrate(PRE)
+    fail_on_duplicate(books, INDEX, m.RunSQL(UPDATE), stage="post_deploy")
+    assert "Interrupted, and only partially applied" in migrate(PRE)
+    migrate(PRE, "--check")
+    path = books.project.path("shop", "0003_step")
+    text = path.read_text()
+    path.unlink()
+    assert "Interrupted, and only partially applied" in migrate()
+    path.write_text(text)
+    migrate(*refuse().resume_at("3"))
+    assert_finished(books)
+
+
+def test_new_data_migration_corrects_the_rows(books: Books) -> None:
+    books.add(ADD_B, UNIQUE)
+    books.execute_in_both(DUPLICATE)
+    fail()
+    books.project.add(
+        "shop",
+        "0001_other",
+        [m.RunSQL("DELETE FROM shop_book WHERE id = 2")],
+        dependencies=[("shop", "0001_step")],
+        run_before=[("shop", "0002_step")],
+    )
+    migrate()
+    assert_finished(books)
+
+
+@pytest.mark.parametrize(
+    "later",
+    [ADD_B, m.RemoveField("Book", "sequel")],
+    ids=["migration", "temporary change"],
+)
+def test_next_release_does_not_alter_the_table(books: Books, later: Operation) -> None:
+    fail_on_duplicate(books, m.AlterField("Book", "title", char(5)))
+    books.add(later)
+    message = reject(PRE)
+    assert "no other step may alter shop_book" in message
+    [arguments] = re.findall(r'the arguments "(.*?)"', message)
+    migrate(*arguments.split())
+    migrate(PRE)
+    migrate()
+    assert_finished(books)
+
+
+def test_temporary_default_is_not_dropped_meanwhile(books: Books) -> None:
+    books.add(ADD_A)
+    migrate(PRE)
+    fail_on_duplicate(books, INDEX)
+    assert "no other step may alter shop_book" in reject("shop", "0002")
+    migrate()
+    assert_finished(books)
+
+
+def test_migration_is_abandoned(books: Books) -> None:
+    fail_on_duplicate(books, ADD_B, m.RunSQL("DO 1"))
+    books.project.path("shop", "0002_step").unlink()
+    books.add(ADD_A)
+    [option] = re.findall(r"--resume-at \S+\d", reject())
+    execute("ALTER TABLE shop_book DROP b")
+    migrate(*option.split())
+    assert_finished(books)
 
 
 @pytest.mark.parametrize(
@@ -540,127 +691,42 @@ def test_pre_deploy_reverts_no_finished_operation(
     books.assert_same_as_django()
 
 
-def test_correction_while_reverting(books: Books) -> None:
-    books.add(m.RunSQL("DO 1", FAIL), m.RunSQL("DO 2", UPDATE), ADD_B)
-    migrate()
-    migrate_with_django()
-    fail("shop", "0001")
-    books.correct(m.RunSQL("DO 1", "DO 1"), m.RunSQL("DO 2", "DO 2"), ADD_B)
-    assert "Reverting shop.0002_step was interrupted" in refuse("shop", "0001")
-    books.correct(m.RunSQL("DO 1", "DO 1"), m.RunSQL("DO 2", UPDATE), ADD_B)
-    migrate("shop", "0001")
-    assert (applied(), column("title")) == (["0001"], ["a+"])
-
-
-def first_function(apps: Any, editor: Any) -> None:
-    execute(UPDATE, editor.connection.alias)
-
-
-def second_function(apps: Any, editor: Any) -> None:
-    pass
-
-
-def test_python_functions_are_told_apart(books: Books) -> None:
-    books.add(m.RunPython(first_function), FAILING)
-    fail()
-    books.correct(m.RunPython(second_function), m.RunPython(first_function))
-    refuse()
-    books.correct(m.RunPython(first_function), m.RunPython(second_function))
-    migrate()
-    assert_finished(books)
-
-
-class Fill(Operation):
-    """Alters a table through the editor, and then uses it through a cursor."""
-
-    def state_forwards(self, *arguments: Any) -> None:
-        pass
-
-    def database_forwards(self, app_label: str, editor: Any, *states: Any) -> None:
-        editor.execute(ADD_X)
-        execute("UPDATE shop_book SET x = 1", editor.connection.alias)
-        editor.execute("ALTER TABLE shop_book ADD y integer")
-
-
-def test_custom_operation_runs_as_written_and_is_resumed(books: Books) -> None:
-    books.add(Fill(), stage="pre_deploy")
-    cancel_at("ALTER TABLE shop_book ADD y")
-    migrate()
-    assert_finished(books)
-
-
-class Send(Operation):
-    """Sends statements through the editor."""
-
-    def __init__(self, statements: list[str]) -> None:
-        self.statements = statements
-
-    def state_forwards(self, *arguments: Any) -> None:
-        pass
-
-    def database_forwards(self, app_label: str, editor: Any, *states: Any) -> None:
-        for statement in self.statements:
-            editor.execute(statement)
-
-
-def test_statements_that_a_custom_operation_has_sent_have_to_stay(books: Books) -> None:
-    books.add(Send([UPDATE, ADD_X, FAIL]))
-    fail()
-    for edited in (["DO 1", UPDATE], [UPDATE, "DO 1", UPDATE], [UPDATE], []):
-        books.correct(Send(edited))
-        assert "the first 2 statements of the file's own SQL" in refuse()
-    books.correct(Send([UPDATE, ADD_X]))
-    migrate()
-    assert_finished(books)
-
-
-def test_another_process_recognizes_the_operations(books: Books) -> None:
-    books.add(
-        m.AddField("Book", "token", UUIDField(default=uuid.uuid4, null=True)),
-        m.AddConstraint(
-            "Book", CheckConstraint(condition=Q(sequel__in={1, 2}), name="known")
-        ),
-        m.AlterUniqueTogether("Book", {("title", "id"), ("token", "id")}),
-        m.RunPython(second_function),
-        m.RunSQL([("DO %s", [1]), FAIL]),
-        stage="pre_deploy",
-    )
-    assert books.project.run("migrate", PYTHONHASHSEED="1").returncode == 1
-    execute("CREATE TABLE missing (n integer)")
-    done = books.project.run("migrate", PYTHONHASHSEED="2")
-    assert done.returncode == 0, done.stderr
-
-
 # SECRET_KEY.
 
 
-@pytest.mark.parametrize("key", ["", "another key"])
-def test_most_migrations_are_resumed_without_the_key(
-    books: Books, settings: Any, key: str
-) -> None:
-    books.add(ADD_A, m.RunSQL(UPDATE), create_link(200, "url"))
-    cancel_at("CREATE INDEX")
-    settings.SECRET_KEY = key
-    books.add(allow_null())
-    migrate()
-    assert_finished(books)
-
-
 @pytest.mark.parametrize("is_temporary", [False, True])
-def test_stored_sql_needs_the_old_key(
+def test_entry_needs_the_old_key(
     books: Books, settings: Any, is_temporary: bool
 ) -> None:
     books.add(m.RemoveField("Book", "sequel") if is_temporary else allow_null())
     cancel_at("ALTER TABLE .shop_book. MODIFY", PRE)
     old_key = settings.SECRET_KEY
     settings.SECRET_KEY = "another key"
-    message = refuse(PRE)
-    assert "untrusted" in message
-    assert "SECRET_KEY_FALLBACKS" in message
+    assert "SECRET_KEY_FALLBACKS" in refuse(PRE).message
     settings.SECRET_KEY_FALLBACKS = [old_key]
     migrate(PRE)
     migrate()
     assert_finished(books)
+
+
+@pytest.mark.parametrize("key", ["", "another key"])
+def test_place_is_accepted_without_the_key(
+    books: Books, settings: Any, key: str
+) -> None:
+    fail_on_duplicate(books, ADD_B, INDEX)
+    settings.SECRET_KEY = key
+    refusal = refuse()
+    assert set(refusal.statuses.values()) == {"unknown"}
+    migrate(*refusal.resume_at("3"))
+    assert_finished(books)
+
+
+def test_changed_table_of_a_temporary_change_is_refused(books: Books) -> None:
+    books.add(m.RemoveField("Book", "sequel"))
+    cancel_at("ALTER TABLE .shop_book. MODIFY", PRE)
+    execute(ADD_X)
+    migrate(PRE, *refuse(PRE).resume_at("1.2"))
+    execute("INSERT INTO shop_book (title) VALUES ('new')")
 
 
 # Forged entries.
@@ -670,85 +736,41 @@ ATTACK = "DROP TABLE victim"
 
 @pytest.fixture
 def victim() -> Iterator[None]:
-    execute("CREATE TABLE victim (n integer)")
+    for alias in ("default", "other"):
+        execute("CREATE TABLE victim (n integer)", alias)
     yield
     execute(ATTACK)  # It fails if the attack has succeeded.
 
 
-def test_forged_statement_of_a_migration_does_not_run(
-    books: Books, victim: None
+@pytest.mark.parametrize("is_temporary", [False, True])
+def test_forged_statement_does_not_run(
+    books: Books, victim: None, is_temporary: bool
 ) -> None:
-    books.add(create_link(200, "url"))
-    cancel_at("CREATE INDEX")
-    entry = read_entry()
-    entry["current"]["remaining"] = [ATTACK]
-    entry["attempt"]["table"] = f"shop_book; {ATTACK}"
-    entry["attempt"]["table_digest"] = "x"
-    write_entry(entry)
-    # The first command doesn't run the migration, and mustn't sign the entry.
-    migrate("shop", "0001")
-    entry["attempt"]["table"] = ""
-    write_entry(entry)
-    migrate("shop", "0001")
-    migrate()
-    assert any("by_field" in line for line in schema())
-
-
-def test_entry_that_is_signed_again_shows_a_drop(books: Books) -> None:
-    """Django drops the join table, and then the table of the model."""
-    fields: list[Any] = [
-        ("id", BigAutoField(primary_key=True)),
-        ("books", ManyToManyField("shop.Book")),
-    ]
-    books.add(m.CreateModel("Shelf", fields))
-    migrate()
-    books.add(m.DeleteModel("Shelf"))
-    cancel_at("DROP TABLE `shop_shelf`")
-    entry = read_entry()
-    entry["current"]["drops"] = False
-    write_entry(entry)
-    cancel_at("DROP TABLE `shop_shelf`")
-    assert "was interrupted while it dropped a column or a table" in fail("--undo")
-    assert "shop_shelf" in connection.introspection.table_names()
-
-
-def test_forged_temporary_change_is_untrusted(books: Books, victim: None) -> None:
-    books.add(m.RemoveField("Book", "sequel"))
+    books.add(m.RemoveField("Book", "sequel") if is_temporary else allow_null())
     cancel_at("ALTER TABLE .shop_book. MODIFY", PRE)
     entry = read_entry()
-    entry["current"]["remaining"] = [f"DO 1;\n{ATTACK};"]
-    write_entry(entry)
-    message = refuse(PRE)
-    assert "untrusted" in message
-    run_printed_sql(message)
-    migrate(PRE)
-
-
-@pytest.mark.parametrize(
-    "change",
-    [{"position": 2}, {"position": -1}, {"log": "x"}, {"allow_long_locks": True}],
-    ids=str,
-)
-def test_forged_progress_is_refused(books: Books, change: dict[str, Any]) -> None:
-    books.add(ADD_B, m.RunSQL(ADD_X))
-    cancel_at(ADD_X)
-    write_entry(read_entry() | change)
-    message = refuse()
-    assert "untrusted" in message
-    execute("ALTER TABLE shop_book DROP b")
-    run_printed_sql(message)
+    write_entry(entry | {"statements": [ATTACK, ATTACK]})
+    refusal = refuse(PRE)
+    assert "untrusted" in refusal.message
+    assert ATTACK not in refusal.message
+    assert "has no place" in reject(PRE, *refusal.resume_at("1.2"))
+    for statement in entry["statements"][1:]:
+        execute(statement)
+    migrate(PRE, *refusal.resume_at("1"))
     migrate()
     assert_finished(books)
 
 
-def test_progress_that_is_damaged_during_the_command_is_refused(books: Books) -> None:
-    key = EntryKey(Kind.UNFINISHED_STATEMENT, "", "apply shop.0003_step")
-    entry = Entry(key, ("shop", "0003_step"), {"log": "x"}, EntryStatus.DONE)
-    books.add(ADD_B)
-    books.add(m.RunSQL(UPDATE))
-    with before("ALTER TABLE", lambda: Journal(connection).add_entry(entry)):
-        assert "damaged or forged" in fail()
-    assert column("title") == ["a"]
+@pytest.mark.parametrize("forged", [{}, {"place": "x"}, {"signature": 1}], ids=str)
+def test_forged_entry_lets_no_step_alter_a_table(
+    books: Books, forged: dict[str, Any]
+) -> None:
+    fail_on_duplicate(books, ADD_B, stage="post_deploy")
+    write_entry(forged)
+    migrate(PRE)
+    assert "doesn't complete that drop" in reject("shop", "0001")
+    books.add(create_link(200, "url"))
+    assert "no other step may alter shop_link" in reject(PRE)
 
 
 @pytest.mark.parametrize(
@@ -762,19 +784,6 @@ def test_signature_is_valid_only_for_its_migration(books: Books, name: str) -> N
     with suppress(CommandError):
         migrate("shop", "0001")
     assert not any("by_field" in line for line in schema())
-
-
-def test_entry_with_another_owner_is_not_signed_again_with_its_sql(
-    books: Books,
-) -> None:
-    """The file of the owner decides whether the statements may take a long lock."""
-    books.add(create_link(200, "url"))
-    cancel_at("CREATE INDEX")
-    execute(f"UPDATE {ENTRIES} SET migration = '0001_step' WHERE {UNFINISHED}")
-    [point] = find_unfinished(Journal(connection))
-    assert point.progress.current.remaining
-    point.take_over()
-    assert point.progress.current.remaining == []
 
 
 @pytest.mark.parametrize("is_reverted", [False, True])
@@ -798,4 +807,4 @@ def test_copy_of_an_old_temporary_change_runs_nothing(books: Books) -> None:
         migrate(PRE)
         migrate("--undo")
         execute(ADD_X)
-    assert "untrusted" in refuse(PRE)
+    assert "untrusted" in refuse(PRE).message

@@ -28,11 +28,8 @@ if TYPE_CHECKING:
 # once.
 TABLES = "ALTER", "COMMENT", "CREATE", "DROP", "RENAME"
 ROWS = "DELETE", "INSERT", "REPLACE", "UPDATE"
-# Numbers, temporary names, and what the journal notes about a statement on MySQL before
-# it is sent, which the next command writes again in another form.
-INCIDENTAL = re.compile(
-    r'_[0-9a-f]{12,}|\d|"(attempt|originals|tables)": \{[^}]*\}|"signature": "[^"]*"'
-)
+# Numbers, temporary names, and the digests and signatures in the journal on MySQL.
+INCIDENTAL = re.compile(r'[0-9a-f]{12,}|\d|"signature": "[^"]*"')
 
 
 @contextmanager

@@ -5,7 +5,7 @@ import pytest
 from syzygy.utils.sql.actions import find_altered_defaults, find_ddl_actions
 from syzygy.utils.sql.locks import Blocks, get_locking, locks_table
 from syzygy.utils.sql.text import SQL, find_table, parse
-from syzygy.utils.sql.transactions import get_control, has_adjacent_statements
+from syzygy.utils.sql.transactions import get_control
 
 # What is said about each statement: kind and table.
 CASES = {
@@ -203,19 +203,6 @@ def test_sql_that_leaves_a_transaction_or_a_lock_open(vendor: str, sql: str) -> 
 )
 def test_sql_that_may_commit_before_it_fails(sql: str) -> None:
     assert get_control(sql, "postgresql").commits_midway
-
-
-@pytest.mark.parametrize(
-    "sql",
-    [
-        "SELECT found_rows()",
-        "GET DIAGNOSTICS @a = NUMBER",
-        "SET TRANSACTION READ ONLY",
-        "USE other",
-    ],
-)
-def test_sql_that_another_statement_would_disturb(sql: str) -> None:
-    assert has_adjacent_statements(sql)
 
 
 @pytest.mark.parametrize(

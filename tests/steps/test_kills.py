@@ -1,0 +1,240 @@
+"""On MySQL, typical migrations are killed before and after each of their statements.
+
+The next command finishes by itself, or asks, and is then told the truth. Either way,
+the schema and the rows are those of an undisturbed run. With ``-rP``, pytest shows the
+counts.
+"""
+
+from __future__ import annotations
+
+import re
+import uuid
+from collections import Counter
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from django.core.management import CommandError
+from django.db import connection
+from django.db import migrations as m
+from django.db.models import (
+    BigAutoField,
+    CheckConstraint,
+    F,
+    Index,
+    IntegerField,
+    ManyToManyField,
+    PositiveIntegerField,
+    Q,
+    UniqueConstraint,
+    UUIDField,
+)
+
+from syzygy.operations import Backfill, ConvertFields
+from tests.support.books import Books, execute, migrate, only_mysql, query
+from tests.support.databases import empty_database
+from tests.support.fields import char, refer
+from tests.support.kills import ROWS, TABLES
+from tests.support.resuming import Refusal
+from tests.support.schema import snapshot
+
+pytestmark = only_mysql
+
+KEY = ("id", BigAutoField(primary_key=True))
+INITIAL = [
+    m.CreateModel("Shelf", [KEY, ("name", char())]),
+    m.CreateModel(
+        "Book",
+        [
+            KEY,
+            ("title", char()),
+            ("n", IntegerField(null=True)),
+            ("shelf", refer("shop.Shelf")),
+        ],
+    ),
+]
+INSERTS = [
+    "INSERT INTO shop_shelf (name) VALUES ('top')",
+    "INSERT INTO shop_book (title, n, shelf_id) VALUES ('a', 1, 1), ('b', NULL, 1)",
+]
+PLAIN: list[list[str]] = [[]]
+BOTH_STAGES = [["--pre-deploy"], []]
+ADD_M = m.AddField("Book", "m", IntegerField(null=True))
+REMOVE_N = m.RemoveField("Book", "n")
+CONVERT = ConvertFields("Book", {"m": F("n") * 100}, {"n": F("m") / 100})
+MULTIPLY = "UPDATE shop_book SET n = n * 10"
+
+
+def multiply(apps: Any, editor: Any) -> None:
+    apps.get_model("shop", "Book").objects.update(n=F("n") * 10)
+
+
+@dataclass(frozen=True)
+class Scenario:
+    operations: list[Any]
+    commands: list[list[str]]
+    # Whether it has code of the project, so that some kills end in a refusal.
+    may_ask: bool = False
+
+
+SCENARIOS = {
+    "new model": Scenario(
+        [
+            m.CreateModel(
+                "Tag",
+                [KEY, ("name", char(unique=True)), ("shelf", refer("shop.Shelf"))],
+                {"indexes": [Index(fields=["shelf", "name"], name="by_shelf")]},
+            ),
+            m.AddField("Book", "tags", ManyToManyField("shop.Tag")),
+        ],
+        PLAIN,
+    ),
+    "new fields": Scenario(
+        [
+            m.AddField("Book", "stock", PositiveIntegerField(default=3)),
+            m.AddField("Book", "sequel", refer("shop.Book", null=True)),
+            m.AddField("Book", "token", UUIDField(default=uuid.uuid4, unique=True)),
+        ],
+        BOTH_STAGES,
+    ),
+    "altered fields": Scenario(
+        [
+            m.AlterField("Book", "shelf", refer("shop.Shelf", null=True)),
+            m.AlterField("Book", "n", IntegerField(default=7)),
+            m.AlterField("Book", "title", char(90, db_index=True)),
+        ],
+        PLAIN,
+    ),
+    "constraints": Scenario(
+        [
+            m.AddConstraint("Book", CheckConstraint(condition=Q(n__gt=0), name="c")),
+            m.AddConstraint("Book", UniqueConstraint(fields=["n"], name="u")),
+            m.AlterUniqueTogether("Book", {("shelf", "title")}),
+            m.AlterUniqueTogether("Book", set()),
+            m.RemoveConstraint("Book", "c"),
+        ],
+        PLAIN,
+    ),
+    "removals": Scenario(
+        [m.RemoveField("Book", "shelf"), REMOVE_N, m.DeleteModel("Shelf")], BOTH_STAGES
+    ),
+    "renames": Scenario(
+        [
+            m.RenameField("Book", "shelf", "place"),
+            m.RenameModel("Shelf", "Place"),
+            m.RenameField("Book", "title", "name"),
+        ],
+        [[], ["shop", "0001"]],
+    ),
+    "backfill": Scenario([ADD_M, Backfill("Book", "m", F("n")), REMOVE_N], PLAIN),
+    "conversion": Scenario([ADD_M, CONVERT, REMOVE_N], BOTH_STAGES),
+    "plain conversion": Scenario([ADD_M, CONVERT, REMOVE_N], [[], ["shop", "0001"]]),
+    "data migration": Scenario([m.RunPython(multiply)], PLAIN),
+    "python": Scenario(
+        [ADD_M, m.RunPython(multiply), m.AddField("Book", "a", char(default="x"))],
+        PLAIN,
+        may_ask=True,
+    ),
+    "sql": Scenario([m.RunSQL(MULTIPLY), ADD_M], PLAIN, may_ask=True),
+}
+
+
+class Killed(BaseException):
+    """No ``except Exception`` sees this."""
+
+
+class Killer:
+    """An execute wrapper. After the kill, no statement reaches the server."""
+
+    def __init__(self, moment: int) -> None:
+        self.moments_left = moment
+        self.sent: list[str] = []
+
+    def __call__(self, run: Any, sql: str, *arguments: Any) -> Any:
+        is_change = sql.startswith(TABLES + ROWS)
+        self.pass_moments(1 if is_change else 0)
+        result = run(sql, *arguments)
+        self.sent.append(sql)
+        # After an update of the journal is before the next change.
+        is_journal = re.match(r"[A-Z ]+ `syzygy_", sql)
+        self.pass_moments(1 if is_change and not is_journal else 0)
+        return result
+
+    def pass_moments(self, count: int) -> None:
+        self.moments_left -= count
+        if self.moments_left < 0:
+            raise Killed
+
+
+def start_again() -> None:
+    empty_database("default")
+    migrate("shop", "0001")
+    for statement in INSERTS:
+        execute(statement)
+
+
+def describe_database() -> list[object]:
+    """Return the schema, the rows except for random values, and what is on record."""
+    tables = connection.introspection.table_names()
+    rows = [query(f"SELECT * FROM {table}") for table in tables if "shop_" in table]
+    entries = query("SELECT kind FROM syzygy_temporary_change ORDER BY kind")
+    return [snapshot(), re.sub(r"'[0-9a-f-]{32,36}'", "token", repr(rows)), entries]
+
+
+def run_killed(commands: list[list[str]], killer: Killer) -> str | None:
+    """Run commands, and repeat the one that is killed. Return how that has ended."""
+    outcome = None
+    for arguments in commands:
+        if outcome:
+            migrate(*arguments)
+            continue
+        try:
+            with connection.execute_wrapper(killer):
+                migrate(*arguments)
+        except Killed:
+            connection.close()
+            outcome = finish(arguments, killer)
+    return outcome
+
+
+def finish(arguments: list[str], killer: Killer) -> str:
+    try:
+        migrate(*arguments)
+    except CommandError as error:
+        refusal = Refusal(str(error))
+    else:
+        return "finished"
+    place = refusal.next_place
+    if place == "1" and MULTIPLY in killer.sent:
+        place = "2"
+    migrate(*arguments, *refusal.resume_at(place))
+    return "asked"
+
+
+@pytest.mark.parametrize("is_large", [False, True], ids=["small", "large"])
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_killed_migration_ends_as_an_undisturbed_one(
+    books: Books, name: str, is_large: bool
+) -> None:
+    scenario = SCENARIOS[name]
+    books.add(*INITIAL)
+    books.add(*scenario.operations, atomic=name != "backfill")
+    if is_large:
+        books.count_as_large()
+    start_again()
+    for arguments in scenario.commands:
+        migrate(*arguments)
+    expected = describe_database()
+
+    outcomes: Counter[str] = Counter()
+    while True:
+        start_again()
+        killer = Killer(moment=outcomes.total())
+        outcome = run_killed(scenario.commands, killer)
+        assert describe_database() == expected, killer.sent[-1]
+        if outcome is None:
+            break
+        outcomes[outcome] += 1
+    print(f"{name}: {outcomes['finished']} finished, {outcomes['asked']} asked")  # noqa: T201
+    assert outcomes["finished"]
+    assert bool(outcomes["asked"]) == scenario.may_ask
