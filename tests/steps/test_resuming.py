@@ -643,7 +643,7 @@ def test_next_release_does_not_alter_the_table(books: Books, later: Operation) -
     books.add(later)
     message = reject(PRE)
     assert "no other step may alter shop_book" in message
-    [arguments] = re.findall(r'the arguments "(.*?)"', message)
+    [arguments] = re.findall(r'the target "(.*?)"', message)
     migrate(*arguments.split())
     migrate(PRE)
     migrate()

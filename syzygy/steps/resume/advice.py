@@ -104,15 +104,16 @@ def describe_half_done(point: ResumePoint, outline: Outline) -> str:
 def describe_altered_table(point: ResumePoint, table: str) -> str:
     """Return the message for a step that alters a table of an interrupted migration."""
     subject = point.subject
-    finishing = "Repeat the interrupted command first"
+    target = ""
     if not subject.is_backward:
         app_label, _, name = subject.label.partition(".")
-        finishing += f', with the arguments "{app_label} {name}" if it is this one'
+        target = f', with the target "{app_label} {name}"'
     return (
         f"{subject.describe()} was interrupted, and no other step may alter {table} "
         "until it has finished. The steps before this one have run.\n"
-        f"{finishing}. Or, to abandon it, revert its changes by hand, and run this "
-        f"command again with --resume-at {subject.label}:1."
+        f"To finish it, repeat the interrupted command{target}. To abandon it, revert "
+        "its changes by hand, and run this command again with --resume-at "
+        f"{subject.label}:1."
     )
 
 
@@ -177,10 +178,10 @@ def _format_rows(point: ResumePoint, outline: Outline, progress: Progress) -> li
 def _list_rows(outline: Outline, progress: Progress) -> list[_Row]:
     """Return the operations of the file, and the statements of the current one."""
     current = progress.place.position
-    rows = [
-        _Row(str(position + 1), _get_status(outline, progress, position), op.describe())
-        for position, op in enumerate(outline.operations)
-    ]
+    rows = []
+    for position, operation in enumerate(outline.operations):
+        status = _get_status(outline, progress, position)
+        rows.append(_Row(str(position + 1), status, operation.describe()))
     statements = []
     for index, sql in enumerate(progress.statements):
         status = _DONE if index < progress.done else _TO_DO

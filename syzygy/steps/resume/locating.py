@@ -23,11 +23,11 @@ def locate(
         return _take_users_word(point, outline, resume_at)
     if not point.is_trusted:
         raise advice.refuse(point, outline, point.progress, Doubt.SIGNATURE)
+    if point.progress.is_in_script:
+        raise advice.refuse(point, outline, point.progress, Doubt.CODE)
     progress = compare_with_catalog(point)
     if progress is None:
-        # A script that was interrupted is the likely cause of the difference.
-        doubt = Doubt.CODE if point.progress.is_in_script else Doubt.TABLES
-        raise advice.refuse(point, outline, point.progress, doubt)
+        raise advice.refuse(point, outline, point.progress, Doubt.TABLES)
     if progress.is_empty:
         return Progress()
     if _is_edited(progress, outline):
@@ -110,7 +110,7 @@ def _may_be_stale(progress: Progress, outline: Outline) -> bool:
     No catalog shows whether the code has to run again. A skipped copy loses what
     clients have written meanwhile, and a repeated "n = n * 10" corrupts the rows.
     """
-    if progress.is_in_script or (progress.backfill and progress.statements):
+    if progress.backfill and progress.statements:
         return True
     count = max(progress.operation_count, len(outline.operations))
     return progress.has_run_code and progress.place.position < count
@@ -153,10 +153,15 @@ def _take_users_word(
         backfill=None,
     )
     if resume_at.statement is not None:
-        progress = replace(progress, done=resume_at.statement - 1)
-        return outline.move(progress, progress.place)
-    before_migration = progress.before_part | progress.before_migration
-    progress = replace(progress, before_part={}, before_migration=before_migration)
+        moved = outline.move(progress, progress.place)
+        done = resume_at.statement - 1
+        return replace(moved, done=done, part_count=progress.part_count)
+    progress = replace(
+        progress,
+        before_part={},
+        before_migration=progress.before_part | progress.before_migration,
+        has_dropped=progress.has_begun_to_drop,
+    )
     return outline.move(progress.at_start_of_part(), Place(position))
 
 
