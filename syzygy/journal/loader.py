@@ -70,7 +70,7 @@ class Loader(MigrationLoader):
         if self.connection is not None and self.applied_migrations:
             self._restore_first_parts()
         if has_overtaken(self.graph, self.applied_migrations):
-            restore_skipped(self.graph, self.applied_migrations)
+            self.graph = restore_skipped(self.graph, self.applied_migrations)
 
     def _restore_first_parts(self) -> None:
         for key, recorded in self.journal.get_first_parts().items():
@@ -81,7 +81,8 @@ class Loader(MigrationLoader):
                 if key in self.applied_migrations:
                     continue
                 raise _make_edited_error(key, recorded)
-            first_key = split(self.graph, key, recorded.first_part)
+            self.graph = split(self.graph, key, recorded.first_part)
+            first_key = get_first_part_key(key)
             first_part = self.get_node(first_key)
             self.applied_migrations[first_key] = first_part
             # "migrate --prune" forgets each applied migration that isn't on disk.

@@ -3,7 +3,6 @@
 from collections.abc import Iterable, Iterator, Sequence
 
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.loader import MigrationLoader
 
 from syzygy import conf
@@ -48,7 +47,7 @@ def find_acceptances(
     The migrations in question then run before the rollout, like a plain ``migrate``.
     That includes the errors which only these stages cause.
     """
-    pre_deploy = _find_migrations_to_declare(loader.graph, schedule)
+    pre_deploy = _find_migrations_to_declare(schedule)
     own_migrations = []
     for judged in select_own(loader, schedule.judged):
         if judged.key in pre_deploy:
@@ -88,9 +87,7 @@ def find_acceptances(
     return acceptances
 
 
-def _find_migrations_to_declare(
-    graph: MigrationGraph, schedule: Schedule
-) -> set[MigrationKey]:
+def _find_migrations_to_declare(schedule: Schedule) -> set[MigrationKey]:
     """Return the migrations that solve all problems if they are pre-deploy."""
     verdicts = schedule.verdicts
     pre_deploy = set()
@@ -102,7 +99,7 @@ def _find_migrations_to_declare(
     for key in reversed(verdicts):
         if key not in moved and get_whole_key(key) not in pre_deploy:
             continue
-        for blocker in find_blockers(graph, key, verdicts):
+        for blocker in find_blockers(schedule.graph, key, verdicts):
             moved.add(blocker)
             if verdicts[blocker].needs is Stage.POST_DEPLOY:
                 pre_deploy.add(blocker)

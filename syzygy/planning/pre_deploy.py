@@ -45,6 +45,8 @@ class PreDeployPlanner(Planner):
             problems = [*schedule.problems, *find_destructive_sql(schedule)]
             schedule = schedule._replace(problems=problems)
         self.selection = replace(self.selection, schedule=schedule)
+        # The steps and the records follow the graph that has the first parts.
+        self.loader.graph = schedule.graph
         refusals.refuse_ambiguous_schedule(self.journal, self.selection)
         self._note_applied_parts()
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from django.db.migrations import Migration
+from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.state import ProjectState
 
 from syzygy.constants import Stage
@@ -21,7 +22,7 @@ from syzygy.utils import memo
 
 
 def _make_empty_schedule() -> Schedule:
-    return Schedule(migration_plan=[], postponed=[], verdicts={}, is_backward=False)
+    return Schedule(MigrationGraph(), [], postponed=[], verdicts={}, is_backward=False)
 
 
 @dataclass(frozen=True)
@@ -86,7 +87,11 @@ def select(
     if is_backward:
         migrations.reverse()
     schedule = Schedule(
-        migration_plan, postponed=[], verdicts={}, is_backward=is_backward
+        history.loader.graph,
+        migration_plan,
+        postponed=[],
+        verdicts={},
+        is_backward=is_backward,
     )
     return Selection(request, undo, targets, migrations, schedule)
 
@@ -111,10 +116,7 @@ def _find_overtaken(loader: Loader, targets: list[Any]) -> list[MigrationKey]:
 
 
 def divide_by_stage(history: History, selection: Selection) -> Schedule:
-    """Return the schedule of ``migrate --pre-deploy``. It may have ``problems``.
-
-    This modifies the loader's graph, as ``make_schedule()`` describes.
-    """
+    """Return the schedule of ``migrate --pre-deploy``. It may have ``problems``."""
     loader = history.loader
     migrations = selection.migrations
 

@@ -19,6 +19,17 @@ def get_migration(graph: MigrationGraph, key: MigrationKey) -> Migration:
     return cast("Migration", graph.nodes[key])
 
 
+def copy_graph(graph: MigrationGraph) -> MigrationGraph:
+    """Return a new graph with the same migrations and dependencies."""
+    copied = MigrationGraph()
+    for key, migration in graph.nodes.items():
+        copied.add_node(key, migration)
+    for key, node in graph.node_map.items():
+        for parent in node.parents:
+            copied.add_dependency(None, key, parent.key, skip_validation=True)
+    return copied
+
+
 def get_ancestry(
     graph: MigrationGraph, targets: Iterable[MigrationKey]
 ) -> list[MigrationKey]:

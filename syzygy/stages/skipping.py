@@ -15,7 +15,7 @@ from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.operations.base import Operation
 
 from syzygy.stages.fields import has_constraint
-from syzygy.stages.graph import MigrationKey, get_migration
+from syzygy.stages.graph import MigrationKey, copy_graph, get_migration
 from syzygy.stages.restrictions import get_unique_sets
 
 
@@ -85,8 +85,11 @@ def _removes_field_constraint(later: Operation, earlier: ops.AlterField) -> bool
     return removes_unique or removes_foreign_key
 
 
-def skip(graph: MigrationGraph, addition: OperationKey, removal: OperationKey) -> None:
-    """Replace two migrations in the graph with copies that omit the constraint."""
+def skip(
+    graph: MigrationGraph, addition: OperationKey, removal: OperationKey
+) -> MigrationGraph:
+    """Return a copy of a graph, in which two migrations omit the constraint."""
+    graph = copy_graph(graph)
     removing_migration = get_migration(graph, removal.migration)
     reason = f"{removing_migration} removes the constraint"
     _replace_with_skipped(graph, addition, reason)
@@ -95,10 +98,13 @@ def skip(graph: MigrationGraph, addition: OperationKey, removal: OperationKey) -
     removing_operation = removing_migration.operations[removal.position]
     if isinstance(removing_operation, ops.RemoveConstraint):
         _replace_with_skipped(graph, removal, "the constraint is never created")
+    return graph
 
 
-def restore_skipped(graph: MigrationGraph, applied: Container[MigrationKey]) -> None:
-    """Skip each pending operation whose constraint an applied migration has removed."""
+def restore_skipped(
+    graph: MigrationGraph, applied: Container[MigrationKey]
+) -> MigrationGraph:
+    """Return a graph that skips the pending constraints which are removed already."""
     for key in graph.nodes:
         if key in applied:
             continue
@@ -106,8 +112,9 @@ def restore_skipped(graph: MigrationGraph, applied: Container[MigrationKey]) -> 
         for position, operation in enumerate(migration.operations):
             for later_key, later in _find_applied_successors(graph, key, applied):
                 if removes_constraint_of(later, operation):
-                    skip(graph, addition=OperationKey(key, position), removal=later_key)
+                    graph = skip(graph, OperationKey(key, position), removal=later_key)
                     break
+    return graph
 
 
 def has_overtaken(graph: MigrationGraph, applied: Container[MigrationKey]) -> bool:

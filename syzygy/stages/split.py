@@ -11,7 +11,7 @@ from copy import copy
 from django.db.migrations import Migration
 from django.db.migrations.graph import MigrationGraph
 
-from syzygy.stages.graph import MigrationKey, get_migration
+from syzygy.stages.graph import MigrationKey, copy_graph, get_migration
 
 # A prefix rather than a suffix, so that "migrate APP 0003" matches only the whole
 # migration.
@@ -40,13 +40,14 @@ class FirstPart(Migration):
 
 def split(
     graph: MigrationGraph, key: MigrationKey, positions: Collection[int]
-) -> MigrationKey:
-    """Split a migration of the graph in two, and return the key of the first part.
+) -> MigrationGraph:
+    """Return a copy of a graph, in which a migration is split in two.
 
     The first part gets the operations at ``positions``. A copy of the migration with
     the remaining operations takes its place in the graph, and depends on the first
     part.
     """
+    graph = copy_graph(graph)
     migration = get_migration(graph, key)
     first_part = FirstPart(migration, positions)
     first_key = get_first_part_key(key)
@@ -62,7 +63,7 @@ def split(
     for parent in parents:
         graph.add_dependency(first_part, first_key, parent.key)
     graph.add_dependency(second_part, key, first_key)
-    return first_key
+    return graph
 
 
 def get_first_part_key(key: MigrationKey) -> MigrationKey:

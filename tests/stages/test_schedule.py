@@ -349,7 +349,7 @@ UNIQUE_N = m.AlterField("Book", "n", IntegerField(unique=True))
 def is_skipped(graph: MigrationGraph, *applied: tuple[str, str]) -> bool:
     """Return whether a later command skips the operation of the migration "0002"."""
     operations = get_migration(graph, ("shop", "0002")).operations
-    restore_skipped(graph, {("shop", "0001"), *applied})
+    graph = restore_skipped(graph, {("shop", "0001"), *applied})
     return get_migration(graph, ("shop", "0002")).operations != operations
 
 
