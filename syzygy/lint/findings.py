@@ -21,9 +21,8 @@ class Finding:
     # The identifier for "--explain" and for ignore comments, such as "long-lock". The
     # linter sets the check's identifier, unless the check has set another one.
     code: str = ""
-    # The reason and the fix with general terms in place of names, if these exist. A
-    # text report uses them to give one piece of advice for several findings.
-    general_reason: str = ""
+    # The fix with general terms in place of names, if it has any. A text report uses it
+    # to give one piece of advice for several findings.
     general_fix: str = ""
 
     # source.locate() sets the remaining fields.
@@ -123,8 +122,7 @@ def _get_place(finding: Finding, *, is_general: bool) -> Place:
     if finding.path:
         heading = f"{shorten(finding.path)}:{finding.line}: {heading}"
     if is_general and finding.general_fix:
-        reason = finding.general_reason or finding.reason
-        return Place(heading, reason, finding.general_fix)
+        return Place(heading, finding.reason, finding.general_fix)
     return Place(heading, finding.reason, finding.fix)
 
 

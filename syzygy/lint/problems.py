@@ -1,10 +1,8 @@
 """All problems of a rollout: the findings of the checks, and those of its schedule."""
 
-import re
 from collections.abc import Iterable, Iterator, Sequence
 
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.migrations import Migration
 from django.db.migrations.loader import MigrationLoader
 
 from syzygy.exceptions import AmbiguousStage
@@ -49,24 +47,8 @@ def report_problems(
         if (str(problem.migration), error.fix) in reported:
             continue
         code = AMBIGUOUS if isinstance(error, AmbiguousStage) else "ambiguous-plan"
-        finding = Finding(
-            error.reason,
-            error.fix,
-            is_error=True,
-            code=code,
-            general_reason=_generalize(error.reason, problem.migration),
-            general_fix=_generalize(error.fix, problem.migration),
-        )
+        finding = Finding(error.reason, error.fix, is_error=True, code=code)
         yield from locate([finding], problem.migration, may_ignore=may_ignore)
-
-
-def _generalize(text: str, migration: Migration) -> str:
-    """Return a text about a migration without the name of that migration."""
-    name = re.escape(str(migration)) + r"\b( \(first part\))?"
-    text = re.sub(rf"^{name}", "This migration", text)
-    text = re.sub(rf"\b{name}", "this migration", text)
-    # Each piece of advice needs a line of its own.
-    return text.replace(". If ", ".\nIf ")
 
 
 def describe_errors(schedule: Schedule, errors: Sequence[Finding]) -> str:

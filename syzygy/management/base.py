@@ -2,6 +2,7 @@
 
 import os
 import sys
+from collections.abc import Callable
 from typing import Any, TextIO
 
 from django.core.management import BaseCommand, CommandParser
@@ -12,11 +13,30 @@ from syzygy.management.interrupts import handling_signals
 from syzygy.management.options import clean
 from syzygy.utils.diagnosis import explained, explained_in_notes, find_origin
 from syzygy.utils.output import escaping_characters
-from syzygy.utils.terminal import Terminal
+
+
+class _ErrorTerminal(OutputWrapper):
+    """``stderr`` at a terminal, where only the first line of a message is red."""
+
+    def __init__(self, stream: OutputWrapper) -> None:
+        super().__init__(stream)  # type: ignore[arg-type]
+        self.style_func = stream.style_func
+        self._stream = stream
+
+    def write(  # type: ignore[override]
+        self,
+        msg: str = "",
+        style_func: Callable[[str], str] | None = None,
+        ending: str | None = None,
+    ) -> None:
+        if style_func is None:
+            headline, newline, details = msg.partition("\n")
+            msg = self.style_func(headline) + newline + details
+        self._stream.write(msg, style_func or str, ending)
 
 
 class Printing(BaseCommand):
-    """A command that wraps its prose at a terminal, and can print any character."""
+    """A command that can print any character, and whose long errors stay legible."""
 
     # Whether it was started at the command line, and not by call_command().
     is_own_process = False
@@ -39,12 +59,9 @@ class Printing(BaseCommand):
         """Run the command. Its output may name tables and quote rows in any script."""
         stdout = _get_stream(options.get("stdout"), default=self.stdout)
         stderr = _get_stream(options.get("stderr"), default=self.stderr)
-        # Django would replace a stream that is still among the options.
-        if stdout.isatty() and options.get("format", "text") == "text":
-            self.stdout = Terminal(stdout)
-            options["stdout"] = None
         if stderr.isatty():
-            self.stderr = Terminal(stderr)
+            self.stderr = _ErrorTerminal(stderr)
+            # Django would replace a stream that is still among the options.
             options["stderr"] = None
         with escaping_characters(stdout), escaping_characters(stderr):
             return super().execute(*args, **options)

@@ -1,14 +1,12 @@
 """Prints each piece of advice once, below the places that it concerns."""
 
-import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import zip_longest
+from itertools import groupby, zip_longest
 from textwrap import dedent, indent
 from typing import NamedTuple
 
 _DETAILS_INDENT = "    "
-_SENTENCES = re.compile(r'[\w"].*[.?:]')
 
 
 class Place(NamedTuple):
@@ -19,24 +17,16 @@ class Place(NamedTuple):
     advice: str = ""
 
 
-class _Passage(NamedTuple):
-    """A line of prose, or a block: code, a list, or whatever else follows a colon."""
-
-    text: str
-    is_block: bool
-
-    @property
-    def is_introduction(self) -> bool:
-        return not self.is_block and self.text.endswith(":")
-
-
 class _Entry(NamedTuple):
-    """A place with the passages of its details that still have to be printed."""
+    """A place with the passages of its details that still have to be printed.
+
+    A passage is a line, or a block of indented lines.
+    """
 
     heading: str
-    passages: list[_Passage]
+    passages: list[str]
     # The passages that are advice, including those that are printed elsewhere.
-    advice: list[_Passage]
+    advice: list[str]
 
 
 def group_places(places: Iterable[Place]) -> list[list[str]]:
@@ -57,16 +47,14 @@ def describe_places(places: Iterable[Place]) -> list[str]:
     return [text for group in group_places(places) for text in group]
 
 
-def _split(text: str) -> list[_Passage]:
-    passages: list[_Passage] = []
-    previous = _Passage("", is_block=False)
-    for line in text.splitlines():
-        is_block = previous.is_introduction or not _SENTENCES.fullmatch(line)
-        if is_block and previous.is_block:
-            passages[-1] = _Passage(f"{previous.text}\n{line}", is_block=True)
+def _split(text: str) -> list[str]:
+    passages: list[str] = []
+    lines = text.splitlines()
+    for is_indented, group in groupby(lines, key=lambda line: line.startswith(" ")):
+        if is_indented:
+            passages.append("\n".join(group))
         else:
-            passages.append(_Passage(line, is_block))
-        previous = passages[-1]
+            passages.extend(group)
     return passages
 
 
@@ -83,9 +71,9 @@ def _partition(entries: Sequence[_Entry]) -> Iterator[list[_Entry]]:
         yield bare
 
 
-def _find_shared_passage(entries: Sequence[_Entry]) -> _Passage:
+def _find_shared_passage(entries: Sequence[_Entry]) -> str:
     """Return the advice that repeats most often, or else any passage that does."""
-    counts: Counter[_Passage] = Counter()
+    counts: Counter[str] = Counter()
     advice = set()
     for entry in entries:
         counts.update(dict.fromkeys(entry.passages, 1))
@@ -116,25 +104,26 @@ def _describe_group(entries: Sequence[_Entry]) -> list[str]:
         own = [passage for passage in entry.passages if passage not in common]
         reduced.append(entry._replace(passages=own))
     texts = [text for group in _partition(reduced) for text in _describe_group(group)]
-    details = _join(_refer_to_blocks(common))
+    details = _join(_refer_to_places(common, first))
     texts[-1] += f"\n  In the {len(entries)} places above:\n{details}"
     return texts
 
 
-def _refer_to_blocks(common: Sequence[_Passage]) -> Iterator[_Passage]:
-    """Yield common passages. One that introduces each place's own block says so."""
-    for passage, following in zip_longest(common, common[1:]):
-        if passage.is_introduction and not (following and following.is_block):
-            sentence = passage.text.removesuffix(":")
-            yield _Passage(f"{sentence} (see above).", is_block=False)
+def _refer_to_places(common: Sequence[str], entry: _Entry) -> Iterator[str]:
+    """Yield common passages. One that introduces each place's own passage says so."""
+    for passage, following in zip_longest(entry.passages, entry.passages[1:]):
+        if passage not in common:
+            continue
+        if passage.endswith(":") and following not in common:
+            yield f"{passage.removesuffix(':')} (see above)."
         else:
             yield passage
 
 
-def _join(passages: Iterable[_Passage]) -> str:
+def _join(passages: Iterable[str]) -> str:
     lines = []
     is_introduced = False
     for passage in passages:
-        lines.append(passage.text if is_introduced else dedent(passage.text))
-        is_introduced = passage.is_introduction
+        lines.append(passage if is_introduced else dedent(passage))
+        is_introduced = passage.endswith(":")
     return indent("\n".join(lines), _DETAILS_INDENT)

@@ -15,7 +15,6 @@ from syzygy.rehearsal.releases import find_deployed
 from syzygy.rehearsal.run import rehearse
 from syzygy.utils.diagnosis import explained
 from syzygy.utils.output import erasing_progress, printing_to
-from syzygy.utils.terminal import Terminal
 
 
 class Command(Interruptible, Validating):
@@ -65,7 +64,7 @@ class Command(Interruptible, Validating):
         # Keep the progress, and the output of data migrations, out of the report.
         with (
             redirect_stdout(sys.stderr),
-            printing_to(Terminal(OutputWrapper(sys.stderr))),
+            printing_to(OutputWrapper(sys.stderr)),
             erasing_progress(),
         ):
             deployed = find_deployed(alias, options["since"])
