@@ -83,7 +83,7 @@ def _refuse_all_problems(planner: PreDeployPlanner) -> None:
 def _preview_refusals(planner: PreDeployPlanner) -> Iterator[str]:
     """Yield the problems that only the steps of a refused schedule show."""
     try:
-        plan = make_plan(planner)
+        plan = make_plan(planner).steps
     except CommandError as error:
         yield str(error)
     except Exception as error:  # noqa: BLE001 - the known problems matter more

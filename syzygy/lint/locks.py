@@ -8,7 +8,7 @@ from syzygy.lint.findings import Finding
 from syzygy.lint.source import locate
 from syzygy.lint.subject import find_table
 from syzygy.planning.pre_deploy import PreDeployPlanner
-from syzygy.preview.plan import LongLock, PlannedStep, make_both_plans
+from syzygy.preview.plan import LongLock, PlannedStep, make_plan, plan_post_deploy
 from syzygy.preview.reports import describe_effect
 from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.description import get_parts
@@ -24,9 +24,9 @@ def read_steps(planner: PreDeployPlanner) -> dict[MigrationKey, list[PlannedStep
 
     Raises ``CommandError`` if ``migrate`` refuses the migrations.
     """
-    pre_deploy, post_deploy = make_both_plans(planner)
+    plan = make_plan(planner, validates=False)
     steps: dict[MigrationKey, list[PlannedStep]] = defaultdict(list)
-    for planned in [*pre_deploy, *post_deploy]:
+    for planned in [*plan.steps, *plan_post_deploy(plan.preview)]:
         if planned.step.owner:
             steps[planned.step.owner].append(planned)
     return steps

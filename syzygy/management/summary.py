@@ -40,7 +40,8 @@ _WIDEST_ALIGNED_NAME = 40
 class Summary:
     """Prints the summary of one run of ``migrate``, or of ``migrate --plan``.
 
-    ``options`` are the options of the command.
+    ``options`` are the options of the command. With ``--plan``, ``preview`` is that of
+    the plan.
     """
 
     stdout: OutputWrapper
@@ -48,6 +49,7 @@ class Summary:
     planner: Planner
     executor: Executor
     options: Mapping[str, Any]
+    preview: Planner | None = None
 
     @property
     def _schedule(self) -> Schedule:
@@ -144,9 +146,8 @@ class Summary:
         """The post-deploy steps that take long locks, or why they are unknown."""
         if not self._is_pre_deploy:
             return [], None
-        has_run = not self.options["plan"]
         try:
-            return find_postponed_locks(self.planner, has_run=has_run), None
+            return find_postponed_locks(self.planner, self.preview), None
         except (CommandError, Declined, IrreversibleError) as error:
             return [], error
 

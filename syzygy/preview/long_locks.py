@@ -1,15 +1,12 @@
 """Warns of long locks on large tables, and refuses those above the size limit."""
 
 from collections.abc import Iterator, Sequence
-from copy import copy
-from dataclasses import replace
 
 from django.core.management import CommandError
 from django.db.migrations.exceptions import IrreversibleError
 
 from syzygy.planning.planner import Planner
-from syzygy.planning.post_deploy import PostDeployPlanner
-from syzygy.preview.plan import LongLock, PlannedStep, make_both_plans, make_plan
+from syzygy.preview.plan import LongLock, PlannedStep, make_plan, plan_post_deploy
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_key
 from syzygy.steps.database import Database
@@ -35,11 +32,8 @@ class LongLockGuard:
 
         Call this before the first step runs.
         """
-        # Waiting takes no lock, and it is slow to find out what to wait for.
-        without_waiting = copy(planner)
-        without_waiting.request = replace(planner.request, wait=0)
         try:
-            plan = make_plan(without_waiting)
+            plan = make_plan(planner, waits=False).steps
         except (CommandError, IrreversibleError):
             # The command is about to fail with this error, if the preview is right.
             return
@@ -90,11 +84,13 @@ def describe_refused_locks(plan: Sequence[PlannedStep]) -> str:
     )
 
 
-def find_postponed_locks(pre_deploy: Planner, *, has_run: bool) -> list[PlannedStep]:
+def find_postponed_locks(
+    pre_deploy: Planner, preview: Planner | None
+) -> list[PlannedStep]:
     """Return the steps of the postponed migrations that are going to take long locks.
 
-    ``pre_deploy`` is the planner of a ``migrate --pre-deploy`` that ``has_run``, or
-    else has only been previewed. Raises ``CommandError``, ``Declined`` and
+    ``pre_deploy`` is the planner of a ``migrate --pre-deploy`` that has run, unless
+    there is the ``preview`` of its plan. Raises ``CommandError``, ``Declined`` and
     ``IrreversibleError`` if the post-deploy stage can't be planned yet.
     """
     postponed = pre_deploy.schedule.postponed
@@ -103,10 +99,7 @@ def find_postponed_locks(pre_deploy: Planner, *, has_run: bool) -> list[PlannedS
     if not pre_deploy.may_concern_large_table(pre_deploy.history.get_state()):
         return []
     with pre_deploy.database.backend.optional():
-        if has_run:
-            plan = _plan_post_deploy(pre_deploy)
-        else:
-            _, plan = make_both_plans(pre_deploy)
+        plan = plan_post_deploy(preview or pre_deploy)
     postponed_keys = {get_key(migration) for migration in postponed}
     return [
         planned
@@ -125,14 +118,6 @@ def describe_postponed_locks(plan: Sequence[PlannedStep]) -> Iterator[str]:
                 place = place._replace(advice=f"{place.advice}\n{_WILL_REFUSE}")
             places.append(place)
     yield from describe_places(places)
-
-
-def _plan_post_deploy(pre_deploy: Planner) -> list[PlannedStep]:
-    # Waiting takes no lock.
-    request = replace(pre_deploy.request, wait=0)
-    post_deploy = PostDeployPlanner(pre_deploy.connection, request)
-    post_deploy.select(pre_deploy.selection.targets)
-    return make_plan(post_deploy, validates=False)
 
 
 def _get_place(prefix: str, lock: LongLock, step: Step) -> Place:

@@ -133,26 +133,41 @@ class PlannedStep:
 # Listing the steps of a command.
 
 
-def make_plan(planner: Planner, *, validates: bool = True) -> list[PlannedStep]:
-    """Return the steps that a command would run.
+@dataclass(frozen=True)
+class Plan:
+    """The steps that a command would run."""
+
+    steps: list[PlannedStep]
+    # A copy of the command's planner, which is as if the steps had run.
+    preview: Planner
+
+
+def make_plan(planner: Planner, *, validates: bool = True, waits: bool = True) -> Plan:
+    """Return the plan of a command.
 
     This changes nothing, and needs no write privilege. It raises the errors with which
-    the command would be refused, unless ``validates`` is false.
+    the command would be refused, unless ``validates`` is false. Without ``waits``, it
+    omits the steps of ``--wait``, which take no lock and are slow to plan.
     """
-    return _assess_preview(planner.for_preview(), validates=validates)
+    preview = planner.for_preview()
+    if not waits:
+        preview.request = replace(planner.request, wait=0)
+    return Plan(_assess_preview(preview, validates=validates), preview)
 
 
-def make_both_plans(pre_deploy: Planner) -> tuple[list[PlannedStep], list[PlannedStep]]:
-    """Return the steps of ``migrate --pre-deploy``, and those of the next ``migrate``.
+def plan_post_deploy(pre_deploy: Planner) -> list[PlannedStep]:
+    """Return the steps of the ``migrate`` that follows ``migrate --pre-deploy``.
 
-    The second plan starts where the first one ends. Neither is validated.
+    ``pre_deploy`` has run its steps, or is the ``preview`` of a :class:`Plan`.
     """
-    preview = pre_deploy.for_preview()
-    first_plan = _assess_preview(preview, validates=False)
-    post_deploy = PostDeployPlanner(pre_deploy.connection, pre_deploy.request)
-    post_deploy.continue_preview(preview)
+    request = replace(pre_deploy.request, wait=0)
+    post_deploy = PostDeployPlanner(pre_deploy.connection, request)
+    if pre_deploy.database.is_preview:
+        post_deploy.continue_preview(pre_deploy)
+    else:
+        post_deploy = post_deploy.for_preview()
     post_deploy.select(pre_deploy.selection.targets)
-    return first_plan, _assess_preview(post_deploy, validates=False)
+    return _assess_preview(post_deploy, validates=False)
 
 
 def _assess_preview(preview: Planner, *, validates: bool) -> list[PlannedStep]:
