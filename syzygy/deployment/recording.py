@@ -69,28 +69,17 @@ class RolloutRecorder:
             self._end_post_deploy(planner)
 
     def _end_post_deploy(self, planner: PostDeployPlanner) -> None:
-        if (
-            planner.request.abandons_later_migrations
-            and not planner.selection.moves_forward
-        ):
-            self.rollouts.withdraw(self._find_left_out())
+        abandoned_apps = planner.selection.abandoned_apps
+        if abandoned_apps:
+            # This release may not have the files of the migrations after the target.
+            unfinished = self.journal.get_open_migrations()
+            pending = unfinished.difference(self.loader.applied_migrations)
+            self.rollouts.withdraw(
+                {(app, name) for app, name in pending if app in abandoned_apps}
+            )
         known = self.loader.get_known()
         applied = known.intersection(self.loader.applied_migrations)
         self.rollouts.end_post_deploy(applied, planner.request.app_label)
-
-    def _find_left_out(self) -> set[MigrationKey]:
-        """Return the pending migrations of open rollouts that come after the target.
-
-        This release may not have their files.
-        """
-        running = self.planner.schedule.running
-        app_labels: set[str | None] = {migration.app_label for migration in running}
-        app_labels.add(self.planner.request.app_label)
-        unfinished = self.journal.get_open_migrations()
-        pending = unfinished.difference(self.loader.applied_migrations)
-        return {
-            (app_label, name) for app_label, name in pending if app_label in app_labels
-        }
 
     def find_orphans(self) -> list[MigrationKey]:
         """Return the applied migrations of open rollouts that have no file here."""

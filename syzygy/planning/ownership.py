@@ -90,12 +90,10 @@ def _for_target(loader: Loader, selection: Selection) -> Ownership:
     """
     app_ownership = _for_app(loader, selection)
     ancestors = app_ownership.migrations
-    abandoned_apps = {app_label for app_label, _ in selection.targets}
     kept = set(app_ownership.kept)
-    if selection.schedule.is_backward:
-        for migration in selection.schedule.running:
-            abandoned_apps.add(migration.app_label)
-    elif selection.moves_forward:
+    abandoned_apps = selection.abandoned_apps
+    if selection.moves_forward:
+        abandoned_apps = {selection.request.argument}
         # The user applies the migrations step by step, so the later ones may follow.
         other_migrations = loader.get_known().difference(ancestors)
         kept.update(other_migrations)

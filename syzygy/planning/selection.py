@@ -10,7 +10,7 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.constants import Stage
 from syzygy.journal.loader import History, Loader
-from syzygy.planning.request import Request
+from syzygy.planning.request import Goal, Request
 from syzygy.planning.undo import Undo, plan_undo
 from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.graph import MigrationKey
@@ -53,19 +53,25 @@ class Selection:
         """Whether the command applies a migration."""
         return bool(self.schedule.migration_plan) and not self.schedule.is_backward
 
+    @property
+    def abandoned_apps(self) -> set[str]:
+        """The apps whose later migrations ``migrate APP NAME`` reverts or gives up.
+
+        There are none if the command has migrations to apply.
+        """
+        if self.request.goal is not Goal.MIGRATION:
+            return set()
+        selected = self.schedule.selected
+        if selected and not self.schedule.is_backward:
+            return set()
+        return {self.request.argument, *(migration.app_label for migration in selected)}
+
     def withdraws(self, key: MigrationKey) -> bool:
         """Return whether the command reverts a migration, or abandons a pending one."""
         if self.undo:
             return key in self.undo.migrations
-        if not self.request.abandons_later_migrations:
-            return False
-        selected = self.schedule.selected
-        if selected and not self.schedule.is_backward:
-            return False
         app_label, _ = key
-        if app_label == self.request.app_label:
-            return True
-        return any(migration.app_label == app_label for migration in selected)
+        return app_label in self.abandoned_apps
 
 
 def select(
