@@ -66,9 +66,8 @@ class Reporter:
         self.progress_callback = progress_callback
         self.stdout = stdout
         self.sender = sender
-        # The migrations that have run, and the number of the last one that has begun.
+        # The migrations that have run.
         self._finished: set[MigrationKey] = set()
-        self._announced_number = 0
 
     @contextmanager
     def reporting(self, step: Step, planned: PlannedStep | None) -> Iterator[None]:
@@ -111,7 +110,7 @@ class Reporter:
             with self._calling_back(step), output.erasing_progress():
                 yield
             return
-        prefix = self._announce_migration(self.stdout, step)
+        prefix = self._format_count(step) if self.stdout.isatty() else ""
         if prefix:
             self.stdout.write(prefix, ending="")
         run = step.migration_run
@@ -145,11 +144,10 @@ class Reporter:
         yield
         self.progress_callback(f"{verb}_success", run.migration, run.is_fake)
 
-    def _announce_migration(self, stdout: OutputWrapper, step: Step) -> str:
-        """Say which of several migrations a step belongs to.
+    def _format_count(self, step: Step) -> str:
+        """Return which of several migrations a step belongs to, such as "  [2/30]".
 
-        At a terminal, return a prefix for the line of the step, such as "  [2/30]". A
-        log gets a line of its own, because scripts read Django's lines.
+        Only a terminal gets this prefix, because scripts read Django's lines in a log.
         """
         running = self.planner.schedule.running
         # The command "backfill" has no callback, because it applies no migration.
@@ -159,12 +157,7 @@ class Reporter:
             return ""
         number = len(self._finished) + 1
         total = len(running)
-        if stdout.isatty():
-            return f"  [{number:{len(str(total))}}/{total}]"
-        if number != self._announced_number:
-            self._announced_number = number
-            stdout.write(f"  Migration {number} of {total}:")
-        return ""
+        return f"  [{number:{len(str(total))}}/{total}]"
 
     def _prepares_next_migration(self, step: Step) -> bool:
         """Return whether a step does slow work for the migration that runs next."""

@@ -114,7 +114,7 @@ def test_plan_has_everything_about_large_tables(books: Books) -> None:
 # Progress.
 
 
-def test_log_counts_the_migrations_and_keeps_the_lines_of_django(
+def test_log_keeps_the_lines_of_django(
     books: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     books.deploy("'a'")
@@ -123,14 +123,12 @@ def test_log_counts_the_migrations_and_keeps_the_lines_of_django(
     monkeypatch.setattr(output, "LOG_PROGRESS_EVERY", 0)
     monkeypatch.setattr(reporting, "SLOW_STEP_SECONDS", -1)
     text = migrate()
-    assert "\n  Migration 1 of 2:\n  Applying shop.0002_step... OK\n    Took " in text
+    assert "\n  Applying shop.0002_step... OK\n    Took " in text
     assert (
-        "  Migration 2 of 2:\n"
         "  Applying shop.0003_step...\n"
         "    shop_book: 0 of 1 rows\n"
         "  Applying shop.0003_step... OK\n"
     ) in text
-    assert "Migration 2 of 2:\n  Unapplying shop.0002" in migrate("shop", "0001")
 
 
 # The last lines.
