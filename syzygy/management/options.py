@@ -4,7 +4,7 @@
 reaches the command as it is, under the option's ``dest``.
 """
 
-from argparse import OPTIONAL, SUPPRESS, Action, ArgumentTypeError
+from argparse import OPTIONAL, Action, ArgumentTypeError
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -31,24 +31,6 @@ def read_name(text: str) -> str:
     if not text:
         raise ArgumentTypeError("The value is empty.")
     return text
-
-
-def add_pre_deploy_option(parser: CommandParser) -> None:
-    """Add ``--pre-deploy``, which has the keywords ``stage`` and ``pre_deploy``."""
-    parser.add_argument(
-        "--pre-deploy",
-        action="store_const",
-        dest="stage",
-        const=Stage.PRE_DEPLOY,
-        default=Stage.POST_DEPLOY,
-        help="Run only the migrations that are compatible with the old release.",
-    )
-    if not parser.called_from_command_line:
-        # call_command() gives a keyword to the last option of that name. Without this
-        # one, "pre_deploy" would overwrite "stage".
-        parser.add_argument(
-            "--pre_deploy", action="store_true", default=SUPPRESS, help=SUPPRESS
-        )
 
 
 def clean(

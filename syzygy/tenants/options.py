@@ -1,7 +1,7 @@
 """Passes on the options of Syzygy's ``migrate``, whichever it has."""
 
 import json
-from argparse import Action, ArgumentParser
+from argparse import Action
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -41,12 +41,6 @@ def _list_options(command: BaseCommand, is_command_line: bool) -> list[Action]:
     parser = CommandParser(called_from_command_line=is_command_line)
     command.add_arguments(parser)
     return internals.get_options(parser)
-
-
-def add_own_options(parser: ArgumentParser, *, is_command_line: bool) -> None:
-    """Add to a parser the options that Django's ``migrate`` doesn't have."""
-    for option in find_own_options(is_command_line=is_command_line):
-        internals.add_option(parser, option)
 
 
 def as_arguments(options: Mapping[str, Any]) -> list[str]:

@@ -108,9 +108,11 @@ def get_options(parser: ArgumentParser) -> list[Action]:
     return list(parser._actions)
 
 
-def add_option(parser: ArgumentParser, option: Action) -> None:
-    """Add an argument of another parser."""
-    parser._add_action(option)
+def add_options(parser: ArgumentParser, title: str, options: list[Action]) -> None:
+    """Add arguments of another parser, in a group of their own."""
+    group = parser.add_argument_group(title)
+    for option in options:
+        group._add_action(option)
 
 
 def is_test_database(connection: BaseDatabaseWrapper) -> bool:

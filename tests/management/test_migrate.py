@@ -807,8 +807,12 @@ def test_undo_refuses_a_squashed_migration_of_which_a_part_is_older(
 
 
 def test_help_begins_with_the_two_stages(project: Project) -> None:
-    beginning, _, _ = project.run("migrate", "--help").stdout.partition("\n\n")
+    text = project.run("migrate", "--help").stdout
+    beginning, _, _ = text.partition("\n\n")
     first_command, first_stage, _, second_stage = beginning.splitlines()
     assert "migrate --pre-deploy" in first_command
     assert "Before the rollout" in first_stage
     assert "After the rollout" in second_stage
+    _, _, own_options = text.partition("Syzygy options:")
+    assert "--quorum" in own_options
+    assert "--fake" not in own_options

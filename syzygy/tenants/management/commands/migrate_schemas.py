@@ -36,8 +36,8 @@ from syzygy.steps.database import Database
 from syzygy.steps.step import Step
 from syzygy.tenants import running, status
 from syzygy.tenants.options import (
-    add_own_options,
     as_arguments,
+    find_own_options,
     get_schema_command_class,
 )
 from syzygy.tenants.schema import get_connection
@@ -68,7 +68,8 @@ class Command(Interruptible, DropIn, migrate_schemas.Command):  # type: ignore[m
         super().add_arguments(parser)
         parser.usage = migrate.USAGE
         is_command_line = bool(parser.called_from_command_line)
-        add_own_options(parser, is_command_line=is_command_line)
+        own_options = find_own_options(is_command_line=is_command_line)
+        internals.add_options(parser, migrate.GROUP_TITLE, own_options)
         parser.add_argument(
             "--no-skip",
             action="store_true",
