@@ -9,7 +9,7 @@ from syzygy import conf
 from syzygy.constants import Stage
 from syzygy.lint.checks import ATOMIC_BACKFILL
 from syzygy.lint.copies import COPY_THEN_DROP
-from syzygy.lint.findings import Acceptance, Finding, group_by_migration, shorten
+from syzygy.lint.findings import Acceptance, Finding, group_by_migration, shorten_path
 from syzygy.lint.linter import lint, select_own
 from syzygy.lint.source import get_path
 from syzygy.stages.decision import RESTRICTION_CODES, JudgedMigration
@@ -146,7 +146,7 @@ def describe_acceptances(acceptances: Sequence[Acceptance]) -> str:
 
 
 def _describe_edit(acceptance: Acceptance) -> Iterator[str]:
-    yield f"In the class Migration of {shorten(acceptance.path)}:"
+    yield f"In the class Migration of {shorten_path(acceptance.path)}:"
     if acceptance.codes:
         yield f"    # syzygy: ignore[{', '.join(acceptance.codes)}] Your reason."
     if acceptance.needs_stage:

@@ -94,7 +94,7 @@ class Report:
         return [finding for finding in self.findings if not finding.is_error]
 
 
-def shorten(path: str) -> str:
+def shorten_path(path: str) -> str:
     """Return a path relative to the working directory, if it is inside of that."""
     relative_path = os.path.relpath(path)
     if relative_path.startswith(os.pardir):
@@ -120,7 +120,7 @@ def describe_by_cause(findings: Iterable[Finding]) -> Iterator[str]:
 def _get_place(finding: Finding, *, is_general: bool) -> Place:
     heading = f"{finding.level}[{finding.code}] {finding.operation}"
     if finding.path:
-        heading = f"{shorten(finding.path)}:{finding.line}: {heading}"
+        heading = f"{shorten_path(finding.path)}:{finding.line}: {heading}"
     if is_general and finding.general_fix:
         return Place(heading, finding.reason, finding.general_fix)
     return Place(heading, finding.reason, finding.fix)

@@ -44,7 +44,7 @@ def clean(
     Raises ``CommandError`` with the exit status 2 if a value is invalid.
     """
     cleaned = dict(options)
-    for option in internals.get_options(parser):
+    for option in internals.get_parser_options(parser):
         name = option.dest
         if name not in options:
             continue

@@ -19,7 +19,7 @@ _TABLE_DDL = re.compile(r"\b(CREATE|ALTER|DROP)\s+TABLE\b", re.IGNORECASE)
 
 def find_names(sql: str) -> set[str]:
     """Return the quoted names in SQL that Django has written, without the quotes."""
-    quoted = text.find_names(sql, text.PLACEHOLDER)
+    quoted = text.find_captures(sql, text.PLACEHOLDER)
     return {unquote(name) for name in quoted if name.startswith(('"', "`"))}
 
 

@@ -72,7 +72,7 @@ def _describe_sql(migration: Migration, *, is_backward: bool) -> list[Descriptio
     return parts
 
 
-def find_names(state: ProjectState) -> Names:
+def find_tables_and_columns(state: ProjectState) -> Names:
     """Return the tables and the columns of the models."""
     columns = set(find_columns(state, state.models))
     tables = {Name(column.table) for column in columns}
@@ -91,7 +91,7 @@ def get_name(state: ProjectState, model: ModelKey, field_name: str) -> Name | No
     return Name(table, get_column(field_name, field))
 
 
-def find_declared(state: ProjectState) -> Names:
+def find_declared_columns(state: ProjectState) -> Names:
     """Return the columns of all models, also of unmanaged ones. Renders no model."""
     names = set()
     for model, model_state in state.models.items():

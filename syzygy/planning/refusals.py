@@ -32,7 +32,7 @@ from syzygy.planning.selection import Selection
 from syzygy.planning.undo import (
     LAST,
     Undo,
-    find_missing,
+    find_missing_files,
     find_replacement,
 )
 from syzygy.stages.graph import find_squashes
@@ -69,7 +69,7 @@ def refuse_undo_without_files(loader: Loader, undo: Undo) -> None:
     A missing file is accepted if the rollout is only pre-deployed, or if its undo has
     begun.
     """
-    for key in find_missing(undo, loader):
+    for key in find_missing_files(undo, loader):
         replacement = find_replacement(loader, key)
         for squashed_key in find_squashes(loader, key):
             _refuse_squash_of_earlier(loader, undo, loader.replacements[squashed_key])

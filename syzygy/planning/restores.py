@@ -23,7 +23,13 @@ from syzygy.changes.schema import TransitionalSchema
 from syzygy.journal.loader import Loader
 from syzygy.journal.records import Entry
 from syzygy.journal.tables import Journal
-from syzygy.planning.columns import Name, Names, find_declared, format_names, get_name
+from syzygy.planning.columns import (
+    Name,
+    Names,
+    find_declared_columns,
+    format_names,
+    get_name,
+)
 from syzygy.stages.description import describe
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_key
@@ -129,7 +135,7 @@ def _find_damaged_parts(loader: Loader, models: ProjectState) -> Iterator[_Damag
         finished = [migration.operations[position] for position in recorded.first_part]
         names = _find_added(migration.app_label, finished, catalog.models)
         # Leave out the columns that a pending migration renames.
-        names &= find_declared(models)
+        names &= find_declared_columns(models)
         existing = {name for name in names if catalog.has(name)}
         missing = catalog.select_migrated(names - existing)
         if missing:

@@ -16,8 +16,8 @@ from syzygy.journal.tables import ROLLOUTS_TABLE
 from syzygy.planning.columns import (
     Name,
     Names,
-    find_declared,
-    find_names,
+    find_declared_columns,
+    find_tables_and_columns,
     format_names,
     get_name,
 )
@@ -163,7 +163,7 @@ def _find_unused(loader: Loader, stranded: Collection[Entry]) -> Names:
 
     models = loader.project_state()
     # The first set has unmanaged models, and the second all columns of join tables.
-    names = find_declared(models) | find_names(models)
+    names = find_declared_columns(models) | find_tables_and_columns(models)
     declared = {normalize(name) for name in names}
     tables = {name.table for name in declared}
     unused = set()

@@ -17,7 +17,7 @@ from syzygy.changes.elements import ElementKey
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.changes.translation import locate
 from syzygy.journal.loader import History
-from syzygy.planning.columns import Name, find_names
+from syzygy.planning.columns import Name, find_tables_and_columns
 from syzygy.stages.fields import find_field, get_table
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import FirstPart
@@ -78,7 +78,7 @@ def _is_table_kept(
 ) -> bool:
     """Return whether the table of a model in ``state`` still exists in the end."""
     table = get_table(model, state.models)
-    if Name(table) in find_names(final_state):
+    if Name(table) in find_tables_and_columns(final_state):
         return True
     # A join table may have been renamed when it got its model. The table exists for as
     # long as its many-to-many field does.

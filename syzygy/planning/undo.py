@@ -130,7 +130,7 @@ def plan_undo(undo: Undo, history: History) -> MigrationPlan:
     migrations = undo.migrations
     applied = {key for key in loader.graph.nodes if key in loader.applied_migrations}
     reverted = {key for key in applied if get_whole_key(key) in migrations}
-    for key in find_missing(undo, loader):
+    for key in find_missing_files(undo, loader):
         replacement = find_replacement(loader, key)
         if replacement:
             reverted.add(replacement)
@@ -141,7 +141,7 @@ def plan_undo(undo: Undo, history: History) -> MigrationPlan:
     ]
 
 
-def find_missing(undo: Undo, loader: Loader) -> list[MigrationKey]:
+def find_missing_files(undo: Undo, loader: Loader) -> list[MigrationKey]:
     """Return the migrations that these rollouts have run, and the graph doesn't have.
 
     This release has squashed them, or it is older than they are.

@@ -28,7 +28,7 @@ from syzygy.planning.columns import (
     Name,
     Names,
     find_columns,
-    find_declared,
+    find_declared_columns,
     find_sql_additions,
     find_sql_drops,
     format_names,
@@ -108,7 +108,7 @@ def find_removals_by_sql(
     if not dropped:
         return dropped
     # Another operation may add a column or a table of the same name.
-    columns = find_declared(after)
+    columns = find_declared_columns(after)
     tables = {Name(column.table) for column in columns}
     return dropped - columns - tables
 

@@ -508,7 +508,9 @@ def _make_long_locks(
     subject = "it" if scanned is locked else scanned.table
     verb = "rewritten" if scanned.work is Work.REWRITE else "scanned"
     is_accepted = database.allow_long_locks or step.allow_long_locks
-    obstacles = scanned.obstacles or [_find_obstacle(database.backend, step, scanned)]
+    obstacles = scanned.obstacles or [
+        _explain_long_lock(database.backend, step, scanned)
+    ]
     for obstacle in obstacles:
         cause = obstacle.cause
         remedy = obstacle.remedy
@@ -523,7 +525,7 @@ def _make_long_locks(
         )
 
 
-def _find_obstacle(backend: Backend, step: Step, scanned: TableEffect) -> Obstacle:
+def _explain_long_lock(backend: Backend, step: Step, scanned: TableEffect) -> Obstacle:
     """Return the cause of a long lock that no access explains, and its remedy."""
     statement = scanned.statement
     # Such a statement would also block in a migration of its own.

@@ -178,7 +178,7 @@ def read_mentions(
     if cls is not RunPython:
         reader.read(cls.database_backwards if is_backward else cls.database_forwards)
         reader.read(operation)
-    reader.mentions.obstacle = reader.find_obstacle(_get_field_names(judged))
+    reader.mentions.obstacle = reader.explain_unreadable(_get_field_names(judged))
     # A Backfill may have the path of its function.
     from_row = getattr(operation, "from_row", None)
     if isinstance(from_row, str):
@@ -208,7 +208,7 @@ class _Reader:
         # By id(). The values are kept, so that no id is used again.
         self._seen: dict[int, object] = {}
 
-    def find_obstacle(self, field_names: set[str]) -> str:
+    def explain_unreadable(self, field_names: set[str]) -> str:
         """Return why the project's code that was read may use more than it mentions."""
         codes: list[CodeType] = []
         for value in self._seen.values():

@@ -40,7 +40,7 @@ def find_own_options(*, is_command_line: bool) -> list[Action]:
 def _list_options(command: BaseCommand, is_command_line: bool) -> list[Action]:
     parser = CommandParser(called_from_command_line=is_command_line)
     command.add_arguments(parser)
-    return internals.get_options(parser)
+    return internals.get_parser_options(parser)
 
 
 def as_arguments(options: Mapping[str, Any]) -> list[str]:

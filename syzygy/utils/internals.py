@@ -103,7 +103,7 @@ def ask_for_choice(questioner: Any, question: str, choices: list[str]) -> int:
     return int(questioner._choice_input(question, choices))
 
 
-def get_options(parser: ArgumentParser) -> list[Action]:
+def get_parser_options(parser: ArgumentParser) -> list[Action]:
     """Return the arguments that were added to a parser."""
     return list(parser._actions)
 

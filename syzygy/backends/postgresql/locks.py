@@ -24,7 +24,7 @@ from syzygy.utils.sql.text import (
     NAME,
     QUALIFIED_NAME,
     SQL,
-    find_names,
+    find_captures,
     find_table,
     parse,
     unquote,
@@ -110,7 +110,7 @@ def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[
         probed_access = _probe(backend, statement, forecast)
         if probed_access is not None:
             accesses = [probed_access]
-    for table in find_names(statement.sql, _REFERENCED_TABLE, "postgresql"):
+    for table in find_captures(statement.sql, _REFERENCED_TABLE, "postgresql"):
         accesses.append(Access(unquote(table), SHARE_ROW_EXCLUSIVE))
     return accesses
 
@@ -120,7 +120,7 @@ def get_early_lock_sql(backend: Backend, sql: str) -> list[str]:
     for statement in parse(sql, "postgresql"):
         if not statement.search(r"^(ALTER TABLE|CREATE (UNIQUE )?INDEX)\b"):
             continue
-        referenced = find_names(statement.sql, _REFERENCED_TABLE, "postgresql")
+        referenced = find_captures(statement.sql, _REFERENCED_TABLE, "postgresql")
         locks = dict.fromkeys(referenced, SHARE_ROW_EXCLUSIVE)
         locks[statement.table] = get_locking(statement.sql, "postgresql").lock
         return [
@@ -139,7 +139,7 @@ def find_named_tables(backend: Backend, script: SQL) -> set[str]:
     for parsed in parse(script, "postgresql"):
         target = find_table(parsed.sql, "postgresql")
         statements_by_target[target] = Statement(parsed.sql, vendor="postgresql")
-        referenced += find_names(parsed.sql, _REFERENCED_TABLE, "postgresql")
+        referenced += find_captures(parsed.sql, _REFERENCED_TABLE, "postgresql")
     tables = {unquote(table) for table in referenced}
     for statement in statements_by_target.values():
         tables.add(_resolve_table(backend, statement).table)
@@ -190,7 +190,7 @@ def _rebuilds_partitioned_index(
     """
     current_name = forecast.get_current_name(statement.table)
     table = backend.quote(current_name)
-    for column in find_names(statement.sql, _RETYPED_COLUMN, "postgresql"):
+    for column in find_captures(statement.sql, _RETYPED_COLUMN, "postgresql"):
         if backend.query_rows(_FIND_PARTITIONED_INDEX, table, unquote(column)):
             return True
     return False

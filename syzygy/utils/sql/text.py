@@ -233,7 +233,7 @@ def find_table(sql: str, vendor: str = "") -> str:
     return ""
 
 
-def find_names(sql: str, pattern: str, vendor: str = "") -> Iterator[str]:
+def find_captures(sql: str, pattern: str, vendor: str = "") -> Iterator[str]:
     """Yield the only group of each match in the masked form of a script, unmasked."""
     for statement in parse(sql, vendor):
         for name in re.findall(pattern, statement.masked, re.IGNORECASE):
