@@ -271,15 +271,11 @@ class _StatementLog:
         result = execute(sql, *args)
         # The drivers also accept bytes, and psycopg its composed SQL.
         text = str(sql)
-        if self._is_worth_logging(text):
+        # A backfill repeats its statements for each batch.
+        is_repeated = text in self.statements[-_STATEMENTS_PER_BATCH:]
+        if not (is_repeated or _READS_OR_CONTROLS.match(text) or _RECORDS.match(text)):
             self.statements.append(text)
         return result
-
-    def _is_worth_logging(self, sql: str) -> bool:
-        # A backfill repeats its statements for each batch.
-        if sql in self.statements[-_STATEMENTS_PER_BATCH:]:
-            return False
-        return not (_READS_OR_CONTROLS.match(sql) or _RECORDS.match(sql))
 
     def as_text(self) -> str:
         return "".join(f"\n{statement};" for statement in self.statements)

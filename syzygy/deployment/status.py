@@ -172,7 +172,11 @@ def _find_postponed(
 
 def as_text(report: StatusReport) -> str:
     """Return a report as text for a terminal."""
-    lines = [_describe_rollout(rollout) for rollout in report.rollouts]
+    lines = []
+    for rollout in report.rollouts:
+        age = _format_age(rollout.began)
+        description = _DESCRIPTIONS[rollout.status]
+        lines.append(f"Rollout {rollout.id} began {age} ago: {description}.")
     if not lines and not report.unreadable and not report.malformed:
         lines.append("No rollout is on record.")
     lines += _format_section(
@@ -198,12 +202,6 @@ def _format_section(heading: str, items: list[str]) -> list[str]:
         return []
     indented_items = [f"  {item}" for item in items]
     return [heading, *indented_items]
-
-
-def _describe_rollout(rollout: Rollout) -> str:
-    age = _format_age(rollout.began)
-    description = _DESCRIPTIONS[rollout.status]
-    return f"Rollout {rollout.id} began {age} ago: {description}."
 
 
 def _describe_entry(entry: Entry) -> str:

@@ -251,7 +251,7 @@ class Journal:
 
     def get_open_migrations(self) -> set[MigrationKey]:
         """Return the migrations of all open rollouts."""
-        return _collect_migrations(self.get_open())
+        return {key for rollout in self.get_open() for key in rollout.migrations}
 
     def get_first_parts(self) -> dict[MigrationKey, RolloutMigration]:
         """Return the partially applied migrations."""
@@ -550,13 +550,6 @@ class _StoredMigration(TypedDict):
     faked: bool
     first_part: list[int]
     operations: list[str]
-
-
-def _collect_migrations(rollouts: Collection[Rollout]) -> set[MigrationKey]:
-    keys: set[MigrationKey] = set()
-    for rollout in rollouts:
-        keys.update(rollout.migrations)
-    return keys
 
 
 def _to_entry(row: Row) -> Entry:

@@ -15,15 +15,11 @@ def as_text(report: Report) -> str:
     paragraphs = list(describe_by_cause(report.findings))
     if report.acceptances:
         paragraphs.append(describe_acceptances(report.acceptances))
-    paragraphs.append(_describe_totals(report))
-    return "\n\n".join(paragraphs)
-
-
-def _describe_totals(report: Report) -> str:
     migrations = pluralize(len(report.summaries), "migration")
     errors = pluralize(len(report.errors), "error")
     warnings = pluralize(len(report.warnings), "warning")
-    return f"{migrations} checked.\n{errors}, {warnings}."
+    paragraphs.append(f"{migrations} checked.\n{errors}, {warnings}.")
+    return "\n\n".join(paragraphs)
 
 
 def as_markdown(report: Report) -> str:

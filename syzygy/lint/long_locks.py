@@ -104,7 +104,8 @@ def _find_tables_for_online_ddl(subject: Subject) -> Iterator[str]:
     # Such as AddIndexConcurrently and AddConstraintNotValid.
     if type(subject.operation).__module__.startswith("django.contrib.postgres."):
         return
-    if backend.builds_online and _runs_python_in_transaction(subject):
+    runs_python = subject.description.is_python and subject.runs_python_or_sql
+    if backend.builds_online and runs_python and subject.migration.atomic:
         # Locks are held until the end of the transaction.
         for other in subject.earlier_in_migration:
             if other.has_effect and other.table:
@@ -112,12 +113,6 @@ def _find_tables_for_online_ddl(subject: Subject) -> Iterator[str]:
     for change in subject.table_changes:
         if backend.needs_online_ddl(change) and change.table not in subject.new_tables:
             yield change.table
-
-
-def _runs_python_in_transaction(subject: Subject) -> bool:
-    if not subject.description.is_python:
-        return False
-    return subject.runs_python_or_sql and subject.migration.atomic
 
 
 def _find_other_operation(subject: Subject) -> Obstacle | None:

@@ -49,18 +49,15 @@ def clean(
         if name not in options:
             continue
         if isinstance(option.const, bool):
-            _check_flag(name, options[name])
+            value = options[name]
+            if isinstance(value, str) and value and value.lower() not in _TRUE_TEXTS:
+                raise _make_error(name, value, "Pass True or False.")
         elif name in own_options and isinstance(option.const, Stage):
             cleaned[name] = _read_stage(options)
             cleaned.pop("pre_deploy", None)
         elif name in own_options:
             cleaned[name] = _read_value(option, options[name])
     return cleaned
-
-
-def _check_flag(name: str, value: object) -> None:
-    if isinstance(value, str) and value and value.lower() not in _TRUE_TEXTS:
-        raise _make_error(name, value, "Pass True or False.")
 
 
 def _read_stage(options: Mapping[str, Any]) -> Stage:

@@ -48,15 +48,11 @@ class PreDeployPlanner(Planner):
         # The steps and the records follow the graph that has the first parts.
         self.loader.graph = schedule.graph
         refusals.refuse_ambiguous_schedule(self.journal, self.selection)
-        self._note_applied_parts()
-
-    def _note_applied_parts(self) -> None:
-        """Mark both parts of a split migration as applied, if the migration is."""
+        # Both parts of a split migration count as applied, if the migration is.
         applied = self.loader.applied_migrations
-        graph = self.loader.graph
-        for key in self.schedule.verdicts:
+        for key in schedule.verdicts:
             if is_applied(key, applied):
-                applied[key] = graph.nodes[key]
+                applied[key] = schedule.graph.nodes[key]
 
     def steps(self, state: ProjectState, *, validates: bool = True) -> Steps:
         """Yield the steps of the command. The last one waits for the replicas."""

@@ -21,7 +21,6 @@ from django.db.migrations.state import ProjectState
 from syzygy.backends import get_backend
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.journal.loader import Loader
-from syzygy.journal.records import Entry
 from syzygy.journal.tables import Journal
 from syzygy.planning.columns import (
     Name,
@@ -179,7 +178,9 @@ def describe_mismatch(loader: Loader, schema: TransitionalSchema) -> str | None:
     if not stale and not parts:
         return None
     problems = [part.describe() for part in parts]
-    problems += [_describe_entry(entry, reason) for entry, reason in stale]
+    for entry, reason in stale:
+        owner = format_migration(entry.owner)
+        problems.append(f"{entry.describe()}, for {owner}, but {reason}")
     for part in parts:
         if part.existing:
             return _format_message(problems, _advise_on_partial(part))
@@ -212,10 +213,6 @@ def describe_lost_column(loader: Loader) -> str | None:
             sql = loader.journal.get_delete_sql([entry])
             return _format_message([problem], _advise(loader, [sql]))
     return None
-
-
-def _describe_entry(entry: Entry, reason: str) -> str:
-    return f"{entry.describe()}, for {format_migration(entry.owner)}, but {reason}"
 
 
 def _format_message(problems: Iterable[str], advice: str) -> str:

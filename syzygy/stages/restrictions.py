@@ -114,7 +114,9 @@ class RestrictionLog:
         elif isinstance(operation, ops.AddConstraint):
             self._constraints[_Element(model, operation.constraint.name)] = description
         elif isinstance(operation, ops.RemoveConstraint):
-            self._remove_constraint(description, _Element(model, operation.name))
+            addition = self._constraints.pop(_Element(model, operation.name), None)
+            if addition:
+                self.reversals[addition] = Reversal(description, is_complete=True)
 
     def _record_reversal(
         self, earlier: Description, lifting: Description, *, is_complete: bool
@@ -180,11 +182,6 @@ class RestrictionLog:
                 is_complete = added.isdisjoint(new_sets)
                 self._record_reversal(earlier, alteration, is_complete=is_complete)
         history[alteration] = new_sets - old_sets
-
-    def _remove_constraint(self, removal: Description, key: _Element) -> None:
-        addition = self._constraints.pop(key, None)
-        if addition:
-            self.reversals[addition] = Reversal(removal, is_complete=True)
 
 
 def _get_field(alteration: Description) -> Field:

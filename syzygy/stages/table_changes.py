@@ -5,9 +5,9 @@ from the result, without a query.
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
@@ -135,7 +135,8 @@ def _find_own_changes(
     table = get_table(model, state.models)
     options = get_options(model, state.models)
     if isinstance(operation, ops.AddField) and not operation.field.many_to_many:
-        has_expressions = _has_index_on_expression(options)
+        definitions = [*options.get("indexes", ()), *options.get("constraints", ())]
+        has_expressions = any(map(is_index_on_expression, definitions))
         yield NewColumn(table, operation.name, operation.field, has_expressions)
     elif isinstance(operation, ops.AlterField):
         yield from _find_alterations(operation, model, state)
@@ -165,11 +166,6 @@ def _find_tables_to_check_again(model: ModelKey, state: ProjectState) -> Iterato
         if is_foreign_key and has_table(model_state.options):
             owner = model_state.app_label, model_state.name_lower
             yield get_table(owner, state.models)
-
-
-def _has_index_on_expression(options: Mapping[str, Any]) -> bool:
-    definitions = [*options.get("indexes", ()), *options.get("constraints", ())]
-    return any(map(is_index_on_expression, definitions))
 
 
 def is_index_on_expression(definition: Index | BaseConstraint) -> bool:

@@ -46,19 +46,16 @@ class Command(migrate.Command):
             if not options.get("progress_file"):
                 raise
             # An executor passes on only the first error, and only if it can be pickled.
-            self._print_error(schema_name, error)
+            if isinstance(error, CommandError):
+                reason = str(error)
+            else:
+                reason = "".join(traceback.format_exception(error))
+            self.stderr.write(f'Error in the schema "{schema_name}": {reason}')
             if not connection.in_atomic_block:
                 # The connection may be broken, and the next tenant would use it.
                 connection.close()
             message = f'The migrations of "{schema_name}" have failed.'
             raise SchemaFailed(message) from None
-
-    def _print_error(self, schema_name: str, error: Exception) -> None:
-        if isinstance(error, CommandError):
-            reason = str(error)
-        else:
-            reason = "".join(traceback.format_exception(error))
-        self.stderr.write(f'Error in the schema "{schema_name}": {reason}')
 
     def _migrate(self, options: migrate.Options) -> None:
         try:

@@ -171,13 +171,9 @@ def show_progress(message: str, fraction: float | None = None) -> None:
     elif fraction is None:
         output.write_progress(message)
     else:
-        output.write_progress(f"{_format_bar(fraction)} {message}")
-
-
-def _format_bar(fraction: float) -> str:
-    # The total is an estimate, and clients may add rows.
-    filled = "#" * int(min(fraction, 1) * _BAR_WIDTH)
-    return f"[{filled:-<{_BAR_WIDTH}}]"
+        # The total is an estimate, and clients may add rows.
+        filled = "#" * int(min(fraction, 1) * _BAR_WIDTH)
+        output.write_progress(f"[{filled:-<{_BAR_WIDTH}}] {message}")
 
 
 def format_database_options(alias: str) -> str:

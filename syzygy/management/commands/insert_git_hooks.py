@@ -53,7 +53,9 @@ class Command(Printing):
         block = BEGIN + script + END
         # The check comes first, because the other commands may end with "exit" or
         # "exec".
-        _write_hook(hook, f"{shebang}\n{block}{other_commands}")
+        hook.parent.mkdir(parents=True, exist_ok=True)
+        hook.write_text(f"{shebang}\n{block}{other_commands}", encoding="utf-8")
+        hook.chmod(hook.stat().st_mode | EXECUTABLE)
         self.stdout.write(f"Added check_migrations to {hook}.")
 
 
@@ -61,13 +63,6 @@ def _find_hook() -> Path:
     """Return the path of the commit-msg hook, which may not exist yet."""
     output = run_git("rev-parse", "--git-path", "hooks/commit-msg")
     return Path(output.rstrip("\n"))
-
-
-def _write_hook(hook: Path, text: str) -> None:
-    hook.parent.mkdir(parents=True, exist_ok=True)
-    hook.write_text(text, encoding="utf-8")
-    mode = hook.stat().st_mode
-    hook.chmod(mode | EXECUTABLE)
 
 
 def _read_hook(hook: Path) -> str:
