@@ -3,14 +3,13 @@
 from collections.abc import Iterable, Iterator, Sequence
 
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.loader import MigrationLoader
 
 from syzygy import conf
 from syzygy.constants import Stage
 from syzygy.lint.checks import ATOMIC_BACKFILL
 from syzygy.lint.copies import COPY_THEN_DROP
-from syzygy.lint.findings import Acceptance, Finding, group_by_migration, shorten
+from syzygy.lint.findings import Acceptance, Finding, group_by_migration, shorten_path
 from syzygy.lint.linter import lint, select_own
 from syzygy.lint.source import get_path
 from syzygy.stages.decision import RESTRICTION_CODES, JudgedMigration
@@ -48,7 +47,7 @@ def find_acceptances(
     The migrations in question then run before the rollout, like a plain ``migrate``.
     That includes the errors which only these stages cause.
     """
-    pre_deploy = _find_migrations_to_declare(loader.graph, schedule)
+    pre_deploy = _find_migrations_to_declare(schedule)
     own_migrations = []
     for judged in select_own(loader, schedule.judged):
         if judged.key in pre_deploy:
@@ -88,9 +87,7 @@ def find_acceptances(
     return acceptances
 
 
-def _find_migrations_to_declare(
-    graph: MigrationGraph, schedule: Schedule
-) -> set[MigrationKey]:
+def _find_migrations_to_declare(schedule: Schedule) -> set[MigrationKey]:
     """Return the migrations that solve all problems if they are pre-deploy."""
     verdicts = schedule.verdicts
     pre_deploy = set()
@@ -102,7 +99,7 @@ def _find_migrations_to_declare(
     for key in reversed(verdicts):
         if key not in moved and get_whole_key(key) not in pre_deploy:
             continue
-        for blocker in find_blockers(graph, key, verdicts):
+        for blocker in find_blockers(schedule.graph, key, verdicts):
             moved.add(blocker)
             if verdicts[blocker].needs is Stage.POST_DEPLOY:
                 pre_deploy.add(blocker)
@@ -149,7 +146,7 @@ def describe_acceptances(acceptances: Sequence[Acceptance]) -> str:
 
 
 def _describe_edit(acceptance: Acceptance) -> Iterator[str]:
-    yield f"In the class Migration of {shorten(acceptance.path)}:"
+    yield f"In the class Migration of {shorten_path(acceptance.path)}:"
     if acceptance.codes:
         yield f"    # syzygy: ignore[{', '.join(acceptance.codes)}] Your reason."
     if acceptance.needs_stage:

@@ -21,9 +21,8 @@ class Finding:
     # The identifier for "--explain" and for ignore comments, such as "long-lock". The
     # linter sets the check's identifier, unless the check has set another one.
     code: str = ""
-    # The reason and the fix with general terms in place of names, if these exist. A
-    # text report uses them to give one piece of advice for several findings.
-    general_reason: str = ""
+    # The fix with general terms in place of names, if it has any. A text report uses it
+    # to give one piece of advice for several findings.
     general_fix: str = ""
 
     # source.locate() sets the remaining fields.
@@ -95,7 +94,7 @@ class Report:
         return [finding for finding in self.findings if not finding.is_error]
 
 
-def shorten(path: str) -> str:
+def shorten_path(path: str) -> str:
     """Return a path relative to the working directory, if it is inside of that."""
     relative_path = os.path.relpath(path)
     if relative_path.startswith(os.pardir):
@@ -121,10 +120,9 @@ def describe_by_cause(findings: Iterable[Finding]) -> Iterator[str]:
 def _get_place(finding: Finding, *, is_general: bool) -> Place:
     heading = f"{finding.level}[{finding.code}] {finding.operation}"
     if finding.path:
-        heading = f"{shorten(finding.path)}:{finding.line}: {heading}"
+        heading = f"{shorten_path(finding.path)}:{finding.line}: {heading}"
     if is_general and finding.general_fix:
-        reason = finding.general_reason or finding.reason
-        return Place(heading, reason, finding.general_fix)
+        return Place(heading, finding.reason, finding.general_fix)
     return Place(heading, finding.reason, finding.fix)
 
 

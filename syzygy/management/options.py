@@ -5,7 +5,7 @@ reaches the command as it is, under the option's ``dest``.
 """
 
 import re
-from argparse import OPTIONAL, SUPPRESS, Action, ArgumentTypeError
+from argparse import OPTIONAL, Action, ArgumentTypeError
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -45,24 +45,6 @@ def read_place(text: str) -> ResumeAt:
     return ResumeAt(match["label"], int(match["operation"]), statement)
 
 
-def add_pre_deploy_option(parser: CommandParser) -> None:
-    """Add ``--pre-deploy``, which has the keywords ``stage`` and ``pre_deploy``."""
-    parser.add_argument(
-        "--pre-deploy",
-        action="store_const",
-        dest="stage",
-        const=Stage.PRE_DEPLOY,
-        default=Stage.POST_DEPLOY,
-        help="Run only the migrations that are compatible with the old release.",
-    )
-    if not parser.called_from_command_line:
-        # call_command() gives a keyword to the last option of that name. Without this
-        # one, "pre_deploy" would overwrite "stage".
-        parser.add_argument(
-            "--pre_deploy", action="store_true", default=SUPPRESS, help=SUPPRESS
-        )
-
-
 def clean(
     parser: CommandParser, options: Mapping[str, Any], own_options: Collection[str]
 ) -> dict[str, Any]:
@@ -74,23 +56,20 @@ def clean(
     Raises ``CommandError`` with the exit status 2 if a value is invalid.
     """
     cleaned = dict(options)
-    for option in internals.get_options(parser):
+    for option in internals.get_parser_options(parser):
         name = option.dest
         if name not in options:
             continue
         if isinstance(option.const, bool):
-            _check_flag(name, options[name])
+            value = options[name]
+            if isinstance(value, str) and value and value.lower() not in _TRUE_TEXTS:
+                raise _make_error(name, value, "Pass True or False.")
         elif name in own_options and isinstance(option.const, Stage):
             cleaned[name] = _read_stage(options)
             cleaned.pop("pre_deploy", None)
         elif name in own_options:
             cleaned[name] = _read_value(option, options[name])
     return cleaned
-
-
-def _check_flag(name: str, value: object) -> None:
-    if isinstance(value, str) and value and value.lower() not in _TRUE_TEXTS:
-        raise _make_error(name, value, "Pass True or False.")
 
 
 def _read_stage(options: Mapping[str, Any]) -> Stage:

@@ -21,9 +21,14 @@ from django.db.migrations.state import ProjectState
 from syzygy.backends import get_backend
 from syzygy.changes.schema import TransitionalSchema
 from syzygy.journal.loader import Loader
-from syzygy.journal.records import Entry
 from syzygy.journal.tables import Journal
-from syzygy.planning.columns import Name, Names, find_declared, format_names, get_name
+from syzygy.planning.columns import (
+    Name,
+    Names,
+    find_declared_columns,
+    format_names,
+    get_name,
+)
 from syzygy.stages.description import describe
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_key
@@ -129,7 +134,7 @@ def _find_damaged_parts(loader: Loader, models: ProjectState) -> Iterator[_Damag
         finished = [migration.operations[position] for position in recorded.first_part]
         names = _find_added(migration.app_label, finished, catalog.models)
         # Leave out the columns that a pending migration renames.
-        names &= find_declared(models)
+        names &= find_declared_columns(models)
         existing = {name for name in names if catalog.has(name)}
         missing = catalog.select_migrated(names - existing)
         if missing:
@@ -173,7 +178,9 @@ def describe_mismatch(loader: Loader, schema: TransitionalSchema) -> str | None:
     if not stale and not parts:
         return None
     problems = [part.describe() for part in parts]
-    problems += [_describe_entry(entry, reason) for entry, reason in stale]
+    for entry, reason in stale:
+        owner = format_migration(entry.owner)
+        problems.append(f"{entry.describe()}, for {owner}, but {reason}")
     for part in parts:
         if part.existing:
             return _format_message(problems, _advise_on_partial(part))
@@ -181,10 +188,6 @@ def describe_mismatch(loader: Loader, schema: TransitionalSchema) -> str | None:
     if stale:
         statements.append(journal.get_delete_sql([entry for entry, _ in stale]))
     return _format_message(problems, _advise(loader, statements))
-
-
-def _describe_entry(entry: Entry, reason: str) -> str:
-    return f"{entry.describe()}, for {format_migration(entry.owner)}, but {reason}"
 
 
 def _format_message(problems: Iterable[str], advice: str) -> str:

@@ -5,11 +5,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from django.db.migrations import Migration
+from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.state import ProjectState
 
 from syzygy.constants import Stage
 from syzygy.journal.loader import History, Loader
-from syzygy.planning.request import Request
+from syzygy.planning.request import Goal, Request
 from syzygy.planning.undo import Undo, plan_undo
 from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.graph import MigrationKey
@@ -21,7 +22,7 @@ from syzygy.utils import memo
 
 
 def _make_empty_schedule() -> Schedule:
-    return Schedule(migration_plan=[], postponed=[], verdicts={}, is_backward=False)
+    return Schedule(MigrationGraph(), [], postponed=[], verdicts={}, is_backward=False)
 
 
 @dataclass(frozen=True)
@@ -52,19 +53,25 @@ class Selection:
         """Whether the command applies a migration."""
         return bool(self.schedule.migration_plan) and not self.schedule.is_backward
 
+    @property
+    def abandoned_apps(self) -> set[str]:
+        """The apps whose later migrations ``migrate APP NAME`` reverts or gives up.
+
+        There are none if the command has migrations to apply.
+        """
+        if self.request.goal is not Goal.MIGRATION:
+            return set()
+        selected = self.schedule.selected
+        if selected and not self.schedule.is_backward:
+            return set()
+        return {self.request.argument, *(migration.app_label for migration in selected)}
+
     def withdraws(self, key: MigrationKey) -> bool:
         """Return whether the command reverts a migration, or abandons a pending one."""
         if self.undo:
             return key in self.undo.migrations
-        if not self.request.abandons_later_migrations:
-            return False
-        selected = self.schedule.selected
-        if selected and not self.schedule.is_backward:
-            return False
         app_label, _ = key
-        if app_label == self.request.app_label:
-            return True
-        return any(migration.app_label == app_label for migration in selected)
+        return app_label in self.abandoned_apps
 
 
 def select(
@@ -86,7 +93,11 @@ def select(
     if is_backward:
         migrations.reverse()
     schedule = Schedule(
-        migration_plan, postponed=[], verdicts={}, is_backward=is_backward
+        history.loader.graph,
+        migration_plan,
+        postponed=[],
+        verdicts={},
+        is_backward=is_backward,
     )
     return Selection(request, undo, targets, migrations, schedule)
 
@@ -111,10 +122,7 @@ def _find_overtaken(loader: Loader, targets: list[Any]) -> list[MigrationKey]:
 
 
 def divide_by_stage(history: History, selection: Selection) -> Schedule:
-    """Return the schedule of ``migrate --pre-deploy``. It may have ``problems``.
-
-    This modifies the loader's graph, as ``make_schedule()`` describes.
-    """
+    """Return the schedule of ``migrate --pre-deploy``. It may have ``problems``."""
     loader = history.loader
     migrations = selection.migrations
 

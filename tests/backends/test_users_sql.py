@@ -66,7 +66,9 @@ def add_each(books: Books, scripts: list[str], **attributes: object) -> None:
     books.add(*(m.RunSQL([script]) for script in scripts), **attributes)
 
 
-def migrate_behind_a_reader(message: str = "Waiting for a lock") -> None:
+def migrate_behind_a_reader(
+    message: str = "Waiting for a lock", **options: Any
+) -> None:
     """Run "migrate" while a client reads the books, until the command reports that."""
     with client(*READER) as reader:
 
@@ -77,7 +79,7 @@ def migrate_behind_a_reader(message: str = "Waiting for a lock") -> None:
                 return super().write(text)
 
         output = Output()
-        call_command("migrate", stdout=output, short_errors=True)
+        call_command("migrate", stdout=output, short_errors=True, **options)
     assert message in output.getvalue()
 
 
@@ -146,7 +148,7 @@ def test_script_that_has_committed_is_not_retried(books: Books, atomic: bool) ->
     # The advice.
     books.correct(m.RunSQL(f"BEGIN; {NOTE}; COMMIT"), atomic=atomic)
     books.add(m.RunSQL(ALTER))
-    migrate_behind_a_reader()
+    migrate_behind_a_reader(resume_at="shop.0002_step:2" if VENDOR == "mysql" else None)
 
 
 @both_atomicities
