@@ -180,6 +180,7 @@ def set_up_django() -> None:
     settings.configure(
         DATABASES={"default": test_settings.DATABASES["default"]},
         DEFAULT_AUTO_FIELD="django.db.models.BigAutoField",
+        SECRET_KEY=test_settings.SECRET_KEY,
         TIME_ZONE="UTC",
         USE_I18N=False,
     )

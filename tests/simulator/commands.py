@@ -41,6 +41,8 @@ from tests.simulator.databases import Database
 from tests.simulator.design import APPS
 from tests.support.planned import migrate_as_planned
 
+# The file in a release's folder that has the statement before which it was last killed.
+KILLED_BEFORE = "killed_before.sql"
 TIMEOUT_SECONDS = 120
 # The exit code of makemigrations --noinput if a new required field has no default.
 MAKEMIGRATIONS_NEEDS_ANSWER = 3
@@ -203,7 +205,9 @@ def _set_up_project(command: Command) -> None:
     connection = command.database.connect(DEFAULT_DB_ALIAS, **options)
     connections.settings[DEFAULT_DB_ALIAS] = connection.settings_dict
     if command.kill_at:
-        connection.execute_wrappers.append(_make_killer(command.kill_at))
+        connection.execute_wrappers.append(
+            _make_killer(command.kill_at, command.folder)
+        )
     if command.is_plain:
         override_settings(INSTALLED_APPS=APPS).enable()
         mock.patch.multiple(
@@ -222,7 +226,7 @@ def _set_up_project(command: Command) -> None:
     ).start()
 
 
-def _make_killer(kill_at: int) -> Callable[..., Any]:
+def _make_killer(kill_at: int, folder: Path) -> Callable[..., Any]:
     """Return an execute wrapper that kills the process before a writing statement."""
     numbers = itertools.count(1)
 
@@ -230,6 +234,7 @@ def _make_killer(kill_at: int) -> Callable[..., Any]:
         execute: Callable[..., Any], sql: object, *arguments: object
     ) -> Any:
         if WRITING_STATEMENT.match(str(sql)) and next(numbers) == kill_at:
+            (folder / KILLED_BEFORE).write_text(str(sql))
             os.kill(os.getpid(), signal.SIGKILL)
         return execute(sql, *arguments)
 

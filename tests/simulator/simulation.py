@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.simulator import extras
 from tests.simulator.changes import RenameColumn, RenameModel
-from tests.simulator.commands import Command, Report, Status, run_command
+from tests.simulator.commands import KILLED_BEFORE, Command, Report, Status, run_command
 from tests.simulator.databases import Database, Schema
 from tests.simulator.history import Extra, History, Pipeline, PullRequest, Rollout
 from tests.simulator.partitions import partition_tables
@@ -17,6 +17,7 @@ from tests.simulator.reference import Reference, compare_schemas
 from tests.simulator.release import Release
 from tests.simulator.results import Outcome, Result, Stop
 from tests.simulator.traffic import Traffic
+from tests.support import resuming
 
 logger = logging.getLogger(__name__)
 
@@ -369,7 +370,20 @@ class Simulation:
         self.traffic.step = _describe(command)
         logger.info("[%s] $ %s", command.folder.name, " ".join(command.arguments))
         logger.info("%s%s", report.output, report.error)
+        if "may have to run again" in report.error and not command.kill_at:
+            return self._answer_refusal(command, resuming.Refusal(report.error))
         return report
+
+    def _answer_refusal(self, command: Command, refusal: resuming.Refusal) -> Report:
+        """Tell a command on MySQL how far a data migration had come at the kill."""
+        place = refusal.next_place
+        statement = (command.folder / KILLED_BEFORE).read_text()
+        is_script = place.isdigit() and refusal.statuses[place] == "unknown"
+        if is_script and "syzygy_temporary_change" in statement:
+            # The script's only statement has run, and wasn't recorded.
+            place = str(int(place) + 1)
+        arguments = [*command.arguments, *refusal.resume_at(place)]
+        return run_command(replace(command, arguments=arguments))
 
     def _try_migrate(self, *arguments: str, build: Build | None = None) -> Report:
         """Run migrate. If an extra makes it fail cleanly, retry without the extra."""

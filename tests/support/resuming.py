@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import re
 
-_ROW = re.compile(r"(?m)^  ([\d.]+) +(done|partly done|to do|unknown) ")
+_ROW = re.compile(r" ([\d.]+) +(done|partly done|to do|unknown) ")
 _OPTION = re.compile(r"--resume-at (\S+):PLACE")
-
-
-def is_refusal(message: str) -> bool:
-    return _OPTION.search(message) is not None
 
 
 class Refusal:
