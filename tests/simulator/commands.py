@@ -205,9 +205,8 @@ def _set_up_project(command: Command) -> None:
     connection = command.database.connect(DEFAULT_DB_ALIAS, **options)
     connections.settings[DEFAULT_DB_ALIAS] = connection.settings_dict
     if command.kill_at:
-        connection.execute_wrappers.append(
-            _make_killer(command.kill_at, command.folder)
-        )
+        killer = _make_killer(command.kill_at, command.folder)
+        connection.execute_wrappers.append(killer)
     if command.is_plain:
         override_settings(INSTALLED_APPS=APPS).enable()
         mock.patch.multiple(
