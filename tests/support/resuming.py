@@ -14,7 +14,7 @@ class Refusal:
     def __init__(self, message: str) -> None:
         assert "isn't resumed" in message, message
         self.message = message
-        self.statuses = dict(_ROW.findall(message))
+        self.statuses: dict[str, str] = dict(_ROW.findall(message))
 
     @property
     def next_place(self) -> str:

@@ -150,7 +150,7 @@ def _get_outline(
     subject: Subject, migration: Migration | None, loader: Loader
 ) -> Outline:
     """Return the outline of a migration, which is empty if this release lacks it."""
-    if migration is None and subject.key in loader.graph.nodes:
+    if migration is None and subject.key and subject.key in loader.graph.nodes:
         migration = loader.get_node(subject.key)
     operations = migration.operations if migration else []
     return Outline(operations, is_backward=subject.is_backward)
