@@ -116,9 +116,10 @@ class Runner:
         if alteration.claim:
             alteration.claim()
         outcome = EntryStatus.DONE
-        if alteration.is_backward:
-            # Reverse SQL and custom operations don't follow the state, so the catalog
-            # has to confirm the temporary changes.
+        if alteration.is_backward or self.resumption.is_resumed:
+            # The catalog has to confirm the temporary changes. Reverse SQL and custom
+            # operations don't follow the state, and the interrupted command may have
+            # been of the other stage.
             outcome = EntryStatus.INTENDED
         watched = project_code.watch(bound.migration, running.note_code)
         with (

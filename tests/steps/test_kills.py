@@ -137,6 +137,8 @@ SCENARIOS = {
     ),
     "sql": Scenario([m.RunSQL(MULTIPLY), ADD_M], PLAIN, may_ask=True),
 }
+# Those that have other steps or other algorithms on a large table.
+ONLINE = ["new fields", "altered fields", "constraints"]
 
 
 class Killed(BaseException):
@@ -211,15 +213,17 @@ def finish(arguments: list[str], killer: Killer) -> str:
     return "asked"
 
 
-@pytest.mark.parametrize("is_large", [False, True], ids=["small", "large"])
-@pytest.mark.parametrize("name", SCENARIOS)
+@pytest.mark.parametrize(
+    ("name", "size"),
+    [(name, "small") for name in SCENARIOS] + [(name, "large") for name in ONLINE],
+)
 def test_killed_migration_ends_as_an_undisturbed_one(
-    books: Books, name: str, is_large: bool
+    books: Books, name: str, size: str
 ) -> None:
     scenario = SCENARIOS[name]
     books.add(*INITIAL)
     books.add(*scenario.operations, atomic=name != "backfill")
-    if is_large:
+    if size == "large":
         books.count_as_large()
     start_again()
     for arguments in scenario.commands:

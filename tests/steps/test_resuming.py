@@ -202,6 +202,17 @@ def test_migration_that_was_reverted_by_hand_starts_again(books: Books) -> None:
     assert_finished(books)
 
 
+@pytest.mark.parametrize(("first", "second"), [([], [PRE]), ([PRE], [])])
+def test_other_stage_continues(
+    books: Books, first: list[str], second: list[str]
+) -> None:
+    books.add(ADD_A, INDEX)
+    cancel_at("CREATE INDEX", *first)
+    migrate(*second)
+    migrate()
+    assert_finished(books)
+
+
 def test_other_tables_may_change(books: Books) -> None:
     fail_on_duplicate(books, create_link(200, "url"))
     execute(ADD_X)
@@ -331,6 +342,14 @@ def test_operation_whose_first_part_has_run_is_not_edited(books: Books) -> None:
     assert applied() == ["0001", "0002"]
 
 
+def test_noop_that_has_got_code_is_not_skipped(books: Books) -> None:
+    books.add(ADD_B, m.RunPython(m.RunPython.noop), FAILING)
+    fail()
+    books.correct(ADD_B, m.RunPython(append))
+    migrate(*refuse().resume_at("2"))
+    assert_finished(books)
+
+
 def test_edit_of_an_operation_with_a_lambda_is_noticed(books: Books) -> None:
     books.add(m.AddField("Book", "a", char(10, default="x")), FAILING)
     path = books.project.path("shop", "0002_step")
@@ -409,6 +428,24 @@ def test_change_by_hand_is_not_taken_for_the_interrupted_statement(
     execute(f"ALTER TABLE shop_book {change}")
     refusal = refuse()
     assert refusal.statuses[f"{len(operations)}.1"] == "unknown"
+
+
+def test_swap_is_not_taken_for_a_reversal(books: Books) -> None:
+    books.add(m.AddField("Book", "name", char(default="b")))
+    names = [("title", "spare"), ("name", "title"), ("spare", "name")]
+    books.add(*(m.RenameField("Book", *pair) for pair in names))
+    interrupt_at(".* RENAME COLUMN .spare.", has_run=True)
+    migrate(*refuse().resume_at("4"))
+    assert (column("title"), column("name")) == (["b"], ["a"])
+
+
+def test_changed_action_of_a_foreign_key_is_noticed(books: Books) -> None:
+    fail_on_duplicate(books, allow_null())
+    [name] = re.findall(r"CONSTRAINT (\S+) FOREIGN KEY", "\n".join(schema()))
+    execute(f"ALTER TABLE shop_book DROP FOREIGN KEY {name}")
+    key = "FOREIGN KEY (sequel) REFERENCES shop_book (id) ON DELETE CASCADE"
+    execute(f"ALTER TABLE shop_book ADD CONSTRAINT {name} {key}")
+    refuse()
 
 
 def test_half_of_an_operation_is_not_left(books: Books) -> None:
@@ -643,9 +680,21 @@ def test_next_release_does_not_alter_the_table(books: Books, later: Operation) -
     books.add(later)
     message = reject(PRE)
     assert "no other step may alter shop_book" in message
-    [arguments] = re.findall(r'the target "(.*?)"', message)
+    [arguments] = re.findall(r'the arguments "(.*?)"', message)
     migrate(*arguments.split())
     migrate(PRE)
+    migrate()
+    assert_finished(books)
+
+
+@pytest.mark.parametrize(("first", "second"), [([], [PRE]), ([PRE], [])])
+def test_migration_in_two_parts_is_finished_in_the_same_stage(
+    books: Books, first: list[str], second: list[str]
+) -> None:
+    books.add(ADD_B, *rename_by_conversion("title", "name", char()))
+    cancel_at(".* ADD COLUMN .name.", *first)
+    [arguments] = re.findall(r'the arguments "(.*?)"', reject(*second))
+    migrate(*arguments.split())
     migrate()
     assert_finished(books)
 

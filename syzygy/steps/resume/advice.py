@@ -104,16 +104,23 @@ def describe_half_done(point: ResumePoint, outline: Outline) -> str:
 def describe_altered_table(point: ResumePoint, table: str) -> str:
     """Return the message for a step that alters a table of an interrupted migration."""
     subject = point.subject
-    target = ""
-    if not subject.is_backward:
-        app_label, _, name = subject.label.partition(".")
-        target = f', with the target "{app_label} {name}"'
+    app_label, _, name = subject.label.partition(".")
+    if subject.is_backward:
+        finishing = "repeat the interrupted command."
+    elif subject.key != point.entry.owner:
+        # Only that stage runs the first part of a migration by itself.
+        finishing = f'run migrate with the arguments "--pre-deploy {app_label} {name}".'
+    else:
+        finishing = (
+            f'repeat the interrupted command with the arguments "{app_label} {name}". '
+            "If no release uses the database yet, omit --pre-deploy."
+        )
     return (
         f"{subject.describe()} was interrupted, and no other step may alter {table} "
         "until it has finished. The steps before this one have run.\n"
-        f"To finish it, repeat the interrupted command{target}. To abandon it, revert "
-        "its changes by hand, and run this command again with --resume-at "
-        f"{subject.label}:1."
+        f"To finish it, {finishing}\n"
+        "To abandon it, revert its changes by hand, and run this command again with "
+        f"--resume-at {subject.label}:1."
     )
 
 

@@ -21,6 +21,7 @@ _NAMED_LINE = re.compile(r"(?P<key>(\w+ )?KEY |CONSTRAINT )?(?P<name>`[^`]+`)")
 # The server adds and drops the index of a foreign key as it needs to. The index has the
 # name that Django gives to the foreign key.
 _IMPLICIT_INDEX = re.compile(r"KEY `[^`]*_[0-9a-f]{7,8}_fk")
+_REFERENCES = re.compile(r" REFERENCES `.*?`\)")
 _AFTER_COLUMN_TYPE = re.compile(r" (DEFAULT|COMMENT|CHECK) .*")
 
 
@@ -43,7 +44,7 @@ def read_lines(backend: Backend, table: str) -> list[str]:
     # The first line has only the name of the table.
     for text in definition.splitlines()[1:]:
         # A rename in another table rewrites what a foreign key refers to.
-        line, _, _ = text.strip().removesuffix(",").partition(" REFERENCES ")
+        line = _REFERENCES.sub("", text.strip().removesuffix(","))
         if not _IMPLICIT_INDEX.match(line):
             lines.append(line)
     return sorted(lines)
@@ -81,7 +82,7 @@ def is_foreign_key_missing(backend: Backend, sql: str) -> bool:
             column = action.unmask(match[1])
             lines = read_lines(backend, find_altered_tables(sql)[0])
             has_column = any(line.startswith(column) for line in lines)
-            has_key = any(line.endswith(f"FOREIGN KEY ({column})") for line in lines)
+            has_key = any(f" FOREIGN KEY ({column})" in line for line in lines)
             return has_column and not has_key
     return False
 

@@ -52,7 +52,7 @@ def compare_with_catalog(point: ResumePoint) -> Progress | None:
     if actual == progress.tables | progress.before_part:
         return progress.at_start_of_part()
     if explained := _explain_by_statement(point, actual):
-        return explained
+        return None if _restores_line(point) else explained
     has_run_code = progress.has_run_code or progress.is_in_script
     if actual == progress.before_part | progress.before_migration and not has_run_code:
         # The whole migration was reverted by hand.
@@ -87,14 +87,28 @@ def _explain_by_statement(
         return None
     if definitions.is_idempotent(sql):
         return replace(finished, done=progress.done)
-    for table, lines in after.items():
-        for line in set(lines) - set(progress.lines):
-            # An earlier statement may have been reverted by hand. But an AlterField
-            # itself adds the foreign keys again that it has dropped.
-            is_back = make_digest(table, line) in progress.removed
-            if is_back and not definitions.is_foreign_key(line):
-                return None
     return finished
+
+
+def _restores_line(point: ResumePoint) -> bool:
+    """Return whether the statement that was under way seems to revert an earlier one.
+
+    Then nothing shows whether it has run, or the earlier one was reverted by hand.
+    """
+    progress = point.progress
+    sql = progress.remaining[0]
+    if definitions.is_idempotent(sql):
+        return False
+    tables = definitions.find_altered_tables(sql)
+    new_lines = set(definitions.read_lines(point.backend, tables[-1]))
+    if len(tables) == 1:
+        new_lines -= set(progress.lines or [])
+    for line in new_lines:
+        # An AlterField adds the foreign keys again that it has dropped.
+        is_back = make_digest(tables[-1], line) in progress.removed
+        if is_back and not definitions.is_foreign_key(line):
+            return True
+    return False
 
 
 def _is_edited(progress: Progress, outline: Outline) -> bool:

@@ -188,8 +188,10 @@ def _make_fingerprints(
 def _serialize(operation: Operation) -> str:
     """Return the arguments of an operation, as Django would write them into a file."""
     if isinstance(operation, RunPython):
-        # It may have a lambda. A function that has finished is never skipped anyway.
-        return operation.describe()
+        # It may have a lambda. Only a noop is ever skipped without asking the user.
+        functions = operation.code, operation.reverse_code
+        are_noops = [function is RunPython.noop for function in functions]
+        return f"{operation.describe()} {are_noops}"
     if code.is_custom(operation):
         # Take the arguments of its constructor. Its own deconstruct() may not work.
         arguments = Operation.deconstruct(operation)

@@ -41,6 +41,11 @@ class Resumption:
         is_protected = database.connection.in_atomic_block and not has_ddl
         self._is_needed = database.backend.resumes_operations and not is_protected
 
+    @property
+    def is_resumed(self) -> bool:
+        """Whether :meth:`steps` has found that the migration was interrupted."""
+        return self.point.entry.id is not None
+
     def steps(
         self, entries: Sequence[Entry], collect: Callable[[Migration], CollectedSQL]
     ) -> Steps:
@@ -60,13 +65,12 @@ class Resumption:
             else:
                 others.append(point)
         point = self.point
-        is_interrupted = point.entry.id is not None
-        if is_interrupted:
+        if self.is_resumed:
             point.progress = locate(point, self.outline, database.resume_at)
         if others:
             statements = collect(self.get_remaining()).statements
             interrupted.refuse_altering(others, statements)
-        if not is_interrupted:
+        if not self.is_resumed:
             return
         yield JournalUpdate(partial(point.save, point.progress))
         if not database.is_preview:
@@ -77,7 +81,7 @@ class Resumption:
 
     def get_remaining(self) -> Migration:
         """Return the adapted migration without the SQL that has run, for the plan."""
-        if self.point.entry.id is None:
+        if not self.is_resumed:
             return self.adapted
         return self.outline.replace_parts(self.adapted, self._without_finished)
 
