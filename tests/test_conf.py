@@ -89,11 +89,11 @@ def test_apps_of_an_installed_project_are_not_third_party(
 def test_lock_timeout_has_a_default_for_each_database(settings: Any) -> None:
     postgresql, mysql = PostgreSQLBackend(connection), MySQLBackend(connection)
     backends = [postgresql, mysql, SQLiteBackend(connection)]
-    assert [backend.get_lock_timeout() for backend in backends] == [0.2, 1, None]
+    assert [backend.locks.get_lock_timeout() for backend in backends] == [0.2, 1, None]
     settings.MIGRATION_LOCK_TIMEOUT = 5
-    assert [backend.get_lock_timeout() for backend in backends] == [5, 5, None]
+    assert [backend.locks.get_lock_timeout() for backend in backends] == [5, 5, None]
     settings.MIGRATION_LOCK_TIMEOUT = None
-    assert postgresql.get_lock_timeout() is None
+    assert postgresql.locks.get_lock_timeout() is None
 
 
 @pytest.mark.parametrize(

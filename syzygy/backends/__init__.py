@@ -1,10 +1,11 @@
 """All server-specific SQL: catalog queries, locks, online DDL, triggers and replicas.
 
 The other packages ask :func:`get_backend` for a ``Backend``. Begin with ``base.py``,
-whose methods document the questions that each server has to answer. ``postgresql/``,
-``mysql/`` and ``sqlite/`` answer them. The other modules serve all three, such as
-``editor.py``, which extends Django's schema editor, and ``timeouts.py``, which retries
-a statement after a lock timeout. ``readiness.py`` is ``check --deploy``.
+which documents the questions that each server has to answer, some of them in parts such
+as ``backend.triggers`` and ``backend.locks``. ``postgresql/``, ``mysql/`` and
+``sqlite/`` answer them. The other modules serve all three, such as ``editor.py``, which
+extends Django's schema editor, and ``timeouts.py``, which retries a statement after a
+lock timeout. ``readiness.py`` is ``check --deploy``.
 """
 
 from django.db.backends.base.base import BaseDatabaseWrapper

@@ -151,6 +151,269 @@ class OwnQuery(str):
     """The SQL of :meth:`Backend.query_rows`, as execute wrappers get it."""
 
 
+class Part:
+    """The queries and statements of a :class:`Backend` about one subject.
+
+    Each subclass in this module serves the servers that lack its subject.
+    """
+
+    def __init__(self, backend: "Backend") -> None:
+        self.backend = backend
+        self.connection = backend.connection
+        self.quote = backend.quote
+
+
+class Locks(Part):
+    """Lock timeouts, the sessions that hold locks, and users' own transactions."""
+
+    # The default of MIGRATION_LOCK_TIMEOUT, in seconds.
+    default_lock_timeout: float | None = None
+
+    def get_lock_timeout(self) -> float | None:
+        """Return the lock timeout in seconds, or ``None`` if there is no limit."""
+        if self.backend.has_lock_timeout and conf.is_set("MIGRATION_LOCK_TIMEOUT"):
+            timeout: float | None = conf.get("MIGRATION_LOCK_TIMEOUT")
+            return timeout
+        return self.default_lock_timeout
+
+    def limiting_lock_waits(self, seconds: float) -> AbstractContextManager[object]:
+        """Make a statement in the block fail if it waits over ``seconds`` for a lock.
+
+        The caller has begun a transaction, unless the statement can't run in one.
+        """
+        return nullcontext()
+
+    def set_local_lock_timeout(self, seconds: float) -> None:
+        """Limit all lock waits until the open transaction ends."""
+
+    def set_lock_timeout(self, seconds: float, *, spans_commits: bool) -> str:
+        """Limit the lock waits of a user's SQL that has transactions of its own.
+
+        ``spans_commits`` tells that the SQL goes on after a commit. Returns the
+        statement that resets the timeout, or "" if none is needed. Sets no timeout that
+        could reach another client of a pooler.
+        """
+        return ""
+
+    def has_own_transaction(self) -> bool:
+        """Return whether the driver reports a transaction that Django hasn't begun."""
+        return False
+
+    def has_left_transaction(self) -> bool:
+        """Return whether statements commit at once, after a COMMIT in ``atomic()``."""
+        return False
+
+    def roll_back_own_transaction(self) -> None:
+        """End the transaction and the table locks of a user's SQL that has failed."""
+
+    def limit_idle_time(self, seconds: int) -> None:
+        """Make the server end the session if this transaction is idle for ``seconds``.
+
+        A shorter limit that the session has already stays.
+        """
+
+    def blocks_clients(self, new_tables: Collection[str]) -> bool:
+        """Return whether this transaction holds a table lock that blocks queries.
+
+        ``new_tables`` are those that it has created, which no client can see yet.
+        """
+        return True
+
+    def get_early_lock_sql(self, sql: str) -> list[str]:
+        """Return statements that take the locks of DDL on the tables that exist now."""
+        return []
+
+    def find_blocker(self, statement: str) -> Blocker | None:
+        """Return the session that blocks a statement, or ``None`` if there is none."""
+        return None
+
+    def cancel_autovacuum(self, table: str) -> None:
+        """Make autovacuum release its lock on a table, if the server has autovacuum.
+
+        ``table`` is the table of a :class:`Blocker`.
+        """
+
+    def get_block_writes_sql(self, table: str) -> list[str]:
+        """Return the SQL that blocks writes to a table until the transaction ends.
+
+        There is none if a statement of DDL would release the lock.
+        """
+        return []
+
+
+class MigrationLock(Part):
+    """The lock that elects the process that migrates."""
+
+    # Whether the migration lock is a lock on a file.
+    is_file = False
+    # What to do after the migration lock was lost.
+    advice_if_lost = "Run the command again."
+
+    def attempt(self) -> Generator[bool, None, None]:
+        """Try to take the migration lock, and yield whether each attempt succeeded.
+
+        After a success, each further value tells whether the lock is still held.
+        Closing the generator releases the lock. A lost lock may also raise Django's
+        ``Error``. Confirming the lock sends no statement through this connection.
+        Raises ``CannotLock`` if the host lacks what the lock needs.
+        """
+        while True:
+            yield True
+
+    def committing_separately(self, sql: str) -> AbstractContextManager[object]:
+        """Give a statement outside of a transaction a commit that can be withheld.
+
+        That is only needed if a session can lose its locks, and go on.
+        """
+        return nullcontext()
+
+    def describe_holder(self) -> str | None:
+        """Describe the holder of the migration lock. ``None``: the lock is free.
+
+        Raises ``DatabaseError`` if this user may not see the server's locks.
+        """
+        return None
+
+    def lock_history(self) -> None:
+        """Keep other processes from recording a migration during this transaction."""
+
+
+class Triggers(Part):
+    """The sync triggers of conversions."""
+
+    # The assignment with which a trigger sets a column to a value.
+    sql_assign = "NEW.{} = {}"
+    sql_assignment_separator = ", "
+    # The templates of the sync triggers, in the order of get_names().
+    sql_create: Sequence[str] = ()
+
+    def find_on(self, table: str) -> list[str]:
+        """Return the names of all triggers on a table."""
+        raise self._unsupported()
+
+    def are_visible(self, table: str) -> bool:
+        """Return whether the catalog shows the triggers of a table to this user."""
+        return True
+
+    def find_missing_privilege(self, table: str) -> str | None:
+        """Return what this user needs to create sync triggers, or ``None``.
+
+        The result names privileges or a setting, and can follow the word "needs". This
+        only reads. The table doesn't have to exist.
+        """
+        return None
+
+    def advise(self, table: str) -> Iterable[Remedy]:
+        """Return how to grant what :meth:`find_missing_privilege` names."""
+        return []
+
+    def exist(self, name: str) -> bool:
+        """Return whether any table has one of the sync triggers of this name."""
+        raise self._unsupported()
+
+    def get_names(self, name: str) -> list[str]:
+        """Return how :meth:`find_on` lists the sync triggers of this name.
+
+        The first trigger is for UPDATE, and the second for INSERT. They are created in
+        this order, and dropped in reverse. If only the trigger for INSERT existed, a
+        row could get a copy that misses a later UPDATE. A row without any copy does no
+        harm, because the backfill finds it.
+        """
+        return [f"{name}_0", name]
+
+    def get_create_sql(
+        self, table: str, name: str, old: SyncedSide, new: SyncedSide
+    ) -> list[str]:
+        """Return the statements that complete the sync triggers of a table.
+
+        The triggers compute the columns of each release, ``old`` and ``new``, from
+        those of the other. A trigger that exists stays, or it would miss the writes
+        while it is replaced.
+        """
+        if not self.sql_create:
+            raise self._unsupported()
+        existing = self.find_on(table)
+        names = self.get_names(name)
+        return [
+            template.format(name=trigger, table=self.quote(table), old=old, new=new)
+            for trigger, template in zip(names, self.sql_create, strict=True)
+            if trigger not in existing
+        ]
+
+    def get_drop_sql(self, name: str) -> list[str]:
+        """Return the SQL that drops the sync triggers of this name, if they exist."""
+        names = self.get_names(name)
+        return [f"DROP TRIGGER IF EXISTS {trigger}" for trigger in reversed(names)]
+
+    def get_refresh_sql(self) -> list[str]:
+        """Return the SQL that makes open sessions notice changed trigger columns."""
+        return []
+
+    def create(self, table: str, statements: Sequence[str]) -> None:
+        """Run the statements that create sync triggers, at once if possible."""
+        self.backend.execute_all(statements)
+
+    def _unsupported(self) -> NotSupportedError:
+        vendor = self.connection.display_name
+        return NotSupportedError(f"Syzygy doesn't support sync triggers on {vendor}.")
+
+
+class Statistics(Part):
+    """The query statistics, which show whether clients still use a column."""
+
+    # Whether the query statistics list only the queries of the last few seconds.
+    are_recent = False
+
+    def read_calls(self, pattern: str, seconds: int) -> dict[str, int] | None:
+        """Return the number of executions of each query, by the text of the query.
+
+        Only the queries that match the regular expression ``pattern`` are listed. With
+        ``are_recent``, they also must have run in the last
+        ``seconds``. Returns ``None`` if the server keeps no statistics. Raises
+        ``DatabaseError`` if this user may not read them.
+        """
+        return None
+
+    def find_blind_spots(self, seconds: int) -> Iterable[BlindSpot]:
+        """Return what the statistics don't show of the queries of the last ``seconds``.
+
+        Call this only if :meth:`read_calls` has found statistics.
+        """
+        return []
+
+    def advise_on_missing(self) -> Iterable[Remedy]:
+        """Return how to get query statistics, if the server could have some."""
+        return []
+
+    def find_gaps(self, models: Sequence[type[Model]]) -> Iterable[Gap]:
+        """Return why the statistics would hide some queries for these models."""
+        return []
+
+
+class Replication(Part):
+    """The log that replicas replay. Use this only with ``has_replication``."""
+
+    def read_server_id(self) -> str:
+        """Return a text that two connections share only if they use the same server."""
+        raise NotImplementedError
+
+    def read_log_position(self) -> LogPosition:
+        """Return a position in this primary's log after all committed transactions.
+
+        Raises ``DatabaseError`` if the server has no such log, or this user may not see
+        the position.
+        """
+        raise NotImplementedError
+
+    def has_replayed(self, position: LogPosition) -> bool:
+        """Return whether this replica has replayed its primary's log to a position.
+
+        Raises ``DatabaseError`` if the server replays no log, or this user may not see
+        its progress.
+        """
+        raise NotImplementedError
+
+
 class Backend:
     """Queries and statements for one connection.
 
@@ -160,10 +423,14 @@ class Backend:
     """
 
     editor_class: type[Editor] = Editor
+    locks_class = Locks
+    migration_lock_class = MigrationLock
+    triggers_class = Triggers
+    statistics_class = Statistics
+    replication_class = Replication
+
     # Whether a statement that locks a table can be given a lock timeout.
     has_lock_timeout = False
-    # The default of MIGRATION_LOCK_TIMEOUT, in seconds.
-    default_lock_timeout: float | None = None
     # Whether the NULLs in a large table are backfilled before NOT NULL is set.
     backfills_online = False
     # Whether indexes, constraints and shadow columns are prebuilt.
@@ -187,35 +454,29 @@ class Backend:
     can_index_text = True
     # Whether COALESCE returns a JSON value as text.
     coalesces_json_to_text = False
-    # Whether the query statistics list only the queries of the last few seconds.
-    has_recent_query_statistics = False
     # Whether an UPDATE waits for a locked row even in refusing_row_waits().
     always_waits_for_rows = False
     # Whether the server can have replicas.
     has_replication = False
-    # Whether the migration lock is a lock on a file.
-    locks_files = False
 
     # The condition with which a trigger compares two values.
     sql_is_same = "{} IS NOT DISTINCT FROM {}"
-    # The assignment with which a trigger sets a column to a value.
-    sql_assign = "NEW.{} = {}"
-    sql_assignment_separator = ", "
-    # The templates of the sync triggers, in the order of get_trigger_names().
-    sql_create_triggers: Sequence[str] = ()
     # The default that gives each row a random UUID, by the type of the column.
     sql_random_uuid: Mapping[str, str] = {}
     # The warning that is shown before a conversion changes the columns and triggers of
     # a large table.
     conversion_warning: str | None = None
-    # What to do after the migration lock was lost.
-    lost_lock_advice = "Run the command again."
     # The NAME of a database for a rehearsal.
     scratch_database = "syzygy_rehearsal_{}"
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self.connection = connection
         self.quote = connection.ops.quote_name
+        self.locks = self.locks_class(self)
+        self.migration_lock = self.migration_lock_class(self)
+        self.triggers = self.triggers_class(self)
+        self.statistics = self.statistics_class(self)
+        self.replication = self.replication_class(self)
 
     # Running SQL.
 
@@ -382,7 +643,7 @@ class Backend:
         editor = editor_class(self.connection)
         if not editor.atomic_migration:
             return False
-        return self.get_lock_timeout() is not None
+        return self.locks.get_lock_timeout() is not None
 
     def find_beside_history(self, tables: Sequence[str]) -> FoundTables:
         """Return which of these tables are in the schema of ``django_migrations``."""
@@ -404,10 +665,10 @@ class Backend:
     def read_definition(self, table: str) -> str:
         """Return the definition of a table that is named as in SQL, or "" if missing.
 
-        A later comparison shows whether a statement has run. Raises
-        ``NotSupportedError`` unless the backend has ``resumes_operations``.
+        A later comparison shows whether a statement has run. Call this only if the
+        backend has ``resumes_operations``.
         """
-        raise self._unsupported("resuming operations")
+        raise NotImplementedError
 
     # The catalog.
 
@@ -528,16 +789,11 @@ class Backend:
         )
         return [worst_case]
 
-    def find_missing_probe_privilege(self) -> str | None:
-        """Return what this user needs to try statements on a copy, or ``None``.
-
-        The result is like that of :meth:`find_missing_trigger_privilege`. Without the
-        privilege, :meth:`analyze` judges a statement by its text and the catalog.
-        """
-        return None
-
     def advise_on_probes(self) -> list[Remedy]:
-        """Return how to let this user try statements and conversions, if it may not."""
+        """Return how to let this user try statements and conversions, if it may not.
+
+        Without that, :meth:`analyze` judges a statement by its text and the catalog.
+        """
         return []
 
     def get_online_sql(self, statement: Statement, forecast: Forecast) -> str:
@@ -548,13 +804,6 @@ class Backend:
         return statement.sql
 
     # Slow statements.
-
-    def without_time_limits(self, *, is_atomic: bool) -> AbstractContextManager[object]:
-        """Keep the role's statement time limits from cancelling an online build.
-
-        With ``is_atomic``, the block may run in a transaction.
-        """
-        return nullcontext()
 
     def can_interrupt_statements(self) -> bool:
         """Return whether Python's signal handlers run while the driver waits."""
@@ -642,207 +891,7 @@ class Backend:
         self.execute(f"INSERT INTO {PROBE_TABLE} ({column_list}) {query}")
         self.execute(f"DROP TABLE IF EXISTS {PROBE_TABLE}")
 
-    # Sync triggers.
-
-    def find_triggers(self, table: str) -> list[str]:
-        """Return the names of all triggers on a table."""
-        raise self._unsupported("sync triggers")
-
-    def can_see_triggers(self, table: str) -> bool:
-        """Return whether the catalog shows the triggers of a table to this user."""
-        return True
-
-    def find_missing_trigger_privilege(self, table: str) -> str | None:
-        """Return what this user needs to create sync triggers, or ``None``.
-
-        The result names privileges or a setting, and can follow the word "needs". This
-        only reads. The table doesn't have to exist.
-        """
-        return None
-
-    def advise_on_triggers(self, table: str) -> list[Remedy]:
-        """Return how to grant what :meth:`find_missing_trigger_privilege` names."""
-        return []
-
-    def has_sync_triggers(self, name: str) -> bool:
-        """Return whether any table has one of the sync triggers of this name."""
-        raise self._unsupported("sync triggers")
-
-    def get_trigger_names(self, name: str) -> list[str]:
-        """Return how :meth:`find_triggers` lists the sync triggers of this name.
-
-        The first trigger is for UPDATE, and the second for INSERT. They are created in
-        this order, and dropped in reverse. If only the trigger for INSERT existed, a
-        row could get a copy that misses a later UPDATE. A row without any copy does no
-        harm, because the backfill finds it.
-        """
-        return [f"{name}_0", name]
-
-    def get_create_triggers_sql(
-        self, table: str, name: str, old: SyncedSide, new: SyncedSide
-    ) -> list[str]:
-        """Return the statements that complete the sync triggers of a table.
-
-        The triggers compute the columns of each release, ``old`` and ``new``, from
-        those of the other. A trigger that exists stays, or it would miss the writes
-        while it is replaced.
-        """
-        if not self.sql_create_triggers:
-            raise self._unsupported("sync triggers")
-        existing = self.find_triggers(table)
-        names = self.get_trigger_names(name)
-        return [
-            template.format(name=trigger, table=self.quote(table), old=old, new=new)
-            for trigger, template in zip(names, self.sql_create_triggers, strict=True)
-            if trigger not in existing
-        ]
-
-    def get_drop_triggers_sql(self, name: str) -> list[str]:
-        """Return the SQL that drops the sync triggers of this name, if they exist."""
-        names = self.get_trigger_names(name)
-        return [f"DROP TRIGGER IF EXISTS {trigger}" for trigger in reversed(names)]
-
-    def get_refresh_triggers_sql(self) -> list[str]:
-        """Return the SQL that makes open sessions notice changed trigger columns."""
-        return []
-
-    def create_triggers(self, table: str, statements: Sequence[str]) -> None:
-        """Run the statements that create sync triggers, at once if possible."""
-        self.execute_all(statements)
-
-    # Locks and other clients.
-
-    def get_lock_timeout(self) -> float | None:
-        """Return the lock timeout in seconds, or ``None`` if there is no limit."""
-        if self.has_lock_timeout and conf.is_set("MIGRATION_LOCK_TIMEOUT"):
-            timeout: float | None = conf.get("MIGRATION_LOCK_TIMEOUT")
-            return timeout
-        return self.default_lock_timeout
-
-    def limiting_lock_waits(self, seconds: float) -> AbstractContextManager[object]:
-        """Make a statement in the block fail if it waits over ``seconds`` for a lock.
-
-        The caller has begun a transaction, unless the statement can't run in one.
-        """
-        return nullcontext()
-
-    def set_local_lock_timeout(self, seconds: float) -> None:
-        """Limit all lock waits until the open transaction ends."""
-
-    def set_lock_timeout(self, seconds: float, *, spans_commits: bool) -> str:
-        """Limit the lock waits of a user's SQL that has transactions of its own.
-
-        ``spans_commits`` tells that the SQL goes on after a commit. Returns the
-        statement that resets the timeout, or "" if none is needed. Sets no timeout that
-        could reach another client of a pooler.
-        """
-        return ""
-
-    def has_own_transaction(self) -> bool:
-        """Return whether the driver reports a transaction that Django hasn't begun."""
-        return False
-
-    def has_left_transaction(self) -> bool:
-        """Return whether statements commit at once, after a COMMIT in ``atomic()``."""
-        return False
-
-    def roll_back_own_transaction(self) -> None:
-        """End the transaction and the table locks of a user's SQL that has failed."""
-
-    def limiting_all_lock_waits(self, seconds: float) -> AbstractContextManager[object]:
-        """Also limit the waits that block no query, as in DROP INDEX CONCURRENTLY."""
-        return nullcontext()
-
-    def limit_idle_time(self, seconds: int) -> None:
-        """Make the server end the session if this transaction is idle for ``seconds``.
-
-        A shorter limit that the session has already stays.
-        """
-
-    def blocks_clients(self, new_tables: Collection[str]) -> bool:
-        """Return whether this transaction holds a table lock that blocks queries.
-
-        ``new_tables`` are those that it has created, which no client can see yet.
-        """
-        return True
-
-    def get_early_lock_sql(self, sql: str) -> list[str]:
-        """Return statements that take the locks of DDL on the tables that exist now."""
-        return []
-
-    def find_blocker(self, statement: str) -> Blocker | None:
-        """Return the session that blocks a statement, or ``None`` if there is none."""
-        return None
-
-    def cancel_autovacuum(self, table: str) -> None:
-        """Make autovacuum release its lock on a table, if the server has autovacuum.
-
-        ``table`` is the table of a :class:`Blocker`.
-        """
-
-    def read_query_statistics(
-        self, pattern: str, seconds: int
-    ) -> dict[str, int] | None:
-        """Return the number of executions of each query, by the text of the query.
-
-        Only the queries that match the regular expression ``pattern`` are listed. With
-        ``has_recent_query_statistics``, they also must have run in the last
-        ``seconds``. Returns ``None`` if the server keeps no statistics. Raises
-        ``DatabaseError`` if this user may not read them.
-        """
-        return None
-
-    def find_blind_spots(self, seconds: int) -> list[BlindSpot]:
-        """Return what the statistics don't show of the queries of the last ``seconds``.
-
-        Call this only if :meth:`read_query_statistics` has found statistics.
-        """
-        return []
-
-    def advise_on_missing_statistics(self) -> list[Remedy]:
-        """Return how to get query statistics, if the server could have some."""
-        return []
-
-    def find_gaps_in_statistics(self, models: Sequence[type[Model]]) -> list[Gap]:
-        """Return why the statistics would hide some queries for these models."""
-        return []
-
-    def attempt_migration_lock(self) -> Generator[bool, None, None]:
-        """Try to take the migration lock, and yield whether each attempt succeeded.
-
-        After a success, each further value tells whether the lock is still held.
-        Closing the generator releases the lock. A lost lock may also raise Django's
-        ``Error``. Confirming the lock sends no statement through this connection.
-        Raises ``CannotLock`` if the host lacks what the lock needs.
-        """
-        while True:
-            yield True
-
-    def committing_separately(self, sql: str) -> AbstractContextManager[object]:
-        """Give a statement outside of a transaction a commit that can be withheld.
-
-        That is only needed if a session can lose its locks, and go on.
-        """
-        return nullcontext()
-
-    def describe_migration_lock_holder(self) -> str | None:
-        """Describe the holder of the migration lock. ``None``: the lock is free.
-
-        Raises ``DatabaseError`` if this user may not see the server's locks.
-        """
-        return None
-
-    def get_block_writes_sql(self, table: str) -> list[str]:
-        """Return the SQL that blocks writes to a table until the transaction ends.
-
-        There is none if a statement of DDL would release the lock.
-        """
-        return []
-
-    def lock_migration_history(self) -> None:
-        """Keep other processes from recording a migration during this transaction."""
-
-    # The server and its replicas.
+    # The server.
 
     def find_imitation(self) -> str | None:
         """Return the product's name if the server only poses as the vendor's server."""
@@ -851,27 +900,3 @@ class Backend:
     def drop_scratch_database(self) -> None:
         """Drop the database of this connection, which a rehearsal has created."""
         self.connection.creation.destroy_test_db(verbosity=0)
-
-    def read_server_id(self) -> str:
-        """Return a text that two connections share only if they use the same server."""
-        raise self._unsupported("replicas")
-
-    def read_log_position(self) -> LogPosition:
-        """Return a position in this primary's log after all committed transactions.
-
-        Raises ``DatabaseError`` if the server has no such log, or this user may not see
-        the position.
-        """
-        raise self._unsupported("replicas")
-
-    def has_replayed(self, position: LogPosition) -> bool:
-        """Return whether this replica has replayed its primary's log to a position.
-
-        Raises ``DatabaseError`` if the server replays no log, or this user may not see
-        its progress.
-        """
-        raise self._unsupported("replicas")
-
-    def _unsupported(self, feature: str) -> NotSupportedError:
-        vendor = self.connection.display_name
-        return NotSupportedError(f"Syzygy doesn't support {feature} on {vendor}.")

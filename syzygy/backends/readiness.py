@@ -40,7 +40,7 @@ def find_shortcomings(
 def _examine_statistics(
     backend: Backend, models: Sequence[type[Model]]
 ) -> Iterator[Shortcoming]:
-    remedies = backend.advise_on_missing_statistics()
+    remedies = list(backend.statistics.advise_on_missing())
     if remedies:
         yield Shortcoming(
             code="syzygy.W009",
@@ -50,7 +50,7 @@ def _examine_statistics(
             ),
             hint=_format_hint(remedies),
         )
-    for cause, remedies in backend.find_gaps_in_statistics(models):
+    for cause, remedies in backend.statistics.find_gaps(models):
         yield Shortcoming(
             code="syzygy.W010",
             message=f'{cause} So "migrate" may drop a column that a client still uses.',
@@ -61,9 +61,9 @@ def _examine_statistics(
 def _examine_triggers(
     backend: Backend, models: Sequence[type[Model]]
 ) -> Iterator[Shortcoming]:
-    remedies = []
+    remedies: list[Remedy] = []
     for model in models:
-        remedies += backend.advise_on_triggers(model._meta.db_table)
+        remedies += backend.triggers.advise(model._meta.db_table)
     if not remedies:
         return
     loss = '"migrate --pre-deploy" refuses a ConvertFields'

@@ -156,7 +156,7 @@ class _Checkpoint:
     taken_at: float = field(default_factory=time.monotonic)
 
     def is_missing_on(self, replica: Backend) -> bool:
-        return not replica.has_replayed(self.position)
+        return not replica.replication.has_replayed(self.position)
 
 
 def _take_checkpoint(connection: BaseDatabaseWrapper) -> _Checkpoint:
@@ -174,16 +174,16 @@ def _take_checkpoint(connection: BaseDatabaseWrapper) -> _Checkpoint:
 
 
 def _read_checkpoint(primary: Backend) -> _Checkpoint:
-    primary_id = primary.read_server_id()
+    primary_id = primary.replication.read_server_id()
 
     def is_other_server(replica: Backend) -> bool:
-        return replica.read_server_id() != primary_id
+        return replica.replication.read_server_id() != primary_id
 
     # Another address may still lead to the primary.
     aliases = _select(find_replicas(primary.connection), is_other_server)
     if not aliases:
         return _Checkpoint(replicas=[])
-    position = primary.read_log_position()
+    position = primary.replication.read_log_position()
     return _Checkpoint(replicas=aliases, position=position)
 
 

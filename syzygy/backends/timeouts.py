@@ -110,7 +110,7 @@ class OwnTransactions:
     @property
     def is_open(self) -> bool:
         """Whether the SQL has an open transaction, or on MySQL has locked tables."""
-        return bool(self._open_scopes) or self.backend.has_own_transaction()
+        return bool(self._open_scopes) or self.backend.locks.has_own_transaction()
 
     @property
     def has_locked_tables(self) -> bool:
@@ -144,7 +144,7 @@ class OwnTransactions:
     def limiting_lock_waits(self, seconds: float, control: Control) -> Iterator[None]:
         """Set a lock timeout, unless it is 0, until the SQL leaves nothing open."""
         if seconds and not self._reset_sql:
-            self._reset_sql = self.backend.set_lock_timeout(
+            self._reset_sql = self.backend.locks.set_lock_timeout(
                 seconds, spans_commits=control.commits_midway
             )
         try:
@@ -165,7 +165,7 @@ class OwnTransactions:
                 # With Django, the end of the process does this. Here, other statements
                 # follow, which must not commit half of the transaction.
                 self._open_scopes.clear()
-                self.backend.roll_back_own_transaction()
+                self.backend.locks.roll_back_own_transaction()
             self._reset_sql = self._reset_sql or self._uncommitted_reset_sql
             self._reset_after_error()
             raise
@@ -202,7 +202,7 @@ class LockTimeouts:
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
         self.connection = backend.connection
-        self.timeout = backend.get_lock_timeout() or 0.0
+        self.timeout = backend.locks.get_lock_timeout() or 0.0
         self.give_up_after: float = GIVE_UP_AFTER
         self.statement = ""
         self.own_transactions = OwnTransactions(backend)
@@ -239,7 +239,7 @@ class LockTimeouts:
         if control.ends_transaction:
             return True
         has_committed = any(migration.has_committed for migration in self._migrations)
-        return has_committed and self.backend.has_left_transaction()
+        return has_committed and self.backend.locks.has_left_transaction()
 
     def _run_as_written(
         self, control: Control, execute: Callable[..., T], sql: str, *args: Any
@@ -292,7 +292,7 @@ class LockTimeouts:
 
         def run() -> T:
             if self.connection.in_atomic_block and not may_be_idle:
-                self.backend.limit_idle_time(IDLE_SECONDS)
+                self.backend.locks.limit_idle_time(IDLE_SECONDS)
             with self._reporting_delay(sql):
                 return execute(sql, *args)
 
@@ -337,7 +337,7 @@ class LockTimeouts:
     def _limit_without_transaction(self, run: Callable[[], T]) -> T:
         if not self.timeout:
             return run()
-        with self.backend.limiting_lock_waits(self.timeout):
+        with self.backend.locks.limiting_lock_waits(self.timeout):
             return run()
 
     def _limit_in_savepoint(self, run: Callable[[], T]) -> T:
@@ -371,7 +371,7 @@ class LockTimeouts:
             return run()
         with (
             transaction.atomic(self.connection.alias, savepoint=False),
-            self.backend.limiting_lock_waits(self.timeout),
+            self.backend.locks.limiting_lock_waits(self.timeout),
         ):
             return run()
 
@@ -387,9 +387,9 @@ class LockTimeouts:
         is_wanted = is_outermost and not self.is_database_new
         with self.backend.migration_transaction(sees_commits=False):
             if is_wanted and self.connection.in_atomic_block:
-                self.backend.limit_idle_time(IDLE_SECONDS)
+                self.backend.locks.limit_idle_time(IDLE_SECONDS)
                 if self.timeout:
-                    self.backend.set_local_lock_timeout(self.timeout)
+                    self.backend.locks.set_local_lock_timeout(self.timeout)
                 self._is_transaction_limited = True
             try:
                 yield
@@ -446,7 +446,7 @@ class LockTimeouts:
         if self.statement in migration.first_locks:
             failed = [self.statement]
         else:
-            failed = self.backend.get_early_lock_sql(self.statement)
+            failed = self.backend.locks.get_early_lock_sql(self.statement)
         others = [lock for lock in migration.first_locks if lock not in failed]
         migration.first_locks = failed + others
 
@@ -501,7 +501,7 @@ class LockTimeouts:
             migration.deadline = time.monotonic() + GIVE_UP_AFTER_CODE
         if time.monotonic() >= migration.deadline:
             return False
-        return not self.backend.blocks_clients(migration.new_tables)
+        return not self.backend.locks.blocks_clients(migration.new_tables)
 
     def _investigate(self, timeout: OperationalError) -> str:
         """Cancel any autovacuum, and return why a lock wasn't granted."""
@@ -511,10 +511,10 @@ class LockTimeouts:
             # A query would come between the statements of that transaction.
             return "Another session holds it."
         try:
-            blocker = self.backend.find_blocker(self.statement)
+            blocker = self.backend.locks.find_blocker(self.statement)
             if blocker is None:
                 return "The table is constantly in use."
-            self.backend.cancel_autovacuum(blocker.table)
+            self.backend.locks.cancel_autovacuum(blocker.table)
         except DatabaseError as error:
             if errors.is_cancellation(error):
                 raise

@@ -216,7 +216,7 @@ class TransitionalSchema:
         key = entry.key
         if key.kind is Kind.SYNC_TRIGGER:
             trigger_name = key.column
-            return not self.backend.has_sync_triggers(trigger_name)
+            return not self.backend.triggers.exist(trigger_name)
         if key in changes or not is_own(entry):
             return False
         if not self._has_column(key):

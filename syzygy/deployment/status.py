@@ -130,7 +130,7 @@ def read_status(connection: BaseDatabaseWrapper) -> StatusReport:
     lock_problem = ""
     try:
         with backend.optional():
-            lock_holder = backend.describe_migration_lock_holder()
+            lock_holder = backend.migration_lock.describe_holder()
     except Declined as reason:
         lock_problem = f"unknown ({reason})"
     report = StatusReport(

@@ -50,7 +50,7 @@ class _SessionLock:
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
         self.connection = backend.connection
-        self.attempts = backend.attempt_migration_lock()
+        self.attempts = backend.migration_lock.attempt()
         self.was_taken = False
 
     def try_to_take(self) -> bool:
@@ -74,7 +74,7 @@ class _SessionLock:
         """Raise ``CommandError`` if the lock was taken, and has been lost."""
         if not self.was_taken:
             return
-        advice = self.backend.lost_lock_advice
+        advice = self.backend.migration_lock.advice_if_lost
         message = f"{_LOST} The command changes nothing more. {advice}"
         # The check may be part of the cleanup after an error, which mustn't get lost.
         cause = sys.exception()
@@ -111,7 +111,7 @@ class _SessionLock:
             return execute(sql, *args)
         self.check()
         # The lock may still be lost, for example while the statement waits for a row.
-        with self.backend.committing_separately(str(sql)):
+        with self.backend.migration_lock.committing_separately(str(sql)):
             return execute(sql, *args)
 
 
@@ -171,7 +171,7 @@ def claim(recorder: Recorder, migration: Migration, *, is_applied: bool) -> None
     if lock:
         # Python code may have effects that the check of the commit can't prevent.
         lock.check()
-    get_backend(connection).lock_migration_history()
+    get_backend(connection).migration_lock.lock_history()
     is_recorded = recorder.is_recorded(migration)
     if is_recorded != is_applied:
         verb = "reverted" if is_applied else "applied"

@@ -13,6 +13,7 @@ from syzygy.backends import timeouts
 from syzygy.backends.postgresql import online, privileges, shadow_columns
 from syzygy.backends.postgresql.online import Build, CatalogObject
 from syzygy.backends.postgresql.shadow_columns import ShadowColumn
+from syzygy.backends.postgresql.timeouts import without_time_limits
 from syzygy.backends.statements import Statement
 from syzygy.journal.records import Entry, EntryStatus, Kind
 from syzygy.online.prebuilt import PrebuiltObjects
@@ -148,7 +149,7 @@ class Builder:
                 # A build that has failed leaves an invalid index.
                 for leftover in self._find_objects(build):
                     self.backend.execute_ddl(leftover.drop_sql)
-            with self.backend.without_time_limits(is_atomic=not build.is_index):
+            with without_time_limits(self.backend, is_atomic=not build.is_index):
                 self.backend.execute_ddl(build.validation)
 
         try:

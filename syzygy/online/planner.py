@@ -265,7 +265,7 @@ class OnlinePlanner:
 
     def _find_missing_trigger_privilege(self, table: str) -> str | None:
         current_name = unquote(self._get_current_name(table))
-        return self.backend.find_missing_trigger_privilege(current_name)
+        return self.backend.triggers.find_missing_privilege(current_name)
 
     def _find_retyped_tables(self) -> list[str]:
         tables = []

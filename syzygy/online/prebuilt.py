@@ -18,6 +18,7 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.backends import errors, timeouts
 from syzygy.backends.postgresql import online
+from syzygy.backends.postgresql.timeouts import limiting_all_lock_waits
 from syzygy.backends.statements import Statement
 from syzygy.changes.translation import locate
 from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
@@ -112,7 +113,7 @@ class PrebuiltObjects:
         try:
             with (
                 timeouts.giving_up_after(connection, CLEANUP_SECONDS),
-                self.database.backend.limiting_all_lock_waits(CLEANUP_SECONDS),
+                limiting_all_lock_waits(self.database.backend, CLEANUP_SECONDS),
             ):
                 entries = self._read_entries()
                 if _is_interruption(error):

@@ -271,7 +271,7 @@ class Alteration:
             prologue += self._get_isolation_sql()
             prologue += online_planner.get_lock_sql(collected.statements)
             if any(entry.key.kind is Kind.SYNC_TRIGGER for entry in entries):
-                prologue += backend.get_refresh_triggers_sql()
+                prologue += backend.triggers.get_refresh_sql()
         statements = [Statement(sql, needs_no_scan=True) for sql in prologue]
         statements += online_planner.replace(collected.statements)
         options = replace(options, replacements=online_planner.get_replacements())

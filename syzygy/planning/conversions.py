@@ -43,7 +43,9 @@ def has_triggers(database: Database, conversion: Conversion) -> bool:
     is_planned = database.forecast.triggers.get(trigger_name)
     if is_planned is not None:  # An earlier step creates or drops the triggers.
         return is_planned
-    if database.is_preview and not database.backend.can_see_triggers(conversion.table):
+    if database.is_preview and not database.backend.triggers.are_visible(
+        conversion.table
+    ):
         return conversion.is_backfilled(database.journal)
     return conversion.has_triggers()
 
@@ -125,7 +127,7 @@ def _make_trigger_step(
     step = database.make_sql_step(
         f"Create the sync triggers for {table}.{columns}", statements, owner, table
     )
-    attempt = partial(database.backend.create_triggers, table, statements)
+    attempt = partial(database.backend.triggers.create, table, statements)
     run = partial(timeouts.retry_atomic, database.connection, attempt)
     return replace(step, run=run)
 
@@ -351,7 +353,7 @@ class Synchronizer:
 
 
 def _require_trigger_privilege(conversion: Conversion, migration: Migration) -> None:
-    missing = conversion.backend.find_missing_trigger_privilege(conversion.table)
+    missing = conversion.backend.triggers.find_missing_privilege(conversion.table)
     if missing and not conversion.has_triggers():
         raise CommandError(
             f"{migration}: To create the sync triggers of {conversion.table}, the "

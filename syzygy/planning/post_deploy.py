@@ -95,10 +95,10 @@ class PostDeployPlanner(Planner):
                 continue
             # In a preview, an earlier step may have dropped the triggers.
             may_exist = database.forecast.triggers.get(trigger_name, True)
-            if may_exist and backend.has_sync_triggers(trigger_name):
+            if may_exist and backend.triggers.exist(trigger_name):
                 yield database.make_sql_step(
                     description=f"Drop the sync triggers of {table}",
-                    statements=backend.get_drop_triggers_sql(trigger_name),
+                    statements=backend.triggers.get_drop_sql(trigger_name),
                     owner=entry.owner,
                     table=table,
                 )

@@ -114,7 +114,7 @@ def advise_on_stranded(loader: Loader, stranded: Collection[Entry]) -> str:
     triggers = _find_triggers(loader, stranded)
     statements = []
     for trigger in triggers:
-        statements += backend.get_drop_triggers_sql(trigger.key.column)
+        statements += backend.triggers.get_drop_sql(trigger.key.column)
     # The name of a join table begins with that of its model's table, and comes first.
     for table, column in sorted(unused, reverse=True):
         if column:

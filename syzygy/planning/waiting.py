@@ -289,10 +289,10 @@ class _StatisticsReader:
             )
 
     def _read(self, backend: Backend, replica: str = "") -> _Reading | None:
-        calls = backend.read_query_statistics(self.pattern, QUIET_SECONDS)
+        calls = backend.statistics.read_calls(self.pattern, QUIET_SECONDS)
         if calls is None:
             return None
-        server_id = backend.read_server_id()
+        server_id = backend.replication.read_server_id()
         return _Reading(replica, server_id, calls)
 
     def _describe_new_uses(self, reading: _Reading) -> list[str]:
@@ -318,7 +318,7 @@ class _StatisticsReader:
 
     def _is_known_to_be_quiet(self) -> bool:
         """Return whether the statistics show no recent query that needs a removal."""
-        if not self.backend.has_recent_query_statistics:
+        if not self.backend.statistics.are_recent:
             return False
         queries = self._get_listed_queries()
         return not any(self._describe_use(query) for query in queries)
@@ -370,7 +370,7 @@ class _StatisticsReader:
         """Yield each blind spot with its replica, which is "" for the primary."""
 
         def find(backend: Backend) -> list[BlindSpot]:
-            return backend.find_blind_spots(QUIET_SECONDS)
+            return list(backend.statistics.find_blind_spots(QUIET_SECONDS))
 
         if self.reads_primary:
             for blind_spot in find(self.backend):

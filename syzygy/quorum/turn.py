@@ -108,7 +108,7 @@ def _locking_if_needed(
             stack.enter_context(migration_lock(connection, say))
         except LockUnavailable:
             # A server may lack a connection just because another process is migrating.
-            if not get_backend(connection).locks_files or not is_done():
+            if not get_backend(connection).migration_lock.is_file or not is_done():
                 raise
         yield
 

@@ -87,7 +87,7 @@ class Conversion:
         # The name ends in a digest of the table's name. Existing triggers keep their
         # name if their table is renamed, so only the prefix identifies them.
         name_length = len(prefix) + _DIGEST_LENGTH
-        for trigger in self.backend.find_triggers(self.table):
+        for trigger in self.backend.triggers.find_on(self.table):
             if trigger.startswith(prefix):
                 return trigger[:name_length]  # Without a suffix such as "_0".
         return prefix + names_digest(self.table, length=_DIGEST_LENGTH)
@@ -137,8 +137,8 @@ class Conversion:
 
     def has_triggers(self) -> bool:
         """Return whether all of the sync triggers exist."""
-        names = self.backend.get_trigger_names(self.find_trigger_name())
-        existing = self.backend.find_triggers(self.table)
+        names = self.backend.triggers.get_names(self.find_trigger_name())
+        existing = self.backend.triggers.find_on(self.table)
         return all(name in existing for name in names)
 
     def is_in_sync(self) -> bool:
@@ -150,20 +150,20 @@ class Conversion:
         """Return the statements that create the missing sync triggers."""
         name = self.find_trigger_name()
         old, new = self._describe_sides()
-        return self.backend.get_create_triggers_sql(self.table, name, old, new)
+        return self.backend.triggers.get_create_sql(self.table, name, old, new)
 
     def get_drop_triggers_sql(self) -> list[str]:
         """Return the statements that drop the sync triggers, if they may exist."""
         # Even with IF EXISTS, MariaDB demands the privileges to create a trigger.
-        if self.backend.find_missing_trigger_privilege(self.table):
+        if self.backend.triggers.find_missing_privilege(self.table):
             is_on_record = self.find_entry(Journal(self.connection)) is not None
             if not is_on_record and not self._has_any_trigger():
                 return []
-        return self.backend.get_drop_triggers_sql(self.find_trigger_name())
+        return self.backend.triggers.get_drop_sql(self.find_trigger_name())
 
     def _has_any_trigger(self) -> bool:
         prefix = self._get_trigger_prefix()
-        triggers = self.backend.find_triggers(self.table)
+        triggers = self.backend.triggers.find_on(self.table)
         return any(trigger.startswith(prefix) for trigger in triggers)
 
     def _describe_sides(self) -> tuple[SyncedSide, SyncedSide]:
@@ -187,9 +187,11 @@ class Conversion:
     def _describe_side(self, side: Side, is_missing: str) -> SyncedSide:
         """Return the SQL by which a sync trigger reads and writes a side."""
         backend = self.backend
-        assignments = self._get_assignments(side, backend.sql_assign, alias="new")
+        assignments = self._get_assignments(
+            side, backend.triggers.sql_assign, alias="new"
+        )
         return SyncedSide(
-            assignments=backend.sql_assignment_separator.join(assignments),
+            assignments=backend.triggers.sql_assignment_separator.join(assignments),
             was_written=self._get_was_written_sql(side),
             is_missing=is_missing,
         )

@@ -1,7 +1,6 @@
 """Lets Django write the SQL of a migration, without running any of it."""
 
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, nullcontext
 from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -9,7 +8,7 @@ from inspect import unwrap
 
 from django.core.exceptions import ObjectDoesNotExist
 from django.core.management import CommandError
-from django.db import DatabaseError, transaction
+from django.db import DatabaseError
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations import Migration, RunPython, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation
@@ -159,7 +158,7 @@ class Collector:
             method = disposable.database_forwards
         start = len(self.result.statements)
         try:
-            with self._savepoint():
+            with self.backend.savepoint():
                 method(app_label, schema_editor, from_state, to_state)
         except (CommandError, DatabaseError, ObjectDoesNotExist, ValueError) as error:
             if self._is_interruption(error):
@@ -196,13 +195,6 @@ class Collector:
         self.forecast.add_caveat(
             f'"{description}" would fail on the database as it is now: {reason}'
         )
-
-    def _savepoint(self) -> AbstractContextManager[None]:
-        """Keep a failed query from breaking the transaction, if there is one."""
-        connection = self.connection
-        if connection.in_atomic_block and connection.features.can_rollback_ddl:
-            return transaction.atomic(connection.alias)
-        return nullcontext()
 
     def _note_python(
         self,

@@ -247,7 +247,7 @@ def test_size_of_a_table_that_has_grown_is_not_from_a_cache(books: Books) -> Non
 def test_locks_of_another_session_are_not_granted(database: None) -> None:
     with client() as other:
         backends = get_backend(other.db), get_backend(connection)
-        first, second = [backend.attempt_migration_lock() for backend in backends]
+        first, second = [backend.migration_lock.attempt() for backend in backends]
         with closing(first), closing(second):
             assert (next(first), next(second)) == (True, False)
 
@@ -258,7 +258,7 @@ def test_replica_that_is_running_but_behind_has_not_replayed(
     replica = get_backend(connection)
     # SOURCE_POS_WAIT() returns this after its timeout.
     monkeypatch.setattr(replica, "query_value", lambda *arguments: -1)
-    assert not replica.has_replayed(FilePosition("binlog.000001", 4))
+    assert not replica.replication.has_replayed(FilePosition("binlog.000001", 4))
 
 
 def test_values_that_differ_only_in_case_are_different(database: None) -> None:

@@ -9,8 +9,7 @@ import pytest
 from django.core.management import CommandError
 
 from syzygy.backends.errors import CannotLock
-from syzygy.backends.sqlite.file_locks import try_to_lock
-from syzygy.backends.sqlite.memory_locks import attempt_in_memory
+from syzygy.backends.sqlite.file_locks import attempt_in_memory, try_to_lock
 from tests.settings import VENDOR
 
 pytestmark = pytest.mark.skipif(VENDOR != "sqlite", reason="It is about SQLite.")

@@ -15,7 +15,7 @@ from django.db.backends.utils import CursorWrapper
 from django.db.models import Index, IntegerField
 
 from syzygy.backends import errors
-from syzygy.backends.postgresql.backend import PostgreSQLBackend
+from syzygy.backends.postgresql import advisory_locks
 from tests.settings import VENDOR
 from tests.support.books import (
     Books,
@@ -229,7 +229,7 @@ def test_timeout_in_a_transaction_of_several_operations(books: Books) -> None:
 @only_postgresql
 @both_atomicities
 def test_pooled_session_gets_no_setting(books: Books, atomic: bool) -> None:
-    books.monkeypatch.setattr(PostgreSQLBackend, "_is_pooled", lambda backend: True)
+    books.monkeypatch.setattr(advisory_locks, "has_pooler", lambda backend: True)
     add_each(books, [f"BEGIN; {NOTE}; COMMIT; BEGIN; {ALTER}; COMMIT"], atomic=atomic)
     with recording(books) as sent:
         migrate()
@@ -238,7 +238,7 @@ def test_pooled_session_gets_no_setting(books: Books, atomic: bool) -> None:
 
 @only_postgresql
 def test_pooled_session_gets_no_setting_outside_of_a_transaction(books: Books) -> None:
-    books.monkeypatch.setattr(PostgreSQLBackend, "_is_pooled", lambda backend: True)
+    books.monkeypatch.setattr(advisory_locks, "has_pooler", lambda backend: True)
     books.count_as_large()
     execute("CREATE TABLE parts (n integer PRIMARY KEY) PARTITION BY RANGE (n)")
     execute("SET statement_timeout = '1h'")

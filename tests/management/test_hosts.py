@@ -402,7 +402,7 @@ def test_offline_rules_accept_what_takes_no_long_lock(
     for operation in operations:
         guarded.add(operation)
     with restricted(guarded, NO_TEMPORARY, NO_DROP):
-        assert get_backend(connection).find_missing_probe_privilege()
+        assert get_backend(connection).advise_on_probes()
         assert "WARNING" not in migrate(PRE) + migrate()
     assert len(applied()) == 1 + len(operations)
 
@@ -502,10 +502,10 @@ def test_privileges_of_roles_and_patterns_count(shop: Books) -> None:
         execute(f"GRANT TRIGGER ON `{pattern}`.* TO {role}")
         with client() as administrator, as_user(shop, "SELECT"):
             backend = get_backend(connection)
-            assert backend.find_missing_trigger_privilege("shop_book")
+            assert backend.triggers.find_missing_privilege("shop_book")
             administrator.execute(f"GRANT {role} TO '{get_user()}'")
             execute(f"SET ROLE {role}")
-            assert not backend.find_missing_trigger_privilege("shop_book")
+            assert not backend.triggers.find_missing_privilege("shop_book")
     finally:
         execute(f"DROP ROLE {role}")
 

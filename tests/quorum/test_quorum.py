@@ -319,7 +319,7 @@ def test_lock_of_a_server_is_needed_even_if_nothing_is_pending(
     database: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The process that is migrating may have the server's last connection."""
-    monkeypatch.setattr(type(get_backend(connection)), "locks_files", False)
+    monkeypatch.setattr(get_backend(connection).migration_lock_class, "is_file", False)
     refuse = Mock(side_effect=LockUnavailable)
     monkeypatch.setattr("syzygy.quorum.turn.migration_lock", refuse)
     with (

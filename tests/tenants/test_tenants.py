@@ -104,10 +104,10 @@ models.signals.post_migrate.connect(change_search_path)
 """
 # Any other database counts as a replica that doesn't catch up.
 STALL_REPLICAS = """
-from syzygy.backends.postgresql.backend import PostgreSQLBackend
+from syzygy.backends.postgresql.backend import PostgreSQLReplication
 
-PostgreSQLBackend.read_server_id = lambda backend: backend.connection.alias
-PostgreSQLBackend.has_replayed = lambda backend, position: False
+PostgreSQLReplication.read_server_id = lambda self: self.connection.alias
+PostgreSQLReplication.has_replayed = lambda self, position: False
 """
 DECLINE_AT_A_TERMINAL = """
 import io

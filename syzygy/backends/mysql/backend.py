@@ -8,7 +8,7 @@ from functools import cached_property
 from typing import Any
 
 from django.db import ProgrammingError
-from django.db.models import CharField, Field, Model, TextField
+from django.db.models import CharField, Field, TextField
 
 from syzygy.backends import errors
 from syzygy.backends.base import (
@@ -16,10 +16,11 @@ from syzygy.backends.base import (
     Backend,
     Blocker,
     Column,
-    Gap,
-    LogPosition,
+    Locks,
+    MigrationLock,
     Progress,
     Remedy,
+    Triggers,
 )
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.mysql import (
@@ -34,7 +35,6 @@ from syzygy.backends.mysql import (
 )
 from syzygy.backends.mysql.editor import MySQLEditor
 from syzygy.backends.mysql.online import Algorithm
-from syzygy.backends.query_statistics import BlindSpot
 from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
 from syzygy.stages.table_changes import TableChange
 from syzygy.utils.output import say
@@ -119,27 +119,136 @@ _MIGRATION_LOCK = "CONCAT('syzygy:', SHA2(DATABASE(), 224))"
 _NO_TABLE = {*errors.UNDEFINED_TABLE, 1064, 1103}
 
 
+class MySQLLocks(Locks):
+    """The timeouts are settings of the session."""
+
+    default_lock_timeout = 1  # The server accepts only whole seconds.
+
+    def limiting_lock_waits(self, seconds: float) -> AbstractContextManager[object]:
+        return _using_lock_timeout(self.backend, max(1, round(seconds)))
+
+    def set_lock_timeout(self, seconds: float, *, spans_commits: bool) -> str:
+        original = self.backend.query_value("SELECT @@lock_wait_timeout")
+        # The timeout for rows stays, because a user's transaction can't be retried.
+        self.backend.execute(
+            f"SET SESSION lock_wait_timeout = {max(1, round(seconds))}"
+        )
+        return f"SET SESSION lock_wait_timeout = {original}"
+
+    def roll_back_own_transaction(self) -> None:
+        # In this order, because the last two statements commit.
+        for sql in ("ROLLBACK", "UNLOCK TABLES"):
+            server.clean_up_session(self.connection, sql)
+        if self.connection.autocommit:
+            server.clean_up_session(self.connection, "SET autocommit = 1")
+
+    def find_blocker(self, statement: str) -> Blocker | None:
+        description = self.backend.query_value(_FIND_BLOCKER)
+        if not description:
+            return None
+        return Blocker(description)
+
+
+class MySQLMigrationLock(MigrationLock):
+    """A named lock, which the connection that migrates holds itself."""
+
+    advice_if_lost = (
+        "Run the command again. If a migration or a signal receiver closes the "
+        "connection, which holds the lock, remove that call or set "
+        "MIGRATION_LOCK = False."
+    )
+
+    def attempt(self) -> Generator[bool, None, None]:
+        try_lock = f"SELECT GET_LOCK({_MIGRATION_LOCK}, 0)"
+        try:
+            while self.backend.query_value(try_lock) != 1:
+                yield False
+            yield from self._confirm_session()
+        finally:
+            # The caller may have locks of its own, which stay.
+            release = f"DO RELEASE_LOCK({_MIGRATION_LOCK})"
+            server.clean_up_session(self.connection, release)
+
+    def _confirm_session(self) -> Iterator[bool]:
+        """Yield whether the connection still has the session that has taken a lock.
+
+        No statement can run in a session that has ended. But Django opens a new session
+        without notice, for example after a failed rollback.
+        """
+        session = self.connection.connection
+        while True:
+            yield self.connection.connection is session
+
+    def describe_holder(self) -> str | None:
+        connection_id = self.backend.query_value(
+            f"SELECT IS_USED_LOCK({_MIGRATION_LOCK})"
+        )
+        if not connection_id:
+            return None
+        return f"held by connection {connection_id}"
+
+
+class MySQLTriggers(Triggers):
+    """Two triggers for each conversion, which run as the account that creates them."""
+
+    sql_create = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
+
+    def find_on(self, table: str) -> list[str]:
+        return self.backend.query_values(_FIND_TRIGGERS, table)
+
+    def are_visible(self, table: str) -> bool:
+        return not privileges.find_missing(self.backend, table, ["TRIGGER"])
+
+    def find_missing_privilege(self, table: str) -> str | None:
+        missing = []
+        if not self.are_visible(table):
+            missing.append(f"the privilege TRIGGER on {table}")
+        if privileges.is_distrusted(self.backend):
+            missing.append(
+                "the server's setting log_bin_trust_function_creators = 1, because "
+                "the server writes a binary log"
+            )
+        return " and ".join(missing) or None
+
+    def advise(self, table: str) -> list[Remedy]:
+        remedies = []
+        if not self.are_visible(table):
+            remedies.append(privileges.make_grant(self.backend, ["TRIGGER"]))
+        if privileges.is_distrusted(self.backend):
+            remedies.append(privileges.TRUST)
+        return remedies
+
+    def exist(self, name: str) -> bool:
+        return bool(self.backend.query_rows(_FIND_SYNC_TRIGGERS, name))
+
+    def create(self, table: str, statements: Sequence[str]) -> None:
+        super().create(table, statements)
+        account = self.backend.query_value("SELECT current_user()")
+        say(
+            f"The sync triggers of {table} run as the account {account}. Don't drop "
+            "that account before the rollout is complete, or each write to the table "
+            "fails."
+        )
+
+
 class MySQLBackend(Backend):
     """See :class:`~syzygy.backends.base.Backend` for what each method does."""
 
     editor_class = MySQLEditor
+    locks_class = MySQLLocks
+    migration_lock_class = MySQLMigrationLock
+    triggers_class = MySQLTriggers
+    statistics_class = digests.MySQLStatistics
+    replication_class = binlog.MySQLReplication
     has_lock_timeout = True
-    default_lock_timeout = 1  # The server accepts only whole seconds.
     has_replication = True
     backfills_online = True
     enforces_online_ddl = True
     resumes_operations = True
     drops_defaults_together = True
     coalesces_json_to_text = True
-    has_recent_query_statistics = True
     # A collation may ignore case.
     sql_is_same = "CAST({} AS BINARY) <=> CAST({} AS BINARY)"
-    sql_create_triggers = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
-    lost_lock_advice = (
-        "Run the command again. If a migration or a signal receiver closes the "
-        "connection, which holds the lock, remove that call or set "
-        "MIGRATION_LOCK = False."
-    )
     conversion_warning = (
         "Writes to {table} may wait for a second while its columns and triggers change."
     )
@@ -279,15 +388,9 @@ class MySQLBackend(Backend):
             return []
         return [access]
 
-    def find_missing_probe_privilege(self) -> str | None:
-        missing = privileges.find_missing(self, probe.COPY, probe.PRIVILEGES)
-        if not missing:
-            return None
-        return f"the privileges {', '.join(missing)} on {probe.COPY}"
-
     def advise_on_probes(self) -> list[Remedy]:
         remedies = []
-        if self.find_missing_probe_privilege():
+        if privileges.find_missing(self, probe.COPY, probe.PRIVILEGES):
             needed = [*probe.PRIVILEGES, "INDEX"]
             remedies.append(privileges.make_grant(self, needed, probe.COPY))
         # For store_temporarily().
@@ -332,7 +435,7 @@ class MySQLBackend(Backend):
     @contextmanager
     def refusing_row_waits(self) -> Iterator[None]:
         seconds = 1 if self.always_waits_for_rows else 0
-        with self._using_lock_timeout(seconds), self.read_committed():
+        with _using_lock_timeout(self, seconds), self.read_committed():
             yield
 
     def find_automatic_timestamps(self, table: str) -> list[str]:
@@ -361,46 +464,6 @@ class MySQLBackend(Backend):
         self.execute(f"INSERT INTO {PROBE_TABLE} ({column_list}) {query}")
         self.execute(f"DROP TEMPORARY TABLE IF EXISTS {PROBE_TABLE}")
 
-    def find_triggers(self, table: str) -> list[str]:
-        return self.query_values(_FIND_TRIGGERS, table)
-
-    def can_see_triggers(self, table: str) -> bool:
-        return not privileges.find_missing(self, table, ["TRIGGER"])
-
-    def find_missing_trigger_privilege(self, table: str) -> str | None:
-        missing = []
-        if not self.can_see_triggers(table):
-            missing.append(f"the privilege TRIGGER on {table}")
-        if privileges.is_distrusted(self):
-            missing.append(
-                "the server's setting log_bin_trust_function_creators = 1, because "
-                "the server writes a binary log"
-            )
-        return " and ".join(missing) or None
-
-    def advise_on_triggers(self, table: str) -> list[Remedy]:
-        remedies = []
-        if not self.can_see_triggers(table):
-            remedies.append(privileges.make_grant(self, ["TRIGGER"]))
-        if privileges.is_distrusted(self):
-            remedies.append(privileges.TRUST)
-        return remedies
-
-    def has_sync_triggers(self, name: str) -> bool:
-        return bool(self.query_rows(_FIND_SYNC_TRIGGERS, name))
-
-    def create_triggers(self, table: str, statements: Sequence[str]) -> None:
-        super().create_triggers(table, statements)
-        account = self.query_value("SELECT current_user()")
-        say(
-            f"The sync triggers of {table} run as the account {account}. Don't drop "
-            "that account before the rollout is complete, or each write to the table "
-            "fails."
-        )
-
-    def limiting_lock_waits(self, seconds: float) -> AbstractContextManager[object]:
-        return self._using_lock_timeout(max(1, round(seconds)))
-
     @contextmanager
     def _using_lock_timeout(self, whole_seconds: int) -> Iterator[None]:
         # An init_command or a user's SQL may have changed them from their defaults.
@@ -413,19 +476,6 @@ class MySQLBackend(Backend):
             server.clean_up_session(self.connection, reset_sql)
             raise
         self.execute(reset_sql)
-
-    def set_lock_timeout(self, seconds: float, *, spans_commits: bool) -> str:
-        original = self.query_value("SELECT @@lock_wait_timeout")
-        # The timeout for rows stays, because a user's transaction can't be retried.
-        self.execute(f"SET SESSION lock_wait_timeout = {max(1, round(seconds))}")
-        return f"SET SESSION lock_wait_timeout = {original}"
-
-    def roll_back_own_transaction(self) -> None:
-        # In this order, because the last two statements commit.
-        for sql in ("ROLLBACK", "UNLOCK TABLES"):
-            server.clean_up_session(self.connection, sql)
-        if self.connection.autocommit:
-            server.clean_up_session(self.connection, "SET autocommit = 1")
 
     def find_work_id(self, table: str) -> int | None:
         return int(self.query_value("SELECT connection_id()"))
@@ -446,54 +496,6 @@ class MySQLBackend(Backend):
             fraction = float(percentage) / 100
         return Progress(phase=phase or "", fraction=fraction)
 
-    def find_blocker(self, statement: str) -> Blocker | None:
-        description = self.query_value(_FIND_BLOCKER)
-        if not description:
-            return None
-        return Blocker(description)
-
-    def read_query_statistics(
-        self, pattern: str, seconds: int
-    ) -> dict[str, int] | None:
-        return digests.read_calls(self, pattern, seconds)
-
-    def find_blind_spots(self, seconds: int) -> list[BlindSpot]:
-        return list(digests.find_blind_spots(self, seconds))
-
-    def advise_on_missing_statistics(self) -> list[Remedy]:
-        return list(digests.advise_on_missing(self))
-
-    def find_gaps_in_statistics(self, models: Sequence[type[Model]]) -> list[Gap]:
-        return list(digests.find_gaps(self, models))
-
-    def attempt_migration_lock(self) -> Generator[bool, None, None]:
-        # The connection that migrates holds the lock itself.
-        try_lock = f"SELECT GET_LOCK({_MIGRATION_LOCK}, 0)"
-        try:
-            while self.query_value(try_lock) != 1:
-                yield False
-            yield from self._confirm_session()
-        finally:
-            # The caller may have locks of its own, which stay.
-            release = f"DO RELEASE_LOCK({_MIGRATION_LOCK})"
-            server.clean_up_session(self.connection, release)
-
-    def _confirm_session(self) -> Iterator[bool]:
-        """Yield whether the connection still has the session that has taken a lock.
-
-        No statement can run in a session that has ended. But Django opens a new session
-        without notice, for example after a failed rollback.
-        """
-        session = self.connection.connection
-        while True:
-            yield self.connection.connection is session
-
-    def describe_migration_lock_holder(self) -> str | None:
-        connection_id = self.query_value(f"SELECT IS_USED_LOCK({_MIGRATION_LOCK})")
-        if not connection_id:
-            return None
-        return f"held by connection {connection_id}"
-
     def find_imitation(self) -> str | None:
         version = self.query_value("SELECT version()")
         # Their versions are like "8.0.11-TiDB-v8.5.0" and "8.0.40-Vitess".
@@ -501,16 +503,6 @@ class MySQLBackend(Backend):
         if product is None:
             return None
         return product[0]
-
-    def read_server_id(self) -> str:
-        sql = "SELECT concat_ws(' ', @@server_id, @@hostname, @@port)"
-        return str(self.query_value(sql))
-
-    def read_log_position(self) -> LogPosition:
-        return binlog.read_position(self)
-
-    def has_replayed(self, position: LogPosition) -> bool:
-        return binlog.has_replayed(self, position)
 
 
 def _view_uses(definition: str, database: str, table: str, column: str | None) -> bool:
@@ -526,3 +518,17 @@ def _view_uses(definition: str, database: str, table: str, column: str | None) -
     aliases = re.findall(alias_pattern, definition)
     qualifiers = [f"`{table}`", *aliases]
     return any(f"{qualifier}.`{column}`" in definition for qualifier in qualifiers)
+
+
+@contextmanager
+def _using_lock_timeout(backend: Backend, whole_seconds: int) -> Iterator[None]:
+    # An init_command or a user's SQL may have changed them from their defaults.
+    [originals] = backend.query_rows(_READ_LOCK_TIMEOUTS)
+    reset_sql = _SET_LOCK_TIMEOUTS.format(*originals)
+    backend.execute(_SET_LOCK_TIMEOUTS.format(whole_seconds, whole_seconds))
+    try:
+        yield
+    except BaseException:
+        server.clean_up_session(backend.connection, reset_sql)
+        raise
+    backend.execute(reset_sql)

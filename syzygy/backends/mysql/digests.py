@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from django.db.models import Model
 
 from syzygy.backends import errors
-from syzygy.backends.base import Backend, Gap, Remedy
+from syzygy.backends.base import Gap, Remedy, Statistics
 from syzygy.backends.mysql import privileges
 from syzygy.backends.query_statistics import BlindSpot
 
@@ -51,104 +51,98 @@ _LONGEST_NAME_BYTES = 64
 _LAST_TOKEN = re.compile(r"(`|\?|\)|\b(ASC|DESC|NULL|FOR UPDATE|NOWAIT|LOCKED))\s*$")
 
 
-def _read_max_length(backend: Backend) -> int:
-    """Return how many bytes of a digest the server keeps, or 0 if it keeps none."""
-    variables = dict(backend.query_rows(_FIND_VARIABLES))
-    if variables.get("performance_schema") != "ON":
-        return 0
-    if variables["performance_schema_digests_size"] == "0":
-        return 0
-    return min(
-        int(variables["max_digest_length"]),
-        int(variables["performance_schema_max_digest_length"]),
-    )
+class MySQLStatistics(Statistics):
+    """The table of digests."""
 
+    are_recent = True
 
-def read_calls(backend: Backend, pattern: str, seconds: int) -> dict[str, int] | None:
-    """See :meth:`Backend.read_query_statistics`."""
-    if not _read_max_length(backend):
-        return None
-    return dict(backend.query_rows(_FIND_QUERIES, seconds, pattern))
+    def read_calls(self, pattern: str, seconds: int) -> dict[str, int] | None:
+        if not self._read_max_length():
+            return None
+        return dict(self.backend.query_rows(_FIND_QUERIES, seconds, pattern))
 
-
-def find_blind_spots(backend: Backend, seconds: int) -> Iterator[BlindSpot]:
-    """See :meth:`Backend.find_blind_spots`."""
-    if backend.query_rows(_FIND_OVERFLOW, seconds):
-        yield BlindSpot(
-            cause="the table of digests is full",
-            remedy="start the server with a larger performance_schema_digests_size",
-        )
-    max_length = _read_max_length(backend)
-    for query, _ in backend.query_rows(_FIND_QUERIES, seconds, "^."):
-        if _is_cut_off(query, max_length):
+    def find_blind_spots(self, seconds: int) -> Iterator[BlindSpot]:
+        if self.backend.query_rows(_FIND_OVERFLOW, seconds):
             yield BlindSpot(
-                cause="the digest of a running query is cut off",
-                remedy=(
-                    "start the server with max_digest_length and "
-                    f"performance_schema_max_digest_length both above {max_length}"
-                ),
-                query=query,
+                cause="the table of digests is full",
+                remedy="start the server with a larger performance_schema_digests_size",
+            )
+        max_length = self._read_max_length()
+        for query, _ in self.backend.query_rows(_FIND_QUERIES, seconds, "^."):
+            if _is_cut_off(query, max_length):
+                yield BlindSpot(
+                    cause="the digest of a running query is cut off",
+                    remedy=(
+                        "start the server with max_digest_length and "
+                        f"performance_schema_max_digest_length both above {max_length}"
+                    ),
+                    query=query,
+                )
+
+    def advise_on_missing(self) -> Iterator[Remedy]:
+        is_enabled = self._read_max_length() > 0
+        if not is_enabled:
+            yield Remedy(
+                instruction=(
+                    "Start the server with performance_schema = ON, and without a "
+                    "limit of 0 for the number or the length of digests."
+                )
+            )
+        try:
+            with self.backend.optional():
+                count = self.backend.query_value(_COUNT_ALL_QUERIES)
+        except errors.Declined:
+            account = privileges.read_account(self.backend)
+            yield Remedy(f"GRANT SELECT ON {DIGESTS_TABLE} TO {account}")
+            return
+        # If the server counts any queries, it has counted that one.
+        if is_enabled and self.backend.query_value(_COUNT_ALL_QUERIES) == count:
+            instruction = "Don't disable these consumers in the server's configuration."
+            yield Remedy(_ENABLE_CONSUMERS, instruction)
+
+    def find_gaps(self, models: Sequence[type[Model]]) -> Iterator[Gap]:
+        max_length = self._read_max_length()
+        if not max_length:
+            return
+        lengths = {model._meta.label: _measure(_get_query(model)) for model in models}
+        cut_off = [label for label in sorted(lengths) if lengths[label] > max_length]
+        if cut_off:
+            # With room for select_related(), in whole kilobytes.
+            needed = math.ceil(2 * max(lengths.values()) / 1024) * 1024
+            instruction = (
+                f"Start the server with max_digest_length = {needed} and "
+                f"performance_schema_max_digest_length = {needed}."
+            )
+            yield Gap(
+                f"The Performance Schema keeps only {max_length} bytes of a query, "
+                f"which cuts off those for {', '.join(cut_off)}.",
+                [Remedy(instruction=instruction)],
+            )
+        if self._is_full():
+            advice = "Start the server with a larger performance_schema_digests_size."
+            yield Gap(
+                "The Performance Schema's table of digests is full.",
+                [Remedy(instruction=advice)],
             )
 
-
-def advise_on_missing(backend: Backend) -> Iterator[Remedy]:
-    """See :meth:`Backend.advise_on_missing_statistics`."""
-    is_enabled = _read_max_length(backend) > 0
-    if not is_enabled:
-        yield Remedy(
-            instruction=(
-                "Start the server with performance_schema = ON, and without a limit of "
-                "0 for the number or the length of digests."
-            )
-        )
-    try:
-        with backend.optional():
-            count = backend.query_value(_COUNT_ALL_QUERIES)
-    except errors.Declined:
-        account = privileges.read_account(backend)
-        yield Remedy(f"GRANT SELECT ON {DIGESTS_TABLE} TO {account}")
-        return
-    # If the server counts any queries, it has counted that one.
-    if is_enabled and backend.query_value(_COUNT_ALL_QUERIES) == count:
-        yield Remedy(
-            _ENABLE_CONSUMERS,
-            instruction="Don't disable these consumers in the server's configuration.",
+    def _read_max_length(self) -> int:
+        """Return how many bytes of a digest the server keeps, or 0 if it keeps none."""
+        variables = dict(self.backend.query_rows(_FIND_VARIABLES))
+        if variables.get("performance_schema") != "ON":
+            return 0
+        if variables["performance_schema_digests_size"] == "0":
+            return 0
+        return min(
+            int(variables["max_digest_length"]),
+            int(variables["performance_schema_max_digest_length"]),
         )
 
-
-def find_gaps(backend: Backend, models: Sequence[type[Model]]) -> Iterator[Gap]:
-    """See :meth:`Backend.find_gaps_in_statistics`."""
-    max_length = _read_max_length(backend)
-    if not max_length:
-        return
-    lengths = {model._meta.label: _measure(_get_query(model)) for model in models}
-    cut_off = sorted(label for label, length in lengths.items() if length > max_length)
-    if cut_off:
-        # With room for select_related(), in whole kilobytes.
-        needed = math.ceil(2 * max(lengths.values()) / 1024) * 1024
-        instruction = (
-            f"Start the server with max_digest_length = {needed} and "
-            f"performance_schema_max_digest_length = {needed}."
-        )
-        yield Gap(
-            f"The Performance Schema keeps only {max_length} bytes of a query, which "
-            f"cuts off those for {', '.join(cut_off)}.",
-            [Remedy(instruction=instruction)],
-        )
-    if _is_full(backend):
-        instruction = "Start the server with a larger performance_schema_digests_size."
-        yield Gap(
-            "The Performance Schema's table of digests is full.",
-            [Remedy(instruction=instruction)],
-        )
-
-
-def _is_full(backend: Backend) -> bool:
-    try:
-        with backend.optional():
-            return bool(backend.query_rows(_FIND_ANY_OVERFLOW))
-    except errors.Declined:
-        return False  # advise_on_missing() names the privilege.
+    def _is_full(self) -> bool:
+        try:
+            with self.backend.optional():
+                return bool(self.backend.query_rows(_FIND_ANY_OVERFLOW))
+        except errors.Declined:
+            return False  # advise_on_missing() names the privilege.
 
 
 def _get_query(model: type[Model]) -> str:

@@ -16,7 +16,7 @@ from django.db import DatabaseError
 from syzygy.backends import errors
 from syzygy.backends.base import PROBE_TABLE, Backend
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.mysql import online, server
+from syzygy.backends.mysql import online, privileges, server
 from syzygy.backends.mysql.online import Algorithm, Refusal
 from syzygy.backends.statements import Statement
 from syzygy.utils.sql.text import NAME, parse
@@ -117,9 +117,10 @@ class Prober:
         # accident.
         if self.backend.query_rows(_FIND_READ_ONLY):
             raise errors.CannotProbe("the server or the session is read-only")
-        missing = self.backend.find_missing_probe_privilege()
+        missing = privileges.find_missing(self.backend, COPY, PRIVILEGES)
         if missing:
-            raise errors.CannotProbe(f"the account needs {missing}")
+            needed = f"the privileges {', '.join(missing)} on {COPY}"
+            raise errors.CannotProbe(f"the account needs {needed}")
         if not re.search(r"^\) ENGINE=InnoDB\b", definition, re.MULTILINE):
             raise errors.CannotProbe("the table's engine isn't InnoDB")
         with closing(self.backend.copy_connection()) as connection:

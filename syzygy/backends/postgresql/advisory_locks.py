@@ -5,14 +5,23 @@ PgBouncer. No process keeps a snapshot while it waits, because CREATE INDEX CONC
 would wait for that.
 """
 
+import re
 from collections.abc import Generator, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import (
+    AbstractContextManager,
+    closing,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
 from threading import Timer
 
-from django.db import OperationalError
+from django.db import OperationalError, transaction
 
 from syzygy.backends import errors
-from syzygy.backends.base import Backend
+from syzygy.backends.base import Backend, MigrationLock
+from syzygy.backends.postgresql.tenant_schemas import find_history_schema
+from syzygy.utils.sql.transactions import Control, get_control
 
 # Seconds for which one of the two connections waits for a pool to serve it.
 POOL_SECONDS = 10
@@ -36,26 +45,57 @@ _DESCRIBE_PROCESS = """
     SELECT concat(' of the role ' || usename, ' from ' || client_addr)
     FROM pg_stat_activity WHERE pid = %s
 """
+_CHANGES_ROWS = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE)\b", re.IGNORECASE)
 
 
-def attempt(backend: Backend, schema: str) -> Generator[bool, None, None]:
-    """See :meth:`Backend.attempt_migration_lock`. The lock belongs to ``schema``."""
-    try_lock = backend.interpolate(_TRY_LOCK, [schema])
-    is_pooled = has_pooler(backend)
-    with (
-        _connecting(backend, is_pooled=is_pooled) as holder,
-        # Unlike the connection, a cursor never opens a new session.
-        holder.connection.cursor() as cursor,
-    ):
-        while True:
-            with _scope_of_lock(holder):
-                if holder.query_value(try_lock):
-                    if is_pooled:
-                        _require_answer(backend, other=holder)
-                    while True:
-                        yield True
-                        cursor.execute("SELECT 1")  # It fails if the lock is lost.
-            yield False
+class PostgreSQLMigrationLock(MigrationLock):
+    """An advisory lock for the schema of ``django_migrations``."""
+
+    def attempt(self) -> Generator[bool, None, None]:
+        # The schema is read here, because the lock's connection may have another.
+        schema = find_history_schema(self.backend)
+        try_lock = self.backend.interpolate(_TRY_LOCK, [schema])
+        is_pooled = has_pooler(self.backend)
+        with (
+            _connecting(self.backend, is_pooled=is_pooled) as holder,
+            # Unlike the connection, a cursor never opens a new session.
+            holder.connection.cursor() as cursor,
+        ):
+            while True:
+                with _scope_of_lock(holder):
+                    if holder.query_value(try_lock):
+                        if is_pooled:
+                            _require_answer(self.backend, other=holder)
+                        while True:
+                            yield True
+                            cursor.execute("SELECT 1")  # It fails if the lock is lost.
+                yield False
+
+    def describe_holder(self) -> str | None:
+        schema = find_history_schema(self.backend)
+        pid = self.backend.query_value(_FIND_HOLDER, schema)
+        if pid is None:
+            return None
+        details = ""
+        # Some hosts hide pg_stat_activity.
+        with suppress(errors.Declined), self.backend.optional():
+            details = self.backend.query_value(_DESCRIBE_PROCESS, pid) or ""
+        return f"held by process {pid}{details}"
+
+    def committing_separately(self, sql: str) -> AbstractContextManager[object]:
+        # DDL with a lock timeout has a transaction already. Other DDL may refuse one.
+        if not _CHANGES_ROWS.match(sql):
+            return nullcontext()
+        # Nor may Django's transaction enclose those of a RunSQL.
+        is_open = self.backend.locks.has_own_transaction()
+        if is_open or get_control(sql, "postgresql") != Control():
+            return nullcontext()
+        return transaction.atomic(self.connection.alias)
+
+    def lock_history(self) -> None:
+        if self.connection.in_atomic_block:
+            [sql] = self.backend.locks.get_block_writes_sql("django_migrations")
+            self.backend.execute(sql)
 
 
 @contextmanager
@@ -117,15 +157,3 @@ def has_pooler(backend: Backend) -> bool:
     # A pooler makes up the process ID that it reports to the driver.
     reported_pid = backend.connection.connection.info.backend_pid
     return bool(actual_pid != reported_pid)
-
-
-def describe_holder(backend: Backend, schema: str) -> str | None:
-    """See :meth:`Backend.describe_migration_lock_holder`."""
-    pid = backend.query_value(_FIND_HOLDER, schema)
-    if pid is None:
-        return None
-    details = ""
-    # Some hosts hide pg_stat_activity.
-    with suppress(errors.Declined), backend.optional():
-        details = backend.query_value(_DESCRIBE_PROCESS, pid) or ""
-    return f"held by process {pid}{details}"

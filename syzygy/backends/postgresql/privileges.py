@@ -4,8 +4,6 @@ An object gets the owner and the grants of its table. Otherwise it would belong 
 login that creates it, and if logins rotate, the next one could neither use nor drop it.
 """
 
-from collections.abc import Iterator
-
 from syzygy.backends.base import Backend, Remedy
 
 # The owner of a table, if this session may give it an object in the table's schema, and
@@ -38,45 +36,6 @@ _FIND_GRANTS = """
     GROUP BY kind, grantee
     ORDER BY kind DESC, grantee
 """
-# The answer is NULL for a table or a schema that doesn't exist.
-_FIND_TRIGGER_PRIVILEGES = """
-    SELECT
-        has_table_privilege(to_regclass(%s), 'TRIGGER'),
-        has_schema_privilege(to_regnamespace(quote_ident(nullif(%s, ''))), 'CREATE'),
-        has_language_privilege('plpgsql', 'USAGE')
-"""
-
-
-def find_missing_for_triggers(backend: Backend, table: str, schema: str) -> str | None:
-    """Return what the role needs to create a trigger on a quoted table, or ``None``.
-
-    ``schema`` is that of the trigger's function.
-    """
-    [answers] = backend.query_rows(_FIND_TRIGGER_PRIVILEGES, table, schema)
-    needed = [
-        f"the privilege TRIGGER on {table}",
-        f"the privilege CREATE on the schema {schema}",
-        "the privilege USAGE on the language plpgsql",
-    ]
-    missing = [
-        privilege
-        for privilege, is_granted in zip(needed, answers, strict=True)
-        if is_granted is False
-    ]
-    return " and ".join(missing) or None
-
-
-def advise_on_triggers(backend: Backend, table: str, schema: str) -> Iterator[Remedy]:
-    """Yield the grants for what :func:`find_missing_for_triggers` names."""
-    [answers] = backend.query_rows(_FIND_TRIGGER_PRIVILEGES, table, schema)
-    needed = [
-        f"TRIGGER ON {table}",
-        f"CREATE ON SCHEMA {backend.quote(schema)}",
-        "USAGE ON LANGUAGE plpgsql",
-    ]
-    for privilege, is_granted in zip(needed, answers, strict=True):
-        if is_granted is False:
-            yield make_grant(backend, privilege)
 
 
 def make_grant(backend: Backend, privilege: str) -> Remedy:
@@ -85,12 +44,10 @@ def make_grant(backend: Backend, privilege: str) -> Remedy:
     return Remedy(f"GRANT {privilege} TO {role}")
 
 
-def find_missing_for_probes(backend: Backend) -> str | None:
-    """Return what the role needs to create a temporary table, or ``None``."""
+def may_probe(backend: Backend) -> bool:
+    """Return whether the role may create a temporary table."""
     sql = "SELECT has_database_privilege(current_database(), 'TEMPORARY')"
-    if backend.query_value(sql):
-        return None
-    return "the privilege TEMPORARY on the database"
+    return bool(backend.query_value(sql))
 
 
 def get_function_sql(backend: Backend, function: str, table: str) -> list[str]:

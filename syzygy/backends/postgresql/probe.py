@@ -12,6 +12,7 @@ from django.db import DatabaseError, transaction
 from syzygy.backends import errors
 from syzygy.backends.base import PROBE_TABLE, Backend
 from syzygy.backends.forecast import Forecast
+from syzygy.backends.postgresql import privileges
 from syzygy.backends.statements import Statement
 from syzygy.utils.sql.locks import Work
 from syzygy.utils.sql.text import parse
@@ -61,9 +62,9 @@ def empty_copy(backend: Backend, table: str, forecast: Forecast) -> Iterator[Non
     Raises ``CannotProbe`` if the server refuses to create the copy, or to run a
     statement in the block.
     """
-    missing = backend.find_missing_probe_privilege()
-    if missing:
-        raise errors.CannotProbe(f"the role needs {missing}")
+    if not privileges.may_probe(backend):
+        reason = "the role needs the privilege TEMPORARY on the database"
+        raise errors.CannotProbe(reason)
     connection = backend.connection
     current_name = forecast.get_current_name(table)
     original = backend.quote(current_name)

@@ -139,7 +139,7 @@ class ShadowColumn:
         """The statements that add the shadow column and its sync trigger."""
         add_column = f"ALTER TABLE {self.table} ADD COLUMN {self.name} {self.new.type}"
         code = f"NEW.{self.name} := NEW.{self._converted_value}"
-        create_trigger = triggers.get_create_sql(
+        create_trigger = triggers.get_trigger_sql(
             self.table, self.name, self.function, code
         )
         return [add_column, *create_trigger]

@@ -15,6 +15,25 @@ _HISTORY = "django_migrations"
 _ROLLOUTS = "syzygy_rollout"
 _ENTRIES = "syzygy_temporary_change"
 
+# The schema of django_migrations, whether it is the first on the search path, and which
+# of some tables it has. A new tenant has no django_migrations yet, and the search path
+# would lead to that of the public schema.
+FIND_BESIDE_HISTORY = """
+    SELECT nspname, nspname = current_schema(), ARRAY(
+        SELECT relname::text FROM pg_class
+        WHERE relnamespace = pg_namespace.oid AND relname = ANY(%s::name[])
+    )
+    FROM pg_namespace
+    WHERE nspname = coalesce(
+        %s::name,
+        (
+            SELECT nspname FROM pg_class
+            JOIN pg_namespace ON pg_namespace.oid = relnamespace
+            WHERE pg_class.oid = to_regclass('django_migrations')
+        ),
+        current_schema()
+    )
+"""
 _FIND_TABLES = """
     SELECT nspname, relname FROM pg_namespace
     LEFT JOIN pg_class ON relnamespace = pg_namespace.oid AND relname IN (%s, %s, %s)
@@ -38,7 +57,7 @@ _FIND_TABLE = """
     WHERE relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = %s)
         AND relname = %s AND relkind IN ('r', 'p', 'f')
 """
-# The same lock as in PostgreSQLBackend.attempt_migration_lock().
+# The same lock as in PostgreSQLMigrationLock.attempt().
 _TRY_LOCK = """
     SELECT pg_try_advisory_xact_lock(hashtext('syzygy migrate'),
         hashtext(current_schema()))
@@ -74,6 +93,15 @@ def is_tenant(backend: Backend) -> bool:
     """Return whether django-tenants has selected a schema other than the public one."""
     public = getattr(settings, "PUBLIC_SCHEMA_NAME", "public")
     return get_tenant_schema(backend) not in {None, public}
+
+
+def find_history_schema(backend: Backend) -> str:
+    """Return the schema that has ``django_migrations``, or is going to get it.
+
+    Locks belong to that schema, because logins may differ in their search paths.
+    """
+    tenant = get_tenant_schema(backend)
+    return str(backend.query_value(FIND_BESIDE_HISTORY, [], tenant) or "")
 
 
 def has_table(backend: Backend, schema: str, table: str) -> bool:

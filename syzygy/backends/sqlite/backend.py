@@ -1,27 +1,18 @@
 """The backend for SQLite."""
 
-import os
 import re
 import sqlite3
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from pathlib import Path
 
-from django.core.files import locks
 from django.db import OperationalError, transaction
 from django.db.models import Field
 
-from syzygy.backends.base import Backend, Column
+from syzygy.backends.base import Backend, Column, Triggers
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.sqlite.editor import SQLiteEditor
-from syzygy.backends.sqlite.file_locks import (
-    open_lock_file,
-    read_file_id,
-    require_locks,
-    try_to_lock,
-)
-from syzygy.backends.sqlite.memory_locks import attempt_in_memory
+from syzygy.backends.sqlite.file_locks import SQLiteMigrationLock
 from syzygy.backends.sqlite.objects import read_objects
 from syzygy.backends.statements import Access, Statement, TableSize
 from syzygy.utils.sql.locks import Blocks, Lock, Work
@@ -60,16 +51,29 @@ _CREATE_UPDATE_TRIGGER = (
 _LITERAL = re.compile(r"-?\d+|'(?:[^']|'')*'")
 
 
+class SQLiteTriggers(Triggers):
+    """Two triggers for each conversion, which write the row again."""
+
+    sql_create = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
+    sql_assign = "{} = {}"
+
+    def find_on(self, table: str) -> list[str]:
+        objects = read_objects(self.backend, table)
+        return [name for kind, name, _ in objects if kind == "trigger"]
+
+    def exist(self, name: str) -> bool:
+        return bool(self.backend.query_rows(_FIND_SYNC_TRIGGERS, name))
+
+
 class SQLiteBackend(Backend):
     """See :class:`~syzygy.backends.base.Backend` for what each method does."""
 
     editor_class = SQLiteEditor
-    sql_create_triggers = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
+    migration_lock_class = SQLiteMigrationLock
+    triggers_class = SQLiteTriggers
     has_sized_types = False
-    locks_files = True
     copies_tables = True
     sql_is_same = "{} IS {}"
-    sql_assign = "{} = {}"
     sql_random_uuid = {"char(32)": "lower(hex(randomblob(16)))"}
     conversion_warning = (
         "No client can write to the database while SQLite copies {table}."
@@ -178,48 +182,3 @@ class SQLiteBackend(Backend):
     ) -> str:
         # A cast doesn't always give what an assignment stores.
         return f"({column} IS ({value}) OR {column} IS ({cast}))"
-
-    def find_triggers(self, table: str) -> list[str]:
-        objects = read_objects(self, table)
-        return [name for kind, name, _ in objects if kind == "trigger"]
-
-    def has_sync_triggers(self, name: str) -> bool:
-        return bool(self.query_rows(_FIND_SYNC_TRIGGERS, name))
-
-    def attempt_migration_lock(self) -> Generator[bool, None, None]:
-        database_file = self._find_file()
-        if not database_file:
-            yield from attempt_in_memory(self.connection.alias)
-            return
-        # The lock is on a file beside the database.
-        require_locks(Path(database_file).parent)
-        path = _get_lock_path(database_file)
-        while True:
-            with try_to_lock(path) as is_locked:
-                if is_locked:
-                    # Another process can lock a new file if this one is removed.
-                    file_id = read_file_id(path)
-                    while True:
-                        yield read_file_id(path) == file_id
-            yield False
-
-    def describe_migration_lock_holder(self) -> str | None:
-        database_file = self._find_file()
-        path = _get_lock_path(database_file)
-        if not database_file or not path.exists():
-            return None
-        with open_lock_file(path, os.O_RDONLY) as file:
-            is_free = locks.lock(file, locks.LOCK_SH | locks.LOCK_NB)
-        if is_free:
-            return None
-        return f"held by the process that has {path} open"
-
-    def _find_file(self) -> str:
-        """Return the path of the database, or "" if the database is in memory."""
-        databases = self.query_rows("PRAGMA database_list")
-        _, _, path = databases[0]
-        return str(path)
-
-
-def _get_lock_path(database_file: str) -> Path:
-    return Path(f"{database_file}-migrate-lock")
