@@ -187,7 +187,6 @@ class Editor(EditorHooks):
         if field.column and not field.many_to_many:
             self._refuse_if_used_by_view(model._meta.db_table, field.column)
         super().remove_field(model, field)
-        self._note_dropped_column(model, field)
 
     def alter_field(
         self,
@@ -196,11 +195,9 @@ class Editor(EditorHooks):
         new_field: Field,
         strict: bool = False,
     ) -> None:
-        """Alter a column. If it is renamed, its old name counts as dropped."""
+        """Alter a column."""
         with self._protecting_objects(old_field, new_field):
             super().alter_field(model, old_field, new_field, strict)
-        if old_field.column != new_field.column:
-            self._note_dropped_column(model, old_field)
 
     def _protecting_objects(
         self, old_field: Field, new_field: Field
@@ -228,12 +225,6 @@ class Editor(EditorHooks):
             }
 
         return filtering_constraints(self.connection, look_up)
-
-    def _note_dropped_column(self, model: type[Model], field: Field) -> None:
-        if field.column is None:
-            return
-        forecast = self.syzygy_options.forecast
-        forecast.dropped_columns.add((model._meta.db_table, field.column))
 
     def _refuse_if_used_by_view(self, table: str, column: str | None) -> None:
         # On PostgreSQL, Django drops tables with CASCADE, and before version 6.0

@@ -8,8 +8,6 @@ import re
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from django.db.models import Expression
-
 from syzygy.backends.statements import Statement
 from syzygy.utils.sql.text import unquote
 
@@ -35,10 +33,6 @@ class Forecast:
     )
     # The reasons why the SQL of the current step may differ when it runs.
     caveats: list[str] = field(default_factory=list)
-    # The temporary defaults that earlier steps set, by (table, column).
-    defaults: dict[tuple[str, str], Expression] = field(default_factory=dict)
-    # The columns that the plan drops or renames, as (table, column).
-    dropped_columns: set[tuple[str, str]] = field(default_factory=set)
     # Maps the name of a sync trigger to True if the plan creates the trigger, or to
     # False if the plan drops it.
     triggers: dict[str, bool] = field(default_factory=dict)
@@ -49,12 +43,9 @@ class Forecast:
 
     def add(self, statement: Statement) -> None:
         """Record a planned statement, and its effect on table names and triggers."""
-        self.statements[statement.table].append(statement)
-        self._note_renamed_table(statement)
-        self._note_trigger(statement)
-
-    def _note_renamed_table(self, statement: Statement) -> None:
         table = statement.table
+        self.statements[table].append(statement)
+
         new_table = unquote(statement.get_placeholder("new_table"))
         # SQLite rewrites a table by copying it to "new__<table>" and renaming the copy.
         # That doesn't count as renaming the table.
@@ -62,19 +53,13 @@ class Forecast:
             self.statements[new_table].append(statement)
             self.renamed_tables[new_table] = self.get_current_name(table)
 
-    def _note_trigger(self, statement: Statement) -> None:
         trigger = _SYNC_TRIGGER.match(statement.sql)
         if trigger:
             is_created = trigger["action"] == "CREATE"
             self.triggers[trigger["name"]] = is_created
 
     def copy(self) -> "Forecast":
-        """Return a forecast on which :meth:`add` doesn't affect this one.
-
-        The result is not fully independent: it shares ``defaults`` and
-        ``dropped_columns`` with this forecast. It starts without ``caveats``, and with
-        ``is_resumed`` unset.
-        """
+        """Return an independent forecast for another step, without ``caveats``."""
         statements = defaultdict(list)
         for table, planned in self.statements.items():
             statements[table] = list(planned)
@@ -82,12 +67,7 @@ class Forecast:
             statements=statements,
             triggers=dict(self.triggers),
             renamed_tables=dict(self.renamed_tables),
-            # Shared. The planner changes the defaults only in the original.
-            defaults=self.defaults,
-            # Shared. The schema editor records dropped columns in a copy while it
-            # collects SQL. Later steps need them, and add() doesn't derive them from
-            # the statements.
-            dropped_columns=self.dropped_columns,
+            is_resumed=self.is_resumed,
         )
 
     def get_current_name(self, table: str) -> str:

@@ -352,11 +352,11 @@ class Alteration:
         return False
 
     def _remember_defaults(self) -> None:
-        """Add the temporary defaults that are set now to the forecast.
+        """Remember the temporary defaults that are set now.
 
         A preview can't read them from the catalog later.
         """
-        defaults = self.database.forecast.defaults
+        defaults = self.database.known_defaults
         for key in self.before.keys() | self.after.keys():
             if key.kind is not Kind.TEMPORARY_DEFAULT:
                 continue

@@ -114,5 +114,5 @@ def _drop_in_table(
         with recording():
             pass
     for column in columns:
-        database.forecast.defaults.pop((table, column), None)
+        database.known_defaults.pop((table, column), None)
     schema.state = restored.state

@@ -309,7 +309,7 @@ class _Restorer:
 
     def _reload_schema(self) -> Steps:
         """Update the journal and ``schema`` from the catalog, after a failed step."""
-        self.database.forecast.defaults.clear()
+        self.database.known_defaults.clear()
         current = self.database.read_schema(self.schema.models)
         yield JournalUpdate(current.settle_journal)
         self.schema.state = current.state

@@ -7,6 +7,7 @@ from functools import partial
 
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations.state import ProjectState
+from django.db.models import Expression
 
 from syzygy import conf
 from syzygy.backends import get_backend, timeouts
@@ -41,6 +42,8 @@ class Database:
     allow_long_locks_in: Collection[MigrationKey] = ()
     # What the earlier steps of a preview would have changed.
     forecast: Forecast = field(default_factory=Forecast)
+    # The temporary defaults that earlier steps set, by (table, column).
+    known_defaults: dict[tuple[str, str], Expression] = field(default_factory=dict)
     # Whether the command goes on although it may not create the journal.
     lacks_journal: bool = False
 
@@ -74,6 +77,7 @@ class Database:
             journal=DraftJournal(self.connection),
             is_preview=True,
             forecast=Forecast(),
+            known_defaults={},
         )
         # The backend remembers what it has probed.
         preview.backend = self.backend
@@ -81,7 +85,7 @@ class Database:
 
     def read_schema(self, models: ProjectState) -> TransitionalSchema:
         """Return the database's schema, given the state of the applied migrations."""
-        schema = TransitionalSchema(self.journal, models, self.forecast.defaults)
+        schema = TransitionalSchema(self.journal, models, self.known_defaults)
         return schema.read_journal()
 
     def is_large(self, table: str) -> bool:

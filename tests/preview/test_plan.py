@@ -72,6 +72,21 @@ def test_each_stage_and_its_undo_run_as_planned(books: Books) -> None:
     assert read_plan("--undo") == []
 
 
+@pytest.mark.parametrize("is_indexed", [False, True])
+def test_later_step_omits_the_columns_that_the_plan_drops_or_renames(
+    books: Books, is_indexed: bool
+) -> None:
+    # SQLite copies the table to drop an indexed column, and again for the default.
+    books.deploy("'a', 'x', 'y'", code=char(db_index=is_indexed), note=char())
+    books.add(ADD_STOCK)
+    books.add(m.RemoveField("Book", "code"))
+    migrate(PRE)
+    books.add(m.AlterField("Book", "note", char(db_column="remark")))
+    *_, default = migrate_as_planned(verbosity=0)
+    assert default["description"] == "Drop the temporary default of shop_book.stock"
+    assert not any('"code"' in sql or '"note"' in sql for sql in default["sql"])
+
+
 def test_plan_and_check_see_steps_without_a_pending_migration(books: Books) -> None:
     books.deploy("'a', 'x'", code=char())
     books.add(ADD_STOCK)

@@ -179,7 +179,6 @@ class SQLiteEditor(Editor):
         table = model._meta.db_table
         declared_fields = model._meta.local_concrete_fields
         known_columns = {str(field.column).lower() for field in declared_fields}
-        dropped_columns = self.syzygy_options.forecast.dropped_columns
         columns = self._backend.query_rows(_FIND_COLUMNS, table)
         create_table = self._read_create_table_sql(table)
         definitions = _split_columns(create_table)
@@ -189,14 +188,25 @@ class SQLiteEditor(Editor):
         for column, definition in zip(columns, definitions, strict=False):
             name, is_generated = column
             is_known = name.lower() in known_columns
-            is_dropped = (table, name) in dropped_columns
-            if is_known or is_dropped:
+            if is_known or self._is_dropped(table, name):
                 continue
             field = _UnknownColumn(db_column=name)
             field.definition = definition
             internals.set_field_options(field, {"generated": bool(is_generated)})
             fields.append(field)
         return fields
+
+    def _is_dropped(self, table: str, column: str) -> bool:
+        """Return whether a planned statement drops or renames a column."""
+        forecast = self.syzygy_options.forecast
+        name = self.quote_name(column)
+        definition = re.compile(rf"(\(|, ){re.escape(name)} ")
+        for statement in forecast.get_statements(f"new__{table}"):
+            is_copy = statement.sql.startswith("CREATE TABLE")
+            if is_copy and not definition.search(statement.sql):
+                return True
+        clauses = [f"DROP COLUMN {name}", f"RENAME COLUMN {name}"]
+        return any(forecast.mentions(table, clause) for clause in clauses)
 
     def _read_create_table_sql(self, table: str) -> str:
         """Return the statement that creates a table, or "" if there is no table."""
