@@ -757,7 +757,7 @@ class Backend:
         ]
         return {statement.table for statement in statements if statement.table}
 
-    def find_obstacle(self, statement: Statement) -> Obstacle | None:
+    def explain_long_lock(self, statement: Statement) -> Obstacle | None:
         """Return why a statement blocks its table in any migration, if known."""
         return None
 

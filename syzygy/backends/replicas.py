@@ -92,7 +92,7 @@ def query(alias: str, read: Callable[[Backend], T]) -> T:
     Raises :class:`Unavailable` after a database error, after ``ANSWER_SECONDS`` without
     an answer, or if the replica has failed within the last ``RETRY_SECONDS``.
     """
-    if _has_failed_recently(alias):
+    if alias in _failed_at and time.monotonic() < _failed_at[alias] + RETRY_SECONDS:
         raise Unavailable(alias)
     # The timeouts of the drivers don't cover every way to hang, such as a name server
     # that doesn't answer, or a pooler that accepts connections for a dead server. So
@@ -121,13 +121,6 @@ def _read_into(answer: Future[T], alias: str, read: Callable[[Backend], T]) -> N
     finally:
         # Receivers of connection_created may have opened this thread's connections.
         connections.close_all()
-
-
-def _has_failed_recently(alias: str) -> bool:
-    if alias not in _failed_at:
-        return False
-    retry_at = _failed_at[alias] + RETRY_SECONDS
-    return time.monotonic() < retry_at
 
 
 def _record_failure(alias: str, warning: str) -> None:

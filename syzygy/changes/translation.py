@@ -116,7 +116,8 @@ def _compare_fields(
     column = get_column(name, actual)
     lifted = find_restrictions(old=actual, new=declared)
     if Restriction.NO_DEFAULT in lifted:
-        definition = _describe_default(actual)
+        purpose = get_purpose(actual) or Purpose.EARLY
+        definition = {"purpose": purpose.value, "is_null": is_null_default(actual)}
         yield _ChangeInTable(Kind.TEMPORARY_DEFAULT, column, definition)
     if Restriction.NOT_NULL in lifted:
         yield _ChangeInTable(Kind.DROPPED_NOT_NULL, column, {})
@@ -127,12 +128,6 @@ def _compare_fields(
     if Restriction.SMALLER_TYPE in lifted:
         definition = _describe_type(actual)
         yield _ChangeInTable(Kind.WIDENED_COLUMN, column, definition)
-
-
-def _describe_default(field: Field) -> Definition:
-    """Return the definition of a temporary default."""
-    purpose = get_purpose(field) or Purpose.EARLY
-    return {"purpose": purpose.value, "is_null": is_null_default(field)}
 
 
 def _describe_type(field: Field) -> Definition:

@@ -78,7 +78,7 @@ def _find_locks_of_sql(subject: Subject) -> Iterator[PredictedLock]:
         if access.lock.blocks >= Blocks.WRITES:
             locked_tables.add(table)
         if access.work and table in locked_tables:
-            obstacle = access.obstacle or backend.find_obstacle(single)
+            obstacle = access.obstacle or backend.explain_long_lock(single)
             if obstacle is None and access.lock.blocks < Blocks.WRITES:
                 # An earlier statement of the transaction has locked the table.
                 obstacle = find_obstacle(subject.migration)

@@ -185,19 +185,13 @@ class Builder:
         statements += privileges.get_function_sql(
             self.backend, shadow.function, shadow.table
         )
-        disk_space = self._describe_size(table)
+        size = self.backend.read_size(self.forecast.get_current_name(table))
+        disk_space = format_bytes(size.total_bytes or 0) if size else "as much"
         description = (
             f"Add a shadow column for the new type of {table}.{column} "
             f"(this may need {disk_space} of disk for a while)"
         )
         return self._make_step(description, statements, shadow.table)
-
-    def _describe_size(self, table: str) -> str:
-        current_name = self.forecast.get_current_name(table)
-        size = self.backend.read_size(current_name)
-        if not size:
-            return "as much"
-        return format_bytes(size.total_bytes or 0)
 
     # New columns. ``addition`` is Django's statement that adds the column.
 

@@ -17,7 +17,7 @@ from syzygy.utils.sql.text import unquote
 _TABLE_DDL = re.compile(r"\b(CREATE|ALTER|DROP)\s+TABLE\b", re.IGNORECASE)
 
 
-def find_names(sql: str) -> set[str]:
+def find_quoted_names(sql: str) -> set[str]:
     """Return the quoted names in SQL that Django has written, without the quotes."""
     quoted = text.find_names(sql, text.PLACEHOLDER)
     return {unquote(name) for name in quoted if name.startswith(('"', "`"))}
@@ -28,14 +28,14 @@ def find_changed_columns(
 ) -> set[str]:
     """Return the columns that a statement adds, drops, alters or backfills."""
     if statement.template == editor.sql_alter_column:
-        return find_names(statement.get_placeholder("changes"))
+        return find_quoted_names(statement.get_placeholder("changes"))
     templates = {
         editor.sql_create_column,
         editor.sql_delete_column,
         editor.sql_update_with_default,
     }
     if statement.template in templates:
-        return find_names(statement.quoted_column)
+        return find_quoted_names(statement.quoted_column)
     return set()
 
 

@@ -111,7 +111,8 @@ class OnlinePlanner:
         if collected.failure and not self.forecast.statements:
             self.obstacle = f"its SQL isn't known in advance: {collected.failure}"
             return
-        if self._renames_table_or_column():
+        renames = {self.editor.sql_rename_column, self.editor.sql_rename_table}
+        if any(statement.template in renames for statement in self._statements):
             self.obstacle = ALSO_RENAMES
             return
         self._block_replaced_tables()
@@ -125,10 +126,6 @@ class OnlinePlanner:
         for swap in swaps:
             for shadow in swap.columns:
                 yield self._swap_steps.make_verification_step(shadow)
-
-    def _renames_table_or_column(self) -> bool:
-        renames = {self.editor.sql_rename_column, self.editor.sql_rename_table}
-        return any(statement.template in renames for statement in self._statements)
 
     def abort(self, error: BaseException) -> Steps:
         """Clean up after a failure, and add notes about what remains to ``error``."""
@@ -252,7 +249,8 @@ class OnlinePlanner:
                 continue
             if not swap.columns:
                 continue
-            missing = self._find_missing_trigger_privilege(table)
+            current_name = unquote(self._get_current_name(table))
+            missing = self.backend.triggers.find_missing_privilege(current_name)
             if missing:
                 self.obstacle = f"for a shadow column, the role needs {missing}"
                 self.remedy = "Grant that to the role that migrates."
@@ -262,10 +260,6 @@ class OnlinePlanner:
                 caveat = f"what depends on the columns of {name} is looked up later"
                 self.caveats.append(caveat)
             yield swap
-
-    def _find_missing_trigger_privilege(self, table: str) -> str | None:
-        current_name = unquote(self._get_current_name(table))
-        return self.backend.triggers.find_missing_privilege(current_name)
 
     def _find_retyped_tables(self) -> list[str]:
         tables = []
@@ -324,7 +318,8 @@ class OnlinePlanner:
         """Select the backfills that run online, after checking the constraints."""
         for table, backfills in self._find_backfills_by_table().items():
             values = self._nulls.find_values(table, backfills, self._statements, state)
-            if not self._has_primary_key(table):
+            current_name = unquote(self._get_current_name(table))
+            if not self.backend.find_key_columns(current_name):
                 reason = "it has no primary key, by which a backfill finds its batches"
                 self._block(table, reason, "Give the table a primary key first.")
             elif values is None:
@@ -345,11 +340,6 @@ class OnlinePlanner:
             if is_backfill and self._is_online(table):
                 backfills_by_table[table].append(statement)
         return backfills_by_table
-
-    def _has_primary_key(self, table: str) -> bool:
-        current_name = self._get_current_name(table)
-        key_columns = self.backend.find_key_columns(unquote(current_name))
-        return bool(key_columns)
 
     def _check_constraints(self, table: str, values: dict[Field, str]) -> Steps:
         """Check that the constraints accept the values that replace the NULLs.

@@ -516,7 +516,7 @@ def _find_obstacle(backend: Backend, step: Step, scanned: TableEffect) -> Obstac
     if statement and statement.change:
         obstacle = backend.predict_obstacle(statement.change)
     if statement and not obstacle:
-        obstacle = backend.find_obstacle(statement)
+        obstacle = backend.explain_long_lock(statement)
     if obstacle:
         return obstacle
     is_own_sql = statement and not (statement.placeholders or statement.needs_no_scan)

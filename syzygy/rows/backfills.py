@@ -15,14 +15,14 @@ from django.core.management import CommandError
 from django.db import connections, models
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.operations.base import Operation
-from django.db.models import Expression, ExpressionWrapper, Field, Model
+from django.db.models import ExpressionWrapper, Field, Model
 from django.db.models.functions import Random
 
 from syzygy.backends import get_backend
 from syzygy.rows.batches import (
     ALL_KEYS,
     KeyRange,
-    get_table,
+    get_db_table,
     run_in_batches,
     select_for_update,
 )
@@ -122,7 +122,7 @@ def _read_assignments(rows: Rows, name: str, value: Any) -> list[_Assignment]:
         return [_Assignment(key, old_value, value) for old_value, key in results]
 
     expression = ExpressionWrapper(value, output_field=Field())
-    is_random = _is_random(expression)
+    is_random = any(isinstance(node, Random) for node in expression.flatten())
     assignments = []
     for old_value, key, new_value in rows.values_list(name, "pk", expression):
         assignment = _Assignment(key, old_value, new_value)
@@ -132,11 +132,6 @@ def _read_assignments(rows: Rows, name: str, value: Any) -> list[_Assignment]:
             assignment.new_value = old_value
         assignments.append(assignment)
     return assignments
-
-
-def _is_random(expression: Expression) -> bool:
-    nodes = expression.flatten()
-    return any(isinstance(node, Random) for node in nodes)
 
 
 def _set_computed_values(
@@ -236,7 +231,7 @@ def _require_changed(
 
     ``changed_count`` is the server's count of changed rows.
     """
-    table = get_table(batch)
+    table = get_db_table(batch)
     unchanged_keys = _find_unchanged_keys(batch, name, assignments)
     locked_count = len({assignment.key for assignment in assignments})
     if unchanged_keys:

@@ -137,7 +137,7 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
     connection = connections[rows.db]
     get_backend(connection).prepare_backfill()
 
-    table = get_table(rows).strip('"`')
+    table = get_db_table(rows).strip('"`')
     all_rows = _between(_get_all_rows(rows), within.after, within.last)
     # The end is fixed now. Otherwise the loop might never catch up with a release that
     # inserts rows.
@@ -190,7 +190,7 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
         size.adapt(time.perf_counter() - batch_started)
 
 
-def get_table(rows: Rows) -> str:
+def get_db_table(rows: Rows) -> str:
     """Return the ``db_table`` of the model of some rows."""
     return str(rows.model._meta.db_table)
 
@@ -299,7 +299,7 @@ def _run_with_lock_timeout(batch: Rows, run: Callable[[], object]) -> None:
     backend = get_backend(connection)
     timeouts = get_lock_timeouts(connection) or LockTimeouts(backend)
     # After a lock timeout, the blocking session is found by the name of the table.
-    table = get_table(batch)
+    table = get_db_table(batch)
     timeouts.statement = f'"{table}"'
 
     def attempt() -> None:
@@ -324,7 +324,7 @@ def select_for_update(batch: Rows, name: str = "", *, waits: bool = False) -> Ro
     features = connection.features
     tables = []
     # The OF clause doesn't accept a table name with a schema.
-    schema, _ = split_identifier(get_table(batch))
+    schema, _ = split_identifier(get_db_table(batch))
     if features.has_select_for_update_of and not schema:
         tables.append("self")
         if name:

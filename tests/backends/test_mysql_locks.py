@@ -73,6 +73,6 @@ COPIES: dict[str, TableChange] = {
 
 @pytest.mark.parametrize("cause", COPIES)
 def test_rare_copy_is_predicted(cause: str) -> None:
-    obstacle = predictions.find_obstacle(COPIES[cause])
+    obstacle = predictions.predict_obstacle(COPIES[cause])
     assert obstacle is not None
     assert cause in obstacle.cause

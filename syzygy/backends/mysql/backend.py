@@ -374,14 +374,15 @@ class MySQLBackend(Backend):
         return sorted(views)
 
     def predict_obstacle(self, change: TableChange) -> Obstacle | None:
-        return predictions.find_obstacle(change)
+        return predictions.predict_obstacle(change)
 
     def estimate(self, statement: Statement) -> Access | None:
         return locks.analyze(statement, Forecast(), prober=None)
 
     def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
         prober = None
-        if self._is_worth_probing(statement.table, forecast):
+        current_name = forecast.get_current_name(statement.table)
+        if self.is_large(current_name) and not forecast.creates(statement.table):
             prober = self._prober
         access = locks.analyze(statement, forecast, prober)
         if access is None:
@@ -416,10 +417,6 @@ class MySQLBackend(Backend):
     @cached_property
     def _prober(self) -> probe.Prober:
         return probe.Prober(self)
-
-    def _is_worth_probing(self, table: str, forecast: Forecast) -> bool:
-        current_name = forecast.get_current_name(table)
-        return self.is_large(current_name) and not forecast.creates(table)
 
     def prepare_backfill(self) -> None:
         # The server scans the whole table for (a, b) > (1, 2). Make Django write the

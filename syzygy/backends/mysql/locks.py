@@ -147,7 +147,7 @@ def _describe_copy(statement: Statement, detail: str) -> Access:
 def _predict_obstacle(statement: Statement) -> Obstacle | None:
     if statement.change is None:
         return None
-    return predictions.find_obstacle(statement.change)
+    return predictions.predict_obstacle(statement.change)
 
 
 def _assume_copy(statement: Statement, assumption: str) -> Access:

@@ -54,7 +54,7 @@ def runs_online(backend: Backend, statement: Statement, forecast: Forecast) -> b
     if backend.query_value(_FIND_ENGINE, table) != "InnoDB":
         return False
     if statement.change is not None:
-        obstacle = predictions.find_obstacle(statement.change)
+        obstacle = predictions.predict_obstacle(statement.change)
         # The catalog has the character set, which the fields don't tell.
         if obstacle is None or obstacle.depends_on != predictions.CHARACTER_SET:
             return obstacle is None

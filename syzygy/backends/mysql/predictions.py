@@ -63,7 +63,7 @@ _MAX_SHORT_VARCHAR = 255
 _LARGE_OBJECTS = {"BinaryField", "JSONField", "TextField"}
 
 
-def find_obstacle(change: TableChange) -> Obstacle | None:
+def predict_obstacle(change: TableChange) -> Obstacle | None:
     """Return why a change may copy its table, or ``None`` if it always runs online."""
     return next(_find_obstacles(change), None)
 

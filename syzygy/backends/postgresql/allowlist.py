@@ -196,7 +196,8 @@ def find_obstacle_to_replacement(
     reason = backend.query_value(_FIND_TABLE_PROPERTIES, column, table)
     if reason is not None:
         return str(reason)
-    dependents = _find_dependents(backend, table, column)
+    rows = backend.query_rows(_FIND_DEPENDENTS, column, table)
+    dependents = [_Dependent(*row) for row in rows]
     for dependent in dependents:
         if dependent.kind not in _UNAFFECTED:
             return f"{dependent.description} depends on it"
@@ -212,8 +213,3 @@ def find_obstacle_to_replacement(
     if reason is not None:
         return str(reason)
     return None
-
-
-def _find_dependents(backend: Backend, table: str, column: str) -> list[_Dependent]:
-    rows = backend.query_rows(_FIND_DEPENDENTS, column, table)
-    return [_Dependent(*row) for row in rows]

@@ -260,8 +260,8 @@ class PostgreSQLBackend(Backend):
     def find_named_tables(self, script: SQL) -> set[str]:
         return locks.find_named_tables(self, script)
 
-    def find_obstacle(self, statement: Statement) -> Obstacle | None:
-        return locks.find_obstacle(statement)
+    def explain_long_lock(self, statement: Statement) -> Obstacle | None:
+        return locks.explain_long_lock(statement)
 
     def predict_obstacle(self, change: TableChange) -> Obstacle | None:
         return predictions.predict_obstacle(change)

@@ -77,7 +77,7 @@ _OBSTACLES_IN_OWN_SQL = {
 }
 
 
-def find_obstacle(statement: Statement) -> Obstacle | None:
+def explain_long_lock(statement: Statement) -> Obstacle | None:
     """Return why a statement blocks its table in any migration, if known."""
     obstacles = _OBSTACLES
     if not (statement.placeholders or statement.needs_no_scan):

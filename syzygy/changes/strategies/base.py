@@ -1,6 +1,6 @@
 """The base class of all strategies, and the arguments of its methods."""
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from copy import copy
 from dataclasses import dataclass, field
 from typing import TypeVar
@@ -208,10 +208,6 @@ def follow_renamed_fields(
         if rename.new_name not in fields:
             replacements[rename.new_name] = rename.old_name
         for other in operations:
-            if other.model == located.model:
-                _replace_name(other.operation, replacements)
-
-
-def _replace_name(operation: Operation, replacements: Mapping[str, str]) -> None:
-    if isinstance(operation, FieldOperation) and operation.name in replacements:
-        operation.name = replacements[operation.name]
+            operation = other.operation
+            if other.model == located.model and isinstance(operation, FieldOperation):
+                operation.name = replacements.get(operation.name, operation.name)
