@@ -199,6 +199,17 @@ def test_script_that_begins_with_a_setting_does_not_run(books: Books) -> None:
 
 
 @only_postgresql
+def test_script_that_looks_like_a_read_of_the_catalog_does_not_run(
+    books: Books,
+) -> None:
+    script = "\n    SELECT lo_create(0) FROM pg_class LIMIT 1"
+    books.add(m.RunSQL("SELECT 7"), m.RunSQL([script]), atomic=False)
+    with before("SELECT 7", lose_locks), pytest.raises(CommandError, match=LOST):
+        migrate()
+    assert query("SELECT oid FROM pg_largeobject_metadata") == []
+
+
+@only_postgresql
 def test_cleanup_leaves_the_objects_to_the_next_command(books: Books) -> None:
     books.count_as_large()
     books.add(m.AddIndex("Book", Index(fields=["n"], name="by_n")))

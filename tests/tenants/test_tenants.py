@@ -551,7 +551,12 @@ def test_interrupted_pool_ends_without_a_traceback(shop: Shop) -> None:
     assert not find_tenants("name, phone")
 
 
-def test_tenants_are_kept_apart_after_a_lock_timeout(shop: Shop) -> None:
+@pytest.mark.parametrize("is_limited", [False, True])
+def test_tenants_are_kept_apart_after_a_lock_timeout(
+    shop: Shop, is_limited: bool
+) -> None:
+    # With this setting, the search path isn't set again for each cursor.
+    shop.write("config/settings.py", f"TENANT_LIMIT_SET_CALLS = {is_limited}\n")
     shop.write("config/settings.py", 'TENANT_APPS += ["django.contrib.contenttypes"]')
     for tenant in TENANTS:
         execute(
