@@ -92,7 +92,7 @@ def query(alias: str, read: Callable[[Backend], T]) -> T:
     Raises :class:`Unavailable` after a database error, after ``ANSWER_SECONDS`` without
     an answer, or if the replica has failed within the last ``RETRY_SECONDS``.
     """
-    if _has_failed_recently(alias):
+    if alias in _failed_at and time.monotonic() < _failed_at[alias] + RETRY_SECONDS:
         raise Unavailable(alias)
     # The timeouts of the drivers don't cover every way to hang, such as a name server
     # that doesn't answer, or a pooler that accepts connections for a dead server. So
@@ -123,13 +123,6 @@ def _read_into(answer: Future[T], alias: str, read: Callable[[Backend], T]) -> N
         connections.close_all()
 
 
-def _has_failed_recently(alias: str) -> bool:
-    if alias not in _failed_at:
-        return False
-    retry_at = _failed_at[alias] + RETRY_SECONDS
-    return time.monotonic() < retry_at
-
-
 def _record_failure(alias: str, warning: str) -> None:
     """Note the time of a failure, and print the warning if it is the alias's first."""
     if alias not in _failed_at:
@@ -156,7 +149,7 @@ class _Checkpoint:
     taken_at: float = field(default_factory=time.monotonic)
 
     def is_missing_on(self, replica: Backend) -> bool:
-        return not replica.has_replayed(self.position)
+        return not replica.replication.has_replayed(self.position)
 
 
 def _take_checkpoint(connection: BaseDatabaseWrapper) -> _Checkpoint:
@@ -174,16 +167,16 @@ def _take_checkpoint(connection: BaseDatabaseWrapper) -> _Checkpoint:
 
 
 def _read_checkpoint(primary: Backend) -> _Checkpoint:
-    primary_id = primary.read_server_id()
+    primary_id = primary.replication.read_server_id()
 
     def is_other_server(replica: Backend) -> bool:
-        return replica.read_server_id() != primary_id
+        return replica.replication.read_server_id() != primary_id
 
     # Another address may still lead to the primary.
     aliases = _select(find_replicas(primary.connection), is_other_server)
     if not aliases:
         return _Checkpoint(replicas=[])
-    position = primary.read_log_position()
+    position = primary.replication.read_log_position()
     return _Checkpoint(replicas=aliases, position=position)
 
 

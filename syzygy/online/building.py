@@ -13,6 +13,7 @@ from syzygy.backends import timeouts
 from syzygy.backends.postgresql import online, privileges, shadow_columns
 from syzygy.backends.postgresql.online import Build, CatalogObject
 from syzygy.backends.postgresql.shadow_columns import ShadowColumn
+from syzygy.backends.postgresql.timeouts import without_time_limits
 from syzygy.backends.statements import Statement
 from syzygy.journal.records import Entry, EntryStatus, Kind
 from syzygy.online.prebuilt import PrebuiltObjects
@@ -148,7 +149,7 @@ class Builder:
                 # A build that has failed leaves an invalid index.
                 for leftover in self._find_objects(build):
                     self.backend.execute_ddl(leftover.drop_sql)
-            with self.backend.without_time_limits(is_atomic=not build.is_index):
+            with without_time_limits(self.backend, is_atomic=not build.is_index):
                 self.backend.execute_ddl(build.validation)
 
         try:
@@ -184,19 +185,13 @@ class Builder:
         statements += privileges.get_function_sql(
             self.backend, shadow.function, shadow.table
         )
-        disk_space = self._describe_size(table)
+        size = self.backend.read_size(self.forecast.get_current_name(table))
+        disk_space = format_bytes(size.total_bytes or 0) if size else "as much"
         description = (
             f"Add a shadow column for the new type of {table}.{column} "
             f"(this may need {disk_space} of disk for a while)"
         )
         return self._make_step(description, statements, shadow.table)
-
-    def _describe_size(self, table: str) -> str:
-        current_name = self.forecast.get_current_name(table)
-        size = self.backend.read_size(current_name)
-        if not size:
-            return "as much"
-        return format_bytes(size.total_bytes or 0)
 
     # New columns. ``addition`` is Django's statement that adds the column.
 

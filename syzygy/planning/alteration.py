@@ -214,7 +214,7 @@ class AlterationPlanner:
             prologue += self._get_isolation_sql()
             prologue += online_planner.get_lock_sql(collected.statements)
             if any(entry.key.kind is Kind.SYNC_TRIGGER for entry in entries):
-                prologue += backend.get_refresh_triggers_sql()
+                prologue += backend.triggers.get_refresh_sql()
         statements = [Statement(sql, needs_no_scan=True) for sql in prologue]
         statements += online_planner.replace(collected.statements)
         options = replace(options, replacements=online_planner.get_replacements())
@@ -303,12 +303,12 @@ class AlterationPlanner:
         return False
 
     def _remember_defaults(self) -> None:
-        """Add the temporary defaults that are set now to the forecast.
+        """Remember the temporary defaults that are set now.
 
         A preview can't read them from the catalog later.
         """
         alteration = self.alteration
-        defaults = self.database.forecast.defaults
+        defaults = self.database.known_defaults
         for key in alteration.before.keys() | alteration.after.keys():
             if key.kind is not Kind.TEMPORARY_DEFAULT:
                 continue
