@@ -103,10 +103,11 @@ def describe_settings() -> Iterator[str]:
 
 
 def describe_checks() -> Iterator[str]:
-    """Yield a section for each check of ``check_migrations``."""
+    """Yield a section for each check of ``check_migrations``, without its examples."""
     for code, explanation in sorted(get_explanations().items()):
         yield format_heading(code, "~")
-        yield explanation.strip()
+        text, _, _ = explanation.partition("\n\nBad")
+        yield text.strip()
 
 
 def describe_system_checks() -> Iterator[str]:
@@ -171,8 +172,7 @@ class Rule(NamedTuple):
 
     code: str
     result: str
-    # The reason and, for an unsafe operation, the fix.
-    text: str
+    reason: str
 
 
 def describe_rules() -> Iterator[str]:
@@ -182,7 +182,9 @@ def describe_rules() -> Iterator[str]:
     modules.append(operations)  # It has the rules of Syzygy's own operations.
     all_rules = {rule for module in modules for rule in find_rules(module)}
     for code, group in groupby(sorted(all_rules), key=lambda rule: rule.code):
-        items = [wrap(f"*{rule.result}:* {rule.text}", INDENT, "- ") for rule in group]
+        items = [
+            wrap(f"*{rule.result}:* {rule.reason}", INDENT, "- ") for rule in group
+        ]
         yield "\n".join([f"``{code}``", *items])
 
 
@@ -217,9 +219,8 @@ def read_rule(call: ast.Call, variables: dict[str, str]) -> Rule:
     code, *arguments = call.args
     if function == "either":
         del arguments[0]  # The preferred stage precedes the reason.
-    texts = [read_text(argument, variables) for argument in arguments]
-    text = " ".join(text for text in texts if text != "…")
-    return Rule(code.value, RESULT_BY_FUNCTION[function], text)
+    reason = read_text(arguments[0], variables)
+    return Rule(code.value, RESULT_BY_FUNCTION[function], reason)
 
 
 def read_text(node: ast.expr, variables: dict[str, str]) -> str:

@@ -187,7 +187,7 @@ SETTINGS = {
             "The dotted path of a function that throttles :doc:`backfills <backfill>`. "
             "It is called with the connection before each batch, and returns how many "
             "seconds to wait, or 0 to continue. By default, backfills slow down while "
-            "a :doc:`replica <replicas>` lags. With ``None`` they never pause."
+            "a :ref:`replica <replicas>` lags. With ``None`` they never pause."
         ),
     ),
     # get_quorum_backend() validates these two, by instantiating the backend.

@@ -13,6 +13,7 @@ repository. So does what follows a comment ``.. A fresh shop.`` in a page. There
 
 from __future__ import annotations
 
+import ast
 import doctest
 import re
 import subprocess
@@ -24,7 +25,7 @@ import pytest
 from syzygy import conf
 from tests.settings import VENDOR
 from tests.support import ROOT
-from tests.support.example_shop import Shop, find_blocks
+from tests.support.example_shop import Shop, follow_story
 from tests.support.plugin import require_program
 from tests.support.processes import ForkServer
 
@@ -76,24 +77,7 @@ def test_commands_of_a_page_print_what_it_shows(
     flags = doctest.ELLIPSIS
     if name.startswith("README"):  # It shows prose as a terminal wraps it.
         flags |= doctest.NORMALIZE_WHITESPACE
-    for language, caption, text in find_blocks(STORIES[name]):
-        if language == "python":
-            if caption:
-                shop.write(caption, text)
-            elif comment := re.match(r".*  # (\S+\.py)\n", text):
-                shop.write(comment[1], text)
-        elif language == "console":
-            for part in text.removeprefix("$ ").split("\n$ "):
-                command, _, expected = part.partition("\n")
-                output, _ = shop.run(command)
-                is_same = doctest.OutputChecker().check_output(
-                    f"{expected.strip()}\n", f"{output}\n", flags
-                )
-                assert is_same, f"$ {command}\n{output}"
-        else:
-            for command in re.findall(r"python manage\.py [^>\n]*", text):
-                output, code = shop.run(command)
-                assert code == 0, f"$ {command}\n{output}"
+    follow_story(shop, STORIES[name], flags)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
@@ -104,6 +88,18 @@ def test_settings_and_files_that_a_page_names_exist(page: Path) -> None:
     assert names <= {*conf.SETTINGS, "SYZYGY_TEST_DB"}
     for link in re.findall(r"<([\w./-]+)(?:#[\w-]+)?>`__", text):
         assert (page.parent / link).exists()
+
+
+def test_sections_that_messages_name_exist() -> None:
+    text = "".join(page.read_text() for page in PAGES)
+    headings = set(re.findall(r"^(.+)\n[=~-]{4,}$", text, re.MULTILINE))
+    named = set()
+    for module in ROOT.glob("syzygy/**/*.py"):
+        for node in ast.walk(ast.parse(module.read_text())):
+            if isinstance(node, ast.Constant) and isinstance(node.value, str):
+                named.update(re.findall(r'"([^"]+)" in the documentation', node.value))
+    assert named
+    assert named <= headings
 
 
 def test_generated_text_is_up_to_date() -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support import ROOT
 
-STABILITY = (ROOT / "docs" / "stability.rst").read_text()
+STABILITY = (ROOT / "docs" / "guarantees.rst").read_text()
 PUBLIC_NAMES = sorted(set(re.findall(r"``(syzygy\.[\w.]+)``", STABILITY)))
 PAGES = [*ROOT.glob("*.rst"), *ROOT.glob("docs/*.rst")]
 

@@ -1,6 +1,6 @@
 """Deploy changes while clients write, and while the commands are disrupted.
 
-CONTRIBUTING.rst explains how to run this test. Its modules are:
+README.rst explains how to run this test. Its modules are:
 
 - ``scenarios``: the models, their changes, and a random selection for a seed.
 - ``deployment``: the order of the commands, and what is checked when. Begin here.

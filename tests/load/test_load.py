@@ -1,6 +1,6 @@
 """A short sample of the test under load.
 
-CONTRIBUTING.rst explains how to read a failure.
+README.rst explains how to read a failure.
 """
 
 import re

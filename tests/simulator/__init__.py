@@ -1,6 +1,6 @@
 """Deploy random histories of a project, and compare the result with plain Django's.
 
-CONTRIBUTING.rst explains how to run the simulator. These modules describe a history:
+README.rst explains how to run the simulator. These modules describe a history:
 
 - ``design``: the models of one release, as plain data.
 - ``changes``: what a pull request does to them.

@@ -1,6 +1,6 @@
 """Fixed seeds and past faults in the simulator.
 
-CONTRIBUTING.rst explains how to read a failure.
+README.rst explains how to read a failure.
 """
 
 import json

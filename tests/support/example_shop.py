@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import doctest
 import os
 import re
 import shlex
@@ -87,6 +88,28 @@ def succeed(shop: Shop, command: str) -> str:
     output, code = shop.run(f"python manage.py {command}")
     assert code == 0, output
     return output
+
+
+def follow_story(shop: Shop, story: str, flags: int = doctest.ELLIPSIS) -> None:
+    """Write the files of a text, run its commands, and compare their output."""
+    for language, caption, text in find_blocks(story):
+        if language == "python":
+            if caption:
+                shop.write(caption, text)
+            elif comment := re.match(r".*  # (\S+\.py)\n", text):
+                shop.write(comment[1], text)
+        elif language == "console":
+            for part in text.removeprefix("$ ").split("\n$ "):
+                command, _, expected = part.partition("\n")
+                output, _ = shop.run(command)
+                is_same = doctest.OutputChecker().check_output(
+                    f"{expected.strip()}\n", f"{output}\n", flags
+                )
+                assert is_same, f"$ {command}\n{output}"
+        else:
+            for command in re.findall(r"python manage\.py [^>\n]*", text):
+                output, code = shop.run(command)
+                assert code == 0, f"$ {command}\n{output}"
 
 
 def follow_page(shop: Shop, part: int) -> None:

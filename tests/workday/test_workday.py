@@ -1,4 +1,4 @@
-"""A fixed sample of days. CONTRIBUTING.rst explains how to read a failure."""
+"""A fixed sample of days. README.rst explains how to read a failure."""
 
 import subprocess
 import sys

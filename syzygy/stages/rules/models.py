@@ -74,7 +74,6 @@ def _delete_model(operation: ops.DeleteModel, context: Context) -> Verdict:
 
 @rule(ops.RenameModel)
 def _rename_model(operation: ops.RenameModel, context: Context) -> Verdict:
-    old_name = operation.old_name
     new_name = operation.new_name
     table = get_table(context.model, context.state.models)
     keeps_table = bool(context.options.get("db_table"))
@@ -83,8 +82,8 @@ def _rename_model(operation: ops.RenameModel, context: Context) -> Verdict:
         verdict = unsafe(
             "rename-model",
             "The join tables of the model have a column that is named after the model.",
-            f"Add {new_name} as a new model, copy the rows, "
-            f"and delete {old_name} in a later release.",
+            "First give each join table a through model. See "
+            '"Rename a model with a many-to-many relation" in the documentation.',
         )
         if keeps_table:
             return with_renamed_tables(verdict, *join_tables)

@@ -1,0 +1,137 @@
+"""The recipes in ``docs/changes.rst`` keep both releases working."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+import django
+import pytest
+
+from tests.settings import VENDOR
+from tests.support import ROOT
+from tests.support.example_shop import Shop, follow_story, succeed
+from tests.support.processes import ForkServer
+
+pytestmark = pytest.mark.skipif(VENDOR != "sqlite", reason="The shop uses SQLite.")
+
+PAGE = (ROOT / "docs" / "changes.rst").read_text()
+PRE_DEPLOY = "python manage.py migrate --pre-deploy"
+
+
+def read_page(start: str, end: str = PRE_DEPLOY) -> str:
+    """Return the text between two phrases, by default up to the next deployment."""
+    position = PAGE.index(start)
+    return PAGE[position : PAGE.index(end, position)] + "\n"
+
+
+def evaluate(release: Shop, expression: str) -> str:
+    """Return the value of an expression that uses the models of a release."""
+    output = succeed(release, f'shell --command "print({expression})"')
+    return output.splitlines()[-1]
+
+
+@dataclass
+class Releases:
+    """Two copies of the shop with one database."""
+
+    old: Shop
+    new: Shop
+
+    def pre_deploy(self, recipe: str) -> None:
+        """Follow a recipe in the new release, and run the first stage."""
+        follow_story(self.new, recipe)
+        succeed(self.new, "check")
+        assert "0 errors" in succeed(self.new, "check_migrations")
+        succeed(self.new, "migrate --pre-deploy")
+
+
+@pytest.fixture
+def releases(tmp_path: Path, processes: ForkServer) -> Releases:
+    old = Shop(ROOT / "docs" / "examples" / "shop", tmp_path / "old", processes)
+    name = str(tmp_path / "shop.db")
+    old.write("config/settings.py", f"DATABASES['default']['NAME'] = {name!r}")
+    succeed(old, "migrate")
+    succeed(old, "loaddata orders")
+    return Releases(old, Shop(old.folder, tmp_path / "new", processes))
+
+
+def test_old_release_deletes_a_row_that_a_new_model_refers_to(
+    releases: Releases,
+) -> None:
+    old, new = releases.old, releases.new
+    releases.pre_deploy(read_page(".. _new-foreign-key:"))
+    evaluate(new, "[Review.objects.create(customer_id=pk) for pk in (1, 2)]")
+    evaluate(old, "Customer.objects.get(pk=1).delete()")
+
+    succeed(new, "migrate")
+    assert evaluate(new, "Review.objects.get().customer_id") == "2"
+    output, _ = new.run(
+        'python manage.py shell -c "Review.objects.create(customer_id=1)"'
+    )
+    assert "IntegrityError" in output
+
+
+@pytest.mark.skipif(django.VERSION < (6, 1), reason="DB_CASCADE is new in Django 6.1.")
+def test_database_cascades_for_the_old_release(releases: Releases) -> None:
+    old, new = releases.old, releases.new
+    recipe = read_page("With Django 6.1, the database", ".. A fresh shop.")
+    follow_story(new, recipe)
+    succeed(new, "makemigrations")
+    succeed(new, "migrate --pre-deploy")
+    evaluate(new, "[Review.objects.create(customer_id=pk) for pk in (1, 2)]")
+    evaluate(old, "Customer.objects.get(pk=1).delete()")
+    assert evaluate(new, "Review.objects.get().customer_id") == "2"
+    succeed(new, "migrate")
+
+    follow_story(new, recipe.replace("(Customer,", "(Order,"))
+    output, _ = new.run("python manage.py check")
+    assert "fields.E323" in output
+
+
+def test_each_product_gets_a_slug_of_its_own(releases: Releases) -> None:
+    old, new = releases.old, releases.new
+    releases.pre_deploy(read_page("Add a unique slug\n"))
+    evaluate(old, "[Product.objects.create(name='Lamp', price=n) for n in (1, 2)]")
+    evaluate(new, "Product.objects.create(name='Desk', price=3, slug='desk')")
+    slugs = "*Product.objects.order_by('pk').values_list('slug', flat=True)"
+    assert evaluate(new, slugs) == "None None None None desk"
+
+    succeed(new, "migrate")
+    assert evaluate(new, slugs) == "lamp-1 chair-2 lamp-3 lamp-4 desk"
+
+
+def test_stale_values_are_computed_again(releases: Releases) -> None:
+    old, new = releases.old, releases.new
+    releases.pre_deploy(read_page(".. _stale-data:"))
+    evaluate(old, "Order.objects.filter(pk=1).update(quantity=3)")
+    evaluate(old, "Order.objects.create(customer_id=1, product_id=2)")
+    evaluate(new, "Order.objects.create(customer_id=1, product_id=1, total=20)")
+    totals = "*Order.objects.order_by('pk').values_list('total', flat=True)"
+    assert evaluate(new, totals) == "40 0 None 20"
+
+    succeed(new, "migrate")
+    assert evaluate(new, totals) == "60 0 60 20"
+
+
+def test_renamed_model_shares_its_join_table(releases: Releases) -> None:
+    old, new = releases.old, releases.new
+    recipe = "Give the join table a ``through`` model"
+    history = read_page("Rename a model with a many-to-many relation\n", recipe)
+    follow_story(old, history)
+    follow_story(new, history)
+    evaluate(old, "Customer.objects.get(pk=1).favorites.add(1)")
+
+    models = (new.folder / "shop/models.py").read_text()
+    new.write("shop/models.py", models.replace("Customer", "Client"))
+    output, _ = new.run("python manage.py makemigrations --noinput")
+    assert "Rename a model with a many-to-many relation" in output
+
+    releases.pre_deploy(read_page(recipe))
+    evaluate(old, "Customer.objects.get(pk=2).favorites.add(1)")
+    evaluate(new, "Client.objects.get(pk=2).favorites.add(2)")
+    pairs = "sorted({}.objects.values_list('pk', 'favorites'))"
+    assert evaluate(old, pairs.format("Customer")) == "[(1, 1), (2, 1), (2, 2)]"
+
+    succeed(new, "migrate")
+    assert evaluate(new, pairs.format("Client")) == "[(1, 1), (2, 1), (2, 2)]"
