@@ -7,9 +7,8 @@ from django.core.management import CommandError
 from django.db.migrations import RunSQL
 
 from syzygy.steps.database import ResumeAt
-from syzygy.steps.resume.definitions import read_lines
 from syzygy.steps.resume.outline import Outline
-from syzygy.steps.resume.progress import Progress, ResumePoint, drops_data, make_digest
+from syzygy.steps.resume.progress import Progress, ResumePoint, drops_data
 from syzygy.utils.sql.text import get_scripts
 from syzygy.utils.sql.transactions import get_control
 
@@ -32,8 +31,8 @@ class Doubt(Enum):
     )
     TABLES = (
         "these tables were changed since: {tables}",
-        "Revert that change, or all changes of the migration, and run the command "
-        "again. Otherwise check which of the changes above the tables still have.",
+        "Revert that change, and run the command again. Otherwise check which of the "
+        "listed changes are still in the tables. If none is, the place is 1.",
     )
     FILE = (
         "an operation that has run was edited since",
@@ -61,11 +60,9 @@ def refuse(
 ) -> CommandError:
     """Return the error for a migration that can't be resumed on proof."""
     reason, fix = doubt.value
-    changed = [
-        table
-        for table, digest in progress.tables.items()
-        if make_digest(read_lines(point.backend, table)) != digest
-    ]
+    recorded = point.progress.tables
+    actual = point.read_digests()
+    changed = [table for table in recorded if actual[table] != recorded[table]]
     lines = [
         f"{point.subject.describe()} was interrupted, and isn't resumed, because "
         f"{reason.format(tables=', '.join(changed))}. It stays as it was left.",
@@ -115,6 +112,9 @@ def describe_altered_table(point: ResumePoint, table: str) -> str:
             f'repeat the interrupted command with the arguments "{app_label} {name}". '
             "If no release uses the database yet, omit --pre-deploy."
         )
+    if not point.is_trusted:
+        reason, _ = Doubt.SIGNATURE.value
+        finishing += f" Its tables are unknown, because {reason}."
     return (
         f"{subject.describe()} was interrupted, and no other step may alter {table} "
         "until it has finished. The steps before this one have run.\n"
@@ -133,7 +133,7 @@ def describe_abandoned_drop(point: ResumePoint, progress: Progress) -> str:
     ]
     ran = progress.statements[: progress.done]
     has_dropped = progress.has_dropped or drops_data(ran)
-    if not has_dropped and drops_data(progress.remaining) and progress.lines is None:
+    if not has_dropped and drops_data(progress.remaining) and not progress.is_under_way:
         lines.append(
             "The drop itself hasn't run. To keep the data, revert these statements by "
             "hand, and run the command again:"
@@ -141,8 +141,8 @@ def describe_abandoned_drop(point: ResumePoint, progress: Progress) -> str:
         lines += [f"  {_format_statement(sql)}" for sql in ran]
     lines.append(
         f"To complete the drop, repeat the interrupted command, such as {command}, "
-        "with the release that ran it. Then run this command again. It restores "
-        "converted fields with their data, but other columns and tables without."
+        "with the release that ran it. Then run this command again. Converted fields "
+        "return with their data. Other columns and tables return without their data."
     )
     return "\n".join(lines)
 
@@ -169,8 +169,10 @@ def _advise_option(point: ResumePoint, outline: Outline) -> str:
     # PLACE isn't filled in, because whoever pastes it may repeat half of a script.
     end = len(outline.operations) + 1
     return (
-        f"To continue, run the command with --resume-at {point.subject.label}:PLACE, "
-        f"where PLACE is the first number above that has to run, or {end} if none does."
+        f"To continue, add --resume-at {point.subject.label}:PLACE to this command, "
+        f"where PLACE is the first number above that has to run, or {end} if none "
+        "does. All later operations run too, so first revert by hand those that are "
+        "done."
     )
 
 
@@ -192,7 +194,7 @@ def _list_rows(outline: Outline, progress: Progress) -> list[_Row]:
     statements = []
     for index, sql in enumerate(progress.statements):
         status = _DONE if index < progress.done else _TO_DO
-        if index == progress.done and progress.lines is not None:
+        if index == progress.done and progress.is_under_way:
             status = _UNKNOWN
         place = f"{current + 1}.{index + 1}"
         statements.append(_Row(place, status, _format_statement(sql)))
@@ -215,7 +217,7 @@ def _get_status(outline: Outline, progress: Progress, position: int) -> str:
         return _UNKNOWN if _leaves_transaction_open(outline, progress) else _TO_DO
     if progress.done or progress.place.part:
         return _PARTLY_DONE
-    if progress.is_in_script or progress.lines is not None:
+    if progress.has_begun_code or progress.is_under_way:
         return _UNKNOWN
     return _TO_DO
 
@@ -223,7 +225,7 @@ def _get_status(outline: Outline, progress: Progress, position: int) -> str:
 def _leaves_transaction_open(outline: Outline, progress: Progress) -> bool:
     """Return whether later operations may have run, and couldn't be recorded."""
     operation = outline.operations[progress.place.position]
-    if not progress.is_in_script or not isinstance(operation, RunSQL):
+    if not progress.has_begun_code or not isinstance(operation, RunSQL):
         return False
     sql = operation.reverse_sql if outline.is_backward else operation.sql
     script = ";\n".join(get_scripts(sql or ""))

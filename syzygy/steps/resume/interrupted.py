@@ -79,12 +79,12 @@ def refuse_unknown_option(database: Database, loader: Loader) -> None:
     points = find_pending(database.journal, loader.applied_migrations)
     labels = [point.subject.label for point in points]
     if database.resume_at.label not in labels:
-        advice = "Run the command without --resume-at."
+        hint = "Run the command without --resume-at."
         if labels:
-            advice = f"--resume-at accepts: {', '.join(labels)}."
+            hint = f"--resume-at accepts: {', '.join(labels)}."
         raise CommandError(
             f"{database.resume_at.label} isn't a migration that has stopped halfway on "
-            f"MySQL or MariaDB. Nothing was changed. {advice}"
+            f"MySQL or MariaDB. Nothing was changed. {hint}"
         )
 
 

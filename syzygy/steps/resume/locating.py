@@ -23,7 +23,7 @@ def locate(
         return _take_users_word(point, outline, resume_at)
     if not point.is_trusted:
         raise advice.refuse(point, outline, point.progress, Doubt.SIGNATURE)
-    if point.progress.is_in_script:
+    if point.progress.has_begun_code:
         raise advice.refuse(point, outline, point.progress, Doubt.CODE)
     progress = compare_with_catalog(point)
     if progress is None:
@@ -46,26 +46,18 @@ def compare_with_catalog(point: ResumePoint) -> Progress | None:
     if not point.is_trusted:
         return None
     progress = point.progress
-    actual = _read_digests(point)
+    actual = point.read_digests()
     if actual == progress.tables and progress.has_begun_part:
         return replace(progress, lines=None)
     if actual == progress.tables | progress.before_part:
         return progress.at_start_of_part()
     if explained := _explain_by_statement(point, actual):
         return None if _restores_line(point) else explained
-    has_run_code = progress.has_run_code or progress.is_in_script
+    has_run_code = progress.has_run_code or progress.has_begun_code
     if actual == progress.before_part | progress.before_migration and not has_run_code:
         # The whole migration was reverted by hand.
         return Progress()
     return None
-
-
-def _read_digests(point: ResumePoint) -> dict[str, str]:
-    """Return the current digest of each table that a migration has altered."""
-    return {
-        table: make_digest(definitions.read_lines(point.backend, table))
-        for table in point.progress.tables
-    }
 
 
 def _explain_by_statement(
@@ -160,8 +152,8 @@ def _take_users_word(
     progress = replace(
         progress,
         lines=None,
-        is_in_script=False,
-        tables=_read_digests(point),
+        has_begun_code=False,
+        tables=point.read_digests(),
         has_effect=True,
         has_run_code=has_run_code or not point.is_trusted,
         backfill=None,

@@ -22,6 +22,7 @@ from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
 from syzygy.journal.tables import Journal
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_graph_key, get_whole_key
+from syzygy.steps.resume.definitions import read_lines
 from syzygy.steps.step import MigrationRun
 from syzygy.utils.output import format_migration
 from syzygy.utils.sql.actions import find_ddl_actions
@@ -102,8 +103,8 @@ class Progress:
     done: int = 0
     # While the next statement is under way: the definition of its table before it.
     lines: list[str] | None = None
-    # Whether the part is code of the project, and has sent a statement.
-    is_in_script: bool = False
+    # Whether the part is code of the project that has sent a statement, or has ended.
+    has_begun_code: bool = False
 
     # The digest of each table that Django's statements have altered: as they have left
     # it, before the current part altered it, and before a finished part did.
@@ -130,22 +131,28 @@ class Progress:
         return self.statements[self.done :]
 
     @property
+    def is_under_way(self) -> bool:
+        """Whether the next statement was sent, and may or may not have run."""
+        return self.lines is not None
+
+    @property
     def has_begun_part(self) -> bool:
         """Whether Django's statements for the part have had an effect."""
         if _drops_triggers(self.statements):
             # No definition shows that.
             return True
-        return self.tables | self.before_part != self.tables
+        earlier = self.tables | self.before_part
+        return earlier != self.tables
 
     @property
     def has_begun_operation(self) -> bool:
         """Whether anything of the current operation has had an effect."""
-        return bool(self.place.part) or self.has_begun_part or self.is_in_script
+        return bool(self.place.part) or self.has_begun_part or self.has_begun_code
 
     @property
     def is_empty(self) -> bool:
         """Whether the migration can run from its beginning, as in Django."""
-        return not (self.has_effect or self.has_begun_part or self.is_in_script)
+        return not (self.has_effect or self.has_begun_part or self.has_begun_code)
 
     @property
     def has_begun_to_drop(self) -> bool:
@@ -180,13 +187,13 @@ class Progress:
     def after_part(self) -> "Progress":
         """Return the progress before the next part, or before the next operation."""
         progress = self
-        if self.statements or self.is_in_script:
-            is_code = self.is_in_script or self.backfill is not None
+        if self.statements or self.has_begun_code:
+            is_code = self.has_begun_code or self.backfill is not None
             progress = replace(
                 self,
                 statements=[],
                 done=0,
-                is_in_script=False,
+                has_begun_code=False,
                 before_part={},
                 before_migration=self.before_part | self.before_migration,
                 has_effect=True,
@@ -241,6 +248,13 @@ class ResumePoint:
     def _get_signed_value(self, stored: dict[str, Any]) -> str:
         # With the name, the signature is valid for no other migration or direction.
         return make_digest(self.entry.key.column, self.entry.owner, stored)
+
+    def read_digests(self) -> dict[str, str]:
+        """Return the current digest of each table that the migration has altered."""
+        return {
+            table: make_digest(read_lines(self.backend, table))
+            for table in self.progress.tables
+        }
 
     def save(self, progress: Progress) -> None:
         """Record progress, and sign it."""

@@ -77,7 +77,6 @@ class Tracker:
 
     def _run(self, place: Place, operation: Operation, run: _Run) -> None:
         point = self.point
-        recovery = get_recovery(operation, is_backward=self.outline.is_backward)
         if isinstance(operation, RenameContentType):
             self._run_untracked(run)
             return
@@ -85,6 +84,7 @@ class Tracker:
             self._run_temporary_change(run)
             return
         point.progress = self.outline.move(point.progress, place)
+        recovery = get_recovery(operation, is_backward=self.outline.is_backward)
         statements = None
         if recovery is Recovery.COMPARE and self._may_save:
             statements = self._collect_sql(run)
@@ -98,7 +98,7 @@ class Tracker:
             point.progress = replace(point.progress, backfill=backfill)
         else:
             self._run_code(operation, run)
-        has_effect = point.progress.statements or point.progress.is_in_script
+        has_effect = point.progress.statements or point.progress.has_begun_code
         point.progress = point.progress.after_part()
         if has_effect and self._may_save:
             point.save(point.progress)
@@ -147,13 +147,9 @@ class Tracker:
             run(editor)
         if not isinstance(operation, RunSQL):
             # Python may have written through the ORM.
-            point.progress = replace(point.progress, is_in_script=True)
-        if point.progress.is_in_script and self._may_save:
-            tables = {
-                table: make_digest(read_lines(point.backend, table))
-                for table in point.progress.tables
-            }
-            point.progress = replace(point.progress, tables=tables)
+            point.progress = replace(point.progress, has_begun_code=True)
+        if point.progress.has_begun_code and self._may_save:
+            point.progress = replace(point.progress, tables=point.read_digests())
 
     def _execute(
         self,
@@ -166,7 +162,7 @@ class Tracker:
         """Take the place of the schema editor's ``execute`` for the project's code."""
         point = self.point
         has_dropped = point.progress.has_dropped or has_drop or drops_data([str(sql)])
-        begun = replace(point.progress, is_in_script=True, has_dropped=has_dropped)
+        begun = replace(point.progress, has_begun_code=True, has_dropped=has_dropped)
         if begun == point.progress or not self._may_save:
             point.progress = begun
         elif len(parse(str(sql), "mysql")) > 1:
@@ -188,8 +184,7 @@ class Tracker:
         ):
             return
         progress = self.point.progress
-        if progress.lines is not None:
-            # The statement that was under way may have run.
+        if progress.is_under_way:
             return
         is_finished = self.point.subject.key is None and not progress.remaining
         if progress.is_empty or is_finished:
