@@ -166,7 +166,7 @@ def list_places(outline: Outline, progress: Progress) -> list[str]:
 
 
 def _advise_option(point: ResumePoint, outline: Outline) -> str:
-    # PLACE isn't filled in, because whoever pastes it may repeat half of a script.
+    # PLACE isn't filled in, because a user who pastes it may repeat half of a script.
     end = len(outline.operations) + 1
     return (
         f"To continue, add --resume-at {point.subject.label}:PLACE to this command, "

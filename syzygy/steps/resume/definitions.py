@@ -76,7 +76,7 @@ def is_foreign_key(line: str) -> bool:
 
 
 def is_foreign_key_missing(backend: Backend, sql: str) -> bool:
-    """Return whether a statement adds a foreign key that an existing column lacks."""
+    """Return whether a statement adds the missing foreign key of a column."""
     for action in _list_actions(sql):
         if match := action.search(rf"^ADD CONSTRAINT {NAME} FOREIGN KEY \(({NAME})\)"):
             column = action.unmask(match[1])

@@ -149,7 +149,7 @@ def settle(
 def _get_outline(
     subject: Subject, migration: Migration | None, loader: Loader
 ) -> Outline:
-    """Return the outline of a migration, which is empty if this release lacks it."""
+    """Return the outline of a migration, which is empty without its file."""
     if migration is None and subject.key and subject.key in loader.graph.nodes:
         migration = loader.get_node(subject.key)
     operations = migration.operations if migration else []

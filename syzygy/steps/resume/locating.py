@@ -73,9 +73,9 @@ def _explain_by_statement(
         for table in definitions.find_altered_tables(sql)
     }
     finished = progress.after_statement(progress.lines, after)
-    if finished.tables != actual or not definitions.explains(
-        sql, progress.lines, after
-    ):
+    if finished.tables != actual:
+        return None
+    if not definitions.explains(sql, progress.lines, after):
         return None
     if definitions.is_idempotent(sql):
         return replace(finished, done=progress.done)
