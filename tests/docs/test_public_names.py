@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pkgutil
 import re
+import subprocess
+import sys
 import tomllib
 from importlib.util import find_spec
 
@@ -23,6 +25,26 @@ def test_public_name_can_be_imported(name: str) -> None:
         assert find_spec("syzygy.tenants.schema")
     else:
         assert pkgutil.resolve_name(name)
+
+
+def test_commands_need_no_driver_and_no_extra() -> None:
+    """The tests have these packages, so no other test would miss one."""
+    optional = ["psycopg", "psycopg2", "MySQLdb", "django_tasks", "redis", "pymemcache"]
+    script = f"""
+import sys
+
+sys.modules.update(dict.fromkeys({optional}))
+
+import django
+from django.conf import settings
+from django.core.management import get_commands, load_command_class
+
+settings.configure(INSTALLED_APPS=["syzygy"])
+django.setup()
+for name, app in get_commands().items():
+    load_command_class(app, name)
+"""
+    subprocess.run([sys.executable, "-c", script], cwd=ROOT, check=True)
 
 
 def test_changelog_and_examples_have_the_version() -> None:

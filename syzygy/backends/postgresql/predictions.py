@@ -4,7 +4,6 @@ These rules send no query. The facts are from "ALTER TABLE" in PostgreSQL's manu
 from the tests, which compare the rules with the server.
 """
 
-from django.contrib.postgres.constraints import ExclusionConstraint
 from django.db.models import AutoField, DecimalField, Field, Func, TextField
 from django.db.models.expressions import BaseExpression, RawSQL
 
@@ -55,6 +54,9 @@ _MODULES_OF_FUNCTIONS = ("django.db.models.functions.", "django.contrib.")
 
 def predict_obstacle(change: TableChange) -> Obstacle | None:
     """Return why a change may block its table in any migration. Sends no query."""
+    # This import needs psycopg, which a project on another database doesn't have.
+    from django.contrib.postgres.constraints import ExclusionConstraint
+
     if isinstance(change, NewColumn):
         return _judge_new_column(change.field)
     if isinstance(change, AlteredColumn) and _collates_index_again(change):
