@@ -248,7 +248,6 @@ def test_tables_are_restored_after_an_interruption(shop: Books) -> None:
         migrate()
     restore_first_books()
     shop.execute_in_both("CREATE TABLE obsolete (id integer)")
-    follow(refuse())
     migrate()
     assert_finished(shop)
 
@@ -262,7 +261,7 @@ def test_one_of_two_new_columns_is_dropped_after_an_interruption(shop: Books) ->
         migrate()
     execute("ALTER TABLE shop_book DROP COLUMN size")
     shop.execute_in_both("CREATE TABLE obsolete (id integer)")
-    assert "it had added shop_book.size, which is missing" in refuse()
+    assert "these tables were changed since: shop_book" in refuse()
     execute("ALTER TABLE shop_book ADD COLUMN size integer")
     migrate()
     assert_finished(shop)

@@ -447,19 +447,24 @@ def test_does_not_wait_for_a_connection_that_is_gone(shop: Project) -> None:
 
 @only_mysql
 def test_new_session_does_not_go_on_without_the_lock(shop: Project) -> None:
-    """Django connects again after the rollback has failed."""
+    """Django connects again when a closed connection is used."""
     shop.write(
         "shop",
         "0002_gone",
         """
-from django.db import migrations
+from django.db import DatabaseError, connection, migrations
 
-def kill(apps, schema_editor):
-    schema_editor.connection.cursor().execute("KILL CONNECTION_ID()")
+def retry(apps, schema_editor):
+    try:
+        connection.cursor().execute("KILL CONNECTION_ID()")
+    except DatabaseError:
+        connection.close()
+        connection.cursor().execute("CREATE TABLE shop_later (id integer)")
 
 class Migration(migrations.Migration):
+    atomic = False
     dependencies = [("shop", "0001_initial")]
-    operations = [migrations.RunPython(kill), migrations.CreateModel("Later", [])]
+    operations = [migrations.RunPython(retry)]
 """,
     )
     expected = "(?s)lost the migration lock.*a statement has failed"
