@@ -461,19 +461,6 @@ class MySQLBackend(Backend):
         self.execute(f"INSERT INTO {PROBE_TABLE} ({column_list}) {query}")
         self.execute(f"DROP TEMPORARY TABLE IF EXISTS {PROBE_TABLE}")
 
-    @contextmanager
-    def _using_lock_timeout(self, whole_seconds: int) -> Iterator[None]:
-        # An init_command or a user's SQL may have changed them from their defaults.
-        [originals] = self.query_rows(_READ_LOCK_TIMEOUTS)
-        reset_sql = _SET_LOCK_TIMEOUTS.format(*originals)
-        self.execute(_SET_LOCK_TIMEOUTS.format(whole_seconds, whole_seconds))
-        try:
-            yield
-        except BaseException:
-            server.clean_up_session(self.connection, reset_sql)
-            raise
-        self.execute(reset_sql)
-
     def find_work_id(self, table: str) -> int | None:
         return int(self.query_value("SELECT connection_id()"))
 
