@@ -113,8 +113,8 @@ SETTINGS = {
         example='{"blog": "0042_name"}',
         text=(
             "The last migration of each app that was deployed before the project used "
-            "Syzygy. The checks skip all migrations up to it. Set it once, and don't "
-            "change it."
+            "Syzygy. The checks skip all migrations up to it. Set it once, and change "
+            "it only to name a squashed migration that has lost its ``replaces``."
         ),
     ),
     "MIGRATION_THIRD_PARTY_STAGES_FALLBACK": _Setting(

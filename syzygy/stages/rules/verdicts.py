@@ -154,7 +154,7 @@ UNDO_CODE = "undo-code"
 NO_EFFECT = Verdict(
     code="no-effect",
     stage=None,
-    reason="It changes nothing in the database.",
+    reason="It leaves the schema and the rows as they are.",
     safe_in=SafeIn.EITHER_STAGE,
 )
 UNKNOWN = either("unknown", Stage.PRE_DEPLOY, "Syzygy has no rule for this operation.")
