@@ -23,6 +23,7 @@ from collections.abc import Iterator
 from functools import partial
 from importlib import import_module
 from itertools import groupby
+from operator import attrgetter
 from pathlib import Path
 from types import ModuleType
 from typing import NamedTuple
@@ -46,6 +47,7 @@ from django.core.management import (  # noqa: E402
 from syzygy import checks, conf, operations  # noqa: E402
 from syzygy.lint.checks import get_explanations  # noqa: E402
 from syzygy.stages import rules  # noqa: E402
+from syzygy.stages.rules.verdicts import AMBIGUOUS  # noqa: E402
 
 COMMAND = "python docs/generate.py"
 GENERATED = re.compile(
@@ -57,13 +59,6 @@ GENERATED = re.compile(
 INDENT = "   "
 # The commands of Django that Syzygy overrides, in the order of the page.
 DJANGO_COMMANDS = ["migrate", "makemigrations", "optimizemigration"]
-# The functions that create a verdict, and what the page of rules calls their results.
-RESULT_BY_FUNCTION = {
-    "pre": "pre-deploy",
-    "post": "post-deploy",
-    "either": "either stage",
-    "unsafe": "unsafe",
-}
 
 
 # Each describe_*() function yields blocks of reStructuredText, such as paragraphs.
@@ -168,28 +163,27 @@ def format_usage(option: argparse.Action) -> str:
 
 
 class Rule(NamedTuple):
-    """A verdict that a rule can return."""
+    """The code and the reason of a verdict that an operation is unsafe."""
 
     code: str
-    result: str
     reason: str
 
 
 def describe_rules() -> Iterator[str]:
-    """Yield a definition for each code, with the verdicts that have this code."""
+    """Yield a definition for each code, with the reasons that have this code."""
     found = pkgutil.walk_packages(rules.__path__, f"{rules.__name__}.")
     modules = [import_module(module.name) for module in found]
     modules.append(operations)  # It has the rules of Syzygy's own operations.
     all_rules = {rule for module in modules for rule in find_rules(module)}
     for code, group in groupby(sorted(all_rules), key=lambda rule: rule.code):
-        items = [
-            wrap(f"*{rule.result}:* {rule.reason}", INDENT, "- ") for rule in group
-        ]
-        yield "\n".join([f"``{code}``", *items])
+        if code == AMBIGUOUS:
+            continue  # Its whole reason is computed. The check "unsafe" explains it.
+        reasons = "\n\n".join(wrap(rule.reason, INDENT) for rule in group)
+        yield f"``{code}``\n{reasons}"
 
 
 def find_rules(module: ModuleType) -> Iterator[Rule]:
-    """Yield a rule for each call in a module that creates a verdict."""
+    """Yield a rule for each call of ``unsafe()`` in a module."""
     tree = ast.parse(inspect.getsource(module))
     nodes = sorted(ast.walk(tree), key=lambda node: getattr(node, "lineno", 0))
     # The text that each variable was last assigned, up to the current line.
@@ -200,27 +194,16 @@ def find_rules(module: ModuleType) -> Iterator[Rule]:
         if isinstance(node, ast.Assign):
             name = ast.unparse(node.targets[0])
             variables[name] = read_text(node.value, variables)
-        elif creates_verdict(node):
-            yield read_rule(node, variables)
+        elif isinstance(node, ast.Call) and ast.unparse(node.func) == "unsafe":
+            code, reason, *_ = node.args
+            yield Rule(read_code(code, module), read_text(reason, variables))
 
 
-def creates_verdict(node: ast.AST) -> bool:
-    """Return whether a node calls ``pre()`` or the like with a literal code."""
-    if not isinstance(node, ast.Call) or not isinstance(node.func, ast.Name):
-        return False
-    if node.func.id not in RESULT_BY_FUNCTION:
-        return False
-    return isinstance(node.args[0], ast.Constant)
-
-
-def read_rule(call: ast.Call, variables: dict[str, str]) -> Rule:
-    """Return the rule for a call, whose texts must be positional arguments."""
-    function = call.func.id
-    code, *arguments = call.args
-    if function == "either":
-        del arguments[0]  # The preferred stage precedes the reason.
-    reason = read_text(arguments[0], variables)
-    return Rule(code.value, RESULT_BY_FUNCTION[function], reason)
+def read_code(node: ast.expr, module: ModuleType) -> str:
+    """Return a code that is a literal, or a name such as ``CONVERT.code``."""
+    if isinstance(node, ast.Constant):
+        return str(node.value)
+    return attrgetter(ast.unparse(node))(module)
 
 
 def read_text(node: ast.expr, variables: dict[str, str]) -> str:
