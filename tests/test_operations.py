@@ -65,6 +65,10 @@ def make_too_long(product: Any) -> str:
     return "long" * 9 if product.name == "d" else "short"
 
 
+def return_expression(product: Any) -> F:
+    return F("name")
+
+
 def lose_connection(product: Any) -> None:
     own = "pg_terminate_backend(pg_backend_pid())"
     run(f"SELECT {own}" if VENDOR == "postgresql" else "KILL CONNECTION_ID()")
@@ -168,6 +172,21 @@ def test_only_a_row_that_the_database_refuses_is_named(
     with pytest.raises(CommandError) as error:
         migrate(short_errors=True)
     assert re.findall(r"Row \d+ of ", str(error.value)) == [row] * bool(row)
+
+
+def test_function_may_not_return_an_expression(products: Project) -> None:
+    fill = Backfill("Product", "slug", from_row=return_expression)
+    products.add("shop", "0002_fill", [fill], atomic=False)
+    with pytest.raises(CommandError, match='pass the expression itself as the "value"'):
+        migrate()
+    assert slugs()[1:] == [None] * 4
+
+    products.path("shop", "0002_fill").unlink()
+    products.forget("shop", "0002_fill")
+    fill = Backfill("Product", "slug", value=F("name"))
+    products.add("shop", "0002_fill", [fill], atomic=False)
+    migrate()
+    assert slugs()[1:] == ["b", "c", "d", "e"]
 
 
 def test_batches_grow_slowly(

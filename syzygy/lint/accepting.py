@@ -31,6 +31,7 @@ _WRITES_REJECTED = "The database may reject writes of the old release."
 # What a project gives up by ignoring an error that isn't about an operation's stage.
 _RISKS_BY_CODE = {
     COPY_THEN_DROP: "What the old release writes after a data migration is lost.",
+    "default-hides-rows": "The rows that the old release inserts keep the default.",
     "nulls-not-filled": '"migrate" fails if the old release has inserted a NULL.',
     "undeclared-stage": (
         "The preceding data migration misses the rows that the old release writes "

@@ -4,6 +4,7 @@ After an interruption, call the same function again: it continues with the remai
 rows. :mod:`~syzygy.rows.batches` divides the rows, and takes their locks.
 """
 
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -23,6 +24,7 @@ from syzygy.rows.batches import (
     ALL_KEYS,
     KeyRange,
     get_db_table,
+    limit_time,
     run_in_batches,
     select_for_update,
 )
@@ -76,7 +78,8 @@ def backfill_each(
 ) -> None:
     """Set the field ``name`` to what ``compute`` returns for each row, in batches.
 
-    Raises the same errors as :func:`backfill`.
+    Raises the same errors as :func:`backfill`, and ``CommandError`` if ``compute``
+    returns an expression.
     """
     _require_visible_rows(rows, name)
     set_field = partial(_set_computed_values, rows, name=name, compute=compute)
@@ -159,18 +162,26 @@ def _assign_computed_values(
     rows: Sequence[Model], field: Field, compute: Callable[[Model], object]
 ) -> None:
     """Set a field of each instance to what ``compute`` returns, without saving."""
+    started = time.monotonic()
     first_row, *other_rows = rows
     _assign(first_row, field, compute(first_row))
     # The function probably follows the same relations from the other rows, so these
     # relations are fetched for all rows at once.
     relations = internals.get_fetched_relations(first_row)
     models.prefetch_related_objects(other_rows, *relations)
-    for row in other_rows:
+    for row in limit_time(other_rows, started):
         _assign(row, field, compute(row))
 
 
 def _assign(row: Model, field: Field, value: object) -> None:
     """Set a field of an instance. A foreign key accepts an instance or its key."""
+    if hasattr(value, "resolve_expression"):
+        # A driver or a CharField would store the text of the expression.
+        raise CommandError(
+            f"The function that backfills {field.name} has returned the expression "
+            f"{value!r}. Return a plain value, or pass the expression itself as the "
+            '"value" of the Backfill.'
+        )
     if isinstance(value, Model):
         setattr(row, field.name, value)
     else:

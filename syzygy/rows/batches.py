@@ -9,7 +9,7 @@ back and halved, and only a batch of one row waits.
 """
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
@@ -32,7 +32,10 @@ from syzygy.utils.output import format_duration, show_progress
 # The seconds that a batch should take. A client may have to wait that long for one of
 # the rows in the batch.
 BATCH_SECONDS = 0.1
+# The time of a round trip doesn't shrink with a batch, so a batch has a minimum size.
 SMALLEST_BATCH = 100
+# The seconds for which Python code may compute the values of a batch.
+COMPUTING_SECONDS = 1.0
 # The largest factor by which a batch exceeds the previous batch, which may have been
 # quick only by chance.
 GROWTH = 1.2
@@ -60,13 +63,25 @@ class _BatchSize:
 
     rows: int
     minimum: int
+    # Whether a batch has exceeded COMPUTING_SECONDS, so the minimum may be too many.
+    is_slow: bool = False
 
-    def adapt(self, seconds: float) -> None:
-        """Move toward ``BATCH_SECONDS``, given how long the last batch took."""
+    def adapt(self, last_rows: int, seconds: float) -> None:
+        """Move toward ``BATCH_SECONDS``, given the size and time of the last batch."""
+        minimum = self.minimum
+        if self.is_slow:
+            # Half of the limit leaves room for rows that take longer.
+            affordable_rows = int(last_rows / seconds * COMPUTING_SECONDS / 2)
+            minimum = min(minimum, affordable_rows)
         factor = min(GROWTH, BATCH_SECONDS / seconds)
         rows = round(self.rows * factor)
-        rows = max(rows, self.minimum)
+        rows = max(rows, minimum, 1)
         self.rows = min(rows, STRETCH)
+
+    def slow_down(self) -> None:
+        """Continue with one row, whose time shows how many a batch can have."""
+        self.rows = 1
+        self.is_slow = True
 
     def halve(self, failed_rows: int) -> None:
         """Halve a batch that has failed."""
@@ -109,6 +124,22 @@ class _RowIsLocked(Exception):
     """A batch was rolled back, because it would have had to wait for a client."""
 
 
+class _BatchIsSlow(Exception):
+    """A batch was rolled back, because computing its values has taken too long."""
+
+
+def limit_time(rows: Iterable[Model], started: float) -> Iterator[Model]:
+    """Yield locked rows, but abandon their batch after ``COMPUTING_SECONDS``.
+
+    :func:`run_in_batches` then continues with smaller batches. ``started`` is from
+    ``time.monotonic()``.
+    """
+    for row in rows:
+        if time.monotonic() - started >= COMPUTING_SECONDS:
+            raise _BatchIsSlow
+        yield row
+
+
 def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
     rows: Rows,
     process: Callable[[Rows], object],
@@ -122,10 +153,10 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
     """Call ``process`` with each batch of ``rows``, in the order of their primary keys.
 
     A batch has as many rows as are processed in ``BATCH_SECONDS``, but at least
-    ``minimum_size``, which defaults to ``SMALLEST_BATCH``. ``on_commit`` is called with
-    the number of rows in each batch. Only the rows with keys ``within`` the range are
-    used. Clear ``locks_rows`` if ``process`` only reads. ``before_batch`` may raise an
-    error to stop the work.
+    ``minimum_size``, which defaults to ``SMALLEST_BATCH``; :func:`limit_time` can make
+    it smaller. ``on_commit`` is called with the number of rows in each batch. Only the
+    rows with keys ``within`` the range are used. Clear ``locks_rows`` if ``process``
+    only reads. ``before_batch`` may raise an error to stop the work.
 
     Raises ``CommandError`` with the first row that the database rejects, or if a client
     keeps a row locked for too long.
@@ -164,8 +195,7 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
             position = stretch_end
             continue
         # A batch that isn't full has all remaining rows of the stretch.
-        is_full = len(keys) == size.rows
-        batch_end = keys[-1] if is_full else stretch_end
+        batch_end = stretch_end if len(keys) < size.rows else keys[-1]
 
         batch_started = time.perf_counter()
         batch = _between(rows, position, batch_end)
@@ -174,20 +204,28 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
         except _RowIsLocked:
             size.halve(len(keys))
             continue
+        except _BatchIsSlow:
+            size.slow_down()
+            continue
         except DatabaseError as error:
             if connection.needs_rollback or not errors.is_caused_by_rows(error):
                 raise
-            if len(keys) == 1:
-                key = format_key(keys[0])
-                raise CommandError(
-                    f"Row {key} of {table} can't be changed: {error}"
-                ) from error
+            _raise_for_single_row(error, table, keys)
             size.bisect(len(keys))
             continue
         on_commit(len(keys))
         position = batch_end
         progress.done += len(keys)
-        size.adapt(time.perf_counter() - batch_started)
+        size.adapt(len(keys), time.perf_counter() - batch_started)
+
+
+def _raise_for_single_row(
+    error: DatabaseError, table: str, keys: Sequence[object]
+) -> None:
+    """Name the row that the database has rejected, if its batch has no other."""
+    if len(keys) == 1:
+        key = format_key(keys[0])
+        raise CommandError(f"Row {key} of {table} can't be changed: {error}") from error
 
 
 def get_db_table(rows: Rows) -> str:

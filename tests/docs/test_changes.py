@@ -135,3 +135,20 @@ def test_renamed_model_shares_its_join_table(releases: Releases) -> None:
 
     succeed(new, "migrate")
     assert evaluate(new, pairs.format("Client")) == "[(1, 1), (2, 1), (2, 2)]"
+
+
+def test_removed_unique_field_keeps_its_data(releases: Releases) -> None:
+    old, new = releases.old, releases.new
+    recipe = read_page(".. _keeping-data:").replace("0003_", "0004_")
+    recipe = recipe.replace("0002_", "0003_")
+    unique = read_page(".. _keeping-data:", "Then delete the field")
+    unique = unique.replace('db_default=""', "unique=True")
+    for release in (old, new):
+        follow_story(release, unique.replace("optional_phone", "unique_phone"))
+    succeed(old, "migrate")
+
+    releases.pre_deploy(recipe.replace('db_default=""', "unique=True, null=True"))
+    evaluate(new, "[Customer.objects.create(name=name) for name in 'ab']")
+    succeed(new, "migrate")
+    evaluate(new, "[Customer.objects.create(name=name) for name in 'cd']")
+    assert evaluate(old, "Customer.objects.filter(phone__isnull=False).count()") == "2"

@@ -127,6 +127,7 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
         "unsafe",
         "wrong-stage",
         "nulls-not-filled",
+        "default-hides-rows",
         "copy-then-drop",
         "atomic-backfill",
     }

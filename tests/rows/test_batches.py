@@ -22,6 +22,7 @@ from django.db.models import (
 
 from syzygy.backends import get_backend
 from syzygy.operations import Backfill, ConvertFields
+from syzygy.rows import batches
 from tests.settings import VENDOR
 from tests.support.books import (
     Books,
@@ -224,6 +225,31 @@ def test_function_reads_the_row_of_a_parent_model_under_a_lock(books: Books) -> 
     books.add(Backfill("Novel", "n", from_row=count_unlocked), atomic=False)
     migrate()
     assert column("n") == [0]
+
+
+@only_servers
+def test_slow_function_keeps_only_its_own_row_locked(books: Books) -> None:
+    books.deploy(*["'a', NULL"] * 4, n=IntegerField(null=True))
+    books.add(Backfill("Book", "n", from_row=count_unlocked), atomic=False)
+    books.monkeypatch.setattr(batches, "COMPUTING_SECONDS", 0)
+    migrate()
+    assert column("n") == [3, 3, 3, 3]
+
+
+@only_servers
+def test_batches_are_large_again_when_a_function_is_no_longer_slow(
+    books: Books,
+) -> None:
+    books.deploy(*["'a', NULL"] * 4, n=IntegerField(null=True))
+    books.add(Backfill("Book", "n", from_row=count_unlocked), atomic=False)
+    books.monkeypatch.setattr(batches, "COMPUTING_SECONDS", 0)
+
+    def speed_up() -> None:
+        books.monkeypatch.setattr(batches, "COMPUTING_SECONDS", 1e6)
+
+    with before_statement(r"UPDATE .shop_book. SET", speed_up):
+        migrate()
+    assert column("n") == [3, 1, 1, 1]
 
 
 @only_servers
