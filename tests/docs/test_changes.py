@@ -139,14 +139,17 @@ def test_renamed_model_shares_its_join_table(releases: Releases) -> None:
 
 def test_removed_unique_field_keeps_its_data(releases: Releases) -> None:
     old, new = releases.old, releases.new
-    recipe = read_page(".. _keeping-data:").replace("0003_", "0004_")
-    recipe = recipe.replace("0002_", "0003_")
-    unique = read_page(".. _keeping-data:", "Then delete the field")
-    unique = unique.replace('db_default=""', "unique=True")
-    for release in (old, new):
-        follow_story(release, unique.replace("optional_phone", "unique_phone"))
+    # The page's field isn't unique, so an earlier deployment makes it so.
+    history = read_page(".. _keeping-data:", "Then delete the field")
+    history = history.replace('db_default=""', "unique=True")
+    history = history.replace("optional_phone", "unique_phone")
+    follow_story(old, history)
+    follow_story(new, history)
     succeed(old, "migrate")
 
+    # That deployment has taken the number of the recipe's first migration.
+    recipe = read_page(".. _keeping-data:")
+    recipe = recipe.replace("0003_", "0004_").replace("0002_", "0003_")
     releases.pre_deploy(recipe.replace('db_default=""', "unique=True, null=True"))
     evaluate(new, "[Customer.objects.create(name=name) for name in 'ab']")
     succeed(new, "migrate")

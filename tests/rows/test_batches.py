@@ -252,6 +252,17 @@ def test_batches_are_large_again_when_a_function_is_no_longer_slow(
     assert column("n") == [3, 1, 1, 1]
 
 
+def test_slow_default_leaves_the_transaction_of_its_migration_usable(
+    books: Books,
+) -> None:
+    books.deploy("'a'", "'b'", "'c'")
+    field = UUIDField(default=uuid4, unique=True, null=True)
+    books.add(m.AddField("Book", "token", field))
+    books.monkeypatch.setattr(batches, "COMPUTING_SECONDS", 0)
+    migrate()
+    assert len(set(column("token")) - {None}) == 3
+
+
 @only_servers
 def test_batch_holds_no_other_row_while_it_waits_for_a_referenced_row(
     books: Books, settings: Any
