@@ -6,7 +6,6 @@ from graphlib import TopologicalSorter
 from typing import Any
 
 from django.db.migrations import Migration
-from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.questioner import (
     InteractiveMigrationQuestioner,
@@ -26,7 +25,7 @@ from syzygy.stages.decision import (
     has_conversion,
     judge_migrations,
 )
-from syzygy.stages.description import Description
+from syzygy.stages.description import Description, get_parts
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.ordering import may_overtake
 from syzygy.stages.rules.verdicts import (
@@ -392,5 +391,5 @@ def _split_by_stage(
 
 
 def _has_rename(judged_operations: list[JudgedOperation]) -> bool:
-    renames = (ops.RenameField, ops.RenameModel)
-    return any(isinstance(judged.operation, renames) for judged in judged_operations)
+    parts = get_parts(judged.description for judged in judged_operations)
+    return any(part.renamed for part in parts)

@@ -1,14 +1,16 @@
 """Write the renames that keep their columns and their tables."""
 
-from collections.abc import Iterator
-from typing import NamedTuple
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
 
 from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.autodetector import MigrationAutodetector
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ModelState, ProjectState
-from django.db.models import Field
+from django.db.models import Expression, F, Field, Index, Q, When
+from django.db.models.constants import LOOKUP_SEP
 
 from syzygy.stages.fields import (
     find_field,
@@ -18,6 +20,7 @@ from syzygy.stages.fields import (
     has_column,
 )
 from syzygy.stages.new_release import FieldKey
+from syzygy.utils.states import ModelKey
 
 
 class _KeptColumn(NamedTuple):
@@ -35,7 +38,8 @@ class RenameDetector(MigrationAutodetector):
 
     Django detects a rename only if no other option changes. Otherwise it drops the
     column with its values, and adds it again. This class writes up to three operations
-    instead: one sets ``db_column``, one renames the field, and one alters it.
+    instead: one sets ``db_column``, one renames the field, and one alters it. The
+    indexes and constraints of the field change only in the state.
     """
 
     old_field_keys: set[FieldKey]
@@ -45,12 +49,44 @@ class RenameDetector(MigrationAutodetector):
     def create_renamed_fields(self) -> None:
         """Find the fields that keep their columns, and let Django ask about others."""
         self._kept_columns = list(self._find_kept_columns())
+        kept_by_model = defaultdict(list)
         for kept in self._kept_columns:
-            _, _, old_name = kept.old_key
+            app_label, model_name, old_name = kept.old_key
+            _, _, new_name = kept.new_key
+            kept_by_model[app_label, model_name].append(kept)
             self.renamed_fields[kept.new_key] = old_name
+            # For unique_together, Django looks a rename up by the old name.
+            self.renamed_fields[kept.old_key] = new_name
             self.old_field_keys.remove(kept.old_key)
             self.old_field_keys.add(kept.new_key)
+        self._renames = {
+            model: self._rename_in_model(model, kept_columns)
+            for model, kept_columns in kept_by_model.items()
+        }
         super().create_renamed_fields()
+
+    def _rename_in_model(
+        self, model: ModelKey, kept_columns: list[_KeptColumn]
+    ) -> list[Operation]:
+        """Update the old model's ``Meta``, and return the operations that rename."""
+        pinnings: list[Operation] = []
+        renames: list[Operation] = []
+        new_names = {}
+        for old_model, old_key, (_, _, new_name), field in kept_columns:
+            _, model_name, old_name = old_key
+            if not old_model.fields[old_name].db_column:
+                pinnings.append(ops.AlterField(model_name, old_name, field))
+            renames.append(ops.RenameField(model_name, old_name, new_name))
+            new_names[old_name] = new_name
+            if field.is_relation:
+                new_names[f"{old_name}_id"] = f"{new_name}_id"
+        old_model = kept_columns[0].old_model
+        updates = _update_meta(old_model, self.to_state.models[model], new_names)
+        if updates:
+            # As one operation, these can't be separated by a split or a squash. On
+            # SQLite, a table that is copied between them would lose its indexes.
+            renames = [ops.SeparateDatabaseAndState(renames, [*renames, *updates])]
+        return [*pinnings, *renames]
 
     def _find_kept_columns(self) -> Iterator[_KeptColumn]:
         added_by_column = {}
@@ -80,14 +116,9 @@ class RenameDetector(MigrationAutodetector):
     def generate_renamed_fields(self) -> None:
         """Add the operations that rename fields."""
         super().generate_renamed_fields()
-        for kept in self._kept_columns:
-            app_label, model_name, old_name = kept.old_key
-            _, _, new_name = kept.new_key
-            if not kept.old_model.fields[old_name].db_column:
-                pinning = ops.AlterField(model_name, old_name, kept.pinned_field)
-                self.add_operation(app_label, pinning)
-            rename = ops.RenameField(model_name, old_name, new_name)
-            self.add_operation(app_label, rename)
+        for (app_label, _), operations in self._renames.items():
+            for operation in operations:
+                self.add_operation(app_label, operation)
 
     def generate_altered_fields(self) -> None:
         """Add the operations that alter fields, including the renamed ones."""
@@ -102,6 +133,81 @@ class RenameDetector(MigrationAutodetector):
         for kept in self._kept_columns:
             _, _, new_name = kept.new_key
             del kept.old_model.fields[new_name]
+
+
+def _update_meta(
+    old_model: ModelState, new_model: ModelState, new_names: Mapping[str, str]
+) -> list[Operation]:
+    """Give the old model's indexes and constraints the new names of their fields.
+
+    Django then finds no difference. Return the state operations that do the same.
+    """
+    model_name = new_model.name_lower
+    updates: list[Operation] = []
+    for option in ("indexes", "constraints"):
+        elements = {old.name: old for old in old_model.options[option]}
+        for new in new_model.options[option]:
+            old = elements.get(new.name)
+            if old is None or old == new:
+                continue
+            if _get_definition(old, new_names) != _get_definition(new, {}):
+                continue
+            elements[new.name] = new
+            if isinstance(new, Index):
+                updates.append(ops.RemoveIndex(model_name, new.name))
+                updates.append(ops.AddIndex(model_name, new))
+            else:
+                updates.append(ops.AlterConstraint(model_name, new.name, new))
+        old_model.options[option] = list(elements.values())
+    return updates
+
+
+def _get_definition(element: Any, new_names: Mapping[str, str]) -> object:
+    """Return what the database knows of an index or a constraint, for comparison."""
+    path, expressions, options = element.deconstruct()
+    for option in getattr(element, "non_db_attrs", ()):
+        options.pop(option, None)
+    for option in options.keys() & {"fields", "include"}:
+        options[option] = [F(name) for name in options[option] or ()]
+    pairs = [_with_reference(pair) for pair in options.pop("expressions", ())]
+    return _deconstruct([path, expressions, pairs, options], new_names)
+
+
+def _with_reference(term: object) -> object:
+    """Return a lookup or an exclusion constraint's pair, with its field as ``F``."""
+    match term:
+        case (str(name), operand):
+            return F(name), operand
+    return term
+
+
+def _deconstruct(value: Any, new_names: Mapping[str, str]) -> object:
+    """Return a value as nested lists, with new names where it refers to fields."""
+    if type(value) is F:
+        reference: str = value.name  # type: ignore[attr-defined]
+        name, *lookups = reference.removeprefix("-").split(LOOKUP_SEP)
+        return F, reference.startswith("-"), new_names.get(name, name), lookups
+    match value:
+        case list() | tuple():
+            return [_deconstruct(item, new_names) for item in value]
+        case dict():
+            return {key: _deconstruct(item, new_names) for key, item in value.items()}
+        case Q():
+            children = map(_with_reference, value.children)
+            terms = [_deconstruct(child, new_names) for child in children]
+            # Q() sorts its keyword arguments by the names of the fields.
+            return Q, value.connector, value.negated, sorted(terms, key=repr)
+        case When():
+            return When, _deconstruct(value.get_source_expressions(), new_names)
+        case Field():
+            return value.deconstruct()
+        case Expression():
+            path, arguments, options = value.deconstruct()
+            # A string is a field in Lower("name"), but not in Value("name").
+            parts: list[object] = list(value.flatten())
+            arguments = [F(each) if F(each) in parts else each for each in arguments]
+            return _deconstruct([path, arguments, options], new_names)
+    return value
 
 
 def keep_tables(migration: Migration, state: ProjectState) -> list[Operation]:

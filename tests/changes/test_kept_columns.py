@@ -10,17 +10,27 @@ from django.db import IntegrityError
 from django.db.migrations.loader import MigrationLoader
 from django.db.models import (
     CASCADE,
+    Case,
     CharField,
     CheckConstraint,
+    F,
     Field,
     ForeignKey,
+    Index,
     IntegerField,
     Q,
     UniqueConstraint,
+    Value,
+    When,
 )
+from django.db.models.functions import Cast, Length, Lower
+from django.db.models.lookups import GreaterThan
 
-from tests.support.books import Books, column, execute, migrate
+from tests.settings import VENDOR
+from tests.support.books import Books, applied, column, execute, migrate
 from tests.support.changes import develop
+from tests.support.planned import recording_ddl
+from tests.support.schema import schema
 from tests.support.sources import check_migrations, refusal, write
 
 ADD = 'm.AddField("book", "shelf", models.CharField(max_length=20, db_column="place"))'
@@ -121,28 +131,93 @@ def test_each_command_says_what_to_do_with_the_file(books: Books) -> None:
     assert column("place") == ["attic"]
 
 
-def test_unique_constraint_holds_during_the_rollout(books: Books) -> None:
-    def unique(name: str) -> dict[str, Any]:
-        return {"constraints": [UniqueConstraint(fields=[name], name="once")]}
+def get_meta(text: str, key: str) -> dict[str, Any]:
+    """Return all kinds of indexes and constraints on a text and a foreign key."""
+    # A value may look like the name of a field, and Q() sorts its arguments.
+    is_set = ~Q(**{f"{text}__in": ["", "place"], "rating": 0})
+    choice = Case(When(**{text: "place"}, then=text), default=Value("place"))
+    constraints = [
+        CheckConstraint(condition=is_set, name="set", violation_error_message=text),
+        CheckConstraint(condition=Q(title__lt=F(text)), name="ordered"),
+        CheckConstraint(condition=GreaterThan(Length(choice), 1), name="long"),
+        UniqueConstraint(fields=[text, f"{key}_id"], name="once"),
+        UniqueConstraint(fields=["title"], condition=is_set, name="partial"),
+        UniqueConstraint(Lower(text).desc(), key, name="folded"),
+    ]
+    if VENDOR == "postgresql":
+        from django.contrib.postgres.constraints import ExclusionConstraint
 
-    books.deploy("'a', 'attic'", options=unique("place"), place=shelf())
-    changes = {"Book.place": None, "Book.shelf": shelf(), "Book": unique("shelf")}
+        pairs = [(text, "=")]
+        constraints.append(
+            ExclusionConstraint(name="apart", expressions=pairs, index_type="spgist")
+        )
+    return {
+        "constraints": constraints,
+        "indexes": [
+            Index(fields=[f"-{text}", key], name="descending"),
+            Index(fields=["title"], include=[text], condition=is_set, name="covering"),
+            Index(Cast(text, CharField(max_length=5)), name="short"),
+        ],
+        "unique_together": {("title", text)},
+    }
+
+
+def rename_with_meta(books: Books, **options: Any) -> None:
+    books.deploy(
+        options=get_meta("place", "prequel"),
+        place=CharField(max_length=20),
+        rating=IntegerField(null=True),
+        prequel=ForeignKey("shop.book", CASCADE, null=True),
+    )
+    books.execute_in_both("INSERT INTO shop_book (title, place) VALUES ('a', 'attic')")
+    key = ForeignKey("shop.book", CASCADE, null=True, db_column="prequel_id")
+    changes = {
+        "Book.place": None,
+        "Book.shelf": shelf(**options),
+        "Book.prequel": None,
+        "Book.follows": key,
+        "Book": get_meta("shelf", "follows"),
+    }
     make_migrations(books, changes)
-    migrate("--pre-deploy")
-    with pytest.raises(IntegrityError):
-        execute("INSERT INTO shop_book (title, place) VALUES ('b', 'attic')")
 
 
-def test_check_constraint_holds_if_its_migration_is_declared(books: Books) -> None:
-    def check(name: str) -> dict[str, Any]:
-        return {"constraints": [CheckConstraint(condition=~Q((name, "")), name="set")]}
+def test_no_sql_runs_for_indexes_and_constraints(books: Books) -> None:
+    rename_with_meta(books)
+    with recording_ddl() as statements:
+        for arguments in (["--pre-deploy"], [], ["--pre-deploy", "--undo"], ["--undo"]):
+            migrate(*arguments)
+    assert applied() == ["0001"]
+    assert [sql for sql in statements if "syzygy_" not in sql] == []
 
-    books.deploy("'a', 'attic'", options=check("place"), place=shelf())
-    changes = {"Book.place": None, "Book.shelf": shelf(), "Book": check("shelf")}
-    make_migrations(books, changes)
-    [last] = MigrationLoader(None).graph.leaf_nodes("shop")
-    books.declare_pre_deploy(*last)
-    books.project.forget(*last)
-    migrate("--pre-deploy")
-    with pytest.raises(IntegrityError):
-        execute("INSERT INTO shop_book (title, place) VALUES ('b', '')")
+
+def test_constraints_hold_if_the_field_is_also_altered(books: Books) -> None:
+    rename_with_meta(books, null=True)
+    before = schema()
+    for arguments in (["--pre-deploy"], [], ["--pre-deploy", "--undo"], ["--undo"]):
+        migrate(*arguments)
+        for row in ("'a', 'attic'", "'z', 'hall'"):
+            with pytest.raises(IntegrityError):
+                execute(f"INSERT INTO shop_book (title, place) VALUES ({row})")
+    assert len(schema()) == len(before)
+    migrate()
+    books.assert_same_as_django()
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (Q(place="place"), Q(shelf="shelf")),
+        (Q(place=Lower(Value("place"))), Q(shelf=Lower(Value("shelf")))),
+        (Q(place="place"), ~Q(shelf="place")),
+    ],
+)
+def test_constraint_that_also_changes_is_replaced(books: Books, old: Q, new: Q) -> None:
+    def meta(condition: Q) -> dict[str, Any]:
+        return {"constraints": [CheckConstraint(condition=condition, name="fixed")]}
+
+    books.deploy(options=meta(old), place=shelf())
+    make_migrations(
+        books, {"Book.place": None, "Book.shelf": shelf(), "Book": meta(new)}
+    )
+    migrate()
+    execute("INSERT INTO shop_book (title, place) VALUES ('a', 'shelf')")
