@@ -19,6 +19,7 @@ from syzygy.autodetector.renames import RenameDetector, keep_tables
 from syzygy.constants import Stage
 from syzygy.exceptions import Refused
 from syzygy.stages.decision import (
+    JudgedMigration,
     JudgedOperation,
     combine_verdicts,
     find_first_part,
@@ -125,22 +126,30 @@ class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
 
         for judged in judge_migrations(detected, state):
             self._replacements[judged.key] = []
-            self._add_migrations(judged.operations, judged.migration)
+            self._add_migrations(judged)
 
         if self.refusals:
             raise Refused("\n\n".join(self.refusals))
         return self.migrations
 
-    def _add_migrations(
-        self, judged_operations: list[JudgedOperation], detected: Migration
-    ) -> None:
-        """Add a migration for each stage that the operations of ``detected`` need."""
+    def _add_migrations(self, whole: JudgedMigration) -> None:
+        """Add a migration for each stage that a detected migration needs."""
+        detected = whole.migration
+        judged_operations = whole.operations
         app_label = detected.app_label
         if self._is_requested(app_label):
             judged_operations = [
                 self._choose_stage(judged) for judged in judged_operations
             ]
-        judged_operations = [_allow_postponing(judged) for judged in judged_operations]
+        replacing = {
+            replacement.addition.position
+            for replacement in whole.replacements
+            if replacement.addition.migration is detected
+        }
+        judged_operations = [
+            _place_constraint(judged, is_replacement=position in replacing)
+            for position, judged in enumerate(judged_operations)
+        ]
         files = _split_by_stage(judged_operations)
         if files is None:
             self._refuse_order(judged_operations, app_label)
@@ -339,18 +348,23 @@ def _with_stage(operation: Operation, stage: Stage) -> Operation:
     return staged_class(*args, **kwargs, stage=stage)
 
 
-def _allow_postponing(judged: JudgedOperation) -> JudgedOperation:
-    """Keep a constraint that the old release obeys apart from pre-deploy operations.
+def _place_constraint(
+    judged: JudgedOperation, *, is_replacement: bool
+) -> JudgedOperation:
+    """Choose the file for a new constraint that the old release obeys.
 
-    Another migration of the same rollout may yet postpone the constraint.
+    A replacement stays with the removal. Any other is kept apart from the pre-deploy
+    operations, because another migration of the same rollout may yet postpone it.
     """
-    description, verdict = judged
+    verdict = judged.verdict
     if verdict.stage is not Stage.PRE_DEPLOY or verdict.required:
         return judged
     if verdict.codes.isdisjoint(OBEYED_CODES):
         return judged
-    postponed = verdict._replace(stage=Stage.POST_DEPLOY, safe_in=SafeIn.ONE_STAGE)
-    return JudgedOperation(description, postponed)
+    stage = Stage.PRE_DEPLOY if is_replacement else Stage.POST_DEPLOY
+    return judged._replace(
+        verdict=verdict._replace(stage=stage, safe_in=SafeIn.ONE_STAGE)
+    )
 
 
 def _split_by_stage(

@@ -1,5 +1,6 @@
 """Elements: the fields and constraints of a model, which can have temporary changes."""
 
+from collections.abc import Collection
 from typing import NamedTuple, TypeAlias
 
 from django.db.migrations.state import ModelState, ProjectState
@@ -7,6 +8,7 @@ from django.db.models import BaseConstraint, Field, Model, TextField
 
 from syzygy.rows.fields import get_column, get_field
 from syzygy.stages.column_types import can_store
+from syzygy.stages.constraints import Constraint, find_constraints
 from syzygy.stages.field_copies import with_options, with_type
 from syzygy.stages.fields import has_constraint, has_db_index
 from syzygy.stages.restrictions import UniqueSets, get_unique_sets
@@ -68,6 +70,42 @@ def unique_together_key(model: ModelKey, names: tuple[str, ...]) -> ElementKey:
     """Return the key of an item in a model's ``Meta.unique_together``."""
     app_label, model_name = model
     return ElementKey(app_label, model_name, names)
+
+
+def get_constraint_key(constraint: Constraint) -> ElementKey:
+    """Return the key of the element that declares a constraint."""
+    if isinstance(constraint.declaration, BaseConstraint):
+        return constraint_key(constraint.model, constraint.name)
+    return ElementKey(*constraint.model, constraint.declaration)
+
+
+def locate_constraints(
+    constraints: Collection[Constraint],
+    keys: Collection[ElementKey],
+    state: ProjectState,
+) -> list[ElementKey]:
+    """Return those of the elements of a state that declare one of the constraints."""
+    located = []
+    for model in sorted({key.model for key in keys}):
+        for declared in find_constraints(model, state):
+            key = get_constraint_key(declared)
+            if key in keys and any(map(declared.has_identity_of, constraints)):
+                located.append(key)
+    return located
+
+
+def keep_constraints(
+    relaxed: Elements, constraints: Collection[Constraint], state: ProjectState
+) -> Elements:
+    """Return the relaxed elements of a state, but with these constraints in effect."""
+    elements = dict(relaxed)
+    for key in locate_constraints(constraints, relaxed, state):
+        element = relaxed[key]
+        if isinstance(element, Field):
+            elements[key] = with_options(element, unique=True)
+        else:
+            del elements[key]
+    return elements
 
 
 def keep_temporary_changes(declared: Field, actual: Field, altered: Field) -> Field:

@@ -7,6 +7,7 @@ from django.db.migrations.loader import MigrationLoader
 
 from syzygy.exceptions import AmbiguousStage
 from syzygy.lint.findings import Finding, describe_by_cause, group_by_migration
+from syzygy.lint.gaps import report_gaps
 from syzygy.lint.linter import is_overruled, lint, select_own
 from syzygy.lint.source import locate
 from syzygy.stages.rules.verdicts import AMBIGUOUS
@@ -25,7 +26,10 @@ def find_errors(
     can't fix.
     """
     own_migrations = select_own(loader, schedule.judged)
-    findings = lint(own_migrations, schedule.verdicts, connection)
+    findings = [
+        *lint(own_migrations, schedule.verdicts, connection),
+        *report_gaps(schedule, own_migrations),
+    ]
     by_name = {str(judged.migration): judged for judged in own_migrations}
     return [
         finding

@@ -18,6 +18,7 @@ from syzygy.lint.accepting import find_acceptances
 from syzygy.lint.checks import THIRD_PARTY
 from syzygy.lint.edited import find_edited_migrations
 from syzygy.lint.findings import Finding, MigrationSummary, Report, group_by_migration
+from syzygy.lint.gaps import report_gaps
 from syzygy.lint.git import find_new
 from syzygy.lint.linter import lint
 from syzygy.lint.problems import report_problems
@@ -149,6 +150,7 @@ class _Review:
             for finding in lint(rollout, schedule.verdicts, self.connection)
             if not self._is_small(finding.locked_table)
         ]
+        findings += report_gaps(schedule, rollout)
         for judged in rollout:
             kept = [
                 Finding(error.reason, error.fix, is_error=True, code=CONVERT.code)

@@ -14,11 +14,13 @@ from syzygy import conf
 from syzygy.backends import get_backend
 from syzygy.constants import Stage
 from syzygy.lint.copies import COPY_THEN_DROP, describe_missed_rows, find_lost_copies
+from syzygy.lint.gaps import find_gaps
 from syzygy.lint.linter import is_overruled, run_checks
 from syzygy.lint.source import is_ignored
 from syzygy.lint.subject import Subject, get_subjects
 from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.refills import find_refills, find_reversed_code
+from syzygy.stages.replacements import CONSTRAINT_GAP
 from syzygy.stages.rules.verdicts import FALLBACK, UNDO_CODE, describe_failure
 from syzygy.stages.schedule import Schedule
 from syzygy.utils.advice import Place, describe_places
@@ -52,6 +54,9 @@ def find_risks(schedule: Schedule, connection: BaseDatabaseWrapper) -> Iterator[
             yield from _find_risks_of_reversal(schedule, judged)
     if schedule.is_backward:
         return
+    for replacement in find_gaps(schedule):
+        reason = f"{replacement.describe_gap()} [{CONSTRAINT_GAP}]"
+        yield Risk(replacement.addition.migration, reason)
     backend = get_backend(connection)
     for subject in get_subjects(schedule.judged, schedule.verdicts, backend):
         operation = subject.operation.describe()

@@ -27,6 +27,7 @@ from syzygy.planning.request import Faking
 from syzygy.planning.selection import Selection
 from syzygy.stages.description import Description, describe, describe_parts
 from syzygy.stages.fields import find_field
+from syzygy.stages.replacements import put_additions_first
 from syzygy.stages.split import get_graph_key, get_key
 from syzygy.steps.alteration import Alteration
 from syzygy.steps.concerned_tables import may_concern_large_table
@@ -75,7 +76,8 @@ class Applier:
         # Temporary changes don't decide which classes a RunPython gets.
         actual = copy_models(actual)
         actual.forget_history()
-        for migration in in_order:
+        replacements = self.selection.schedule.replacements
+        for migration in put_additions_first(in_order, replacements):
             actual = yield from self._apply(migration, actual)
         return actual
 

@@ -15,6 +15,7 @@ from syzygy.journal.tables import Journal
 from syzygy.planning import (
     journal_steps,
     refusals,
+    replaced_constraints,
 )
 from syzygy.planning.applying import Applier
 from syzygy.planning.conversions import Synchronizer
@@ -97,7 +98,11 @@ class Planner(ABC):
 
     def find_warnings(self) -> Iterator[str]:
         """Yield what the user has to know before the first step."""
-        return find_warnings(self.database, self.history, self.selection)
+        yield from find_warnings(self.database, self.history, self.selection)
+        if self.database.is_in_use:
+            yield from replaced_constraints.describe_gaps(
+                self.history, self.selection, self.stage
+            )
 
     def may_concern_large_table(self, state: ProjectState) -> bool:
         """Return whether a step of either stage may lock or read a large table.

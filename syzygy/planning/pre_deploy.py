@@ -13,7 +13,7 @@ from syzygy.changes.schema import TransitionalSchema
 from syzygy.changes.strategies.base import PlannedRollout
 from syzygy.constants import Stage
 from syzygy.operations import find_conversions
-from syzygy.planning import refusals, temporary
+from syzygy.planning import refusals, replaced_constraints, temporary
 from syzygy.planning.planner import Planner
 from syzygy.planning.selection import divide_by_stage
 from syzygy.stages.destructive_sql import find_destructive_sql
@@ -115,7 +115,8 @@ class PreDeployPlanner(Planner):
     def _relax(self, schema: TransitionalSchema) -> Steps:
         """Yield the steps after which both releases can write to all columns."""
         postponed = self._get_postponed()
-        yield from temporary.relax(self.database, schema, postponed)
+        kept = replaced_constraints.find_kept(self.history, self.schedule)
+        yield from temporary.relax(self.database, schema, postponed, kept)
         keys = self.synchronizer.find_keys_to_backfill(schema)
         # The old release keeps inserting rows without these fields, so "--check" can't
         # wait for the last such row.

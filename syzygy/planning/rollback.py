@@ -19,6 +19,7 @@ from syzygy.changes.elements import (
     field_key,
     get_state_field,
     is_indexed_as_text,
+    keep_constraints,
 )
 from syzygy.changes.recording import with_origins
 from syzygy.changes.schema import TransitionalSchema
@@ -29,7 +30,7 @@ from syzygy.constants import Stage
 from syzygy.journal.loader import History
 from syzygy.journal.records import Entry, Kind
 from syzygy.operations import find_conversions
-from syzygy.planning import temporary
+from syzygy.planning import replaced_constraints, temporary
 from syzygy.planning.alteration import AlterationPlanner
 from syzygy.planning.conversions import Synchronizer
 from syzygy.planning.migration_steps import make_alteration, make_fake_step
@@ -38,6 +39,7 @@ from syzygy.stages.column_types import can_store, get_kind
 from syzygy.stages.description import describe
 from syzygy.stages.fields import find_field
 from syzygy.stages.graph import MigrationKey
+from syzygy.stages.replacements import Replacement, put_additions_first
 from syzygy.stages.split import get_first_part_key, get_graph_key, get_key
 from syzygy.steps.database import Database
 from syzygy.steps.step import JournalUpdate, Steps
@@ -65,13 +67,17 @@ class Reverter:
         self.stage = stage
         # The migrations that the steps so far have reverted.
         self._reverted: set[MigrationKey] = set()
+        self._replacements = replaced_constraints.find_reverted(
+            history, selection.schedule
+        )
 
     def steps(self) -> Steps:
         """Revert migrations as if all that stay applied had come before them."""
         states = self._get_states_before()
         applied = self.loader.applied_migrations
         recorder = self.history.recorder
-        for migration in self.selection.schedule.running:
+        in_order = reversed(self.selection.schedule.running)
+        for migration in reversed(put_additions_first(in_order, self._replacements)):
             key = get_graph_key(migration)
             first_part = get_first_part_key(key)
             if first_part in applied and not self.database.is_preview:
@@ -82,6 +88,7 @@ class Reverter:
                 yield make_fake_step(self.history, migration, is_backward=True)
             else:
                 yield from self._restore_before(migration, states)
+                yield from self._restore_replaced(migration, states[migration])
                 yield from self._revert(migration, states[migration])
                 self._reverted.add(get_key(migration))
             applied.pop(key, None)
@@ -91,7 +98,8 @@ class Reverter:
         schedule = self.selection.schedule
         state = self.history.get_state(schedule.migration_plan)
         states = {}
-        for migration in self.history.sort(schedule.running):
+        in_order = self.history.sort(schedule.running)
+        for migration in put_additions_first(in_order, self._replacements):
             states[migration] = state
             state = advance(state, migration)
         return states
@@ -135,6 +143,24 @@ class Reverter:
         # What the rows violate is tried again, and reported, after the last migration.
         yield from temporary.restore(self.database, schema, elements)
 
+    def _restore_replaced(self, migration: Migration, state: ProjectState) -> Steps:
+        """Restore what another file has removed, before its replacement is reverted."""
+        for replacement in self._replacements:
+            if (
+                replacement.addition.migration != migration
+                or replacement.is_in_one_file
+            ):
+                continue
+            if self._may_restore(replacement):
+                schema = self.database.read_schema(advance(state, migration))
+                yield from replaced_constraints.restore(
+                    self.database, schema, replacement
+                )
+
+    def _may_restore(self, replacement: Replacement) -> bool:
+        """Return whether the old constraint may be in effect after this command."""
+        return self.stage is Stage.POST_DEPLOY or replacement.keeps_old
+
     def _lets_inserts_omit(self, entry: Entry, key: ElementKey) -> bool:
         """Return whether a temporary change is for a release that lacks a field."""
         if entry.key.kind is Kind.TEMPORARY_DEFAULT:
@@ -156,7 +182,15 @@ class Reverter:
         relaxed_elements = strategies.relax([migration], earlier.state, self.connection)
         for key in self._find_fixed_types(migration, state, relaxed_elements):
             del relaxed_elements[key]
-        earlier.assume(relaxed_elements)
+        exchanges = [
+            replacement
+            for replacement in self._replacements
+            if replacement.is_in_one_file
+            and replacement.removal.migration == migration
+            and self._may_restore(replacement)
+        ]
+        kept = yield from replaced_constraints.check_rows(database, current, exchanges)
+        earlier.assume(keep_constraints(relaxed_elements, kept, earlier.state))
         returning_fields = self._relax_returning_fields(migration, state)
         earlier.assume(returning_fields)
 

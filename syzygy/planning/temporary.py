@@ -1,6 +1,6 @@
 """The steps that create and remove temporary changes of columns and constraints."""
 
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple, TypeAlias
@@ -21,6 +21,7 @@ from syzygy.changes.elements import (
     Elements,
     get_state_field,
     is_indexed_as_text,
+    keep_constraints,
     keep_temporary_changes,
 )
 from syzygy.changes.schema import AppOperation, TransitionalSchema
@@ -32,6 +33,7 @@ from syzygy.rows import backfills
 from syzygy.rows.defaults import get_purpose
 from syzygy.rows.fields import get_field
 from syzygy.rows.violations import find_rounded, loses_decimal_places
+from syzygy.stages.constraints import Constraint
 from syzygy.stages.field_copies import with_options
 from syzygy.stages.fields import find_field
 from syzygy.stages.graph import MigrationKey
@@ -54,6 +56,8 @@ from syzygy.utils.states import advance
 _StepsToRejected: TypeAlias = Generator[
     Step | JournalUpdate | Begin, None, list[AppOperation]
 ]
+# A caveat of the plan.
+NOT_RESTORED = "constraints that existing rows violate are not restored"
 
 
 class _Wording(NamedTuple):
@@ -151,15 +155,21 @@ def _describe(before: TemporaryChanges, after: TemporaryChanges) -> str:
 
 
 def relax(
-    database: Database, schema: TransitionalSchema, postponed: Sequence[Migration]
+    database: Database,
+    schema: TransitionalSchema,
+    postponed: Sequence[Migration],
+    kept: Collection[Constraint],
 ) -> Steps:
     """Yield the steps that make the temporary changes for postponed migrations.
 
-    Existing temporary changes stay. ``schema`` is updated after each change.
+    The ``kept`` constraints aren't dropped. Existing temporary changes stay. ``schema``
+    is updated after each change.
     """
     models = schema.models
     needed_elements = strategies.relax(postponed, models, database.connection)
-    target_elements = _with_existing_changes(schema, needed_elements)
+    target_elements = _with_existing_changes(
+        schema, keep_constraints(needed_elements, kept, models)
+    )
     can_index_text = database.backend.can_index_text
     for key, element in target_elements.items():
         if not can_index_text and is_indexed_as_text(models, key, element):
@@ -271,9 +281,7 @@ class _Restorer:
         rejected = []
         for app_operation in self.schema.compare({self.key: element}):
             if not self.schema.has_only_temporary_default(self.key):
-                database.forecast.add_caveat(
-                    "constraints that existing rows violate are not restored"
-                )
+                database.forecast.add_caveat(NOT_RESTORED)
             try:
                 yield from self._check_rounding(app_operation)
                 yield from alter(

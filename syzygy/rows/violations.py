@@ -36,6 +36,7 @@ from syzygy.backends import get_backend
 from syzygy.backends.errors import STATEMENT_TIMEOUT, Declined, get_code, get_reason
 from syzygy.rows.fields import Rows, exclude_nulls, filter_nulls, get_field
 from syzygy.stages.column_types import can_store, get_kind
+from syzygy.stages.constraints import Constraint
 from syzygy.stages.description import flatten
 from syzygy.utils.states import model_key
 
@@ -247,6 +248,20 @@ def find_violating_rows(rows: Rows, constraint: BaseConstraint) -> Rows:
             nulls_distinct=constraint.nulls_distinct is not False,
         )
     raise CannotCheck(constraint.name)
+
+
+def find_rows_against(constraint: Constraint, rows: Rows) -> Rows:
+    """Return a query for the rows that violate a constraint of an earlier state.
+
+    Raises :class:`CannotCheck`, for example if one of its fields has been removed.
+    """
+    declaration = constraint.declaration
+    try:
+        if isinstance(declaration, BaseConstraint):
+            return find_violating_rows(rows, declaration)
+        return find_duplicates(rows, list(constraint.columns))
+    except _INVALID_QUERY as error:
+        raise CannotCheck(str(constraint)) from error
 
 
 def get_condition(constraint: BaseConstraint) -> Q:

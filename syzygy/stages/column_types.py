@@ -220,7 +220,8 @@ def widen(old: Field, new: Field) -> Field:
     It differs from ``old`` only in ways that the journal can record. Return ``old`` if
     there is no such field.
     """
-    common = find_common(old, new)
+    becomes_foreign_key = old.one_to_one and new.many_to_one
+    common = old if becomes_foreign_key else find_common(old, new)
     if common is None:
         return old
     if old.many_to_many or old.generated or old.primary_key:

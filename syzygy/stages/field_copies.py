@@ -43,6 +43,8 @@ class _WithOptions(Field):
         Otherwise Django sees no change to apply.
         """
         name, path, args, options = super().deconstruct()
+        if self.one_to_one and not self.unique:
+            options["unique"] = False
         if self.is_relation:
             return name, path, args, options
         _, _, _, common_options = Field.deconstruct(self)

@@ -1,12 +1,12 @@
 """Which new constraints the old release can't violate.
 
-There are two cases: a unique constraint that one of the old release implies, and a
-check on columns that are NULL in all rows of the old release. If there is any doubt,
+There are two cases: a constraint that one of the old release implies, and a check
+on columns that are NULL in all rows of the old release. If there is any doubt,
 the answer is that the old release can violate the constraint.
 """
 
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from datetime import date, time, timedelta
 from decimal import Decimal
 from uuid import UUID
@@ -20,10 +20,15 @@ from django.db.models import (
     F,
     Field,
     Q,
-    UniqueConstraint,
 )
 
 from syzygy.stages.column_types import can_store, find_custom_classes
+from syzygy.stages.constraints import (
+    Constraint,
+    Declaration,
+    find_constraints,
+    read_constraint,
+)
 from syzygy.stages.description import Description, Effect, describe_parts
 from syzygy.stages.fields import (
     find_field,
@@ -31,16 +36,9 @@ from syzygy.stages.fields import (
     get_column,
     is_automatic_timestamp,
 )
-from syzygy.stages.restrictions import get_unique_sets
 from syzygy.utils.sql.actions import find_unique_indexes
 from syzygy.utils.sql.text import SQL, get_scripts
 from syzygy.utils.states import ModelKey
-
-# The arguments of a UniqueConstraint that every server enforces, at once and in all
-# rows.
-_PLAIN_ARGUMENTS = {"name", "fields", "violation_error_code", "violation_error_message"}
-# These arguments don't make a UniqueConstraint reject more writes.
-_HARMLESS_ARGUMENTS = {*_PLAIN_ARGUMENTS, "condition", "include"}
 
 # The lookups whose result is NULL if the column is NULL. A check accepts that result.
 _COMPARISONS = {
@@ -70,18 +68,21 @@ class OldRelease:
         # Copies, because the operations modify the state. There is often only one
         # migration, so that most models need no copy.
         self._models: dict[ModelKey, ModelState] = {}
+        self._constraints: dict[ModelKey, list[Constraint]] = {}
         if state is not None:
             for model in self._find_restricted_models(state):
                 if model in state.models:
                     self._models[model] = state.models[model].clone()
-        self._unique_sets = {
-            model: _find_unique_sets(model_state)
-            for model, model_state in self._models.items()
-        }
+                    self._constraints[model] = list(find_constraints(model, state))
 
     def _find_restricted_models(self, state: ProjectState) -> Iterator[ModelKey]:
-        """Yield the models that may get a unique constraint."""
-        restricting = ops.AddConstraint, ops.AlterField, ops.AlterUniqueTogether
+        """Yield the models that may get a constraint."""
+        restricting = (
+            ops.AddConstraint,
+            ops.AlterField,
+            ops.AlterUniqueTogether,
+            ops.RenameModel,
+        )
         for part in self._parts:
             if part.model and isinstance(part.operation, restricting):
                 yield part.model
@@ -91,37 +92,40 @@ class OldRelease:
                     yield model
 
     def forget_removed_constraints(self, state: ProjectState) -> None:
-        """Stop relying on the unique constraints that a state no longer has."""
-        for model, unique_sets in self._unique_sets.items():
-            if model in state.models:
-                remaining = _find_unique_sets(state.models[model])
-                unique_sets.intersection_update(remaining)
+        """Stop relying on the constraints that a state no longer has.
 
-    def keeps_unique(
-        self, model: ModelKey, field_names: Collection[str], state: ProjectState
-    ) -> bool:
-        """Return whether the old release writes no duplicates to these fields.
-
-        ``state`` is the state before the operation that makes the fields unique.
+        Call this with the state after each migration that may be postponed. If that
+        migration is still pending from an earlier rollout, the old release has it, and
+        a temporary change has dropped the constraints.
         """
-        old_model = self._models.get(model)
-        if old_model is None:
-            return False
-        for name in field_names:
-            old = old_model.fields.get(name)
-            current = find_field(state, *model, name)
-            if old is not None and not _compares_equally(name, old, current):
-                return False
-        names = frozenset(field_names)
-        return any(unique <= names for unique in self._unique_sets[model])
+        for model in self._constraints.keys() & state.models.keys():
+            remaining = list(find_constraints(model, state))
+            self._constraints[model] = [
+                old
+                for old in self._constraints[model]
+                if any(constraint.implies(old) for constraint in remaining)
+            ]
 
-    def obeys_unique(
-        self, model: ModelKey, constraint: UniqueConstraint, state: ProjectState
+    def implies(
+        self, model: ModelKey, declaration: Declaration, state: ProjectState
     ) -> bool:
-        """Return whether the old release can't violate a unique constraint."""
-        if not _is_unique_with(constraint, _HARMLESS_ARGUMENTS):
-            return False
-        return self.keeps_unique(model, constraint.fields, state)
+        """Return whether the old release has an equal or a stricter constraint.
+
+        ``state`` is the state before the operation that adds the new constraint.
+        """
+        new = read_constraint(declaration, model, state)
+        for old_model, constraints in self._constraints.items():
+            if not any(old.implies(new) for old in constraints):
+                continue
+            old_fields = self._models[old_model].fields
+            return all(
+                _compares_equally(
+                    name, old_fields[name], find_field(state, *model, name)
+                )
+                for name in new.columns
+                if name in old_fields
+            )
+        return False
 
     def obeys_check(self, model: ModelKey, constraint: BaseConstraint) -> bool:
         """Return whether a constraint is a check that the old release can't violate."""
@@ -162,28 +166,6 @@ class OldRelease:
             if _names_model(part, model) and _may_set_field(part, name):
                 return True
         return False
-
-
-def _find_unique_sets(model_state: ModelState) -> set[frozenset[str]]:
-    """Return each set of fields for which every server rejects duplicates."""
-    options = model_state.options
-    unique_together = get_unique_sets(options.get("unique_together"))
-    unique_sets = {frozenset(names) for names in unique_together}
-    for name, field in model_state.fields.items():
-        if field.unique:
-            unique_sets.add(frozenset([name]))
-    for constraint in options.get("constraints", ()):
-        if _is_unique_with(constraint, _PLAIN_ARGUMENTS):
-            unique_sets.add(frozenset(constraint.fields))
-    return unique_sets
-
-
-def _is_unique_with(constraint: BaseConstraint, arguments: set[str]) -> bool:
-    """Return whether a constraint is a ``UniqueConstraint`` with no other arguments."""
-    if type(constraint) is not UniqueConstraint:
-        return False
-    _, expressions, options = constraint.deconstruct()
-    return not expressions and options.keys() <= arguments
 
 
 def _compares_equally(name: str, old: Field, current: Field | None) -> bool:

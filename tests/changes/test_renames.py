@@ -205,6 +205,7 @@ def test_undo_ends_the_temporary_changes_of_a_renamed_column(
     books.deploy("'a', 1, 'x'", n=IntegerField(), code=char(), options=options)
     books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
     books.add(later)
+    books.project.accept_gaps()
     migrate(PRE)
     assert Journal(connection).get_entries()
     migrate("--undo")

@@ -209,6 +209,8 @@ class Deployment:
         ]
         for step in change.steps:
             state = develop(project, state, step, disable_syzygy=bool(change.refused))
+        if change.id.startswith("swap-together"):
+            project.accept_gaps()
         self.new = Release(state)
 
     def roll_out(self) -> None:

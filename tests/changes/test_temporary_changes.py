@@ -97,7 +97,7 @@ CHANGES = {
     ),
     "unique-together": Change(
         IntegerField(),
-        {"unique_together": {("title", "n")}},
+        {"unique_together": {("title", "id")}},
         m.AlterUniqueTogether("Book", {("n",)}),
         {"dropped unique_together"},
     ),

@@ -277,6 +277,7 @@ def test_old_constraint_implies_nothing_under_another_collation(books: Books) ->
     books.deploy("'a', 1", n=IntegerField(null=True), options=ONE_TITLE)
     books.add_pre_deploy(REMOVE_OLD, m.AlterField("Book", "title", title))
     books.add(ADD_WEAKER)
+    books.project.accept_gaps()
     migrate(PRE)
     insert("A", 1)
     assert applied() == ["0001", "0002"]
@@ -292,6 +293,7 @@ def test_constraint_that_a_postponed_migration_has_lifted_implies_nothing(
     books.add(m.AlterUniqueTogether("Book", {("n",)}), m.RemoveField("Book", "code"))
     migrate(PRE)
     books.add(m.AddConstraint("Book", unique(*names)))
+    books.project.accept_gaps()
     assert is_postponed(books)
     execute("INSERT INTO shop_book (title, note) VALUES ('a', 'b'), ('a', 'b')")
 
@@ -301,6 +303,7 @@ def test_weaker_unique_together_can_follow_a_postponed_migration(books: Books) -
     books.deploy("'a', 1", n=IntegerField(null=True), options=options)
     books.add(m.RunSQL("UPDATE shop_book SET n = n", ""), stage="post_deploy")
     books.add(m.AlterUniqueTogether("Book", {("title", "n")}))
+    books.project.accept_gaps()
     assert is_postponed(books)
     insert("a", 2)
 
@@ -313,6 +316,7 @@ def test_weaker_unique_together_can_share_a_post_deploy_migration(books: Books) 
         m.AlterUniqueTogether("Book", {("title", "n")}),
         m.RemoveField("Book", "code"),
     )
+    books.project.accept_gaps()
     assert is_postponed(books)
     insert("a", 1)
     insert("a", 2)

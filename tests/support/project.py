@@ -50,6 +50,11 @@ class Project:
         for path in self.folder.glob(f"*/__pycache__/{name}.*"):
             path.unlink()
 
+    def accept_gaps(self) -> None:
+        """Let the migrations of "shop" replace a constraint with a gap."""
+        for path in self.path("shop", "").parent.glob("0*.py"):
+            path.write_text(f"{path.read_text()}# syzygy: ignore[constraint-gap]\n")
+
     def add(
         self,
         app_label: str,

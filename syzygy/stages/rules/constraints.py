@@ -1,21 +1,19 @@
 """The rules for operations on constraints and indexes."""
 
-from collections.abc import Collection, Hashable, Iterator
+from collections.abc import Iterator
 
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 from django.db.models import CheckConstraint, UniqueConstraint
 
 from syzygy.constants import Stage
-from syzygy.stages.new_release import (
-    ConstraintKey,
-    get_definition,
-    get_unique_definitions,
-)
+from syzygy.stages.constraints import Declaration
+from syzygy.stages.restrictions import get_unique_sets
 from syzygy.stages.rules.registry import Context, rule
 from syzygy.stages.rules.verdicts import (
     ADD_UNIQUE,
     CHECK_OF_NULL,
+    IMPLIED_CONSTRAINT,
     IMPLIED_UNIQUE,
     NO_EFFECT,
     REMOVE_CONSTRAINT,
@@ -32,20 +30,17 @@ from syzygy.stages.rules.verdicts import (
 def _alter_unique_together(
     operation: ops.AlterUniqueTogether, context: Context
 ) -> Iterator[Verdict]:
-    old_definitions = get_unique_definitions(context.options.get("unique_together"))
-    new_definitions = get_unique_definitions(operation.option_value)
-    removed = old_definitions - new_definitions
-    added = new_definitions - old_definitions
-    if removed:
+    old_sets = get_unique_sets(context.options.get("unique_together"))
+    new_sets = get_unique_sets(operation.option_value)
+    if old_sets - new_sets:
         yield REMOVE_CONSTRAINT
-    for definition in added:
-        replacement = _judge_replacement(definition, context)
-        yield replacement or judge_unique(definition, context)
+    for names in new_sets - old_sets:
+        yield judge_unique(names, context)
 
 
-def judge_unique(field_names: Collection[str], context: Context) -> Verdict:
-    """Return the verdict on making a combination of fields unique."""
-    if context.new.old_release.keeps_unique(context.model, field_names, context.state):
+def judge_unique(declaration: Declaration, context: Context) -> Verdict:
+    """Return the verdict on a new unique constraint."""
+    if context.new.old_release.implies(context.model, declaration, context.state):
         return IMPLIED_UNIQUE
     return ADD_UNIQUE
 
@@ -68,30 +63,17 @@ def _remove_constraint(operation: ops.RemoveConstraint, context: Context) -> Ver
 @rule(ops.AddConstraint)
 def _add_constraint(operation: ops.AddConstraint, context: Context) -> Verdict:
     constraint = operation.constraint
-    definition = get_definition(constraint)
-    replacement = _judge_replacement(definition, context)
-    if replacement:
-        return replacement
-    old_release = context.new.old_release
     if isinstance(constraint, UniqueConstraint):
-        if old_release.obeys_unique(context.model, constraint, context.state):
-            return IMPLIED_UNIQUE
-        return ADD_UNIQUE
+        return judge_unique(constraint, context)
+    old_release = context.new.old_release
+    if old_release.implies(context.model, constraint, context.state):
+        return IMPLIED_CONSTRAINT
     if old_release.obeys_check(context.model, constraint):
         return CHECK_OF_NULL
     reason = "The old release may still write rows that violate this constraint."
     if isinstance(constraint, CheckConstraint):
         return post("add-constraint", reason)
     return post("exclude", reason)
-
-
-def _judge_replacement(definition: Hashable, context: Context) -> Verdict | None:
-    """Return the verdict on a new constraint if the old release obeys an equal one."""
-    key = ConstraintKey(context.model, definition)
-    if key not in context.new.removed_constraints:
-        return None
-    reason = "It replaces an equivalent constraint."
-    return either("replace-constraint", Stage.PRE_DEPLOY, reason)
 
 
 @rule(ops.AlterConstraint)

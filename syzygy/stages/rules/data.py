@@ -146,8 +146,7 @@ def _join_names(table: str, column: str) -> str:
 
 def _describes_unique_indexes(state_verdicts: Iterable[Verdict]) -> bool:
     """Return whether state operations account for any unique index of their SQL."""
-    codes = {ADD_UNIQUE.code, "replace-constraint"}
-    return any(verdict.codes & codes for verdict in state_verdicts)
+    return any(ADD_UNIQUE.code in verdict.codes for verdict in state_verdicts)
 
 
 def _judge_unique_indexes(operation: ops.RunSQL, context: Context) -> Verdict | None:
@@ -192,7 +191,7 @@ def _judge_unique_index(index: UniqueIndex, context: Context) -> Verdict | None:
     # A row with NULL in one of the columns is no duplicate.
     if not names.isdisjoint(old_release.find_null_fields(model)):
         return None
-    if old_release.keeps_unique(model, names, state):
+    if old_release.implies(model, tuple(names), state):
         return OBEYED_UNIQUE_BY_SQL
     return UNIQUE_BY_SQL
 

@@ -297,7 +297,7 @@ def _alter_field(operation: ops.AlterField, context: Context) -> Iterator[Verdic
         is_renamed = (*context.model, name) in context.new.renamed
         for verdict in _compare_fields(name, old, new, context):
             if verdict is ADD_UNIQUE:
-                yield judge_unique([name], context)
+                yield judge_unique(name, context)
             elif is_renamed and verdict.code in {"alter-generated", "alter-type"}:
                 # With another name and another column, it would be another field.
                 yield verdict._replace(fix=_RENAME_FIRST)

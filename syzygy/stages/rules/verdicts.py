@@ -173,13 +173,29 @@ IMPLIED_UNIQUE = either(
     Stage.PRE_DEPLOY,
     "A unique constraint of the old release already excludes these duplicates.",
 )._replace(extra_codes=(ADD_UNIQUE.code,))
+IMPLIED_CONSTRAINT = either(
+    "implied-constraint",
+    Stage.PRE_DEPLOY,
+    "A constraint of the old release already excludes these rows.",
+)
 CHECK_OF_NULL = either(
     "check-of-null",
     Stage.PRE_DEPLOY,
     "The old release leaves the new columns NULL, which the check accepts.",
 )._replace(extra_codes=("add-constraint",))
 # The codes of the rules for constraints that the old release can't violate.
-OBEYED_CODES = {IMPLIED_UNIQUE.code, CHECK_OF_NULL.code}
+OBEYED_CODES = {IMPLIED_UNIQUE.code, IMPLIED_CONSTRAINT.code, CHECK_OF_NULL.code}
+# The codes of the rules for an operation that only adds and removes constraints.
+ONLY_CONSTRAINTS = {
+    "add-constraint",
+    "add-index",
+    "add-unique",
+    "allow-then-forbid",
+    "exclude",
+    "remove-constraint",
+    "remove-index",
+    *OBEYED_CODES,
+}
 UNIQUE_BY_SQL = post("unique-by-sql", "The old release may still write duplicates.")
 OBEYED_UNIQUE_BY_SQL = either(
     "unique-by-sql", Stage.PRE_DEPLOY, "Another index already excludes the duplicates."

@@ -1,0 +1,155 @@
+"""The ``constraint-gap`` check, which follows from the schedule of a whole rollout."""
+
+from collections.abc import Iterable, Iterator
+
+from django.db.migrations import AlterField
+
+from syzygy.constants import Stage
+from syzygy.lint.findings import Finding
+from syzygy.lint.source import is_ignored, locate
+from syzygy.stages.decision import JudgedMigration
+from syzygy.stages.expandable import is_expandable
+from syzygy.stages.replacements import CONSTRAINT_GAP, ConstraintChange, Replacement
+from syzygy.stages.rules.verdicts import DECLARED, ONLY_CONSTRAINTS, Verdict
+from syzygy.stages.schedule import Schedule, make_schedule
+
+EXPLANATION = """\
+A rollout replaces a constraint, and for a time the table has neither of the two.
+
+Rows that both releases forbid can then get in, and ``migrate`` fails on them. A removal
+and an addition count as a replacement if they share a field or the name. Declare the
+stage in which one migration exchanges the two, or ignore the finding to accept the gap.
+For a check constraint and in a third-party app, the finding is only a warning."""
+_CONSEQUENCE = (
+    "  The {holding} constraint holds during the rollout, so the {failing} release may "
+    "get an IntegrityError."
+)
+
+
+def find_gaps(schedule: Schedule) -> Iterator[Replacement]:
+    """Yield the replacements that leave a gap, unless a comment accepts it."""
+    for replacement in schedule.replacements:
+        changes = replacement.removal, replacement.addition
+        if not _has_gap(schedule, replacement):
+            continue
+        if not any(
+            is_ignored(CONSTRAINT_GAP, each.migration, each.position)
+            for each in changes
+        ):
+            yield replacement
+
+
+def report_gaps(
+    schedule: Schedule, checked: Iterable[JudgedMigration]
+) -> Iterator[Finding]:
+    """Yield a finding for each gap that ends in one of the ``checked`` migrations."""
+    # The operations of a refused migration have no stages yet.
+    migrations = [judged.migration for judged in checked if judged.verdict.safe]
+    for replacement in find_gaps(schedule):
+        addition = replacement.addition
+        if addition.migration in migrations:
+            finding = Finding(
+                reason=replacement.describe_gap(),
+                fix="\n".join(_offer_choices(schedule, replacement)),
+                is_error=not replacement.old.is_check,
+                code=CONSTRAINT_GAP,
+            )
+            yield from locate([finding], addition.migration, addition.position)
+
+
+def is_decided_by_stage(
+    judged: JudgedMigration, position: int, stage: Stage | None
+) -> bool:
+    """Return whether only a replacement keeps an operation out of a stage."""
+    changes = []
+    for replacement in judged.replacements:
+        changes += [replacement.removal, replacement.addition]
+    positions = {
+        each.position for each in changes if each.migration is judged.migration
+    }
+    if position not in positions:
+        return False
+    operation = judged.operations[position]
+    if stage is Stage.POST_DEPLOY:
+        return is_expandable(operation.operation, operation.verdict)
+    return operation.verdict.codes <= ONLY_CONSTRAINTS
+
+
+def _get_judged(schedule: Schedule, change: ConstraintChange) -> JudgedMigration:
+    return next(each for each in schedule.judged if each.migration is change.migration)
+
+
+def _get_stage(schedule: Schedule, change: ConstraintChange) -> Stage:
+    if schedule.is_running(_get_judged(schedule, change), change.position):
+        return Stage.PRE_DEPLOY
+    return Stage.POST_DEPLOY
+
+
+def _has_gap(schedule: Schedule, replacement: Replacement) -> bool:
+    removal_stage = _get_stage(schedule, replacement.removal)
+    if removal_stage is Stage.PRE_DEPLOY and _is_defeated_by_nulls(
+        schedule, replacement
+    ):
+        return True
+    return replacement.has_gap(
+        removal_stage, _get_stage(schedule, replacement.addition)
+    )
+
+
+def _is_defeated_by_nulls(schedule: Schedule, replacement: Replacement) -> bool:
+    """Return whether a new key of the constraint becomes required after the rollout.
+
+    Until then the old release leaves it NULL, and such rows are never duplicates.
+    """
+    new = replacement.new
+    names = new.columns.keys() - replacement.old.columns.keys()
+    for judged in schedule.judged:
+        for position, (description, verdict) in enumerate(judged.operations):
+            operation = description.operation
+            if not isinstance(operation, AlterField) or description.model != new.model:
+                continue
+            becomes_required = verdict.codes & {"leaves-null", "not-null"}
+            is_postponed = not schedule.is_running(judged, position)
+            if operation.name in names and becomes_required and is_postponed:
+                return True
+    return False
+
+
+def _offer_choices(schedule: Schedule, replacement: Replacement) -> Iterator[str]:
+    """Yield each edit that decides a replacement, with its consequence."""
+    removing = _get_judged(schedule, replacement.removal)
+    adding = _get_judged(schedule, replacement.addition)
+    yield 'Decide with one of these edits. Stage needs "from syzygy import Stage".'
+    if replacement.is_continuous and _declare(schedule, removing, Stage.POST_DEPLOY):
+        yield f"- In {removing.migration}, set stage = Stage.POST_DEPLOY."
+    else:
+        yield (
+            "- Move the removal and the addition to one atomic migration with "
+            "stage = Stage.POST_DEPLOY, after all pre-deploy operations."
+        )
+    yield _CONSEQUENCE.format(holding="old", failing="new")
+    advanced = _declare(schedule, adding, Stage.PRE_DEPLOY)
+    if advanced and not _has_gap(advanced, replacement):
+        yield f"- In {adding.migration}, set stage = Stage.PRE_DEPLOY."
+        yield _CONSEQUENCE.format(holding="new", failing="old")
+    yield f'- In {adding.migration}, add "# syzygy: ignore[{CONSTRAINT_GAP}]".'
+    yield (
+        '  Neither release gets an IntegrityError in the gap, but "migrate" fails on '
+        "the rows that get in."
+    )
+
+
+def _declare(
+    schedule: Schedule, judged: JudgedMigration, stage: Stage
+) -> Schedule | None:
+    """Return the schedule if a migration declares a stage, or ``None`` if it can't."""
+    if judged.verdict.is_declared:
+        return None
+    for position, operation in enumerate(judged.operations):
+        is_safe = operation.verdict.needs in {None, stage}
+        if not is_safe and not is_decided_by_stage(judged, position, stage):
+            return None
+    declared = judged._replace(verdict=Verdict(DECLARED, stage, ""), first_part=[])
+    rollout = [declared if each is judged else each for each in schedule.judged]
+    trial = make_schedule(schedule.written_graph, rollout)
+    return None if len(trial.problems) > len(schedule.problems) else trial

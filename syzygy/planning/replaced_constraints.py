@@ -1,0 +1,155 @@
+"""Keeps one of two constraints in effect while the other one replaces it.
+
+Any other constraint is dropped as soon as its removal is postponed, and is restored
+last in a rollback. ``stages/replacements.py`` finds the replacements.
+"""
+
+from collections.abc import Generator, Iterable, Iterator
+
+from django.db import IntegrityError
+from django.db.migrations.operations.base import Operation
+
+from syzygy.changes.elements import locate_constraints
+from syzygy.changes.schema import TransitionalSchema
+from syzygy.changes.translation import locate
+from syzygy.constants import Stage
+from syzygy.journal.loader import History
+from syzygy.journal.records import Entry, Kind
+from syzygy.planning import temporary
+from syzygy.planning.selection import Selection
+from syzygy.rows.violations import CannotCheck, find_rows_against
+from syzygy.stages.constraints import Constraint
+from syzygy.stages.replacements import (
+    CONSTRAINT_GAP,
+    ConstraintChange,
+    Replacement,
+    find_replacements,
+)
+from syzygy.stages.schedule import Schedule
+from syzygy.stages.split import get_key
+from syzygy.steps.database import Database
+from syzygy.steps.step import Step, Steps, make_check_step
+from syzygy.utils.output import say
+from syzygy.utils.states import get_model
+
+_DROPPED = {Kind.DROPPED_CONSTRAINT, Kind.DROPPED_UNIQUE, Kind.DROPPED_UNIQUE_TOGETHER}
+
+
+def find_kept(history: History, schedule: Schedule) -> list[Constraint]:
+    """Return the constraints that ``migrate --pre-deploy`` mustn't drop by now."""
+    pending = history.loader.get_unapplied()
+    replacements = schedule.replacements
+    if schedule.is_backward:
+        replacements = find_reverted(history, schedule)
+    kept = []
+    for replacement in replacements:
+        removing, adding = replacement.migrations
+        if adding in pending:
+            is_added_soon = adding in schedule.running and not schedule.is_backward
+            if is_added_soon or replacement.keeps_old:
+                kept.append(replacement.old)
+        elif schedule.is_backward and removing not in pending:
+            # It may have taken the name of the constraint that the migration removes.
+            kept.append(replacement.new)
+    return kept
+
+
+def find_reverted(history: History, schedule: Schedule) -> list[Replacement]:
+    """Return the replacements in what a rollback reverts, or leaves unapplied."""
+    migrations = history.sort([*schedule.selected, *history.loader.get_unapplied()])
+    reverting = [(migration, True) for migration in migrations]
+    return find_replacements(migrations, lambda: history.get_state(reverting))
+
+
+def describe_gaps(
+    history: History, selection: Selection, stage: Stage
+) -> Iterator[str]:
+    """Yield a warning for each gap that a rollback leaves, whatever the rows are."""
+    schedule = selection.schedule
+    if not schedule.is_backward:
+        return
+    reverted_last = (
+        schedule.postponed if stage is Stage.PRE_DEPLOY else schedule.running
+    )
+
+    def get_stage(change: ConstraintChange) -> Stage:
+        if change.migration in reverted_last:
+            return Stage.PRE_DEPLOY
+        return Stage.POST_DEPLOY
+
+    for replacement in find_reverted(history, schedule):
+        removal, addition = replacement.removal, replacement.addition
+        has_gap = replacement.has_gap(get_stage(removal), get_stage(addition))
+        if has_gap and addition.migration in schedule.selected:
+            yield _describe(replacement)
+
+
+def restore(
+    database: Database, schema: TransitionalSchema, replacement: Replacement
+) -> Steps:
+    """Restore an old constraint that is temporarily dropped, if the rows allow it."""
+    keys = locate_constraints([replacement.old], schema.changed_keys, schema.models)
+
+    def is_ending(entry: Entry) -> bool:
+        return entry.key.kind in _DROPPED and locate(schema.models, entry.key) in keys
+
+    elements = schema.get_restored_elements(is_ending)
+    rejected = yield from temporary.restore(database, schema, elements)
+    if rejected:
+        _warn(database, replacement, f"Rows violate {replacement.old}.")
+
+
+def check_rows(
+    database: Database, schema: TransitionalSchema, exchanges: Iterable[Replacement]
+) -> Generator[Step, None, list[Constraint]]:
+    """Return the old constraints that reverting a migration can create at once.
+
+    The others are restored last, so that the rollback doesn't fail on them.
+    """
+    satisfied = []
+    for replacement in exchanges:
+        old = replacement.old
+        try:
+            yield from _check_constraint(database, schema, replacement)
+        except IntegrityError as error:
+            _warn(database, replacement, str(error))
+            continue
+        except CannotCheck:
+            if not replacement.new.implies(old):
+                _warn(database, replacement, f"Rows may violate {old}.")
+                continue
+        satisfied.append(old)
+    return satisfied
+
+
+def _check_constraint(
+    database: Database, schema: TransitionalSchema, replacement: Replacement
+) -> Iterator[Step]:
+    """Yield a step that raises ``IntegrityError`` if the old constraint would."""
+    old = replacement.old
+    if replacement.new.model not in schema.state.models:
+        raise CannotCheck(str(old))
+    model = get_model(schema.state, replacement.new.model)
+    alias = database.connection.alias
+    if not Operation().allow_migrate_model(alias, model):
+        return
+    violating_rows = find_rows_against(old, model._base_manager.using(alias))
+
+    def run() -> None:
+        if violating_rows.exists():
+            raise IntegrityError(f"Rows violate {old}.")
+
+    database.forecast.add_caveat(temporary.NOT_RESTORED)
+    description = f"Check that the rows of {old.table} satisfy {old}"
+    owner = get_key(replacement.removal.migration)
+    yield make_check_step(description, run, owner, old.table)
+
+
+def _describe(replacement: Replacement) -> str:
+    gap = replacement.describe_gap()
+    return f"{replacement.addition.migration}: {gap} [{CONSTRAINT_GAP}]"
+
+
+def _warn(database: Database, replacement: Replacement, cause: str) -> None:
+    if not database.is_preview:
+        say(f"WARNING: {_describe(replacement)} {cause}")

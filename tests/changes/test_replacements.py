@@ -1,0 +1,446 @@
+"""What both releases forbid stays forbidden while a constraint is replaced."""
+
+from __future__ import annotations
+
+import importlib
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from io import StringIO
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import IntegrityError, connection, connections
+from django.db import migrations as m
+from django.db.migrations.executor import MigrationExecutor
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.state import ProjectState
+from django.db.models import (
+    CheckConstraint,
+    ExpressionWrapper,
+    Func,
+    IntegerField,
+    OneToOneField,
+    Q,
+    UniqueConstraint,
+    Value,
+)
+from django.db.models.functions import Abs, Lower, Upper
+
+from syzygy import conf
+from syzygy.operations import Backfill
+from tests.settings import VENDOR
+from tests.support.books import (
+    Books,
+    applied,
+    column,
+    execute,
+    migrate,
+    only_mysql,
+    only_postgresql,
+)
+from tests.support.changes import changed
+from tests.support.fields import char, refer
+from tests.support.interference import before_statement, other_session
+from tests.support.schema import schema
+
+not_mysql = pytest.mark.skipif(VENDOR == "mysql", reason="MySQL omits the constraint.")
+
+INSERT = "INSERT INTO shop_book (title, code, n) VALUES "
+ROW = "'t', 'c', 1"
+REMOVE = m.RemoveConstraint("book", "u")
+
+
+def unique(*fields: str, name: str = "u", **options: Any) -> UniqueConstraint:
+    return UniqueConstraint(fields=fields, name=name, **options)
+
+
+def add(*fields: str, **options: Any) -> m.AddConstraint:
+    return m.AddConstraint("book", unique(*fields, **options))
+
+
+def meta(*constraints: Any, together: tuple[str, ...] = ()) -> dict[str, Any]:
+    sets = {together} if together else set()
+    return {"constraints": list(constraints), "unique_together": sets}
+
+
+def deploy(books: Books, options: dict[str, Any] | None) -> None:
+    """Without ``options``, the field "code" has ``unique=True``."""
+    books.deploy(ROW, options=options, code=char(unique=not options), n=IntegerField())
+    books.add(m.AddField("book", "legacy", char(null=True)))
+    migrate()
+    books.count_as_large()
+
+
+def make(options: dict[str, Any] | None) -> str:
+    """Run makemigrations for other constraints, and for a new field."""
+    step = {
+        "Book": options or meta(),
+        "Book.code": char(unique=not options),
+        "Book.note": char(null=True),
+    }
+    state = changed(MigrationLoader(None).project_state(), step)
+    output = StringIO()
+    with patch.object(ProjectState, "from_apps", return_value=state):
+        call_command("makemigrations", "shop", interactive=False, stdout=output)
+    importlib.invalidate_caches()
+    return output.getvalue()
+
+
+def review() -> str:
+    output = StringIO()
+    with suppress(CommandError, SystemExit):
+        call_command("check_migrations", stdout=output)
+    return output.getvalue()
+
+
+def refuse() -> str:
+    before = schema()
+    with pytest.raises(CommandError, match=r"error\[constraint-gap\]") as refusal:
+        migrate("--pre-deploy")
+    assert schema() == before
+    assert "error[constraint-gap]" in review()
+    return str(refusal.value)
+
+
+def follow(books: Books, advice: str, choice: str) -> None:
+    """Make the edit that the advice offers."""
+    edits = re.findall(r'- In shop\.(\w+), (?:set |add ")(.+?)"?\.\n', advice)
+    [(name, line)] = [edit for edit in edits if choice in edit[1]]
+    source = books.project.path("shop", name).read_text()
+    books.project.write("shop", name, f"from syzygy import Stage\n{source}    {line}\n")
+    books.project.forget("shop", name)
+
+
+def accepts(row: str, run: Any = execute) -> bool:
+    try:
+        run(f"{INSERT} ({row})")
+    except IntegrityError:
+        return False
+    run("DELETE FROM shop_book WHERE id > 1")
+    return True
+
+
+@contextmanager
+def without_gap(row: str = ROW) -> Iterator[None]:
+    """Let a client try a row whenever the block has committed DDL."""
+    last_ddl = ""
+
+    def try_row(run: Any, sql: str, *args: Any) -> Any:
+        nonlocal last_ddl
+        # On MySQL, Django itself has a gap until its next statement.
+        is_djangos = VENDOR == "mysql" and re.search("DROP (INDEX|CHECK|CON)", last_ddl)
+        if last_ddl and not connection.in_atomic_block and not is_djangos:
+            assert not accepts(row, client), last_ddl
+            last_ddl = ""
+        result = run(sql, *args)
+        if re.match("(ALTER|CREATE|DROP) ", sql):
+            last_ddl = sql
+        return result
+
+    with other_session() as client, connection.execute_wrapper(try_row):
+        yield
+    assert not accepts(row)
+
+
+def roll_out_and_back(books: Books, row: str = ROW) -> None:
+    for options in ["--pre-deploy"], ["--pre-deploy", "--check"], []:
+        with without_gap(row):
+            assert "constraint-gap" not in migrate(*options)
+    books.assert_same_as_django()
+    for options in ["--pre-deploy"], []:
+        with without_gap(row):
+            assert "constraint-gap" not in migrate("--undo", *options)
+    MigrationExecutor(connections["other"]).migrate([("shop", "0002_step")])
+    assert schema() == schema("other")
+
+
+LOWER = UniqueConstraint(Lower("code"), name="u")
+LOOSER = [
+    pytest.param(meta(together=("code", "n")), meta(unique("code", "n")), id="equal"),
+    pytest.param(meta(unique("code")), None, id="to-field"),
+    pytest.param(None, meta(together=("code", "n")), id="from-field"),
+    pytest.param(meta(unique("code")), meta(unique("code", "n")), id="same-name"),
+    pytest.param(
+        None, meta(unique("code", condition=Q(n=1))), id="condition", marks=not_mysql
+    ),
+    pytest.param(
+        meta(unique("code", condition=Q(n=1))),
+        meta(unique("code", condition=Q(n=1, title="t"))),
+        id="longer-condition",
+        marks=not_mysql,
+    ),
+    pytest.param(
+        meta(LOWER),
+        meta(UniqueConstraint(Lower("code"), "n", name="v")),
+        id="expression",
+        marks=not_mysql,
+    ),
+]
+
+
+@pytest.mark.parametrize(("old", "new"), LOOSER)
+def test_looser_constraint_needs_no_edit(books: Books, old: Any, new: Any) -> None:
+    deploy(books, old)
+    output = make(new)
+    assert output.count("pre-deploy: before") == 1
+    assert "post-deploy" not in output
+    assert "constraint-gap" not in review()
+    if VENDOR == "mysql":  # Django adds the new field between the two statements.
+        migrate("--pre-deploy")
+        assert not accepts(ROW)
+    else:
+        roll_out_and_back(books)
+
+
+def test_makemigrations_announces_an_implied_constraint_as_pre_deploy(
+    books: Books,
+) -> None:
+    deploy(books, meta(unique("code")))
+    assert "post-deploy" not in make(
+        meta(unique("code"), unique("code", "n", name="v"))
+    )
+    migrate("--pre-deploy")
+    migrate("--check")
+
+
+def test_looser_constraint_overtakes_the_removal(books: Books) -> None:
+    deploy(books, meta(unique("code")))
+    books.add(REMOVE)
+    books.add(add("code", "n", name="v"))
+    roll_out_and_back(books)
+
+
+def test_postponed_equal_constraint_is_not_dropped_early(books: Books) -> None:
+    deploy(books, meta(unique("code")))
+    books.add(Backfill("book", "legacy", value=Value("x")), atomic=False)
+    books.add(REMOVE, add("code", name="v"))
+    roll_out_and_back(books)
+
+
+def test_postponed_removal_waits_for_the_pre_deploy_addition(books: Books) -> None:
+    deploy(books, meta(unique("code")))
+    books.add(add("code", "n", name="v"))
+    books.add(Backfill("book", "legacy", value=Value("x")), atomic=False)
+    books.add(REMOVE)
+    roll_out_and_back(books)
+
+
+@only_postgresql
+def test_killed_command_leaves_the_old_constraint(books: Books) -> None:
+    deploy(books, None)
+    make(meta(unique("code", condition=Q(n=1))))
+    for statement in "CREATE UNIQUE INDEX CONCURRENTLY", "LOCK TABLE .*django_mig":
+        with before_statement(statement, sys.exit), pytest.raises(SystemExit):
+            migrate("--pre-deploy")
+        assert not accepts(ROW)
+    roll_out_and_back(books)
+
+
+OTHER = [
+    pytest.param(
+        meta(together=("code", "n")),
+        meta(together=("code", "title")),
+        id="other-column",
+    ),
+    pytest.param(meta(unique("code", "n")), None, id="stricter"),
+    pytest.param(None, meta(LOWER), id="case-insensitive", marks=not_mysql),
+    pytest.param(
+        meta(LOWER),
+        meta(UniqueConstraint(Upper("title"), name="u")),
+        id="only-the-name",
+        marks=not_mysql,
+    ),
+]
+
+
+@pytest.mark.parametrize("stage", ["PRE_DEPLOY", "POST_DEPLOY"])
+@pytest.mark.parametrize(("old", "new"), OTHER)
+def test_declared_stage_decides(books: Books, old: Any, new: Any, stage: str) -> None:
+    deploy(books, old)
+    assert "needs a decision" in make(new)
+    call_command("check", tag=["syzygy"])
+    follow(books, refuse(), stage)
+    assert "0 errors, 0 warnings" in review()
+    roll_out_and_back(books)
+
+
+@pytest.mark.parametrize(
+    ("choice", "accepts_old", "accepts_new"),
+    [("POST_DEPLOY", True, False), ("PRE_DEPLOY", False, True), ("ignore", True, True)],
+)
+def test_choice_has_the_announced_effect(
+    books: Books, choice: str, accepts_old: bool, accepts_new: bool
+) -> None:
+    deploy(books, meta(unique("code", "n")))
+    follow(books, make(meta(unique("code", "title"))), choice)
+    assert "WARNING" not in migrate("--pre-deploy")
+    assert accepts("'t', 'c', 2") == accepts_old
+    assert accepts("'other', 'c', 1") == accepts_new
+    migrate()
+    books.assert_same_as_django()
+    has_warning = "constraint-gap" in migrate("--undo", "--pre-deploy")
+    assert has_warning == accepts(ROW) == (choice == "ignore")
+
+
+@not_mysql
+@pytest.mark.parametrize("choice", ["ignore", "POST_DEPLOY"])
+def test_one_to_one_field_is_replaced(books: Books, choice: str) -> None:
+    key = {"null": True, "db_column": "n"}
+    books.deploy(ROW, code=char(), n=refer("shop.Book", OneToOneField, **key))
+    books.add(
+        m.AlterField("book", "n", refer("shop.Book", **key)),
+        m.AddConstraint("book", UniqueConstraint(Abs("n"), name="u")),
+    )
+    follow(books, refuse(), choice)
+    migrate("--pre-deploy")
+    assert accepts(ROW) == (choice == "ignore")
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_withdrawn_rollout_keeps_the_old_constraint(books: Books) -> None:
+    deploy(books, meta(unique("code", "n")))
+    for has_other_migration in False, True:
+        if has_other_migration:
+            books.add(m.AddField("book", "note", char(null=True)))
+        else:
+            books.add(REMOVE, add("code"), stage="post_deploy")
+        for options in [], ["--undo"], ["shop", "0002"]:
+            migrate(*options, "--pre-deploy")
+            assert not accepts(ROW)
+        migrate("shop", "0002")
+
+
+def test_stage_that_breaks_a_release_is_not_offered(books: Books) -> None:
+    deploy(books, meta(unique("code", "n")))
+    books.add(REMOVE, m.RemoveField("book", "legacy"), add("code"))
+    assert "PRE_DEPLOY" not in refuse()
+
+
+def test_stage_that_the_schedule_refuses_is_not_offered(books: Books) -> None:
+    deploy(books, meta(unique("code")))
+    books.add(Backfill("book", "legacy", value=Value("x")), atomic=False)
+    books.add(REMOVE, add("code", "n"))
+    advice = refuse()
+    assert "PRE_DEPLOY" not in advice
+    follow(books, advice, "POST_DEPLOY")
+    roll_out_and_back(books)
+
+
+def test_two_files_have_to_become_one(books: Books) -> None:
+    deploy(books, meta(unique("code", "n")))
+    books.add(REMOVE)
+    books.add(add("code"))
+    advice = refuse()
+    assert "Move the removal and the addition to one" in advice
+    assert "set stage" not in advice
+    books.project.path("shop", "0004_step").unlink()
+    books.count -= 1
+    books.correct(REMOVE, add("code"), stage="post_deploy")
+    roll_out_and_back(books)
+
+
+def test_file_without_a_transaction_has_a_gap(books: Books) -> None:
+    deploy(books, meta(unique("code")))
+    books.add(REMOVE, add("code", "n"), atomic=False)
+    assert "set stage" not in refuse()
+
+
+def test_key_that_the_old_release_leaves_null_needs_a_decision(books: Books) -> None:
+    deploy(books, meta(unique("code")))
+    books.add(m.AddField("book", "site", IntegerField(null=True)))
+    books.add(REMOVE, add("code", "site"))
+    books.add(Backfill("book", "site", value=Value(1)), atomic=False)
+    books.add(m.AlterField("book", "site", IntegerField()))
+    advice = refuse()
+    assert "PRE_DEPLOY" not in advice
+    follow(books, advice, "POST_DEPLOY")
+    with without_gap():
+        migrate("--pre-deploy")
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_unrelated_constraints_need_no_decision(books: Books) -> None:
+    deploy(books, meta(unique("code")))
+    assert "decision" not in make(meta(unique("title", name="v")))
+    assert "WARNING" not in migrate("--pre-deploy")
+    assert accepts(ROW)
+
+
+def test_check_constraint_gets_a_warning(books: Books) -> None:
+    deploy(books, meta(CheckConstraint(condition=Q(n__gte=0), name="u")))
+    make(meta(CheckConstraint(condition=Q(n__gte=1), name="u")))
+    assert "[constraint-gap]" in migrate("--pre-deploy", "--plan")
+    advice = review()
+    assert "warning[constraint-gap]" in advice
+    follow(books, advice, "POST_DEPLOY")
+    roll_out_and_back(books, row="'t', 'c', -1")
+
+
+def test_third_party_app_gets_a_warning(books: Books) -> None:
+    deploy(books, meta(unique("code", "n")))
+    books.add(REMOVE, m.AddField("book", "note", char(null=True)), add("code"))
+    books.monkeypatch.setattr(conf, "is_third_party", lambda label: True)
+    assert "[constraint-gap]" in review()
+    assert "[constraint-gap]" in migrate("--pre-deploy")
+    migrate()
+    books.assert_same_as_django()
+
+
+@only_postgresql
+def test_exclusion_constraint_needs_a_decision(books: Books) -> None:
+    from django.contrib.postgres.constraints import ExclusionConstraint
+
+    span = Func("n", "n", Value("[]"), function="int4range")
+    span = ExpressionWrapper(span, output_field=IntegerField())
+    deploy(books, meta(unique("n")))
+    exclusion = ExclusionConstraint(name="v", expressions=[(span, "&&")])
+    books.add(REMOVE, m.AddConstraint("book", exclusion))
+    follow(books, refuse(), "POST_DEPLOY")
+    roll_out_and_back(books)
+
+
+def test_rollback_warns_if_rows_violate_the_old_constraint(books: Books) -> None:
+    deploy(books, meta(unique("code")))
+    before = schema()
+    books.add(REMOVE, add("code", "n"))
+    migrate("--pre-deploy")
+    execute(f"{INSERT} ('t', 'c', 2)")
+    migrate("--undo", "--pre-deploy")
+    output = migrate("--undo")
+    assert "[constraint-gap] Rows violate u." in output
+    assert "Not restored" in output
+    assert applied() == ["0001", "0002"]
+    assert column("n") == [1, 2]
+    execute("DELETE FROM shop_book WHERE n = 2")
+    migrate("shop", "0002")
+    assert schema() == before
+
+
+@only_mysql
+@pytest.mark.parametrize("is_named", [True, False])
+def test_rollback_resumes_after_a_duplicate_in_djangos_gap(
+    books: Books, is_named: bool
+) -> None:
+    if is_named:
+        deploy(books, meta(unique("code", "n")))
+        books.add(REMOVE, add("code", "n", "title"))
+    else:
+        deploy(books, meta(together=("code", "n")))
+        books.add(m.AlterUniqueTogether("book", {("code", "n", "title")}))
+    before = schema()
+    migrate("--pre-deploy")
+    with (
+        other_session() as client,
+        before_statement("ALTER.*ADD CONSTRAINT", lambda: client(f"{INSERT} ({ROW})")),
+        pytest.raises(CommandError, match="Duplicate entry"),
+    ):
+        migrate("--undo")
+    execute("DELETE FROM shop_book WHERE id > 1")
+    migrate("--undo")
+    assert schema() == before
