@@ -125,7 +125,8 @@ def _offer_choices(schedule: Schedule, replacement: Replacement) -> Iterator[str
     else:
         yield (
             "- Move the removal and the addition to one atomic migration with "
-            "stage = Stage.POST_DEPLOY, after all pre-deploy operations."
+            "stage = Stage.POST_DEPLOY, after the pre-deploy operations and before "
+            "any field of the old constraint is removed."
         )
     yield _CONSEQUENCE.format(holding="old", failing="new")
     advanced = _declare(schedule, adding, Stage.PRE_DEPLOY)
