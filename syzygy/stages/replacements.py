@@ -132,7 +132,7 @@ def find_replacements(
     replacements = list(_pair_changes(migrations, copy_models(old_state)))
     if not replacements:
         return []
-    existing = []
+    existing: list[Constraint] = []
     for model in old_state.models:
         existing += find_constraints(model, old_state)
     return [each for each in replacements if _matters(each, replacements, existing)]
@@ -224,11 +224,11 @@ def _read_changes(
     """Return the constraints that an operation removes, and those that it adds."""
     removed: list[Constraint] = []
     added: list[Constraint] = []
-    if description.is_separate and not description.database_operations:
-        return removed, added
     for part in description.parts:
         model = part.model
-        if model not in state.models or not has_table(state.models[model].options):
+        if model is None or model not in state.models:
+            continue
+        if not has_table(state.models[model].options):
             continue
         constraints = find_constraints(model, state)
         before = [each for each in constraints if _is_superseded(each, part)]

@@ -221,6 +221,13 @@ def test_postponed_equal_constraint_is_not_dropped_early(books: Books) -> None:
     roll_out_and_back(books)
 
 
+def test_replacement_in_the_state_alone_drops_nothing(books: Books) -> None:
+    deploy(books, meta(unique("code")))
+    in_state = m.SeparateDatabaseAndState(state_operations=[REMOVE, add("code")])
+    books.add(in_state, m.RemoveField("book", "legacy"))
+    roll_out_and_back(books)
+
+
 def test_postponed_removal_waits_for_the_pre_deploy_addition(books: Books) -> None:
     deploy(books, meta(unique("code")))
     books.add(add("code", "n", name="v"))
@@ -289,7 +296,7 @@ def test_choice_has_the_announced_effect(
 @not_mysql
 @pytest.mark.parametrize("choice", ["ignore", "POST_DEPLOY"])
 def test_one_to_one_field_is_replaced(books: Books, choice: str) -> None:
-    key = {"null": True, "db_column": "n"}
+    key: dict[str, Any] = {"null": True, "db_column": "n"}
     books.deploy(ROW, code=char(), n=refer("shop.Book", OneToOneField, **key))
     books.add(
         m.AlterField("book", "n", refer("shop.Book", **key)),
@@ -396,8 +403,8 @@ def test_third_party_app_gets_a_warning(books: Books) -> None:
 def test_exclusion_constraint_needs_a_decision(books: Books) -> None:
     from django.contrib.postgres.constraints import ExclusionConstraint
 
-    span = Func("n", "n", Value("[]"), function="int4range")
-    span = ExpressionWrapper(span, output_field=IntegerField())
+    bounds = Func("n", "n", Value("[]"), function="int4range")
+    span = ExpressionWrapper(bounds, output_field=IntegerField())
     deploy(books, meta(unique("n")))
     exclusion = ExclusionConstraint(name="v", expressions=[(span, "&&")])
     books.add(REMOVE, m.AddConstraint("book", exclusion))
