@@ -6,6 +6,7 @@ from syzygy.backends import errors
 from syzygy.backends.base import UNKNOWN_WORK, Backend
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import offline, probe
+from syzygy.backends.postgresql.foreign_keys import find_targets_of_dropped_keys
 from syzygy.backends.postgresql.predictions import (
     EXCLUSION,
     IDENTITY_COLUMN,
@@ -112,16 +113,20 @@ def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[
             accesses = [probed_access]
     for table in find_captures(statement.sql, _REFERENCED_TABLE, "postgresql"):
         accesses.append(Access(unquote(table), SHARE_ROW_EXCLUSIVE))
+    for table in find_targets_of_dropped_keys(backend, statement.sql, forecast):
+        accesses.append(Access(table, ACCESS_EXCLUSIVE))
     return accesses
 
 
 def get_early_lock_sql(backend: Backend, sql: str) -> list[str]:
     """See :meth:`Backend.get_early_lock_sql`. Only the first DDL of a script counts."""
     for statement in parse(sql, "postgresql"):
-        if not statement.search(r"^(ALTER TABLE|CREATE (UNIQUE )?INDEX)\b"):
+        if not statement.search(r"^((ALTER|DROP) TABLE|CREATE (UNIQUE )?INDEX)\b"):
             continue
         referenced = find_captures(statement.sql, _REFERENCED_TABLE, "postgresql")
         locks = dict.fromkeys(referenced, SHARE_ROW_EXCLUSIVE)
+        for target in find_targets_of_dropped_keys(backend, statement.sql):
+            locks[backend.quote(target)] = ACCESS_EXCLUSIVE
         locks[statement.table] = get_locking(statement.sql, "postgresql").lock
         return [
             f"LOCK TABLE {table} IN {lock.name} MODE"
@@ -141,6 +146,7 @@ def find_named_tables(backend: Backend, script: SQL) -> set[str]:
         statements_by_target[target] = Statement(parsed.sql, vendor="postgresql")
         referenced += find_captures(parsed.sql, _REFERENCED_TABLE, "postgresql")
     tables = {unquote(table) for table in referenced}
+    tables.update(find_targets_of_dropped_keys(backend, script))
     for statement in statements_by_target.values():
         tables.add(_resolve_table(backend, statement).table)
     return tables - {""}

@@ -9,6 +9,7 @@ from django.db import DatabaseError, transaction
 from syzygy.backends import errors
 from syzygy.backends.base import Backend, Blocker, Locks
 from syzygy.backends.postgresql import advisory_locks, locks
+from syzygy.backends.postgresql.foreign_keys import find_targets_of_dropped_keys
 
 # The oldest transaction that has a lock on a table of a statement, and that table. The
 # server shows the age and the query only to some roles.
@@ -127,7 +128,9 @@ class PostgreSQLLocks(Locks):
 
     def find_blocker(self, statement: str) -> Blocker | None:
         with transaction.atomic(self.connection.alias):
-            rows = self.backend.query_rows(_FIND_BLOCKER, statement)
+            targets = find_targets_of_dropped_keys(self.backend, statement)
+            names = " ".join([statement, *map(self.quote, targets)])
+            rows = self.backend.query_rows(_FIND_BLOCKER, names)
         if not rows:
             return None
         description, table = rows[0]

@@ -79,6 +79,7 @@ class UniqueIndex(NamedTuple):
     takes_over_index: bool
 
 
+DROP_TABLES = r"^DROP TABLE (?:IF EXISTS )?(?P<tables>.+?)(?: CASCADE| RESTRICT)?$"
 # The keyword COLUMN is optional, so a column is any name that doesn't introduce
 # something else.
 _COLUMN = (
@@ -353,9 +354,7 @@ def get_plain_name(table: str) -> str:
 
 
 def _find_actions(statement: ParsedStatement) -> Iterator[DDLAction]:
-    drop = statement.search(
-        r"^DROP TABLE (?:IF EXISTS )?(?P<tables>.+?)(?: CASCADE| RESTRICT)?$"
-    )
+    drop = statement.search(DROP_TABLES)
     if drop:
         for name in statement.split_list(drop["tables"]):
             yield DDLAction(DDLKind.DROP_TABLE, get_plain_name(name.sql))
