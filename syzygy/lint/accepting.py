@@ -126,6 +126,8 @@ def _find_risks(
     for finding in ignored:
         if finding.code in _RISKS_BY_CODE:
             risks[_RISKS_BY_CODE[finding.code]] = []
+        if finding.rounds_values:
+            risks[finding.reason] = []
     return risks or {failure: []}
 
 

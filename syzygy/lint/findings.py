@@ -24,6 +24,8 @@ class Finding:
     # The fix with general terms in place of names, if it has any. A text report uses it
     # to give one piece of advice for several findings.
     general_fix: str = ""
+    # Whether values are changed without an error. A declared stage doesn't accept that.
+    rounds_values: bool = False
 
     # source.locate() sets the remaining fields.
     operation: str = ""  # The result of Operation.describe().

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 
 from django.core.management import CommandError
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -18,6 +19,7 @@ from syzygy.lint.accepting import find_acceptances
 from syzygy.lint.checks import THIRD_PARTY
 from syzygy.lint.edited import find_edited_migrations
 from syzygy.lint.findings import Finding, MigrationSummary, Report, group_by_migration
+from syzygy.lint.foreign_keys import NEW_FOREIGN_KEY
 from syzygy.lint.gaps import report_gaps
 from syzygy.lint.git import find_new
 from syzygy.lint.linter import lint
@@ -55,7 +57,12 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
                 planner.select(planner.loader.graph.leaf_nodes())
             review.planned_steps = locks.read_steps(planner)
         review.report.findings.extend(_review_third_party(planner))
-    return review.run(checked, each_alone=False)
+    report = review.run(checked, each_alone=False)
+    if has_old_release:
+        return report
+    # The tables of third-party apps are new as well.
+    findings = [each for each in report.findings if each.code != NEW_FOREIGN_KEY]
+    return replace(report, findings=findings)
 
 
 def _review_third_party(planner: PreDeployPlanner) -> Iterator[Finding]:

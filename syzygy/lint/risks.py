@@ -14,6 +14,11 @@ from syzygy import conf
 from syzygy.backends import get_backend
 from syzygy.constants import Stage
 from syzygy.lint.copies import COPY_THEN_DROP, describe_missed_rows, find_lost_copies
+from syzygy.lint.foreign_keys import (
+    NEW_FOREIGN_KEY,
+    describe_failing_deletions,
+    find_tables_of_file,
+)
 from syzygy.lint.gaps import find_gaps
 from syzygy.lint.linter import is_overruled, run_checks
 from syzygy.lint.source import is_ignored
@@ -36,10 +41,33 @@ class Risk(NamedTuple):
 
 def describe_risks(schedule: Schedule, connection: BaseDatabaseWrapper) -> list[str]:
     """Return a warning for each risk of a schedule, with each piece of advice once."""
-    return describe_places(
+    warnings = describe_places(
         Place(f"{risk.migration}: {risk.reason}", advice=risk.advice)
         for risk in find_risks(schedule, connection)
     )
+    return [*warnings, *_describe_new_keys(schedule)]
+
+
+def _describe_new_keys(schedule: Schedule) -> Iterator[str]:
+    """Yield one line with all tables in which the old release may fail to delete."""
+    tables: set[str] = set()
+    for judged in schedule.judged:
+        for position in range(len(judged.operations)):
+            referenced = find_tables_of_file(judged, position)
+            if not referenced:
+                continue
+            is_running = schedule.is_running(judged, position)
+            if schedule.is_backward:
+                is_reported = not is_running
+            else:
+                is_accepted = is_ignored(NEW_FOREIGN_KEY, judged.migration, position)
+                is_reported = is_running and not is_accepted
+            if is_reported:
+                tables |= referenced
+    if tables and schedule.is_backward:
+        yield f"{describe_failing_deletions(tables)}, until the undo is finished."
+    elif tables:
+        yield f"{describe_failing_deletions(tables)}. [{NEW_FOREIGN_KEY}]"
 
 
 def find_risks(schedule: Schedule, connection: BaseDatabaseWrapper) -> Iterator[Risk]:
@@ -52,15 +80,21 @@ def find_risks(schedule: Schedule, connection: BaseDatabaseWrapper) -> Iterator[
         yield from _find_renames(schedule, judged)
         if schedule.is_backward:
             yield from _find_risks_of_reversal(schedule, judged)
+    verdicts = schedule.verdicts
     if schedule.is_backward:
-        return
-    for replacement in find_gaps(schedule):
-        reason = f"{replacement.describe_gap()} [{CONSTRAINT_GAP}]"
-        yield Risk(replacement.addition.migration, reason)
+        # A rollback passes through the schema of its rollout, so the same checks apply.
+        verdicts = {key: verdict.reverse() for key, verdict in verdicts.items()}
+    else:
+        for replacement in find_gaps(schedule):
+            reason = f"{replacement.describe_gap()} [{CONSTRAINT_GAP}]"
+            yield Risk(replacement.addition.migration, reason)
     backend = get_backend(connection)
-    for subject in get_subjects(schedule.judged, schedule.verdicts, backend):
+    for subject in get_subjects(schedule.judged, verdicts, backend):
         operation = subject.operation.describe()
-        for warning in [*_describe_missed_rows(subject), *_describe_breaks(subject)]:
+        warnings = list(_describe_breaks(subject, is_backward=schedule.is_backward))
+        if not schedule.is_backward:
+            warnings = [*_describe_missed_rows(subject), *warnings]
+        for warning in warnings:
             reason, _, advice = warning.partition("\n")
             yield Risk(subject.migration, f"{operation}. {reason}", advice)
 
@@ -124,18 +158,22 @@ def _describe_missed_rows(subject: Subject) -> Iterator[str]:
             yield warning
 
 
-def _describe_breaks(subject: Subject) -> Iterator[str]:
+def _describe_breaks(subject: Subject, *, is_backward: bool) -> Iterator[str]:
     """Yield what breaks in the stage that a migration or the settings declare."""
     if not subject.judged.verdict.is_declared or subject.verdict.renamed_tables:
         return
     if subject.stage is Stage.POST_DEPLOY:
-        failure = 'The new release may fail until "migrate" has run.'
+        end = "it is replaced" if is_backward else '"migrate" has run'
+        failure = f"The new release may fail until {end}."
     else:
-        failure = "The old release may fail until it is replaced."
+        end = "the undo is finished" if is_backward else "it is replaced"
+        failure = f"The old release may fail until {end}."
     for finding in run_checks(subject):
         if is_ignored(finding.code, subject.migration, subject.position):
             continue
         if is_overruled(finding, subject.judged):
             yield f"{finding.reason} {failure} [{finding.code}]"
+        elif is_backward and not finding.rounds_values:
+            continue  # The other errors are about applying the migration.
         elif finding.is_error and finding.code != COPY_THEN_DROP:
             yield finding.reason

@@ -14,7 +14,7 @@ from syzygy.stages.drops import Drop
 from syzygy.stages.fields import get_table
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.rules.verdicts import NO_EFFECT, Verdict
-from syzygy.stages.table_changes import TableChange
+from syzygy.stages.table_changes import AlteredColumn, TableChange
 from syzygy.utils.sql.actions import DDLAction
 from syzygy.utils.states import ModelKey
 
@@ -63,6 +63,17 @@ class Subject:
     def table(self) -> str:
         """The altered table, or "" if the old release doesn't use that table."""
         return find_table(self.description, self.judged)
+
+    @property
+    def altered_columns(self) -> list[AlteredColumn]:
+        """The ``table_changes`` that have an old and a new field."""
+        return [each for each in self.table_changes if isinstance(each, AlteredColumn)]
+
+    def is_old_field(self, name: str) -> bool:
+        """Return whether the old release has a field of the operation's model."""
+        if self.model is None or not self.table:
+            return False
+        return (*self.model, name) not in self.judged.new_release.fields
 
     @property
     def ddl_actions(self) -> list[DDLAction]:

@@ -178,6 +178,28 @@ def has_capacity_of(field: Field, other: Field) -> bool:
     return all(limit >= other_limit for limit, other_limit in pairs)
 
 
+def may_round(field: Field, other: Field) -> bool:
+    """Return whether the column of ``field`` may round values of ``other`` silently."""
+    items = getattr(field, "base_field", field)
+    other_items = getattr(other, "base_field", other)
+    if get_kind(items) in {"DateField", "TimeField"}:
+        return get_kind(other_items) == "DateTimeField"
+    if get_kind(items) not in {"integer", "decimal"}:
+        return False
+    return _get_decimal_places(items) < _get_decimal_places(other_items)
+
+
+def _get_decimal_places(field: Field) -> float:
+    """Return the places that a column keeps. A float or a text has any number."""
+    kind, limits = _get_capacity(field)
+    if kind in {"integer", "BooleanField"} or field.is_relation:
+        return 0
+    if kind == "decimal":
+        _, places = limits
+        return places
+    return math.inf
+
+
 def find_common(old: Field, new: Field) -> Field | None:
     """Return a field whose column can store all values of both fields, or ``None``."""
     kind = get_kind(old)

@@ -186,6 +186,15 @@ def read_mentions(
     return reader.mentions
 
 
+def read_names(function: object) -> set[str]:
+    """Return the name of a callable, and the names that it and its helpers use."""
+    reader = _Reader(package="")
+    reader.read(function)
+    if isinstance(function, partial):
+        function = function.func
+    return {getattr(function, "__name__", ""), *reader.mentions.names}
+
+
 def _get_field_names(judged: JudgedMigration) -> set[str]:
     """Return the names of all fields in the app of a migration."""
     names: set[str] = set()

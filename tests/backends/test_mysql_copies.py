@@ -59,7 +59,7 @@ def deploy_while_clients_write(books: Books, insert: str) -> None:
     """Run both stages. Above the limit, the server refuses to copy the table."""
     assert "long-lock" not in check_migrations("--all")
     with client_writing(insert):
-        assert "WARNING" not in migrate(PRE)
+        assert "is locked" not in migrate(PRE)
     assert len(column("id")) > 1
     with client_writing("UPDATE shop_book SET title = 'new' WHERE id = 1"):
         migrate()

@@ -10,13 +10,20 @@ import pytest
 
 from tests.settings import VENDOR
 from tests.support import ROOT
-from tests.support.example_shop import Shop, follow_story, succeed
+from tests.support.example_shop import Shop, find_blocks, follow_story, succeed
 from tests.support.processes import ForkServer
 
 pytestmark = pytest.mark.skipif(VENDOR != "sqlite", reason="The shop uses SQLite.")
 
 PAGE = (ROOT / "docs" / "changes.rst").read_text()
 PRE_DEPLOY = "python manage.py migrate --pre-deploy"
+PRODUCT_WITH_KEYS = """
+class Product(models.Model):
+    name = models.CharField(max_length=100)
+    price = models.IntegerField()
+    buyer = models.ForeignKey(Customer, models.SET_NULL, null=True, db_constraint=False)
+    fans = models.ManyToManyField(Customer, related_name="likes", db_constraint=False)
+"""
 
 
 def read_page(start: str, end: str = PRE_DEPLOY) -> str:
@@ -70,6 +77,31 @@ def test_old_release_deletes_a_row_that_a_new_model_refers_to(
         'python manage.py shell -c "Review.objects.create(customer_id=1)"'
     )
     assert "IntegrityError" in output
+
+
+def test_old_release_deletes_rows_that_new_fields_refer_to(releases: Releases) -> None:
+    old, new = releases.old, releases.new
+    recipe = read_page(".. _new-foreign-key:", ".. A fresh shop.")
+    blocks = list(find_blocks(recipe))
+    queries = [text for language, _, text in blocks if language == "sql"]
+    [(path, cleanup)] = [(path, text) for _, path, text in blocks if "RunSQL" in text]
+    new.write("shop/models.py", PRODUCT_WITH_KEYS)
+    succeed(new, "makemigrations --name review")
+    new.write(path, cleanup.replace("(DELETE_ORPHANS", f"({queries}"))
+    new.write("shop/models.py", PRODUCT_WITH_KEYS.replace(", db_constraint=False", ""))
+    succeed(new, "makemigrations")
+    assert "0 errors, 0 warnings" in succeed(new, "check_migrations")
+    assert "WARNING" not in succeed(new, "migrate --pre-deploy")
+    evaluate(new, "[Product.objects.create(price=1, buyer_id=pk) for pk in (1, 2)]")
+    evaluate(new, "[product.fans.add(1, 2) for product in Product.objects.all()]")
+    evaluate(old, "[each.objects.get(pk=1).delete() for each in (Customer, Product)]")
+
+    succeed(new, "migrate")
+    rows = "*Product.objects.order_by('pk').values_list('pk', 'buyer', 'fans')"
+    assert evaluate(new, rows) == "(2, None, 2) (3, None, 2) (4, 2, 2)"
+    for write in ("update(buyer_id=1)", "first().fans.add(1)"):
+        output, _ = new.run(f'python manage.py shell -c "Product.objects.{write}"')
+        assert "IntegrityError" in output
 
 
 @pytest.mark.skipif(django.VERSION < (6, 1), reason="DB_CASCADE is new in Django 6.1.")

@@ -289,7 +289,7 @@ def test_unrelated_data_migration_is_not_refused(
     write(shop, 2, f"{CREATE_NOTE}, {operation}", stage, FUNCTIONS)
     write(shop, 3, DROP)
     assert "0 errors" in check_migrations()
-    assert "WARNING" not in migrate("--pre-deploy")
+    assert "WARNING: shop" not in migrate("--pre-deploy")
 
 
 @pytest.mark.parametrize("operation", UNREADABLE)
@@ -311,7 +311,7 @@ def test_comment_accepts_only_its_own_unreadable_code(shop: Books) -> None:
     assert "shop.0002_step uses shop.book.pages" in refusal()
 
     write(shop, 2, CREATE_NOTE)
-    assert "WARNING" not in migrate("--pre-deploy")
+    assert "WARNING: shop" not in migrate("--pre-deploy")
 
 
 def test_plain_do_block_is_read(shop: Books) -> None:

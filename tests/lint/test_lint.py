@@ -38,6 +38,12 @@ POSTGRES = """\
 from django.contrib.postgres.constraints import ExclusionConstraint
 from django.contrib.postgres.operations import AddIndexConcurrently
 """
+ARRAY = "from django.contrib.postgres.fields import ArrayField\n"
+# The fields of the product that only the examples of one check need.
+DEPLOYED_FIELDS = {
+    "longer-array-items": '"tags", ArrayField(models.CharField(max_length=10))',
+    "removed-foreign-key": '"brand", models.ForeignKey("shop.Brand", models.CASCADE)',
+}
 ADD_INDEX = (
     'operations = [migrations.AddIndex("product", models.Index("name", name="i"))]'
 )
@@ -82,6 +88,10 @@ def write(project: Project, *bodies: str) -> None:
     previous = "0001_initial"
     for number, body in enumerate(bodies, start=2):
         more = POSTGRES if "AddIndexConcurrently" in body or "Exclusion" in body else ""
+        if "ArrayField" in body:
+            more += ARRAY
+        if "uuid." in body:
+            more += "import uuid\n"
         text = textwrap.indent(textwrap.dedent(body), "    ")
         name = f"{number:04}_change"
         project.write(
@@ -122,6 +132,12 @@ def examples() -> list[Any]:
 def test_bad_examples_are_reported_and_good_ones_are_not(
     shop: Project, code: str, kind: str, blocks: list[str]
 ) -> None:
+    if code in DEPLOYED_FIELDS:
+        initial = shop.path("shop", "0001_initial").read_text()
+        addition = f'migrations.AddField("product", {DEPLOYED_FIELDS[code]})'
+        source = f"{ARRAY}{initial}    operations += [{addition}]\n"
+        shop.write("shop", "0001_initial", source)
+        commit()
     write(shop, *blocks)
     is_error = code in {
         "unsafe",

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from io import StringIO
+from typing import Any
 
 import pytest
 from django.core.management import call_command
-from django.db.models import IntegerField
+from django.db.models import DateField, Field, IntegerField
 
+from syzygy import Stage
 from tests.support.books import Books, applied, column, execute, migrate, query
+from tests.support.fields import money
 from tests.support.sources import check_migrations, refusal, write
 
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
 DROP = 'm.RemoveField("book", "pages")'
 RETYPE = 'm.AlterField("book", "pages", models.CharField(max_length=20, null=True))'
+CENTS = "models.DecimalField(max_digits=8, decimal_places=2)"
 CREATE = 'm.CreateModel("Shelf", [("id", models.BigAutoField(primary_key=True))])'
 ACCEPTED = "# syzygy: ignore[copy-then-drop, undeclared-stage]"
 FUNCTIONS = """
@@ -150,3 +154,77 @@ def test_declared_stage_does_not_end_a_conversion_early(
     write(shop, 2, f'{ADD}, ConvertFields("book", {sides})', stage)
     write(shop, 3, DROP)
     assert "error[copy-then-drop]" in refusal()
+
+
+@pytest.mark.parametrize(
+    ("operation", "stage", "failure"),
+    [
+        (DROP, "PRE", "The old release may fail until the undo is finished."),
+        (ADD, "POST", "The new release may fail until it is replaced."),
+        (DROP, "POST", ""),
+    ],
+)
+def test_rollback_warns_of_a_wrong_stage(
+    shop: Books, operation: str, stage: str, failure: str
+) -> None:
+    write(shop, 2, operation, f"stage = Stage.{stage}_DEPLOY")
+    migrate()
+    output = migrate("--pre-deploy", "--undo")
+    assert failure in output
+    assert ("WARNING" in output) == bool(failure)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "stage"),
+    [
+        (IntegerField(), CENTS, "POST"),
+        (money(8, 2), "models.FloatField()", "POST"),
+        (DateField(), "models.DateTimeField()", "POST"),
+        (money(8, 2), "models.IntegerField()", "PRE"),
+        (money(10, 4), CENTS, "PRE"),
+    ],
+)
+def test_declared_stage_does_not_round_values(
+    books: Books, old: Field, new: str, stage: str
+) -> None:
+    books.deploy(n=old)
+    declaration = f"stage = Stage.{stage}_DEPLOY"
+    head = "from syzygy.operations import AlterField"
+    write(books, 2, f'AlterField("book", "n", {new}, {declaration})', head=head)
+    assert "shop_book.n may round" in refusal()
+    operation = f'm.AlterField("book", "n", {new})'
+    write(books, 2, operation, declaration)
+    _, _, consequences = refusal().partition("ignore[alter-type]")
+    assert "shop_book.n may round" in consequences
+    write(books, 2, operation, f"{declaration}  # syzygy: ignore[alter-type]")
+    migrate("--pre-deploy")
+
+
+def test_only_the_operation_vouches_for_texts_in_a_number_column(shop: Books) -> None:
+    write(shop, 2, RETYPE, "stage = Stage.POST_DEPLOY")
+    assert "may round" in refusal()
+    field = "models.TextField(null=True)"
+    head = "from syzygy.operations import AlterField"
+    write(
+        shop, 2, f'AlterField("book", "pages", {field}, Stage.POST_DEPLOY)', head=head
+    )
+    migrate("--pre-deploy")
+
+
+def test_override_that_rounds_values_is_announced(shop: Books, settings: Any) -> None:
+    settings.MIGRATION_STAGES_OVERRIDE = {"shop.0002_step": Stage.POST_DEPLOY}
+    write(shop, 2, f'm.AlterField("book", "pages", {CENTS})')
+    assert "may round" in migrate("--pre-deploy")
+    migrate()
+    assert "may round" in migrate("--pre-deploy", "--undo")
+
+
+@pytest.mark.parametrize("form", ["{}", "m.SeparateDatabaseAndState([{0}], [{0}])"])
+def test_postponed_decimal_places_are_not_rounded(books: Books, form: str) -> None:
+    books.deploy(n=money(6, 0))
+    operation = form.format(f'm.AlterField("book", "n", {CENTS})')
+    write(books, 2, operation, "stage = Stage.POST_DEPLOY")
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title, n) VALUES ('a', 9.49)")
+    migrate()
+    assert [str(value) for value in column("n")] == ["9.49"]

@@ -11,6 +11,7 @@ from syzygy.stages.column_types import can_compute, can_store, find_common, get_
 from syzygy.stages.fields import (
     get_collation,
     get_column,
+    get_database_on_delete,
     get_join_table,
     get_related_model,
     get_table,
@@ -89,12 +90,6 @@ def _get_db_default(field: Field) -> list[object]:
     return []
 
 
-def _get_database_on_delete(field: Field) -> object:
-    """Return the ON DELETE action of an option such as ``DB_CASCADE``, or ``None``."""
-    on_delete = getattr(field.remote_field, "on_delete", None)
-    return getattr(on_delete, "operation", None)
-
-
 _COLUMN_PROPERTIES = [
     _ColumnProperty(
         get_value=lambda field: field.null,
@@ -130,7 +125,7 @@ _COLUMN_PROPERTIES = [
         ),
     ),
     _ColumnProperty(
-        get_value=_get_database_on_delete,
+        get_value=get_database_on_delete,
         added=pre("add-on-delete", "The new release relies on the ON DELETE action."),
         removed=post(
             "drop-on-delete", "The old release relies on the ON DELETE action."

@@ -1,0 +1,71 @@
+"""The foreign keys whose ``on_delete`` the old release doesn't know, so can't apply."""
+
+from collections.abc import Iterator
+
+from django.db.migrations import AddField, AlterField, CreateModel
+from django.db.migrations.state import ProjectState
+from django.db.models import PROTECT, Field
+
+from syzygy.stages import fields
+from syzygy.stages.decision import JudgedMigration
+from syzygy.utils.states import ModelKey
+
+NEW_FOREIGN_KEY = "new-foreign-key"
+
+
+def describe_failing_deletions(tables: set[str]) -> str:
+    """Return the sentence of the warning, without its period."""
+    names = ", ".join(sorted(tables))
+    return (
+        f"The old release can't delete rows of {names} that a new foreign key refers to"
+    )
+
+
+def _find_referenced_tables(judged: JudgedMigration, position: int) -> set[str]:
+    """Return the old release's tables to which an operation adds such a key."""
+    targets = set()
+    for model, field in _find_new_fields(judged, position):
+        if not fields.has_table(fields.get_options(model, judged.models)):
+            continue
+        if not fields.has_constraint(field) or fields.has_through_model(field):
+            continue
+        is_protected = getattr(field.remote_field, "on_delete", None) is PROTECT
+        if is_protected or fields.get_database_on_delete(field):
+            continue  # A deletion has the same outcome in both releases.
+        state = ProjectState(dict(judged.models))
+        targets.add(fields.get_target(field, model, state).model)
+        if field.many_to_many:
+            targets.add(model)
+    old_targets = targets - judged.new_release.models
+    return {fields.get_table(model, judged.models) for model in old_targets}
+
+
+def find_tables_of_file(judged: JudgedMigration, position: int) -> set[str]:
+    """Return the referenced tables of a whole migration at its first such operation.
+
+    That operation has the one finding, and its ignore comment. Others get no tables.
+    """
+    if not _find_referenced_tables(judged, position):
+        return set()
+    tables: set[str] = set()
+    for other in range(len(judged.operations)):
+        tables |= _find_referenced_tables(judged, other)
+        if tables and other < position:
+            return set()
+    return tables
+
+
+def _find_new_fields(
+    judged: JudgedMigration, position: int
+) -> Iterator[tuple[ModelKey, Field]]:
+    new = judged.new_release
+    for part in judged.operations[position].description.running_parts:
+        operation = part.operation
+        if isinstance(operation, CreateModel):
+            for _, field in operation.fields:
+                yield (part.app_label, operation.name_lower), field
+        elif isinstance(operation, AddField | AlterField):
+            # An AlterField may give a new field its constraint.
+            model = part.app_label, operation.model_name_lower
+            if model in new.models or (*model, operation.name) in new.fields:
+                yield model, operation.field
