@@ -27,6 +27,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from syzygy.backends import errors
 from syzygy.backends.base import Backend
+from syzygy.stages.split_advice import RISK_WITHOUT_LOCK
 from syzygy.utils import internals
 from syzygy.utils.output import say
 from syzygy.utils.sql.locks import locks_shared_table, locks_table
@@ -547,7 +548,7 @@ def _describe_stop(migration: RunningMigration) -> str:
         f"({migration.started_code}). {outcome}\n"
         "You can run the command again, which may run the code again. To avoid this "
         "error, split the migration, so that the code has a migration of its own, and "
-        "changes few rows in each transaction."
+        f"changes few rows in each transaction.\n{RISK_WITHOUT_LOCK}"
     )
 
 

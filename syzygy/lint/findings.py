@@ -16,8 +16,9 @@ class Finding:
     fix: str
     is_error: bool = False
     # The table, if the problem is a lock. Such a finding is dropped if the table is
-    # small.
+    # small, unless Python code runs under the lock.
     locked_table: str = ""
+    runs_python: bool = False
     # The identifier for "--explain" and for ignore comments, such as "long-lock". The
     # linter sets the check's identifier, unless the check has set another one.
     code: str = ""

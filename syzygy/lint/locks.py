@@ -40,14 +40,17 @@ def revise_findings(
     for planned in steps:
         for lock in planned.long_locks:
             long_locks[lock.table, lock.cause] = lock
+    locked_tables = {lock.table for lock in long_locks.values()}
     # The tables about which the plan knows better than the estimate.
-    planned_tables = {lock.table for lock in long_locks.values()}
+    planned_tables = set(locked_tables)
     has_caveats = any(planned.caveats for planned in steps)
     if not has_caveats:
         planned_tables.update(_find_affected_tables(steps))
 
     for finding in findings:
-        if finding.locked_table not in planned_tables:
+        # The plan omits the locks of small tables, which slow code makes long too.
+        known_tables = locked_tables if finding.runs_python else planned_tables
+        if finding.locked_table not in known_tables:
             yield finding
     for lock in long_locks.values():
         yield from _report(lock, judged, findings)

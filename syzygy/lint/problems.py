@@ -46,9 +46,11 @@ def report_problems(
     With ``may_ignore``, leave out those that a comment ignores.
     """
     reported = {(finding.migration, finding.fix) for finding in findings}
+    reasons = {(finding.migration, finding.reason) for finding in findings}
     for problem in problems:
         error = problem.error
-        if (str(problem.migration), error.fix) in reported:
+        name = str(problem.migration)
+        if (name, error.fix) in reported or (name, error.reason) in reasons:
             continue
         code = AMBIGUOUS if isinstance(error, AmbiguousStage) else "ambiguous-plan"
         finding = Finding(error.reason, error.fix, is_error=True, code=code)

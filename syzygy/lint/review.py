@@ -155,7 +155,7 @@ class _Review:
         findings = [
             finding
             for finding in lint(rollout, schedule.verdicts, self.connection)
-            if not self._is_small(finding.locked_table)
+            if finding.runs_python or not self._is_small(finding.locked_table)
         ]
         findings += report_gaps(schedule, rollout)
         for judged in rollout:
@@ -202,7 +202,7 @@ class _Review:
         if judged.needs_splitting:
             # The remedy for a lock may be another split. The new files will show that.
             findings = [finding for finding in findings if not finding.locked_table]
-        self.report.findings.extend(findings)
+        self.report.findings.extend(_without_repeated_fixes(findings))
         summary = MigrationSummary(
             migration=str(judged.migration),
             stage=_describe_stage(verdict),
@@ -218,6 +218,17 @@ class _Review:
         if table not in self.existing_tables:
             return False
         return not get_backend(self.connection).is_large(table)
+
+
+def _without_repeated_fixes(findings: Sequence[Finding]) -> Iterator[Finding]:
+    """Yield the findings of a migration. Of several checks, one shows a common fix."""
+    for finding in findings:
+        others = [other for other in findings if other.fix.endswith(finding.fix)]
+        longest = max(others, key=lambda other: len(other.fix))
+        if finding.fix and longest.code != finding.code:
+            yield replace(finding, fix=f"Follow the advice of [{longest.code}].")
+        else:
+            yield finding
 
 
 def _describe_stage(verdict: Verdict) -> str:

@@ -1,14 +1,17 @@
 """Why the work of a migration can't be done online, and what changes that."""
 
-from itertools import groupby
-
 from django.db.migrations import Migration
-from django.db.migrations.operations.base import Operation
 
 from syzygy import conf
 from syzygy.backends.statements import Obstacle
+from syzygy.stages.backfill_advice import describe_backfills, suggest_backfills
 from syzygy.stages.description import describe, is_schema_only
-from syzygy.stages.split_advice import SuggestedFile, describe_files
+from syzygy.stages.split_advice import (
+    RISK_WITHOUT_LOCK,
+    describe_files,
+    runs_as_written,
+    separate,
+)
 
 # The remedy of a lock that no change to the migration avoids.
 ACCEPT_LOCK = 'Migrate with "--allow-long-locks" while few clients use the table.'
@@ -19,6 +22,9 @@ ALSO_RENAMES = "its migration also renames a table or a column"
 ALSO_CREATES_TARGET = "its migration also creates {table}, which it refers to"
 
 _SAME_STAGE = "Declare in each file the stage in which this migration runs."
+_MOVE_SCHEMA_CHANGE = (
+    f"Move the change to the schema to a migration of its own.\n{RISK_WITHOUT_LOCK}"
+)
 
 
 def find_obstacle(migration: Migration) -> Obstacle | None:
@@ -28,13 +34,15 @@ def find_obstacle(migration: Migration) -> Obstacle | None:
         return Obstacle("MIGRATION_ONLINE_DDL is off", remedy)
     if is_schema_only(migration):
         return None
-    files = _separate_schema_changes(migration)
-    if len(files) > 1:
+    positions = range(len(migration.operations))
+    files = separate(migration, positions)
+    backfills = suggest_backfills(migration)
+    if backfills and migration.atomic:
+        remedy = describe_backfills(backfills)
+    elif len(files) > 1:
         remedy = f"{describe_files(migration, files)}\n{_SAME_STAGE}"
-    elif any(
-        _runs_as_written(operation, migration) for operation in migration.operations
-    ):
-        remedy = "Move the change to the schema to a migration of its own."
+    elif runs_as_written(migration, positions):
+        remedy = _MOVE_SCHEMA_CHANGE
     else:
         remedy = "Remove atomic = False from the migration."
     if migration.atomic:
@@ -50,41 +58,14 @@ def find_obstacle_in_reverse(migration: Migration) -> Obstacle | None:
     descriptions = describe(migration.operations, migration.app_label)
     if not any(description.runs_project_code for description in descriptions):
         return None
-    remedy = "Move the change to the schema to a migration of its own."
-    return Obstacle("reverting its migration also runs Python code", remedy)
-
-
-def _separate_schema_changes(migration: Migration) -> list[SuggestedFile]:
-    """Return the files in which no operation keeps another from running online."""
-    operations = migration.operations
-    files = []
-    for is_as_written, positions in groupby(
-        range(len(operations)),
-        key=lambda position: _runs_as_written(operations[position], migration),
-    ):
-        if not is_as_written:
-            advice = "in a transaction, which is the default"
-            files.append(SuggestedFile(list(positions), advice))
-            continue
-        advice = f"with atomic = {migration.atomic}"
-        files += [SuggestedFile([position], advice) for position in positions]
-    return files
-
-
-def _runs_as_written(operation: Operation, migration: Migration) -> bool:
-    """Return whether an operation runs Python code or SQL, or needs atomic = False."""
-    alone = Migration(migration.name, migration.app_label)
-    alone.operations = [operation]
-    is_concurrent = type(operation).__name__.endswith("Concurrently")
-    return is_concurrent or not is_schema_only(alone)
+    return Obstacle(
+        "reverting its migration also runs Python code", _MOVE_SCHEMA_CHANGE
+    )
 
 
 def suggest_separate_files(migration: Migration) -> str:
     """Return the remedy if one operation keeps another one from running online."""
-    count = len(migration.operations)
-    if count == 1:
+    files = separate(migration, range(len(migration.operations)), each_alone=True)
+    if len(files) == 1:
         return ACCEPT_LOCK
-    files = [
-        SuggestedFile([position], "with one operation") for position in range(count)
-    ]
     return f"{describe_files(migration, files)}\n{_SAME_STAGE}"

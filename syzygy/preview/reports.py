@@ -8,6 +8,8 @@ from django.utils.text import capfirst
 
 from syzygy.backends.statements import TableSize
 from syzygy.preview.plan import LongLock, PlannedStep, TableEffect
+from syzygy.stages.description import describe
+from syzygy.stages.unreadable import explain_sql
 from syzygy.steps.step import Step, StepKind
 from syzygy.utils.output import format_bytes, pluralize
 from syzygy.utils.sql.locks import NO_LOCK, Blocks, Work
@@ -117,9 +119,19 @@ def summarize(
         for planned in postponed_locks
         for lock in planned.long_locks
     ]
+    runs = [planned.step.migration_run for planned in plan]
+    migrations = [run.migration for run in runs if run]
+    if any(map(_may_hide_locks, [*migrations, *postponed])):
+        locks.append("unknown for Python code or SQL that Syzygy can't judge")
     yield from _format_section("Locks large tables for long", locks)
     if any(planned.is_refused for planned in plan):
         yield "  WARNING: migrate refuses this plan without --allow-long-locks."
+
+
+def _may_hide_locks(migration: Migration) -> bool:
+    descriptions = describe(migration.operations, migration.app_label)
+    parts = [part for each in descriptions for part in each.running_parts]
+    return any(part.runs_project_code or explain_sql(part.sql) for part in parts)
 
 
 def _describe_losses(plan: Sequence[PlannedStep]) -> Iterator[str]:

@@ -13,7 +13,7 @@ from functools import cached_property, partial
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import cast
 
-from django.db.migrations import RunPython
+from django.db.migrations import Migration, RunPython
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ModelState
 from django.db.models import Model, Q
@@ -54,6 +54,8 @@ class Mentions:
     words: set[str] = field(default_factory=set)
     # Why the data migration may use more than it mentions, or "" if it is readable.
     obstacle: str = ""
+    # Its Python functions and their helpers.
+    functions: list[FunctionType] = field(default_factory=list)
 
     def has_drop(self, drop: Drop, models: Models) -> bool:
         """Return whether a dropped model is mentioned, or a field and its model."""
@@ -195,6 +197,13 @@ def read_names(function: object) -> set[str]:
     return {getattr(function, "__name__", ""), *reader.mentions.names}
 
 
+def read_words(description: Description, migration: Migration) -> set[str]:
+    """Return the ``words`` that apply a ``RunPython`` or a ``RunSQL``."""
+    reader = _Reader(get_package(type(migration)))
+    reader.read([description.sql, getattr(description.operation, "code", None)])
+    return reader.mentions.words
+
+
 def _get_field_names(judged: JudgedMigration) -> set[str]:
     """Return the names of all fields in the app of a migration."""
     names: set[str] = set()
@@ -292,6 +301,7 @@ class _Reader:
         yield from _get_closure(function)
         if _is_library(function.__module__):
             return
+        self.mentions.functions.append(function)
         yield function.__defaults__
         yield function.__kwdefaults__
         for code in _get_code_objects(function.__code__):

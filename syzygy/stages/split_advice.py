@@ -1,9 +1,22 @@
 """The advice on how to divide a migration into several files by hand."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from django.db.migrations import Migration
+from django.db.migrations import operations as ops
+
+from syzygy.constants import Stage
+from syzygy.stages.description import describe, is_schema_only
+
+CONSTRAINT_REMOVALS = ops.RemoveConstraint, ops.AlterUniqueTogether
+_CONSTRAINT_ADDITIONS = ops.AddConstraint, ops.AlterUniqueTogether
+# It belongs to any advice that takes a data migration out of a schema change's lock.
+RISK_WITHOUT_LOCK = (
+    "Without the table's lock, clients write while the data migration runs. It may "
+    "miss or overwrite their changes, and save() inserts deleted rows again. Use "
+    "Backfill, or update() only the fields that change."
+)
 
 
 class SuggestedFile(NamedTuple):
@@ -11,14 +24,86 @@ class SuggestedFile(NamedTuple):
 
     positions: Sequence[int]
     advice: str
+    # An operation that the project has yet to write.
+    new_operation: str = ""
 
 
-def describe_files(migration: Migration, files: Iterable[SuggestedFile]) -> str:
-    """Return the advice to split a migration, with the operations of each file."""
+def describe_files(
+    migration: Migration, files: Sequence[SuggestedFile], advice_on_data: str = ""
+) -> str:
+    """Return the advice to split a migration, with the operations of each file.
+
+    ``advice_on_data`` replaces the warning about its data migrations.
+    """
     lines = ["Split the migration into these files, each depending on the one before:"]
     for number, file in enumerate(files, start=1):
         lines.append(f"  File {number}, {file.advice}:")
         for position in file.positions:
             description = migration.operations[position].describe()
             lines.append(f"    operation {position + 1}: {description}")
+        if file.new_operation:
+            lines.append(f"    new: {file.new_operation}")
+    if advice_on_data:
+        lines.append(advice_on_data)
+    elif migration.atomic and not is_schema_only(migration):
+        lines.append(RISK_WITHOUT_LOCK)
     return "\n".join(lines)
+
+
+def separate(
+    migration: Migration,
+    positions: Sequence[int],
+    stage: Stage | None = None,
+    *,
+    each_alone: bool = False,
+) -> list[SuggestedFile]:
+    """Return files for some operations, so that none keeps another from online DDL.
+
+    Even with ``each_alone``, a removed constraint stays with its replacement.
+    """
+    groups = [[position] for position in positions[:1]]
+    for index, position in enumerate(positions[1:], start=1):
+        group = groups[-1]
+        needs_file = each_alone or _needs_new_file(migration, group, position)
+        if needs_file and not _may_replace(migration, group, positions[index:]):
+            groups.append([position])
+        else:
+            group.append(position)
+    files = []
+    for group in groups:
+        attributes = [f"stage = Stage.{stage.name}"] if stage else []
+        if not migration.atomic and runs_as_written(migration, group):
+            attributes.append("atomic = False")
+        advice = " and ".join(attributes) or "atomic = True"
+        files.append(SuggestedFile(group, f"with {advice}"))
+    return files
+
+
+def _needs_new_file(migration: Migration, file: list[int], position: int) -> bool:
+    if runs_as_written(migration, [*file, position]):
+        return True
+    # A foreign key can't be built online before its target exists.
+    *earlier, operation = [migration.operations[each] for each in [*file, position]]
+    if isinstance(operation, ops.AddField) and operation.field.is_relation:
+        return any(isinstance(each, ops.CreateModel) for each in earlier)
+    return False
+
+
+def _may_replace(migration: Migration, file: list[int], later: Sequence[int]) -> bool:
+    """Return whether later operations may replace a constraint that a file removes."""
+    removing, adding = set(), set()
+    for position, each in enumerate(describe(migration.operations, "")):
+        if position in file and isinstance(each.operation, CONSTRAINT_REMOVALS):
+            removing.add(each.model)
+        elif position in later and isinstance(each.operation, _CONSTRAINT_ADDITIONS):
+            adding.add(each.model)
+    return bool(removing & adding)
+
+
+def runs_as_written(migration: Migration, positions: Sequence[int]) -> bool:
+    """Return whether some operations run Python code or SQL, or need atomic = False."""
+    alone = Migration(migration.name, migration.app_label)
+    alone.operations = [migration.operations[position] for position in positions]
+    names = [type(operation).__name__ for operation in alone.operations]
+    is_concurrent = any(name.endswith("Concurrently") for name in names)
+    return is_concurrent or not is_schema_only(alone)

@@ -150,7 +150,7 @@ def only_with(module: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(not find_spec(module), reason="It isn't installed.")
 
 
-@pytest.mark.parametrize(
+each_project = pytest.mark.parametrize(
     ("module", "settings_source"),
     [
         pytest.param(
@@ -163,6 +163,18 @@ def only_with(module: str) -> pytest.MarkDecorator:
         pytest.param("pretix", PRETIX_SETTINGS, id="pretix", marks=only_with("pretix")),
     ],
 )
+
+
+@each_project
+def test_each_advised_split_passes_the_checks(
+    module: str, settings_source: str, tmp_path: Path
+) -> None:
+    _, with_syzygy = install_twice(tmp_path, settings_source)
+    # "pytest -s" shows the figures.
+    with_syzygy.run("tests.support.splits", module)
+
+
+@each_project
 def test_whole_history_gives_the_same_database_as_plain_django(
     module: str, settings_source: str, tmp_path: Path
 ) -> None:

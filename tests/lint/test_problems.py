@@ -56,24 +56,20 @@ def test_system_check_reports_all_problems_of_a_migration(shop: Books) -> None:
 
 
 @pytest.mark.parametrize(
-    ("operations", "rollouts"),
+    "operations",
     [
-        ([DROP, ADD], 1),
-        ([ADD, UPDATE, DROP], 1),
-        ([UPDATE, REQUIRE, 'm.AddIndex("book", models.Index("id", name="i"))'], 1),
-        ([ADD, REQUIRE, UPDATE, DROP], 2),
+        [DROP, ADD],
+        [ADD, UPDATE, DROP],
+        [UPDATE, REQUIRE, 'm.AddIndex("book", models.Index("id", name="i"))'],
     ],
 )
 def test_migration_deploys_once_it_is_split_as_advised(
-    shop: Books, operations: list[str], rollouts: int
+    shop: Books, operations: list[str]
 ) -> None:
     write(shop, 2, ", ".join(operations))
-    deployed = 0
-    for _ in split_as_advised(shop, refusal(), operations):
-        migrate("--pre-deploy")
-        migrate()
-        deployed += 1
-    assert deployed == rollouts
+    split_as_advised(shop, refusal(), operations)
+    migrate("--pre-deploy")
+    migrate()
     shop.assert_same_as_django()
 
 
@@ -83,7 +79,10 @@ def test_new_field_takes_the_name_of_a_dropped_one_as_advised(shop: Books) -> No
     write(shop, 2, ", ".join(operations))
     message = refusal()
     assert "keep its name in the database with db_column" in message
-    next(split_as_advised(shop, message, operations))
+    assert re.search(r"operation 3 .* may depend on operation 2", message)
+    assert "File 1" not in message
+    write(shop, 2, f"{ADD}, {DROP}")
+    split_as_advised(shop, refusal(), operations)
     migrate("--pre-deploy")
     migrate()
 

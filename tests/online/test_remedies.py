@@ -202,8 +202,8 @@ def test_migration_deploys_once_it_is_split_as_advised(
     assert "File 2" in check_migrations("--all")
     message = refusal()
     assert "Nothing was applied." in message
-    for _ in split_as_advised(shop, message, operations):
-        deploy()
+    split_as_advised(shop, message, operations)
+    deploy()
 
 
 def test_causes_outside_of_the_migration_can_be_removed(

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator
 from contextlib import suppress
 from io import StringIO
 
@@ -11,6 +9,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from tests.support.books import Books, applied, migrate
+from tests.support.splits import read_files
 
 SOURCE = """\
 from django.db import migrations as m, models
@@ -54,19 +53,14 @@ def refusal() -> str:
 
 
 def split_as_advised(
-    books: Books, message: str, operations: list[str]
-) -> Iterator[None]:
+    books: Books, message: str, operations: list[str], head: str = "", new: str = ""
+) -> None:
     """Replace the second migration with the files that a message lists.
 
-    Yield whenever the files of one rollout are written.
+    ``new`` is the operation that the message says to write.
     """
-    files = re.findall(r"File (\d+), (.*):\n((?: +operation .*\n?)+)", message)
+    files = read_files(message)
     assert files, message
-    for number, remark, lines in files:
-        if "in a later rollout" in remark:
-            yield
-        positions = re.findall(r"operation (\d+):", lines)
-        selected = [operations[int(position) - 1] for position in positions]
-        attributes = re.findall(r"\w+ = [\w.]+", remark)
-        write(books, int(number) + 1, ", ".join(selected), "; ".join(attributes))
-    yield
+    for number, (attributes, positions) in enumerate(files, start=2):
+        selected = ", ".join(operations[position] for position in positions)
+        write(books, number, selected or new, "; ".join(attributes), head)

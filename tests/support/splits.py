@@ -1,0 +1,115 @@
+"""Carry out the advised split of each mixed migration of a project, and judge it.
+
+``python -m tests.support.splits NAME`` prints the figures, and fails if the files of a
+split are refused. Only the files are judged, as if all tables were large.
+"""
+
+import re
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from unittest import mock
+
+import django
+from django.db import connection
+from django.db.migrations import Migration, RunSQL
+from django.db.migrations.graph import MigrationGraph
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.state import ProjectState
+
+from syzygy import Stage
+from syzygy.lint.linter import lint
+from syzygy.operations import Backfill
+from syzygy.stages.decision import judge_migrations
+from syzygy.stages.fields import get_table
+from syzygy.stages.graph import get_ancestry, get_migration
+from syzygy.stages.schedule import make_schedule
+from syzygy.utils.states import State
+
+
+def read_files(message: str) -> list[tuple[list[str], list[int]]]:
+    """Return the attributes of each advised file, and its operations' positions."""
+    files = []
+    pattern = r"File \d+, (.*):\n((?: +(?:operation|new:) .*\n?)+)"
+    for remark, lines in re.findall(pattern, message):
+        positions = [int(each) - 1 for each in re.findall(r"operation (\d+):", lines)]
+        files.append((re.findall(r"\w+ = [\w.]+", remark), positions))
+    return files
+
+
+def write_files(
+    whole: Migration, advice: str, state: ProjectState
+) -> Iterator[Migration]:
+    """Yield the advised files, with stand-ins for what the project has to write."""
+    new_operations = iter(re.findall(r"new: (.*)", advice))
+    for number, (attributes, positions) in enumerate(read_files(advice)):
+        operations = [whole.operations[position] for position in positions]
+        new = "" if positions else next(new_operations)
+        for app_label, model, field in re.findall(r"(\w+)\.(\w+)\.?(\w*),", new):
+            table = get_table((app_label, model), state.models)
+            operations.append(RunSQL(f"UPDATE {table} SET copy = {field or 1}"))
+        for position in re.findall(r"Backfill .* operation (\d+)", new):
+            altered = vars(whole.operations[int(position) - 1])
+            operations.append(Backfill(altered["model_name"], altered["name"], 1))
+        is_pre_deploy = "stage = Stage.PRE_DEPLOY" in attributes
+        body = {
+            "__module__": whole.__module__,
+            "atomic": "atomic = False" not in attributes,
+            "stage": Stage.PRE_DEPLOY if is_pre_deploy else Stage.POST_DEPLOY,
+            "operations": operations,
+        }
+        yield type("Migration", (Migration,), body)(f"file_{number}", whole.app_label)
+
+
+def find_refusals(files: list[Migration], state: ProjectState) -> list[str]:
+    """Return the errors and the long locks of one rollout. Modifies ``state``."""
+    graph = MigrationGraph()
+    for number, file in enumerate(files):
+        key = file.app_label, file.name
+        graph.add_node(key, file)
+        if number:
+            graph.add_dependency(file, key, (file.app_label, files[number - 1].name))
+    rollout = list(judge_migrations(files, state))
+    schedule = make_schedule(graph, rollout)
+    findings = lint(rollout, schedule.verdicts, connection)
+    refusals = [each.message for each in findings if each.is_error or each.locked_table]
+    return refusals + [str(problem.error) for problem in schedule.problems]
+
+
+def try_splits() -> Iterator[tuple[Migration, str]]:
+    """Yield each mixed migration with the outcome of its advice."""
+    graph = MigrationLoader(None).graph
+    state = State()
+    for key in get_ancestry(graph, graph.leaf_nodes()):
+        migration = get_migration(graph, key)
+        before = state.clone()
+        [judged] = judge_migrations([migration], state)
+        if not judged.needs_splitting or migration.app_label == "contenttypes":
+            continue
+        findings = lint([judged], {}, connection)
+        [advice] = [each.fix for each in findings if each.code == "ambiguous-stage"]
+        files = list(write_files(migration, advice, before))
+        if not files:
+            yield migration, f"no split: {advice}"
+        elif refusals := find_refusals(files, before):
+            yield migration, f"refused: {refusals}"
+        elif "new: " in advice:
+            yield migration, "accepted with the advised new file"
+        else:
+            yield migration, "accepted"
+
+
+def main() -> None:
+    django.setup()
+    counts: Counter[str] = Counter()
+    with mock.patch("syzygy.conf.is_third_party", lambda app_label: False):
+        for migration, outcome in try_splits():
+            sys.stdout.write(f"{migration}: {outcome}\n")
+            counts[outcome.partition(":")[0]] += 1
+    sys.stdout.write(f"{sys.argv[1]}: {dict(counts)}\n")
+    assert counts["accepted"]
+    assert not counts["refused"]
+
+
+if __name__ == "__main__":
+    main()
