@@ -1,9 +1,12 @@
-"""The recipes in ``docs/changes.rst`` keep both releases working."""
+"""The recipes in ``changes.rst`` and ``data-migrations.rst`` suit both releases."""
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from dataclasses import dataclass
 from pathlib import Path
+from textwrap import indent
 
 import django
 import pytest
@@ -15,7 +18,10 @@ from tests.support.processes import ForkServer
 
 pytestmark = pytest.mark.skipif(VENDOR != "sqlite", reason="The shop uses SQLite.")
 
-PAGE = (ROOT / "docs" / "changes.rst").read_text()
+PAGE = "".join(
+    (ROOT / "docs" / name).read_text()
+    for name in ("changes.rst", "data-migrations.rst")
+)
 PRE_DEPLOY = "python manage.py migrate --pre-deploy"
 PRODUCT_WITH_KEYS = """
 class Product(models.Model):
@@ -139,11 +145,79 @@ def test_stale_values_are_computed_again(releases: Releases) -> None:
     evaluate(old, "Order.objects.filter(pk=1).update(quantity=3)")
     evaluate(old, "Order.objects.create(customer_id=1, product_id=2)")
     evaluate(new, "Order.objects.create(customer_id=1, product_id=1, total=20)")
+    evaluate(old, "Order.objects.filter(pk=2).delete()")
     totals = "*Order.objects.order_by('pk').values_list('total', flat=True)"
-    assert evaluate(new, totals) == "40 0 None 20"
+    assert evaluate(new, totals) == "40 None 20"
 
     succeed(new, "migrate")
-    assert evaluate(new, totals) == "60 0 60 20"
+    assert evaluate(new, totals) == "60 60 20"
+
+
+MIGRATION = """\
+from django.db import migrations
+from django.db.models import F
+from syzygy import Stage
+from syzygy.operations import Backfill, ConvertFields
+class Migration(migrations.Migration):
+    dependencies = [("shop", "0002_cents")]
+"""
+PRODUCT = """\
+class Product(models.Model):
+    name = models.CharField(max_length=100)
+    cents = models.IntegerField(null=True)
+    {}
+"""
+PRICE = "price = models.IntegerField()"
+
+
+def write_right_form(new: Shop, heading: str) -> None:
+    """Add the field "cents", and then the data migration of a section."""
+    new.write("shop/models.py", PRODUCT.format(PRICE))
+    succeed(new, "makemigrations --name cents")
+    _, _, body = next(find_blocks(PAGE[PAGE.index(f"{heading}\n---") :]))
+    new.write("shop/migrations/0003_data.py", MIGRATION + indent(body, "    "))
+
+
+@pytest.mark.parametrize(
+    ("heading", "price", "field", "expected"),
+    [
+        ("Seed rows", PRICE, "price", "7 10 -1"),
+        ("Fill a new field", PRICE, "cents", "700 -100"),
+        ("Copy a field", "", "cents", "700 -100"),
+        (
+            "Clean up for a constraint",
+            "price = models.PositiveIntegerField()",
+            "price",
+            "7 0",
+        ),
+    ],
+)
+def test_data_migration_keeps_the_writes_of_the_old_release(
+    releases: Releases, heading: str, price: str, field: str, expected: str
+) -> None:
+    old, new = releases.old, releases.new
+    write_right_form(new, heading)
+    new.write("shop/models.py", PRODUCT.format(price))
+    succeed(new, "makemigrations")
+    assert "0 errors, 0 warnings" in succeed(new, "check_migrations")
+    succeed(new, "migrate --pre-deploy")
+    evaluate(
+        old,
+        "Product.objects.create(name='Desk', price=-1), "
+        "Product.objects.filter(pk=1).update(price=7), "
+        "Product.objects.get(pk=2).delete()",
+    )
+    succeed(new, "migrate")
+    values = f"*Product.objects.order_by('pk').values_list('{field}', flat=True)"
+    assert evaluate(new, values) == expected
+
+
+def test_example_of_a_test_passes(releases: Releases) -> None:
+    new = releases.new
+    write_right_form(new, "Fill a new field")
+    follow_story(new, PAGE[PAGE.index("Test a data migration\n") :])
+    command = [sys.executable, "-m", "pytest", "--ds=config.settings"]
+    subprocess.run(command, cwd=new.folder, check=True)
 
 
 def test_renamed_model_shares_its_join_table(releases: Releases) -> None:
