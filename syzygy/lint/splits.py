@@ -95,6 +95,22 @@ def advise_on_split(subjects: Sequence[Subject]) -> str:
         *separate(migration, second_part, Stage.POST_DEPLOY),
     ]
     advice = describe_files(migration, files, describe_backfills(backfills))
+    for replacement in judged.replacements:
+        removal, addition = replacement.removal, replacement.addition
+        if removal.migration is not migration or not replacement.is_in_one_file:
+            continue
+        [file] = [each for each in files if removal.position in each.positions]
+        if addition.position not in file.positions and not replacement.adds_first:
+            return (
+                f"A split would separate operation {removal.position + 1} from "
+                f"operation {addition.position + 1}, which replaces its constraint. "
+                "Replace the constraint in a migration of its own."
+            )
+        if removal.position in second_part and not replacement.is_equal:
+            advice += (
+                f"\nThe old constraint, {replacement.old}, holds until after the rollout, "
+                "so data migrations and the new release may get an IntegrityError."
+            )
     pre_deploy_codes = {
         verdict.code for _, verdict in operations if verdict.needs is Stage.PRE_DEPLOY
     }

@@ -117,6 +117,7 @@ def test_cleanup_goes_with_its_constraint_in_its_own_file(shop: Books) -> None:
     write(shop, 2, ", ".join(operations), head=head)
     message = refusal()
     assert re.search(r"POST_DEPLOY:\n +operation 3: .*\n +File", message)
+    assert "holds until after the rollout" in message
     split_as_advised(shop, message, operations, head)
     deploy_beside_client()
     assert column("title") == ["a", "bb"]

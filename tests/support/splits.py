@@ -18,6 +18,7 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 
 from syzygy import Stage
+from syzygy.lint.gaps import report_gaps
 from syzygy.lint.linter import lint
 from syzygy.operations import Backfill
 from syzygy.stages.decision import judge_migrations
@@ -71,7 +72,10 @@ def find_refusals(files: list[Migration], state: ProjectState) -> list[str]:
             graph.add_dependency(file, key, (file.app_label, files[number - 1].name))
     rollout = list(judge_migrations(files, state))
     schedule = make_schedule(graph, rollout)
-    findings = lint(rollout, schedule.verdicts, connection)
+    findings = [
+        *lint(rollout, schedule.verdicts, connection),
+        *report_gaps(schedule, rollout),
+    ]
     refusals = [each.message for each in findings if each.is_error or each.locked_table]
     return refusals + [str(problem.error) for problem in schedule.problems]
 
