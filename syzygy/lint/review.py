@@ -223,7 +223,7 @@ class _Review:
 def _without_repeated_fixes(findings: Sequence[Finding]) -> Iterator[Finding]:
     """Yield the findings of a migration. Of several checks, one shows a common fix."""
     for finding in findings:
-        others = [other for other in findings if other.fix.endswith(finding.fix)]
+        others = [other for other in findings if finding.fix in other.fix]
         longest = max(others, key=lambda other: len(other.fix))
         if finding.fix and longest.code != finding.code:
             yield replace(finding, fix=f"Follow the advice of [{longest.code}].")

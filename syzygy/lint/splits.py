@@ -108,7 +108,7 @@ def advise_on_split(subjects: Sequence[Subject]) -> str:
             )
         if removal.position in second_part and not replacement.is_equal:
             advice += (
-                f"\nThe old constraint, {replacement.old}, holds until after the rollout, "
+                f"\nThe old {replacement.old} holds until after the rollout, "
                 "so data migrations and the new release may get an IntegrityError."
             )
     pre_deploy_codes = {

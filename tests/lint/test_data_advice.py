@@ -1,6 +1,7 @@
 """The advice on data migrations keeps the rows right while a client writes."""
 
 import re
+from typing import Any
 
 import pytest
 from django.core.management import call_command
@@ -100,6 +101,16 @@ def test_code_under_the_lock_of_a_small_table_is_reported(shop: Books) -> None:
     assert "lock shop_book for a long time if the code is slow" in report
     assert "miss or overwrite their changes" in report
     assert "POST_DEPLOY" not in report
+
+
+@only_postgresql
+def test_refused_lock_gets_the_same_backfill(shop: Books, settings: Any) -> None:
+    shop.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 0
+    write(shop, 2, f"{ADD}, {RUN}", head=define(LOOP))
+    for message in (check_migrations(), refusal()):
+        assert message.count('Backfill("book", "size", from_row=...)') == 1
+        assert "File 1" not in message
 
 
 def test_plan_does_not_rule_out_the_locks_of_code(shop: Books) -> None:
