@@ -69,10 +69,24 @@ def test_advice_appears_once_and_machines_get_it_for_each_place(
 
 def test_each_place_keeps_its_own_advice(shop: Books) -> None:
     write_each(shop, 'm.RenameField("book", "X", "X2")')
-    pattern = (
-        r"Rename field (\w) on book to \w2\n    Keep the column: add db_column=\"\1\""
-    )
-    assert re.findall(pattern, refusal()) == NAMES
+    pattern = r'Rename field (\w) on book to \w2\n(?: .*\n)* .* add db_column="\1"'
+    message = refusal()
+    assert re.findall(pattern, message) == NAMES
+    assert message.count("Otherwise as above.") == 3
+
+
+def test_advice_that_two_groups_share_appears_once(shop: Books) -> None:
+    """Each group has a migration of its own to revert."""
+    renames = [f'm.RenameField("book", "{name}", "{name}2")' for name in NAMES]
+    write(shop, 2, ", ".join(renames[:2]))
+    write(shop, 3, ", ".join(renames[2:]))
+    message = refusal()
+    assert message.count("Keep a copy of any operations") == 1
+    assert re.search(r"A fix in models.py .* \(see above\)", message)
+    assert re.findall(r'revert it with "migrate shop (\d+)', message) == [
+        "0001",
+        "0002",
+    ]
 
 
 def test_migrations_with_the_same_dependency_share_the_advice(shop: Books) -> None:

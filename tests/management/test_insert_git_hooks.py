@@ -30,10 +30,12 @@ def repository(project: Project, monkeypatch: pytest.MonkeyPatch) -> Project:
     return project
 
 
-def commit(project: Project, message: str) -> subprocess.CompletedProcess[str]:
+def commit(
+    project: Project, message: str, *paths: str
+) -> subprocess.CompletedProcess[str]:
     subprocess.run(["git", "add", "."], check=True)
     return subprocess.run(
-        ["git", *IDENTITY, "commit", "--message", message],
+        ["git", *IDENTITY, "commit", "--message", message, *paths],
         check=False,
         env=project.environment(),
         capture_output=True,
@@ -57,6 +59,16 @@ def test_hook_refuses_an_unsafe_migration_unless_the_message_allows_it(
         "shop", "0003_add", [migrations.AddField("Article", "n", models.IntegerField())]
     )
     assert commit(repository, "Add").returncode == 0
+
+
+def test_hook_does_not_check_a_commit_without_python_files(repository: Project) -> None:
+    Path("notes.txt").touch()
+    commit(repository, "The first commit")
+    call_command("insert_git_hooks")
+    repository.add("shop", "0002_rename", [UNSAFE])
+    Path("notes.txt").write_text("Rename the product.")
+    assert commit(repository, "Only the notes", "notes.txt").returncode == 0
+    assert commit(repository, "Rename").returncode == 1
 
 
 def test_hook_does_not_check_a_merge_again(repository: Project) -> None:
@@ -89,7 +101,7 @@ def test_hook_works_in_a_subdirectory_and_in_another_worktree(
     subprocess.run(["git", "worktree", "add", "--quiet", "tree"], check=True)
     repository.add("shop", "0002_rename", [UNSAFE])
     os.chdir("tree")
-    Path("new.txt").touch()
+    Path("new.py").touch()
     assert commit(repository, "Another work tree").returncode == 0
     os.chdir(repository.path("shop", "").parent)
     assert commit(repository, "Rename").returncode == 1

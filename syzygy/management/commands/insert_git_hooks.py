@@ -19,10 +19,12 @@ END = "# <<< syzygy\n"
 SKIP_MARKER = "[allow-unsafe-migrations]"
 # Git runs the hook in the root of the work tree, and passes the file with the commit
 # message. The first commit is skipped because nothing is deployed yet, and a merge
-# because its migrations were checked when they were committed.
+# because its migrations were checked when they were committed. A commit without a
+# Python file changes neither a model nor a migration.
 SCRIPT = """\
 if git rev-parse --quiet --verify HEAD >/dev/null &&
     ! git rev-parse --quiet --verify MERGE_HEAD >/dev/null &&
+    ! git diff --cached --quiet -- '*.py' &&
     ! grep --quiet --fixed-strings '{marker}' "$1"
 then
     {command} || {{
