@@ -20,7 +20,6 @@ import re
 import sys
 import textwrap
 from collections.abc import Iterator
-from functools import partial
 from importlib import import_module
 from itertools import groupby
 from operator import attrgetter
@@ -219,18 +218,6 @@ def read_text(node: ast.expr, variables: dict[str, str]) -> str:
     return "…"
 
 
-def describe_operation(operation: type) -> Iterator[str]:
-    """Yield the signature and the docstring of an operation."""
-    parameters = [
-        parameter.replace(annotation=parameter.empty)
-        for parameter in inspect.signature(operation).parameters.values()
-    ]
-    # A default that is a class, such as NOT_PROVIDED, is shown by its name.
-    signature = re.sub(r"<class '.*?(\w+)'>", r"\1", str(inspect.Signature(parameters)))
-    yield f"``syzygy.operations.{operation.__name__}{signature}``"
-    yield inspect.getdoc(operation)
-
-
 def describe_manifests() -> Iterator[str]:
     """Yield the example's manifests for Kubernetes, in the order of a deployment."""
     for name in ("pre-deploy.yaml", "deployment.yaml", "post-deploy.yaml"):
@@ -239,8 +226,6 @@ def describe_manifests() -> Iterator[str]:
 
 
 DESCRIBE_BY_TOPIC = {
-    "Backfill": partial(describe_operation, operations.Backfill),
-    "ConvertFields": partial(describe_operation, operations.ConvertFields),
     "checks": describe_checks,
     "commands": describe_commands,
     "manifests": describe_manifests,

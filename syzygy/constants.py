@@ -2,6 +2,8 @@
 
 import enum
 
+__all__ = ["Stage"]
+
 
 class Stage(enum.Enum):
     """When a migration runs: before the new release is rolled out, or after it."""

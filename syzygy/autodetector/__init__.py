@@ -5,7 +5,12 @@ Begin with ``detector.py``. Before it judges the operations, ``renames.py`` and
 ``rewriting.py`` is about the commands that rewrite an existing file.
 """
 
+from typing import TYPE_CHECKING
+
 from syzygy.autodetector.detector import MigrationAutodetector
-from syzygy.legacy import find as __getattr__  # noqa: F401
+from syzygy.legacy import make_getattr
+
+if not TYPE_CHECKING:
+    __getattr__ = make_getattr(__name__)
 
 __all__ = ["MigrationAutodetector"]

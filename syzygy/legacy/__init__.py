@@ -1,60 +1,57 @@
 """The API of Syzygy 1.x, in one package, so that 3.0 can delete it.
 
-The modules that had these names import :func:`find` as their ``__getattr__``. Begin
-with ``_NAMES``, which says whether ``plan.py``, ``operations.py`` or ``quorum.py`` has
-a name.
+The modules that had these names get their ``__getattr__`` from :func:`make_getattr`.
+Those that aren't deprecated hide it from type checkers, which would accept any name.
 """
 
 import warnings
+from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
-# The names that each module of this package defines.
-_NAMES = {
-    "plan": {
-        "STAGE_SPLIT",
-        "get_migration_stage",
-        "get_operation_stage",
-        "get_pre_deploy_plan",
-        "hash_plan",
-        "must_post_deploy_migration",
-        "partition_operations",
-    },
-    "operations": {
-        "AddField",
-        "PostAddField",
-        "PreRemoveField",
-        "field_db_default_supported",
-        "get_post_add_field_operation",
-        "get_pre_add_field_operation",
-        "get_pre_remove_field_operation",
-    },
-    "quorum": {
-        "QuorumBase",
-        "QuorumDisolved",
-        "join_quorum",
-        "poll_quorum",
-        "sever_quorum",
-    },
+# The import paths of 1.x, and the module of this package that defines each name.
+_SOURCES = {
+    "syzygy.autodetector.STAGE_SPLIT": "plan",
+    "syzygy.compat.field_db_default_supported": "operations",
+    "syzygy.exceptions.QuorumDisolved": "quorum",
+    "syzygy.operations.AddField": "operations",
+    "syzygy.operations.PostAddField": "operations",
+    "syzygy.operations.PreRemoveField": "operations",
+    "syzygy.operations.get_post_add_field_operation": "operations",
+    "syzygy.operations.get_pre_add_field_operation": "operations",
+    "syzygy.operations.get_pre_remove_field_operation": "operations",
+    "syzygy.plan.get_migration_stage": "plan",
+    "syzygy.plan.get_operation_stage": "plan",
+    "syzygy.plan.get_pre_deploy_plan": "plan",
+    "syzygy.plan.hash_plan": "plan",
+    "syzygy.plan.must_post_deploy_migration": "plan",
+    "syzygy.plan.partition_operations": "plan",
+    "syzygy.quorum.QuorumBase": "quorum",
+    "syzygy.quorum.QuorumDisolved": "quorum",
+    "syzygy.quorum.backends.base.QuorumBase": "quorum",
+    "syzygy.quorum.exceptions.QuorumDisolved": "quorum",
+    "syzygy.quorum.join_quorum": "quorum",
+    "syzygy.quorum.poll_quorum": "quorum",
+    "syzygy.quorum.sever_quorum": "quorum",
 }
 # Existing migration files use these, and can't be changed, so they cause no warning.
 _USED_IN_MIGRATIONS = {"AddField", "PostAddField", "PreRemoveField"}
 
 
-def find(name: str) -> Any:
-    """Return the object that had this name in 1.x, with a ``DeprecationWarning``.
+def make_getattr(module_name: str) -> Callable[[str], Any]:
+    """Return a ``__getattr__`` that serves the names that a module had in 1.x."""
 
-    Raises ``AttributeError`` for other names.
-    """
-    for module_name, names in _NAMES.items():
-        if name not in names:
-            continue
+    def find(name: str) -> Any:
+        source = _SOURCES.get(f"{module_name}.{name}")
+        if source is None:
+            raise AttributeError(f"module {module_name!r} has no attribute {name!r}")
         if name not in _USED_IN_MIGRATIONS:
             message = (
                 f"Syzygy 3.0 removes {name}. "
                 "The changelog of 2.0 says what to use instead."
             )
             warnings.warn(message, DeprecationWarning, stacklevel=2)
-        module = import_module(f"{__name__}.{module_name}")
+        module = import_module(f"{__name__}.{source}")
         return getattr(module, name)
-    raise AttributeError(f"The module has no attribute {name!r}.")
+
+    return find

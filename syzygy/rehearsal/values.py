@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from django.contrib.gis.db.models import GeometryField, RasterField
     from django.contrib.postgres.fields import ArrayField, RangeField
 
+__all__ = ["register_values"]
+
 # Takes a field and a number. Each function expects its own subclass of Field.
 ValueMaker: TypeAlias = Callable[[Any, int], object]
 
@@ -41,7 +43,7 @@ class CannotMakeRow(ValueError):
 
 
 def register_values(key: str | type[Field]) -> Callable[[ValueMaker], ValueMaker]:
-    """Register a function that generates valid values of a field for ``rehearse``.
+    """Return a decorator for a function that makes a field's values in ``rehearse``.
 
     ``key`` is the label of a field, such as ``"shop.Book.isbn"``, or a field class. A
     label takes precedence over a class, and a subclass over its base class. The

@@ -19,6 +19,8 @@ from syzygy.utils.diagnosis import explained
 if TYPE_CHECKING:
     from django_tenants.postgresql_backend.base import DatabaseWrapper
 
+__all__ = ["Command"]
+
 
 def get_connection(alias: str) -> "DatabaseWrapper":
     """Return the connection of a database that has tenants."""

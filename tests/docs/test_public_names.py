@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import ast
+import inspect
 import pkgutil
 import re
 import subprocess
 import sys
 import tomllib
 from importlib.util import find_spec
+from pathlib import Path
 
 import pytest
 
@@ -15,6 +18,8 @@ from tests.support import ROOT
 
 STABILITY = (ROOT / "docs" / "guarantees.rst").read_text()
 PUBLIC_NAMES = sorted(set(re.findall(r"``(syzygy\.[\w.]+)``", STABILITY)))
+APPS = {"syzygy.tenants"}
+REFERENCE = (ROOT / "docs" / "api.rst").read_text()
 PAGES = [*ROOT.glob("*.rst"), *ROOT.glob("docs/*.rst")]
 
 
@@ -25,6 +30,39 @@ def test_public_name_can_be_imported(name: str) -> None:
         assert find_spec("syzygy.tenants.schema")
     else:
         assert pkgutil.resolve_name(name)
+
+
+def read_exports(module: str) -> list[str]:
+    """Return ``__all__`` without an import, which may need django-tenants."""
+    spec = find_spec(module)
+    assert spec
+    source = Path(str(spec.origin)).read_text()
+    match = re.search(r"^__all__ = (\[.*?\])", source, re.MULTILINE | re.DOTALL)
+    assert match, f"{module} has no __all__."
+    return [f"{module}.{name}" for name in ast.literal_eval(match[1])]
+
+
+def test_public_modules_export_the_public_names() -> None:
+    names = set(PUBLIC_NAMES) - APPS
+    modules = {name.rpartition(".")[0] for name in names}
+    assert {name for module in modules for name in read_exports(module)} == names
+
+
+def test_reference_has_the_public_names() -> None:
+    current, _ = REFERENCE.split("\nNames of 1.x\n")
+    described = re.findall(r"(?<!module):: (syzygy[\w.]+)", current)
+    assert set(described) == set(PUBLIC_NAMES) - APPS
+
+
+def test_reference_has_the_signatures_of_the_operations() -> None:
+    found = re.findall(r"autoclass:: (syzygy\.operations\.\w+)(.*)", REFERENCE)
+    assert found
+    for name, documented in found:
+        constructor = pkgutil.resolve_name(name).__init__
+        _, *parameters = inspect.signature(constructor).parameters.values()
+        untyped = [each.replace(annotation=each.empty) for each in parameters]
+        signature = str(inspect.Signature(untyped))
+        assert documented == re.sub(r"<class '.*?(\w+)'>", r"\1", signature)
 
 
 def test_commands_need_no_driver_and_no_extra() -> None:

@@ -14,8 +14,10 @@ from django.db import migrations as m
 from django.db.migrations.operations.base import Operation
 from django.db.models import BooleanField
 
+import syzygy.operations
 from syzygy import Stage, constants, exceptions
 from syzygy.legacy import plan
+from tests.support import ROOT
 
 PRE, POST = Stage.PRE_DEPLOY, Stage.POST_DEPLOY
 ADD, REMOVE = m.AddField("m", "new", BooleanField(null=True)), m.RemoveField("m", "old")
@@ -53,7 +55,9 @@ def test_stage_and_exceptions_keep_their_import_paths() -> None:
         "syzygy.operations.get_post_add_field_operation",
         "syzygy.operations.get_pre_remove_field_operation",
         "syzygy.exceptions.QuorumDisolved",
+        "syzygy.quorum.QuorumBase",
         "syzygy.quorum.QuorumDisolved",
+        "syzygy.quorum.exceptions.QuorumDisolved",
         "syzygy.quorum.join_quorum",
         "syzygy.quorum.poll_quorum",
         "syzygy.quorum.sever_quorum",
@@ -73,6 +77,18 @@ def test_old_names_warn(path: str) -> None:
         else pytest.warns(DeprecationWarning, match="changelog")
     ):
         exec(f"from {module} import {name}")
+    assert f".{name}" in (ROOT / "docs" / "api.rst").read_text()
+
+
+def test_module_has_only_its_own_old_names() -> None:
+    """This is a test for mypy too, which reports an ignore comment that is unused."""
+    from syzygy.operations import AddField
+
+    assert AddField is syzygy.operations.AddField
+    with pytest.raises(ImportError):
+        from syzygy.operations import Backfil  # type: ignore[attr-defined] # noqa: F401
+    with pytest.raises(AttributeError, match=r"syzygy\.exceptions"):
+        _ = exceptions.AddField  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize(

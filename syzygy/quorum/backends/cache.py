@@ -12,6 +12,8 @@ from django.core.management import CommandError
 
 from syzygy.legacy.quorum import QuorumBase
 
+__all__ = ["CacheQuorum"]
+
 
 class CacheQuorum(QuorumBase):
     """Keeps the state of a quorum in a cache that all parties can reach.

@@ -32,10 +32,11 @@ class Context(NamedTuple):
 
     # What the operation does.
     description: Description
-    # The model that the operation changes. If it isn't in ``state``, it has no options
-    # or fields.
+    #: The app label and the lowercase name of the model that the operation changes.
+    #: For a custom operation, the name is empty unless it has ``model_name_lower`` or
+    #: is a ``ModelOperation``. A model that ``state`` lacks has no options or fields.
     model: ModelKey
-    # The state before the operation.
+    #: The ``ProjectState`` before the operation. Don't modify it.
     state: ProjectState
     # How the earlier operations of the same rollout make the new release differ.
     new: NewRelease
@@ -69,7 +70,7 @@ _rules: dict[type[Operation], Rule] = {}
 
 
 def rule(*classes: type[Operation]) -> Callable[[Rule], Rule]:
-    """Register a rule for these operation classes and their subclasses.
+    """Return a decorator that registers a rule for operation classes and subclasses.
 
     A rule is a function that takes the operation and a :class:`Context`. It returns a
     :class:`Verdict`, or an iterable of verdicts if the operation makes several changes.
@@ -91,8 +92,9 @@ def judge(
 ) -> Verdict:
     """Return the verdict on an operation.
 
-    ``state`` is the state before the operation, and ``new`` has recorded the
-    earlier operations of the same rollout. Neither is modified.
+    ``app_label`` is the app of its migration, and ``state`` the state before it.
+    ``new``, which isn't public, has recorded the earlier operations of the rollout.
+    Neither is modified. An unsafe operation raises no error: see ``Verdict.safe``.
     """
     description = Description(operation, app_label)
     try:

@@ -22,12 +22,13 @@ class Verdict(NamedTuple):
     :func:`unsafe`.
     """
 
-    # The identifier of the rule, such as "remove-field".
+    #: The identifier of the rule, such as "remove-field".
     code: str
-    # None if the database doesn't change (NO_EFFECT), and if ``safe`` is false.
+    #: The stage. ``None`` if the database doesn't change, and if ``safe`` is false.
     stage: Stage | None
+    #: The explanation that commands print.
     reason: str
-    # What to write instead, if ``safe`` is false.
+    #: What to write instead, if ``safe`` is false.
     fix: str = ""
     safe_in: SafeIn = SafeIn.ONE_STAGE
     # The codes of the other rules that apply. It may repeat ``code``.
@@ -72,7 +73,11 @@ class Verdict(NamedTuple):
 
 
 def pre(code: str, reason: str) -> Verdict:
-    """Return the verdict that an operation has to run before the rollout."""
+    """Return the verdict that an operation has to run before the rollout.
+
+    ``code`` identifies the rule, such as ``"create-view"``. Choose a code that Syzygy
+    doesn't use. ``reason`` is the sentence with which commands explain the stage.
+    """
     return Verdict(code, Stage.PRE_DEPLOY, reason)
 
 
