@@ -497,7 +497,7 @@ class Backend:
         """Run DDL statements, in one transaction if the server can roll back DDL."""
         with ExitStack() as stack:
             if self.connection.features.can_rollback_ddl:
-                stack.enter_context(transaction.atomic(self.connection.alias))
+                stack.enter_context(self.write_transaction())
             for statement in statements:
                 self.execute_ddl(statement)
 
@@ -534,6 +534,10 @@ class Backend:
             if errors.is_cancellation(error):
                 raise
             raise errors.Declined(errors.get_reason(error)) from error
+
+    def write_transaction(self) -> AbstractContextManager[object]:
+        """Return ``atomic()`` for a block that may read before it writes."""
+        return transaction.atomic(self.connection.alias)
 
     def savepoint(self) -> AbstractContextManager[object]:
         """Keep an error in the block from aborting the open transaction, if any."""
@@ -842,7 +846,7 @@ class Backend:
         Inside another transaction, the block gets a savepoint, and the level stays.
         """
         is_nested = self.connection.in_atomic_block
-        with transaction.atomic(self.connection.alias):
+        with self.write_transaction():
             if not is_nested and self._can_use_read_committed():
                 self.execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
             yield

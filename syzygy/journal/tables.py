@@ -4,6 +4,8 @@ Its two tables are created on demand, beside ``django_migrations``: in each data
 and in each tenant's schema. A new database has no rollouts, and gets no tables. The
 journal stores names and parameters. The only SQL in it is what an interrupted operation
 on MySQL has left to run.
+
+Rows are written without signals, because receivers expect installed models.
 """
 
 import json
@@ -38,6 +40,7 @@ from syzygy.journal.validation import (
     find_invalid_in_rollout,
 )
 from syzygy.stages.graph import MigrationKey
+from syzygy.utils import internals
 from syzygy.utils.output import name_shell, say
 
 ROLLOUTS_TABLE = "syzygy_rollout"
@@ -280,7 +283,8 @@ class Journal:
         """Record a rollout that begins now, and return it."""
         self.ensure_tables()
         began = timezone.now()
-        row = self._rollouts().create(
+        row = internals.insert_without_signals(
+            self._rollouts(),
             status=status.value,
             began=began,
             ended=began if status.is_closed else None,
@@ -352,7 +356,8 @@ class Journal:
     def add_entry(self, entry: Entry) -> Entry:
         """Record an entry, and return it with its id."""
         self.ensure_tables()
-        row = self._entries().create(
+        row = internals.insert_without_signals(
+            self._entries(),
             kind=entry.key.kind.value,
             table_name=entry.key.table,
             column_name=entry.key.column,
@@ -382,7 +387,8 @@ class Journal:
     def delete_entries(self, entries: Collection[Entry]) -> None:
         """Delete entries."""
         if entries:
-            self._entries().filter(id__in=[entry.id for entry in entries]).delete()
+            rows = self._entries().filter(id__in=[entry.id for entry in entries])
+            internals.delete_without_signals(rows)
 
     def get_delete_sql(self, entries: Collection[Entry]) -> str:
         """Return the statement that deletes entries."""

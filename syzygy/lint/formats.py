@@ -3,7 +3,7 @@
 import html
 import json
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 from syzygy.lint.accepting import describe_acceptances
 from syzygy.lint.findings import Finding, MigrationSummary, Report, describe_by_cause
@@ -54,9 +54,14 @@ def as_github(report: Report) -> str:
 
 
 def annotate_for_github(
-    findings: Sequence[Finding], notices: Sequence[str] = ()
+    findings: Sequence[Finding],
+    notices: Sequence[str] = (),
+    warnings: Container[str] = (),
 ) -> list[str]:
-    """Return a GitHub workflow command for each finding and each notice."""
+    """Return a GitHub workflow command for each finding and each notice.
+
+    The notices that are among ``warnings`` get that level.
+    """
     commands = []
     for finding in findings:
         properties = f"title={finding.code}"
@@ -66,8 +71,8 @@ def annotate_for_github(
         message = _escape_message(finding.message)
         commands.append(f"::{finding.level} {properties}::{message}")
     for notice in notices:
-        message = _escape_message(notice)
-        commands.append(f"::notice::{message}")
+        level = "warning" if notice in warnings else "notice"
+        commands.append(f"::{level}::{_escape_message(notice)}")
     return commands
 
 

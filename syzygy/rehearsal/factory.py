@@ -18,7 +18,7 @@ from syzygy.rehearsal.constraints import (
     get_literals,
     is_constrained,
 )
-from syzygy.rehearsal.values import CannotMakeRow, value_for
+from syzygy.rehearsal.values import CannotMakeRow, fits, value_for
 
 # The number from which the first row's values are made. Its digits differ, which
 # exposes a conversion that loses one of them.
@@ -110,7 +110,10 @@ class RowFactory:
             return self._make_reference(field, number)
         if is_constrained(field.model, field.name):
             number = next(self.numbers)
-        return value_for(field, number)
+        value = value_for(field, number)
+        if not fits(field, value):
+            raise CannotMakeRow(f"the generated value {value!r} doesn't fit {field}")
+        return value
 
     def _make_reference(self, field: ForeignKey, number: int) -> object:
         """Return a value for a foreign key, and insert the related row if necessary."""
@@ -153,12 +156,15 @@ class RowFactory:
     def _make_candidates(self, field: Field, seeds: Sequence[object]) -> list[object]:
         """Return the values to try for a field."""
         number = next(self.numbers)
-        candidates = [None, self._make_value(field, number)]
+        generated = self._make_value(field, number)
+        candidates = [None, generated]
         is_automatic = getattr(field, "auto_now_add", False)
         if not isinstance(field, ForeignKey) and not is_automatic:
             candidates += [value for value, _ in field.flatchoices]
             for seed in seeds:
-                candidates += _vary(field, seed, number)
+                for value in _vary(field, seed, number):
+                    if isinstance(value, type(generated)) and fits(field, value):
+                        candidates.append(value)
         if field.null:
             return candidates
         return [value for value in candidates if value is not None]
@@ -271,8 +277,8 @@ def _pad(field: Field, text: str, number: int) -> Iterator[str]:
     max_length = field.max_length or MAX_PADDED_LENGTH
     length = min(max_length, MAX_PADDED_LENGTH)
     padding_length = length - len(text)
-    if padding_length >= 0:
-        yield text + str(number).zfill(padding_length)
+    if padding_length > 0:
+        yield text + str(number).zfill(padding_length)[-padding_length:]
 
 
 def _unsatisfiable(

@@ -17,14 +17,15 @@ def as_text(rehearsal: Rehearsal) -> str:
         lines.append("")
     for paragraph in describe_by_cause(rehearsal.findings):
         lines += [paragraph, ""]
-    lines += rehearsal.notes
+    for note in rehearsal.notes:
+        lines.append(f"WARNING: {note}" if note in rehearsal.warnings else note)
     lines.append(_describe_total(rehearsal))
     return "\n".join(lines)
 
 
 def _describe_total(rehearsal: Rehearsal) -> str:
     count = len(rehearsal.findings)
-    problems = count_problems(count).capitalize()
+    problems = count_problems(count, len(rehearsal.warnings)).capitalize()
     if any(note.startswith(NOT_TESTED) for note in rehearsal.notes):
         return f"{problems} found in the models that were tested."
     return f"{problems} found."
@@ -32,7 +33,9 @@ def _describe_total(rehearsal: Rehearsal) -> str:
 
 def as_github(rehearsal: Rehearsal) -> str:
     """Return GitHub workflow commands that annotate the lines of a pull request."""
-    commands = annotate_for_github(rehearsal.findings, rehearsal.notes)
+    commands = annotate_for_github(
+        rehearsal.findings, rehearsal.notes, rehearsal.warnings
+    )
     return "\n".join(commands)
 
 

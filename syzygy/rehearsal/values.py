@@ -9,6 +9,8 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from django.conf import settings
+from django.core import validators
+from django.core.exceptions import ValidationError
 from django.db import connection
 from django.db.models import DateField, DecimalField, Field, JSONField, Value
 
@@ -85,6 +87,27 @@ def value_for(field: Field, number: int) -> object:
             f"use register_values({label!r})"
         )
     return make_value(field, number)
+
+
+def fits(field: Field, value: object) -> bool:
+    """Return whether a field's column can store a value.
+
+    The field's validators don't tell, because they may reject all generated values.
+    """
+    kind = field.get_internal_type()
+    if isinstance(value, int) and kind in connection.ops.integer_field_ranges:
+        lowest, highest = connection.ops.integer_field_ranges[kind]
+        return lowest <= value <= highest
+    try:
+        if kind == "GenericIPAddressField" and isinstance(value, str):
+            validators.validate_ipv46_address(value)
+        elif isinstance(field, DecimalField) and isinstance(value, Decimal):
+            validators.DecimalValidator(field.max_digits, field.decimal_places)(value)
+        elif field.max_length and isinstance(value, str) and kind != "UUIDField":
+            return len(value) <= field.max_length
+    except ValidationError:
+        return False
+    return True
 
 
 def _get_non_empty_choices(field: Field) -> list[object]:

@@ -16,6 +16,7 @@ from django.db import DatabaseError, Error
 from django.db.migrations import Migration, exceptions
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.operations.base import Operation
+from django.db.transaction import TransactionManagementError
 
 from syzygy.exceptions import QuorumDissolved, StageError
 
@@ -172,7 +173,7 @@ def _explain(error: Exception) -> list[str] | None:
 
 
 def _explain_database_error(error: DatabaseError) -> list[str]:
-    reason = _get_server_message(error)
+    reason = describe_first_error(error) + _get_server_message(error)
     origin = find_origin(error)
     if not origin.label:
         return [f"The database refused: {reason}", *_get_notes(error)]
@@ -185,6 +186,17 @@ def _explain_database_error(error: DatabaseError) -> list[str]:
         *_get_notes(error),
         "Correct the cause, and run the command again.",
     ]
+
+
+def describe_first_error(error: BaseException) -> str:
+    """Return a line about the error that has broken a transaction, or else ""."""
+    first: BaseException | None = error
+    while isinstance(first, TransactionManagementError):
+        # The cause is the last error of a save(), which the code may have caught.
+        first = first.__context__ or first.__cause__
+    if first is None or first is error:
+        return ""
+    return f"{type(first).__name__}: {first}\n"
 
 
 def _get_server_message(error: DatabaseError) -> str:

@@ -19,7 +19,7 @@ from unittest.mock import patch
 
 from asgiref.local import Local
 from django.core.management.base import OutputWrapper
-from django.db import connections, router
+from django.db import connections, router, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
@@ -30,7 +30,7 @@ from django.db.migrations.autodetector import MigrationAutodetector
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState, StateApps
-from django.db.models import F, Field, Model, UniqueConstraint
+from django.db.models import F, Field, Model, QuerySet, UniqueConstraint
 from django.db.models.signals import ModelSignal
 from django.db.models.sql import Query
 from django.utils import autoreload
@@ -61,6 +61,20 @@ def get_referenced_fields(resolved_expression: Any) -> set[Field]:
 def get_fetched_relations(row: Model) -> list[str]:
     """Return the names of the relations that a model instance has loaded."""
     return list(row._state.fields_cache)
+
+
+def insert_without_signals(rows: QuerySet[Model], **values: object) -> Model:
+    """Like ``rows.create()``. On MySQL, ``bulk_create()`` wouldn't set the key."""
+    queryset: Any = rows
+    row = rows.model(**values)
+    fields = [field for field in row._meta.concrete_fields if not field.primary_key]
+    [[row.pk]] = queryset._insert([row], fields, returning_fields=[row._meta.pk])
+    return row
+
+
+def delete_without_signals(rows: QuerySet[Model]) -> None:
+    """Like ``rows.delete()``, for a model to which no foreign key refers."""
+    rows._raw_delete(rows.db)
 
 
 def has_resolved_relations(state: ProjectState) -> bool:
@@ -425,6 +439,18 @@ def checking_commits(
 
     # A connection belongs to one thread, so other threads needn't wait for _patching.
     return patch.object(connection, "commit", check_and_commit)
+
+
+@contextmanager
+def immediate_transaction(connection: Any) -> Iterator[None]:
+    """Like ``atomic()``, but SQLite takes its write lock at the start."""
+    connection.ensure_connection()  # Connecting sets the mode from the settings.
+    mode = "EXCLUSIVE" if connection.transaction_mode == "EXCLUSIVE" else "IMMEDIATE"
+    with (
+        patch.object(connection, "transaction_mode", mode),
+        transaction.atomic(connection.alias),
+    ):
+        yield
 
 
 def muting_schema_log() -> AbstractContextManager[None]:

@@ -45,6 +45,26 @@ def test_django_linear_migrations_records_the_last_of_the_split_migrations(
     assert last.read_text() == "0003_remove_customer_phone\n"
 
 
+def test_django_activity_stream_does_not_notice_the_journal(
+    tmp_path: Path, processes: ForkServer, database: None
+) -> None:
+    """It listens to the deletions of all models."""
+    require_module("actstream")
+    shop = Shop(ROOT / "docs" / "examples" / "shop", tmp_path, processes)
+    server = settings.DATABASES["default"]
+    apps = ["django.contrib.contenttypes", "django.contrib.auth", "actstream"]
+    shop.write(
+        "config/settings.py",
+        f"DATABASES = {{'default': {server!r}}}\nINSTALLED_APPS += {apps}",
+    )
+    succeed(shop, "migrate")
+    shop.write("shop/models.py", CUSTOMER)
+    succeed(shop, "makemigrations shop")
+    succeed(shop, "migrate --pre-deploy")
+    succeed(shop, "migrate --wait 0")
+    assert query("SELECT 1 FROM django_content_type WHERE app_label = 'syzygy'") == []
+
+
 VIEW = """
 from django.db import models
 from django_pgviews import view

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from contextlib import suppress
 from io import StringIO
 from typing import Any
 
@@ -46,6 +47,41 @@ def test_caller_gets_the_error_of_the_database_with_notes(books: Books) -> None:
     notes = get_notes(caught.value)
     assert notes.count("shop.0002_step: Alter field title on Book") == 1
     assert notes.count("This query finds them") == 1
+
+
+def create_without_title(apps: Any, editor: Any) -> None:
+    apps.get_model("shop", "Book").objects.create(title=None)
+
+
+def go_on_after_an_error(apps: Any, editor: Any) -> None:
+    with suppress(IntegrityError):
+        create_without_title(apps, editor)
+    apps.get_model("shop", "Book").objects.count()
+
+
+def create_with_invalid_key(apps: Any, editor: Any) -> None:
+    apps.get_model("shop", "Book").objects.create(id="one")
+
+
+@pytest.mark.parametrize(
+    ("code", "error", "message"),
+    [
+        (create_without_title, CommandError, r"Raw Python operation \(.*\n.*title"),
+        (go_on_after_an_error, CommandError, "IntegrityError: .*title"),
+        (create_with_invalid_key, ValueError, "expected a number"),
+    ],
+)
+def test_failed_data_migration_gives_its_first_error(
+    books: Books, code: Any, error: type[Exception], message: str
+) -> None:
+    books.deploy("'a'")
+    books.add(m.RunPython(code))
+    with pytest.raises(error, match=message):
+        migrate(PRE)
+    assert applied() == ["0001"]
+    assert column("title") == ["a"]
+    if connection.vendor == "sqlite":
+        assert query("PRAGMA foreign_keys") == [(1,)]
 
 
 def test_caller_gets_the_error_of_a_row_in_a_backfill(books: Books) -> None:

@@ -192,3 +192,36 @@ def test_values_can_be_registered(
     assert rows.create(model, 7, full=True).code.startswith("978")
     register_values("shop.Product.code")(lambda field, number: "1234567890")
     assert rows.create(model, 7, full=True).code == "1234567890"
+
+
+NARROW_FIELDS = {
+    "text": models.CharField(max_length=2),
+    "file": models.FileField(max_length=2),
+    "decimal": models.DecimalField(max_digits=2, decimal_places=1),
+    "integer": models.PositiveSmallIntegerField(),
+    "address": models.GenericIPAddressField(),
+}
+
+
+@pytest.mark.parametrize("field", NARROW_FIELDS.values(), ids=NARROW_FIELDS)
+def test_values_that_are_tried_for_a_constraint_fit_their_field(
+    field: Any, database: None
+) -> None:
+    condition = Q(a__isnull=False, b=100_000)
+    model = make(C(condition=condition, name="x"), a=field, b=number)
+    rows = RowFactory("default")
+    for _ in range(10):
+        rows.create(model, 7, full=True)
+    for value in model.objects.values_list("a", flat=True):
+        field.run_validators(value)
+        assert not field.max_length or len(value) <= field.max_length
+
+
+def test_registered_value_that_does_not_fit_makes_no_row(
+    database: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(values, "_MAKERS", {**values._MAKERS})
+    model = make(code=models.CharField(max_length=2))
+    register_values("shop.Product.code")(lambda field, number: f"c{number}")
+    with pytest.raises(CannotMakeRow, match=r"'c77' doesn't fit shop.Product.code"):
+        RowFactory("default").create(model, 77, full=True)

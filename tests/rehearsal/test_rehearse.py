@@ -858,4 +858,30 @@ def test_unique_constraint_is_not_blamed_for_a_foreign_key(books: Books) -> None
     )
     report = rehearse(["shop.0001"])
     assert not report.findings, as_text(report)
-    assert "The old release can't delete rows of shop.Book" in as_text(report)
+    warning = "The old release can't delete rows of shop.Book"
+    assert f"WARNING: {warning}" in as_text(report)
+    assert f"::warning::{warning}" in as_github(report)
+    assert "old and new release: 1 warning" in report.log
+    assert as_text(report).endswith("\n1 warning found.")
+
+
+def test_migration_that_takes_short_codes_is_not_blamed(books: Books) -> None:
+    books.deploy(code=CharField(max_length=2, unique=True))
+    rows = ", ".join(f"('a', '{number:02}')" for number in range(0, 100, 2))
+    insert = f"INSERT INTO shop_book (title, code) VALUES {rows}"
+    books.add(m.RunSQL(["DELETE FROM shop_book", insert]))
+    report = rehearse(start=["shop.0001"])
+    assert not report.findings, as_text(report)
+
+
+def create_without_title(apps: Any, editor: Any) -> None:
+    apps.get_model("shop", "Book").objects.create(title=None)
+
+
+@pytest.mark.skipif(VENDOR != "sqlite", reason="Only its editor hides the error.")
+def test_deployed_migration_that_fails_gives_its_first_error(books: Books) -> None:
+    books.deploy()
+    books.add(m.RunPython(create_without_title))
+    books.add()
+    with pytest.raises(CommandError, match="NOT NULL constraint failed"):
+        rehearse(start=["shop.0002"])

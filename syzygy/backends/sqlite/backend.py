@@ -3,10 +3,10 @@
 import re
 import sqlite3
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 
-from django.db import OperationalError, transaction
+from django.db import OperationalError
 from django.db.models import Field
 
 from syzygy.backends.base import Backend, Column, Triggers
@@ -15,6 +15,7 @@ from syzygy.backends.sqlite.editor import SQLiteEditor
 from syzygy.backends.sqlite.file_locks import SQLiteMigrationLock
 from syzygy.backends.sqlite.objects import read_objects
 from syzygy.backends.statements import Access, Statement, TableSize
+from syzygy.utils import internals
 from syzygy.utils.sql.locks import Blocks, Lock, Work
 
 DATABASE_LOCK = Lock(Blocks.WRITES, "database lock")
@@ -80,6 +81,10 @@ class SQLiteBackend(Backend):
     )
     scratch_database = "file:syzygy_rehearsal_{}?mode=memory&cache=shared"
 
+    def write_transaction(self) -> AbstractContextManager[object]:
+        # A transaction that has read doesn't wait for another writer, but fails.
+        return internals.immediate_transaction(self.connection)
+
     @contextmanager
     def migration_transaction(self, *, sees_commits: bool) -> Iterator[None]:
         if self.connection.in_atomic_block:
@@ -87,10 +92,7 @@ class SQLiteBackend(Backend):
             return
         # The schema editor needs the foreign key checks disabled before any transaction
         # begins.
-        with (
-            self.connection.constraint_checks_disabled(),
-            transaction.atomic(self.connection.alias),
-        ):
+        with self.connection.constraint_checks_disabled(), self.write_transaction():
             yield
 
     def read_column(self, table: str, name: str) -> Column | None:

@@ -53,6 +53,11 @@ class SQLiteEditor(Editor):
         """Run or collect the deferred statements."""
         if self.collect_sql:
             BaseDatabaseSchemaEditor.__exit__(self, *exception)
+        elif any(exception):
+            # Django would check the foreign keys, and an error of that check would hide
+            # the error of the migration.
+            BaseDatabaseSchemaEditor.__exit__(self, *exception)
+            self.connection.enable_constraint_checking()
         else:
             super().__exit__(*exception)
 

@@ -1,0 +1,64 @@
+"""With Django's default options for SQLite, commands wait for a client that writes."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from threading import Timer
+from typing import Any
+
+import pytest
+from django.db import connection, connections
+from django.db import migrations as m
+from django.db.models import IntegerField
+
+from syzygy.operations import Backfill
+from tests.settings import VENDOR
+from tests.support.books import Books, migrate, rename_by_conversion
+from tests.support.fields import char
+
+pytestmark = pytest.mark.skipif(VENDOR != "sqlite", reason="It is about SQLite.")
+
+
+@contextmanager
+def beside_writer() -> Iterator[None]:
+    """Let a client take the write lock for a moment before each write, if it can."""
+    name = connection.settings_dict["NAME"]
+    client = sqlite3.connect(name, timeout=0, check_same_thread=False)
+
+    def let_writer_in(execute: Any, sql: str, *arguments: Any) -> Any:
+        if sql.lstrip().startswith(("SELECT", "PRAGMA")):
+            return execute(sql, *arguments)
+        try:
+            client.execute("BEGIN IMMEDIATE")
+        except sqlite3.OperationalError:  # The command has the lock.
+            return execute(sql, *arguments)
+        release = Timer(0.02, client.rollback)
+        release.start()
+        try:
+            return execute(sql, *arguments)
+        finally:
+            release.join()
+
+    with closing(client), connection.execute_wrapper(let_writer_in):
+        yield
+
+
+def count_letters(book: Any) -> int:
+    return len(book.title)
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+def test_each_command_waits_for_a_writer(books: Books, atomic: bool) -> None:
+    books.deploy("'Emma', 'x', 'y'", shelf=char(default="x"), code=char())
+    books.add(m.AddField("Book", "pages", IntegerField(default=1)), atomic=atomic)
+    books.add(m.AddField("Book", "letters", IntegerField(null=True)))
+    books.add(Backfill("Book", "letters", from_row=count_letters), atomic=False)
+    books.add(*rename_by_conversion("code", "isbn", char(default="")), atomic=atomic)
+    books.add(m.RemoveField("Book", "shelf"), atomic=atomic)
+    with beside_writer():
+        for command in ("--pre-deploy", "", "--undo --pre-deploy", "--undo", ""):
+            migrate(*command.split())
+    books.assert_same_as_django()
+    assert vars(connections["default"])["transaction_mode"] is None

@@ -1,0 +1,30 @@
+"""Receivers that listen to all models aren't called for the journal."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Any
+
+from django.db import migrations as m
+from django.db.models import BooleanField
+from django.db.models.signals import post_delete, post_save, pre_delete, pre_save
+
+from tests.support.books import Books, migrate
+
+
+def test_only_djangos_own_records_send_signals(books: Books) -> None:
+    books.deploy("'Emma'")
+    books.add(m.AddField("Book", "is_new", BooleanField(default=True)))
+    senders = set()
+
+    def receive(sender: Any, **arguments: Any) -> None:
+        senders.add(sender._meta.label)
+
+    with ExitStack() as stack:
+        for signal in (pre_save, post_save, pre_delete, post_delete):
+            signal.connect(receive)
+            stack.callback(signal.disconnect, receive)
+        for command in ("--pre-deploy", "", "--undo --pre-deploy", "--undo", ""):
+            migrate(*command.split())
+    assert senders == {"migrations.Migration"}
+    books.assert_same_as_django()
