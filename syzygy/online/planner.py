@@ -11,11 +11,9 @@ The names of tables and columns are quoted here, as they come from Django's stat
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from functools import partial
-from typing import TypeAlias
 
 from django.core.management import CommandError
 from django.db import DatabaseError, DataError, ProgrammingError
@@ -26,18 +24,19 @@ from syzygy.backends import errors
 from syzygy.backends.postgresql import online, partitions, shadow_columns
 from syzygy.backends.postgresql.online import Build, Recipe
 from syzygy.backends.postgresql.shadow_columns import ColumnSwap
-from syzygy.backends.statements import QuotedColumn, Statement
+from syzygy.backends.statements import Obstacle, QuotedColumn, Statement
 from syzygy.online.building import Builder
 from syzygy.online.null_backfills import NullBackfills
 from syzygy.online.obstacles import ACCEPT_LOCK, ALSO_CREATES_TARGET, ALSO_RENAMES
 from syzygy.online.prebuilt import PrebuiltObjects, drop_prebuilt
 from syzygy.online.swaps import SwapSteps
+from syzygy.online.takeover import Substitute, Takeover
 from syzygy.rows import nulls
 from syzygy.rows.violations import CannotCheck
 from syzygy.stages.graph import MigrationKey
 from syzygy.steps.collecting import CollectedSQL
 from syzygy.steps.database import Database
-from syzygy.steps.step import Steps, make_check_step
+from syzygy.steps.step import Begin, JournalUpdate, Step, Steps, make_check_step
 from syzygy.utils.sql.text import unquote
 
 _REMOVE_OR_CONVERT = (
@@ -45,35 +44,9 @@ _REMOVE_OR_CONVERT = (
     "db_default, add a field of the new type, and use ConvertFields."
 )
 
-# Returns the SQL that runs in place of one of Django's statements, or None.
-_Confirm: TypeAlias = Callable[[], Iterable[str] | None]
-
-
-@dataclass(frozen=True)
-class _Replacement:
-    """The SQL that runs in place of one of Django's statements.
-
-    ``planned`` is the SQL that the plan shows. ``confirm`` is called in the migration's
-    transaction, and returns the SQL that runs. If it returns ``None``, Django's
-    statement runs.
-    """
-
-    planned: list[str]
-    confirm: _Confirm
-
-    @classmethod
-    def fixed(cls, statements: list[str]) -> "_Replacement":
-        """Return a replacement that always runs the planned statements."""
-        return cls(planned=statements, confirm=statements.copy)
-
 
 class OnlinePlanner:
-    """Does the slow work of the migration ``owner`` before the migration runs.
-
-    After :meth:`steps`, ``obstacle`` says why some of the work can't be done online,
-    or is "". ``remedy`` is "" if the cause is another operation of the same migration.
-    ``caveats`` says why the SQL may differ from the plan.
-    """
+    """Does the slow work of the migration ``owner`` before the migration runs."""
 
     def __init__(self, database: Database, owner: MigrationKey | None) -> None:
         self.database = database
@@ -82,17 +55,16 @@ class OnlinePlanner:
         self.forecast = database.forecast
         self.editor = database.editor_class
         self.owner = owner
-        self.obstacle = ""
-        self.remedy = ""
-        self.caveats: list[str] = []
+        self._obstacle: Obstacle | None = None
+        self._caveats: list[str] = []
         self.prebuilt = PrebuiltObjects(database, owner)
-        self.builder = Builder(self.prebuilt, self.caveats)
+        self.builder = Builder(self.prebuilt, self._caveats)
         self._swap_steps = SwapSteps(database, owner)
         self._nulls = NullBackfills(database, owner)
         # The statements that Django has built from its templates.
         self._statements: list[Statement] = []
         # By the key of Django's statement.
-        self._replacements: dict[str, _Replacement] = {}
+        self._substitutes: dict[str, Substitute] = {}
         # The tables that Django's own, blocking statements alter.
         self._blocked: set[str] = set()
         # Partitioned tables, and the tables that they refer to.
@@ -104,19 +76,23 @@ class OnlinePlanner:
         # Django's statements that replace NULLs, if they are selected to run online.
         self._backfills: dict[QuotedColumn, Statement] = {}
 
-    def steps(self, collected: CollectedSQL, state: ProjectState) -> Steps:
-        """Yield the steps for a migration's SQL. ``state`` is the state after it."""
+    def steps(
+        self, collected: CollectedSQL, state: ProjectState
+    ) -> Generator[Step | JournalUpdate | Begin, None, Takeover]:
+        """Yield the steps for a migration's SQL, and return what remains of that SQL.
+
+        ``state`` is the state after the migration.
+        """
         self._statements = [
             statement for statement in collected.statements if statement.template
         ]
         # In a preview, an operation may fail only because earlier steps haven't run.
         if collected.failure and not self.forecast.statements:
-            self.obstacle = f"its SQL isn't known in advance: {collected.failure}"
-            return
+            cause = f"its SQL isn't known in advance: {collected.failure}"
+            return Takeover(obstacle=Obstacle(cause, remedy=""))
         renames = {self.editor.sql_rename_column, self.editor.sql_rename_table}
         if any(statement.template in renames for statement in self._statements):
-            self.obstacle = ALSO_RENAMES
-            return
+            return Takeover(obstacle=Obstacle(ALSO_RENAMES, remedy=""))
         self._block_replaced_tables()
         swaps = list(self._find_swaps())
         yield from self._select_backfills(state)
@@ -128,6 +104,8 @@ class OnlinePlanner:
         for swap in swaps:
             for shadow in swap.columns:
                 yield self._swap_steps.make_verification_step(shadow)
+        lock_sql = self._get_lock_sql(collected.statements)
+        return Takeover(self._substitutes, lock_sql, self._obstacle, self._caveats)
 
     def abort(self, error: BaseException) -> Steps:
         """Clean up after a failure, and add notes about what remains to ``error``."""
@@ -155,24 +133,7 @@ class OnlinePlanner:
         yield
         self.prebuilt.forget_taken_over()
 
-    def get_replacements(self) -> dict[str, _Confirm]:
-        """Return the ``replacements`` for the migration's schema editor."""
-        return {
-            key: replacement.confirm for key, replacement in self._replacements.items()
-        }
-
-    def replace(self, statements: Sequence[Statement]) -> Iterator[Statement]:
-        """Yield the statements that the migration runs in place of Django's."""
-        for statement in statements:
-            replacement = self._replacements.get(statement.key)
-            if replacement is None:
-                yield statement
-                continue
-            placeholders = {"table": statement.quoted_table}
-            for sql in replacement.planned:
-                yield Statement(sql, placeholders=placeholders, needs_no_scan=True)
-
-    def get_lock_sql(self, statements: Sequence[Statement]) -> list[str]:
+    def _get_lock_sql(self, statements: Sequence[Statement]) -> list[str]:
         """Return the SQL that locks the altered tables at the start of the migration.
 
         Only a migration that swaps columns or alters partitions needs it. Referenced
@@ -203,9 +164,8 @@ class OnlinePlanner:
     def _block(self, table: str, obstacle: str, remedy: str = "") -> None:
         """Leave a table to Django's statements, and report the first obstacle."""
         self._blocked.add(table)
-        if not self.obstacle:
-            self.obstacle = obstacle
-            self.remedy = remedy
+        if self._obstacle is None:
+            self._obstacle = Obstacle(obstacle, remedy)
 
     def _is_online(self, table: str) -> bool:
         """Return whether the slow work on a table is done online."""
@@ -263,23 +223,25 @@ class OnlinePlanner:
                 self._block(table, str(error), _REMOVE_OR_CONVERT)
                 continue
             except errors.CannotProbe as error:
-                self.obstacle = (
-                    f"the new type can't be tried on a temporary table: {error}"
+                self._obstacle = Obstacle(
+                    f"the new type can't be tried on a temporary table: {error}",
+                    "Let the role that migrates create temporary tables.",
                 )
-                self.remedy = "Let the role that migrates create temporary tables."
                 continue
             if not swap.columns:
                 continue
             current_name = unquote(self._get_current_name(table))
             missing = self.backend.triggers.find_missing_privilege(current_name)
             if missing:
-                self.obstacle = f"for a shadow column, the role needs {missing}"
-                self.remedy = "Grant that to the role that migrates."
+                self._obstacle = Obstacle(
+                    f"for a shadow column, the role needs {missing}",
+                    "Grant that to the role that migrates.",
+                )
                 continue
             if self._depends_on_earlier_step(swap):
                 name = unquote(table)
                 caveat = f"what depends on the columns of {name} is looked up later"
-                self.caveats.append(caveat)
+                self._caveats.append(caveat)
             yield swap
 
     def _find_retyped_tables(self) -> list[str]:
@@ -325,13 +287,13 @@ class OnlinePlanner:
         for shadow in swap.columns:
             finish = finish_sql[shadow.key]
             self._shadow_columns[swap.table, shadow.column] = shadow.name
-            self._replacements[shadow.key] = _Replacement(
+            self._substitutes[shadow.key] = Substitute(
                 planned=shadow_columns.get_swap_sql(self.backend, shadow, finish),
                 confirm=partial(self._swap_steps.confirm, shadow, finish),
             )
         for statement in swap.late_drops:
             drop_sql = shadow_columns.get_late_drop_sql(statement)
-            self._replacements[statement.key] = _Replacement.fixed([drop_sql])
+            self._substitutes[statement.key] = Substitute.fixed([drop_sql])
 
     # Replacing NULLs. A ``backfill`` is Django's UPDATE that sets them to the default.
 
@@ -375,7 +337,7 @@ class OnlinePlanner:
         )
         try:
             if self.forecast.changes_constraints(name):
-                self.caveats.append(f"the constraints of {name} are checked later")
+                self._caveats.append(f"the constraints of {name} are checked later")
             elif not self.forecast.changes(name):
                 check(reads_rows=False)
             yield make_check_step(
@@ -413,7 +375,7 @@ class OnlinePlanner:
         if self._backfills.get(key) is statement:
             yield self._nulls.make_step(statement)
             return
-        if statement.key in self._replacements:
+        if statement.key in self._substitutes:
             return
         if not self.backend.builds_online:
             return
@@ -421,14 +383,16 @@ class OnlinePlanner:
             return
         referenced = statement.get_placeholder("to_table")
         if referenced and self._is_created(referenced):
-            self.obstacle = ALSO_CREATES_TARGET.format(table=unquote(referenced))
+            self._obstacle = Obstacle(
+                ALSO_CREATES_TARGET.format(table=unquote(referenced)), remedy=""
+            )
             return
         try:
             yield from self._prebuild(statement)
         except ProgrammingError as error:
             # The statement needs an object that another statement creates.
             reason = errors.get_reason(error)
-            self.obstacle = f"it can't be prebuilt: {reason}"
+            self._obstacle = Obstacle(f"it can't be prebuilt: {reason}", remedy="")
 
     def _prebuild(self, statement: Statement) -> Steps:
         """Build the index or the constraint that a statement creates, if any."""
@@ -461,10 +425,10 @@ class OnlinePlanner:
         referenced = statement.get_placeholder("to_table")
         if referenced and self._is_partitioned(referenced):
             caveat = "the constraints for the referenced partitions are looked up later"
-            self.caveats.append(caveat)
+            self._caveats.append(caveat)
             confirm = partial(self._finish_reference_to_partitions, recipe)
-        replacement = _Replacement(planned=recipe.finish, confirm=confirm)
-        self._replacements[statement.key] = replacement
+        substitute = Substitute(planned=recipe.finish, confirm=confirm)
+        self._substitutes[statement.key] = substitute
 
     def _skip_backfill(self, backfill: Statement, recipe: Recipe) -> None:
         """Let the migration skip Django's UPDATE if a recipe's NOT NULL check exists.
@@ -473,7 +437,7 @@ class OnlinePlanner:
         """
         without_sql = Recipe(recipe.builds, finish=[])
         skip = partial(self._finish, without_sql)
-        self._replacements[backfill.key] = _Replacement(planned=[], confirm=skip)
+        self._substitutes[backfill.key] = Substitute(planned=[], confirm=skip)
 
     def _find_backfill(self, build: Build) -> Statement | None:
         """Return the selected backfill of the column that a NOT NULL check is for."""
@@ -525,8 +489,8 @@ class OnlinePlanner:
                 self._locked_first.add(referenced)
         if not referenced:
             name = unquote(table)
-            self.caveats.append(f"the names of the indexes of {name} are chosen later")
-        self._replacements[statement.key] = _Replacement(
+            self._caveats.append(f"the names of the indexes of {name} are chosen later")
+        self._substitutes[statement.key] = Substitute(
             planned=[*partition_sql, statement.sql],
             confirm=partial(self._finish_on_partitions, statement, recipes),
         )
@@ -550,7 +514,7 @@ class OnlinePlanner:
     def _add_needed_columns(self, statement: Statement) -> Steps:
         """Add the new columns that the index or the constraint of a statement names."""
         for key, addition in self._new_columns.items():
-            is_added = addition.key in self._replacements
+            is_added = addition.key in self._substitutes
             if not is_added and _names_column(statement, key):
                 yield from self._add_column(addition)
 
@@ -559,7 +523,7 @@ class OnlinePlanner:
         entry = self.builder.make_column_entry(addition)
         self.prebuilt.add(entry.key, can_reject_writes=False)
         unmark = online.get_unmark_column_sql(*addition.column_key)
-        self._replacements[addition.key] = _Replacement.fixed([unmark])
+        self._substitutes[addition.key] = Substitute.fixed([unmark])
         earlier = self.database.journal.find_entry(entry.key)
         if earlier and self.builder.can_reuse_column(earlier, addition):
             return
@@ -569,7 +533,7 @@ class OnlinePlanner:
             yield self.builder.make_column_step(addition, entry)
         except ProgrammingError:
             # Django's statement runs after all, so it can't take over a stale column.
-            del self._replacements[addition.key]
+            del self._substitutes[addition.key]
             raise
 
 

@@ -21,6 +21,7 @@ from syzygy.online.obstacles import (
 )
 from syzygy.online.planner import OnlinePlanner
 from syzygy.online.prebuilt import forget_taken_over_columns
+from syzygy.online.takeover import Takeover
 from syzygy.operations import find_conversions
 from syzygy.rows.defaults import get_purpose
 from syzygy.stages.description import describe, flatten
@@ -75,15 +76,18 @@ class AlterationPlanner:
             collected = CollectedSQL()
         online_planner = OnlinePlanner(database, alteration.owner)
         prebuilt = online_planner.prebuilt
+        takeover = Takeover(obstacle=obstacle)
         try:
             if is_online:
-                yield from online_planner.steps(collected, self.runner.resulting_state)
+                takeover = yield from online_planner.steps(
+                    collected, self.runner.resulting_state
+                )
             if has_leftovers:
                 yield from prebuilt.drop_conflicting_leftovers(
                     collected.statements, self._is_obsolete
                 )
             step = self._make_step(
-                collected, online_planner, options, obstacle, entries
+                collected, online_planner, options, takeover, entries
             )
             yield replace(step, may_concern_large_table=has_large_table)
         except (Exception, KeyboardInterrupt) as error:
@@ -188,21 +192,19 @@ class AlterationPlanner:
         # The remedy has to name the operations as the project has written them.
         return find_obstacle(alteration.written_migration) or obstacle
 
-    def _explain(self, online_planner: OnlinePlanner) -> Obstacle | None:
-        """Return the reason why some of the work wasn't done online, or ``None``."""
-        if not online_planner.obstacle:
-            return None
-        remedy = online_planner.remedy or suggest_separate_files(
-            self.alteration.written_migration
-        )
-        return Obstacle(online_planner.obstacle, remedy)
+    def _with_remedy(self, obstacle: Obstacle | None) -> Obstacle | None:
+        """Return an obstacle that advises separate files, unless it has a remedy."""
+        if obstacle is None or obstacle.remedy:
+            return obstacle
+        remedy = suggest_separate_files(self.alteration.written_migration)
+        return Obstacle(obstacle.cause, remedy)
 
     def _make_step(
         self,
         collected: CollectedSQL,
         online_planner: OnlinePlanner,
         options: EditorOptions,
-        obstacle: Obstacle | None,
+        takeover: Takeover,
         entries: Sequence[Entry],
     ) -> Step:
         alteration = self.alteration
@@ -212,12 +214,12 @@ class AlterationPlanner:
         prologue = []
         if is_atomic:
             prologue += self._get_isolation_sql()
-            prologue += online_planner.get_lock_sql(collected.statements)
+            prologue += takeover.lock_sql
             if any(entry.key.kind is Kind.SYNC_TRIGGER for entry in entries):
                 prologue += backend.triggers.get_refresh_sql()
         statements = [Statement(sql, needs_no_scan=True) for sql in prologue]
-        statements += online_planner.replace(collected.statements)
-        options = replace(options, replacements=online_planner.get_replacements())
+        statements += takeover.replace(collected.statements)
+        options = replace(options, replacements=takeover.get_replacements())
         taking_over = partial(
             online_planner.taking_over, is_backward=alteration.is_backward
         )
@@ -235,8 +237,8 @@ class AlterationPlanner:
             ),
             runs_python=collected.runs_python,
             allow_long_locks=self._allow_long_locks,
-            caveats=[*collected.caveats, *online_planner.caveats],
-            obstacle=obstacle or self._explain(online_planner),
+            caveats=[*collected.caveats, *takeover.caveats],
+            obstacle=self._with_remedy(takeover.obstacle),
             migration_run=alteration.migration_run,
         )
 
