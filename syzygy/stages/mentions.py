@@ -30,6 +30,7 @@ from syzygy.stages.fields import (
     get_related_model,
     get_table,
 )
+from syzygy.stages.unreadable import Explanation, Reach
 from syzygy.utils.code import get_package
 from syzygy.utils.sql.text import parse
 from syzygy.utils.states import ModelKey
@@ -54,6 +55,8 @@ class Mentions:
     words: set[str] = field(default_factory=set)
     # Why the data migration may use more than it mentions, or "" if it is readable.
     obstacle: str = ""
+    # The models that the obstacle concerns.
+    reach: Reach = Reach.ALL_MODELS
     # Its Python functions and their helpers.
     functions: list[FunctionType] = field(default_factory=list)
 
@@ -82,7 +85,7 @@ class Mentions:
 
     def may_hide_use(self, model: ModelKey, models: Models) -> bool:
         """Return whether the code may use a model's fields without mentioning them."""
-        if self.obstacle != unreadable.COMPUTES_FIELD_NAMES:
+        if self.reach is Reach.ALL_MODELS:
             return bool(self.obstacle)
         if not any(self._names_model(other, models) for other in models):
             return True  # It gets its models in a way that Syzygy doesn't know.
@@ -180,11 +183,12 @@ def read_mentions(
     if cls is not RunPython:
         reader.read(cls.database_backwards if is_backward else cls.database_forwards)
         reader.read(operation)
-    reader.mentions.obstacle = reader.explain_unreadable(_get_field_names(judged))
+    explanation = reader.explain_unreadable(_get_field_names(judged))
     # A Backfill may have the path of its function.
     from_row = getattr(operation, "from_row", None)
     if isinstance(from_row, str):
-        reader.mentions.obstacle = f"it imports {from_row} when it runs"
+        explanation = Explanation(f"it imports {from_row} when it runs")
+    reader.mentions.obstacle, reader.mentions.reach = explanation
     return reader.mentions
 
 
@@ -226,7 +230,7 @@ class _Reader:
         # By id(). The values are kept, so that no id is used again.
         self._seen: dict[int, object] = {}
 
-    def explain_unreadable(self, field_names: set[str]) -> str:
+    def explain_unreadable(self, field_names: set[str]) -> Explanation:
         """Return why the project's code that was read may use more than it mentions."""
         codes: list[CodeType] = []
         for value in self._seen.values():
@@ -235,7 +239,7 @@ class _Reader:
         used_names = {name for code in codes for name in code.co_names}
         for value in self._seen.values():
             for name in self._find_unread(value, used_names):
-                return f"it uses {name}, which Syzygy doesn't read"
+                return Explanation(f"it uses {name}, which Syzygy doesn't read")
         return unreadable.explain_python(codes, self._is_own, field_names)
 
     def _find_unread(self, value: object, used_names: set[str]) -> Iterator[str]:

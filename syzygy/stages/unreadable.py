@@ -1,19 +1,18 @@
 """Recognizes the Python code and the SQL that may use fields which it doesn't name.
 
-These functions don't try to find out what such code does. Each answer is a clause for a
+These functions don't try to find out what such code does. Each reason is a clause for a
 message, such as "it imports shop.moving inside a function", or "" for readable code.
 """
 
 import dis
 import re
 from collections.abc import Callable, Collection, Iterable, Sequence
+from enum import Enum, auto
 from itertools import pairwise
 from types import CodeType
+from typing import NamedTuple
 
 from syzygy.utils.sql.text import SQL, is_fully_parsed, parse
-
-# The only answer that doesn't concern all models: see explain_python().
-COMPUTES_FIELD_NAMES = "it may compute the names of fields"
 
 # The statements that can copy values.
 COPIES = (
@@ -63,6 +62,21 @@ _JOINING = {"+", "+=", "%"}
 _PLACEHOLDER = re.compile(r"%s|\{\w*\}")
 
 
+class Reach(Enum):
+    """The models whose fields code may use without naming them."""
+
+    ALL_MODELS = auto()
+    # The code has no SQL, and gets all its models by literal names.
+    NAMED_MODELS = auto()
+
+
+class Explanation(NamedTuple):
+    """Why Python code may use fields that it doesn't name, and in which models."""
+
+    reason: str
+    reach: Reach = Reach.ALL_MODELS
+
+
 def explain_sql(sql: SQL) -> str:
     """Return why SQL may use columns that it doesn't name."""
     if not is_fully_parsed(sql):
@@ -83,12 +97,11 @@ def explain_python(
     codes: Sequence[CodeType],
     is_own: Callable[[str], bool],
     field_names: Collection[str],
-) -> str:
+) -> Explanation:
     """Return why a function and its helpers may use fields that they don't name.
 
     ``is_own`` returns whether a module belongs to the project, and ``field_names``
-    are those of the migration's app. The answer is ``COMPUTES_FIELD_NAMES`` only if the
-    code has no SQL, and gets all its models by literal names.
+    are those of the migration's app.
     """
     instructions = [
         instruction
@@ -96,35 +109,54 @@ def explain_python(
         for instruction in dis.get_instructions(code)
         if instruction.opname != "EXTENDED_ARG"
     ]
+    names = {name for code in codes for name in code.co_names}
+    constants = [value for code in codes for value in code.co_consts]
+    strings = [value for value in constants if isinstance(value, str)]
+
+    if reason := _explain_calls(instructions, names, is_own):
+        return Explanation(reason)
+    builds_strings = names & _PROVIDE_STRINGS or _builds_strings(instructions)
+    if builds_strings and _may_use_as_name(instructions, strings, field_names):
+        computes_models = _passes_variables(instructions, {"get_model"})
+        if computes_models or names & (_TAKE_SQL | _PROVIDE_MODELS):
+            return Explanation("it may compute SQL, or the names of models and fields")
+        return Explanation("it may compute the names of fields", Reach.NAMED_MODELS)
+    if "execute" in names:
+        for sql in filter(_SQL_IN_PYTHON.match, strings):
+            if reason := explain_sql(sql):
+                return Explanation(reason)
+    return Explanation("")
+
+
+def _explain_calls(
+    instructions: Sequence[dis.Instruction],
+    names: set[str],
+    is_own: Callable[[str], bool],
+) -> str:
+    """Return why code may run other code, or read all fields of a model."""
     for module in _find_imports(instructions):
         if module.startswith(".") or is_own(module):
             return f"it imports {module} inside a function"
-
-    names = {name for code in codes for name in code.co_names}
     functions = names & (_RUN_OTHER_CODE | _REACH_ALL)
     if functions:
         return f"it calls {min(functions)}()"
     for loading, call in pairwise(instructions):
         if loading.argval == "values_list" and call.opname in {"CALL", "PRECALL"}:
             return "it selects whole rows"
+    return ""
 
-    constants = [value for code in codes for value in code.co_consts]
-    strings = [value for value in constants if isinstance(value, str)]
-    builds_strings = names & _PROVIDE_STRINGS or _builds_strings(instructions)
-    has_piece = any(_is_piece_of_name(text, field_names) for text in strings)
+
+def _may_use_as_name(
+    instructions: Sequence[dis.Instruction],
+    strings: Iterable[str],
+    field_names: Collection[str],
+) -> bool:
+    """Return whether a string that the code builds may be the name of a field."""
+    if any(_is_piece_of_name(text, field_names) for text in strings):
+        return True
     # DICT_MERGE is a call with **arguments.
     unpacks = any(instruction.opname == "DICT_MERGE" for instruction in instructions)
-    passes_names = unpacks or _passes_variables(instructions, _TAKE_NAMES)
-    if builds_strings and (has_piece or passes_names):
-        computes_models = _passes_variables(instructions, {"get_model"})
-        if computes_models or names & (_TAKE_SQL | _PROVIDE_MODELS):
-            return "it may compute SQL, or the names of models and fields"
-        return COMPUTES_FIELD_NAMES
-
-    if "execute" not in names:
-        return ""
-    explanations = map(explain_sql, filter(_SQL_IN_PYTHON.match, strings))
-    return next(filter(None, explanations), "")
+    return unpacks or _passes_variables(instructions, _TAKE_NAMES)
 
 
 def _find_imports(instructions: Sequence[dis.Instruction]) -> Iterable[str]:
