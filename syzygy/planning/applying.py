@@ -151,7 +151,7 @@ class Applier:
             # A router may exclude the models of the new changes from this database.
             resulting_state = advance(state, adapted)
             after = select_local(self.connection, after, resulting_state)
-        yield from self.synchronizer.verify(adapted, state)
+        adapted = yield from self.synchronizer.verify(adapted, state)
         return replace(
             alteration,
             migration=adapted,

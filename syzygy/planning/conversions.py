@@ -5,7 +5,8 @@ triggers, and backfill. Before the conversion ends, a step verifies the rows. Th
 is separate so that it doesn't hold the locks of the migration.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Generator
+from copy import copy
 from dataclasses import replace
 from functools import partial
 
@@ -21,7 +22,12 @@ from syzygy.changes.strategies.convert_fields import ConvertFieldsStrategy
 from syzygy.journal.loader import History
 from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
 from syzygy.journal.tables import Journal
-from syzygy.operations import ConvertFields, RevertConversion, find_conversions
+from syzygy.operations import (
+    ConversionRun,
+    ConvertFields,
+    RevertConversion,
+    find_conversions,
+)
 from syzygy.rows.conversions import Conversion, Side
 from syzygy.stages.description import describe_parts
 from syzygy.stages.graph import MigrationKey
@@ -300,33 +306,40 @@ class Synchronizer:
             is_new=adds_new_fields or is_reverted,
         )
 
-    def verify(self, adapted: Migration, state: ProjectState) -> Steps:
+    def verify(
+        self, adapted: Migration, state: ProjectState
+    ) -> Generator[Step | JournalUpdate, None, Migration]:
         """Yield the steps that verify the conversions which an adapted migration ends.
 
-        ``state`` is the current state. Each verified operation is marked, so that it
-        doesn't convert the rows again. Without sync triggers there is no step, because
-        the operation verifies its own result.
+        ``state`` is the current state. Return a copy of the migration that doesn't
+        convert the verified rows again.
         """
-        for app_label, operation in find_conversions([adapted]):
+        operations = list(adapted.operations)
+        for position, operation in enumerate(adapted.operations):
+            if not isinstance(operation, ConvertFields):
+                continue
             ends_when_reverted = isinstance(operation, RevertConversion)
-            if ends_when_reverted != self.schedule.is_backward:
-                continue
-            operation.adds_new_fields = self._adds_new_fields(app_label, operation)
-            conversion = operation.bind(self.connection, app_label, state)
-            if conversion is None or not is_in_sync(self.database, conversion):
-                continue
-            added_side = self._get_added_side(conversion)
-            dropped = conversion.get_other_side(added_side)
-            yield make_verification(
-                conversion,
-                dropped=dropped,
-                owner=get_key(adapted),
-                required=operation.required,
-            )
-            journal = self.database.journal
-            yield JournalUpdate(partial(conversion.record_dropping, dropped, journal))
-            operation.is_verified = True
-            operation.is_schema_only = True
+            if ends_when_reverted == self.schedule.is_backward:
+                run = yield from self._verify(operation, get_key(adapted), state)
+                operations[position] = operation.with_run(run)
+        verified = copy(adapted)
+        verified.operations = operations
+        return verified
+
+    def _verify(
+        self, operation: ConvertFields, owner: MigrationKey, state: ProjectState
+    ) -> Generator[Step | JournalUpdate, None, ConversionRun]:
+        app_label, _ = owner
+        adds_new_fields = self._adds_new_fields(app_label, operation)
+        run = operation.run._replace(adds_new_fields=adds_new_fields)
+        conversion = operation.bind(self.connection, app_label, state)
+        if conversion is None or not is_in_sync(self.database, conversion):
+            return run  # Without sync triggers, the operation verifies its own result.
+        dropped = conversion.get_other_side(self._get_added_side(conversion))
+        yield make_verification(conversion, dropped, owner, run.required)
+        journal = self.database.journal
+        yield JournalUpdate(partial(conversion.record_dropping, dropped, journal))
+        return run._replace(is_verified=True)
 
     def _get_added_side(self, conversion: Conversion) -> Side:
         """Return the side of the release that is starting."""

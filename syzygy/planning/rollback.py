@@ -198,7 +198,7 @@ class Reverter:
         adapted = adapter.adapt(migration)
         if find_conversions([adapted]):
             later_state = advance(earlier.state, adapted)
-            yield from self.synchronizer.verify(adapted, later_state)
+            adapted = yield from self.synchronizer.verify(adapted, later_state)
         before = current.changes
         after = with_origins(
             before, earlier.changes, migration, state, is_backward=True

@@ -71,7 +71,11 @@ class BaseConversion(Operation):
     # The expression for each new field, and for each old field.
     forwards: Mapping[str, Any]
     backwards: Mapping[str, Any]
-    is_schema_only: bool
+
+    @property
+    def is_schema_only(self) -> bool:
+        """Whether the operation only runs statements that are safe to repeat."""
+        raise NotImplementedError
 
 
 @dataclass(frozen=True, eq=False)

@@ -8,7 +8,6 @@ has the surrounding steps.
 """
 
 from collections.abc import Container, Iterable
-from copy import copy
 
 from django.core.management import CommandError
 from django.db.migrations import AddField, Migration
@@ -26,7 +25,7 @@ from syzygy.changes.strategies.base import (
 )
 from syzygy.constants import Stage
 from syzygy.journal.records import Purpose
-from syzygy.operations import ConvertFields
+from syzygy.operations import ConversionRun, ConvertFields
 from syzygy.rows.defaults import NULL
 
 
@@ -77,12 +76,8 @@ class ConvertFieldsStrategy(Strategy):
 
     def contract(self, context: StrategyContext) -> list[Operation]:
         """End the conversion, once the new fields contain the data."""
-        conversion = copy(self.operation)
-        # Until a step has verified the conversion, the operation may backfill rows that
-        # later statements depend on.
-        conversion.is_schema_only = False
-        conversion.required = self._find_required_fields(context.declared)
-        return [conversion]
+        required = self._find_required_fields(context.declared)
+        return [self.operation.with_run(ConversionRun(required, may_backfill=True))]
 
     def _find_required_fields(self, state: ProjectState) -> list[str]:
         """Return the names of the new fields that are NOT NULL in a state."""
@@ -96,10 +91,8 @@ class ConvertFieldsStrategy(Strategy):
     def abort(self, context: StrategyContext) -> list[Operation]:
         """Backfill the old fields. Before a rollback, a later step does so instead."""
         is_pre_deploy = context.stage is Stage.PRE_DEPLOY
-        conversion = copy(self.operation)
-        conversion.is_pre_deploy = is_pre_deploy
-        conversion.is_schema_only = is_pre_deploy
-        return [conversion]
+        run = ConversionRun(may_backfill=not is_pre_deploy, is_pre_deploy=is_pre_deploy)
+        return [self.operation.with_run(run)]
 
     def has_old_release_both_sides(self, rollout: PlannedRollout) -> bool:
         """Return whether a new field wasn't added for this conversion.

@@ -40,7 +40,7 @@ class Recovery(Enum):
 def get_recovery(operation: Operation, *, is_backward: bool) -> Recovery:
     """Return how an operation that has no nested ones is resumed."""
     if isinstance(operation, ConvertFields):
-        if operation.is_verified:
+        if operation.run.is_verified:
             return Recovery.COMPARE
         precedes_drop = isinstance(operation, RevertConversion) == is_backward
         return Recovery.REPEAT if precedes_drop else Recovery.SKIP
