@@ -24,6 +24,7 @@ from syzygy.stages.rules.verdicts import (
     refuse_unknown_stage,
     unsafe,
 )
+from syzygy.utils.code import get_package
 from syzygy.utils.states import ModelKey
 
 
@@ -120,11 +121,12 @@ def _judge_by_rule(
         model = (description.app_label, "")  # No state has such a model.
     new_release = new or NewRelease()
     context = Context(description, model, state, new_release)
-    if not has_table(context.options):
+    # Django's operations skip proxy and unmanaged models. Those of a project may not.
+    if not has_table(context.options) and not has_project_rule(operation):
         return NO_EFFECT
 
     verdicts = _apply_rule(operation, context)
-    is_new_model = model in new_release.models
+    is_new_model = model in new_release.models and has_table(context.options)
     if is_new_model and not isinstance(operation, ops.DeleteModel):
         reason = "Only the new release uses the table."
         verdicts = [disregard_old_release(verdict, reason) for verdict in verdicts]
@@ -155,6 +157,11 @@ def _get_rule(operation: Operation) -> Rule:
         if operation_class in _rules:
             return _rules[operation_class]
     raise TypeError(f"{operation!r} is not a migration operation.")
+
+
+def has_project_rule(operation: Operation) -> bool:
+    """Return whether the project or a third-party app has the operation's rule."""
+    return get_package(_get_rule(operation)) != "syzygy"
 
 
 def _apply_rule(operation: Operation, context: Context) -> list[Verdict]:
