@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import copy_context
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from threading import Timer
 from typing import Any, TypeVar
@@ -31,6 +31,7 @@ from syzygy.stages.split_advice import RISK_WITHOUT_LOCK
 from syzygy.utils import internals
 from syzygy.utils.output import say
 from syzygy.utils.sql.locks import locks_shared_table, locks_table
+from syzygy.utils.sql.text import matches
 from syzygy.utils.sql.transactions import Control, Scope, get_control
 
 T = TypeVar("T")
@@ -49,6 +50,8 @@ _SLOW_AFTER = 0.3
 # After a slower one, a table would stay locked during the slow work, and PostgreSQL
 # would end a client that has waited for a second as the victim of a deadlock.
 _REORDER_WITHIN = 0.7
+# MySQL commits the open transaction before such a statement waits.
+_DDL = r"(^|; )(ALTER|CREATE|DROP|OPTIMIZE|RENAME|TRUNCATE) (?!(OR REPLACE )?TEMPORARY)"
 
 
 class LockNotGranted(CommandError):
@@ -247,8 +250,7 @@ class LockTimeouts:
     ) -> T:
         """Run SQL that has, or is part of, a transaction or table locks of its own."""
         connection = self.connection
-        # A timeout would abort Django's transaction, and no caller would retry it.
-        may_time_out = self._is_retrying or not connection.in_atomic_block
+        may_time_out = not connection.in_atomic_block or self._handles_timeout(sql)
         has_timeout = may_time_out and locks_shared_table(str(sql), connection.vendor)
         run = partial(execute, sql, *args)
         if has_timeout:
@@ -297,16 +299,39 @@ class LockTimeouts:
             with self._reporting_delay(sql):
                 return execute(sql, *args)
 
-        # A timeout would abort the transaction, and no caller would retry it.
-        if in_transaction and not self._is_retrying:
+        if in_transaction and not self._handles_timeout(sql):
             return run()
         self.statement = sql
+        if in_transaction and not self._is_retrying:
+            return self._retry_in_transaction_of_code(run)
         if self._find_unrepeatable():
             return self.retry(partial(self._limit_in_savepoint, run))
         if in_transaction and self.connection.features.can_rollback_ddl:
             # The caller retries the whole transaction.
             return self.limit(run)
         return self._retry_statement(run)
+
+    def _handles_timeout(self, sql: str) -> bool:
+        """Return whether a statement may time out in the transaction that is open."""
+        if self._is_retrying:
+            return True
+        if self.connection.vendor == "mysql" and not matches(str(sql), _DDL, "mysql"):
+            # A retry would hide that a deadlock has rolled back the transaction.
+            return False
+        if self._is_in_callers_transaction or not self._migrations:
+            return False
+        return bool(self._migrations[-1].started_code)
+
+    def _retry_in_transaction_of_code(self, run: Callable[[], T]) -> T:
+        """Call ``run`` with the lock timeout, in a transaction that isn't Syzygy's."""
+        if not self.connection.features.can_rollback_ddl:
+            return self._retry_statement(run)
+        # The transaction keeps its locks meanwhile, like that of an atomic migration.
+        self._migrations.append(replace(self._migrations[-1], is_atomic=True))
+        try:
+            return self.retry(partial(self._limit_in_savepoint, run))
+        finally:
+            self._migrations.pop()
 
     def _retry_statement(self, run: Callable[[], T]) -> T:
         """Call ``run`` with the lock timeout, for a statement that commits at once."""

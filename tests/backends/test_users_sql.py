@@ -66,10 +66,9 @@ def add_each(books: Books, scripts: list[str], **attributes: object) -> None:
     books.add(*(m.RunSQL([script]) for script in scripts), **attributes)
 
 
-def migrate_behind_a_reader(
-    message: str = "Waiting for a lock", **options: Any
-) -> None:
+def migrate_behind_a_reader(**options: Any) -> None:
     """Run "migrate" while a client reads the books, until the command reports that."""
+    message = "Waiting for a lock"
     with client(*READER) as reader:
 
         class Output(StringIO):
@@ -186,7 +185,7 @@ def alter_without_autocommit(apps: Any, editor: Any) -> None:
 @only_postgresql
 def test_code_that_turns_autocommit_off(books: Books) -> None:
     books.add(m.RunPython(alter_without_autocommit), atomic=False)
-    migrate_behind_a_reader("This statement is slow")
+    migrate_behind_a_reader()
     assert query("SELECT count(*) FROM notes") == [(1,)]
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connection
+from django.db import connection, transaction
 from django.db import migrations as m
 from django.db.migrations.operations.base import Operation
 from django.db.models import BigAutoField, IntegerField
@@ -77,9 +77,11 @@ def _deployed(books: Books, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     connection.close()
 
 
-def migrate_behind_a_report(*arguments: str) -> None:
+def migrate_behind_a_report(
+    *arguments: str, statements: tuple[str, ...] = REPORT
+) -> None:
     """Run "migrate" while a client uses the books, until the command waits for it."""
-    with client(*REPORT) as report:
+    with client(*statements) as report:
 
         class Output(StringIO):
             def write(self, text: str) -> int:
@@ -198,3 +200,40 @@ def test_deadlock_without_code_is_named_and_retried(books: Books) -> None:
     books.add(m.RunSQL(fail_once))
     assert "a deadlock" in migrate()
     assert applied() == ["0001", "0002"]
+
+
+def alter_in_own_transaction(*arguments: object) -> None:
+    send_mail()
+    # On MySQL, Django has begun a transaction, whose savepoints DDL would discard.
+    with transaction.atomic(savepoint=False):
+        execute("INSERT INTO shop_book (title) VALUES ('b')")
+        execute("ALTER TABLE shop_book ADD extra integer")
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+def test_ddl_in_a_transaction_of_the_code_is_retried(
+    books: Books, atomic: bool
+) -> None:
+    books.add(m.RunPython(alter_in_own_transaction), atomic=atomic)
+    # Without a timeout of Syzygy's, the statement fails instead of waiting forever.
+    execute(
+        "SET lock_wait_timeout = 9" if VENDOR == "mysql" else "SET lock_timeout = 9000"
+    )
+    migrate_behind_a_report(statements=("BEGIN", "SELECT * FROM shop_book"))
+    assert runs == ["mail"]
+    assert column("extra") == [None, None]
+
+
+def alter_two_tables(*arguments: object) -> None:
+    execute("ALTER TABLE legacy ADD extra integer")
+    execute("ALTER TABLE shop_book ADD extra integer")
+
+
+@only_postgresql
+def test_transaction_of_the_code_does_not_wait_while_it_blocks(books: Books) -> None:
+    execute("CREATE TABLE legacy (id integer); SET statement_timeout = 9000")
+    books.add(m.RunPython(alter_two_tables, atomic=True), atomic=False)
+    with client(*REPORT), pytest.raises(CommandError, match="Python code has run"):
+        migrate()
+    migrate()
+    assert column("extra") == [None]
