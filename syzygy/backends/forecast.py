@@ -11,6 +11,8 @@ from dataclasses import dataclass, field
 from syzygy.backends.statements import Statement
 from syzygy.utils.sql.text import unquote
 
+# The caveat for a statement that still has its placeholders, and so can't be run.
+UNKNOWN_VALUE = "the database driver doesn't know the type of a value yet"
 # Matches statements that may add, drop or rename a table's constraints and indexes, or
 # rename the columns that they cover.
 _CHANGES_CONSTRAINTS = (

@@ -86,6 +86,10 @@ class OnlinePlanner:
         self._statements = [
             statement for statement in collected.statements if statement.template
         ]
+        if any(map(self._creates_extension, collected.statements)):
+            # The work may need the types or the operator classes of the extension.
+            self.obstacle = "its migration also creates an extension"
+            return
         # In a preview, an operation may fail only because earlier steps haven't run.
         if collected.failure and not self.forecast.statements:
             cause = f"its SQL isn't known in advance: {collected.failure}"
@@ -106,6 +110,10 @@ class OnlinePlanner:
                 yield self._swap_steps.make_verification_step(shadow)
         lock_sql = self._get_lock_sql(collected.statements)
         return Takeover(self._substitutes, lock_sql, self._obstacle, self._caveats)
+
+    def _creates_extension(self, statement: Statement) -> bool:
+        is_planned = self.forecast.mentions(statement.table, statement.sql)
+        return statement.sql.startswith("CREATE EXTENSION") and not is_planned
 
     def abort(self, error: BaseException) -> Steps:
         """Clean up after a failure, and add notes about what remains to ``error``."""

@@ -16,6 +16,7 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.backends.editor import EditorOptions
 from syzygy.backends.errors import get_reason, is_interruption
+from syzygy.backends.forecast import UNKNOWN_VALUE
 from syzygy.backends.statements import Access, Statement
 from syzygy.operations import Backfill
 from syzygy.stages.description import Description
@@ -87,6 +88,8 @@ class Collector:
                 guarded.unapply(bound.state, editor)
             else:
                 guarded.apply(bound.state, editor)
+        if UNKNOWN_VALUE in self.result.caveats:
+            self.result.failure = UNKNOWN_VALUE
         return self.result
 
     def _look_up_constraints(
@@ -158,7 +161,7 @@ class Collector:
             method = disposable.database_forwards
         start = len(self.result.statements)
         try:
-            with self.backend.savepoint():
+            with self.backend.savepoint(), self.connection.wrap_database_errors:
                 method(app_label, schema_editor, from_state, to_state)
         except (CommandError, DatabaseError, ObjectDoesNotExist, ValueError) as error:
             if self._is_interruption(error):

@@ -1,14 +1,17 @@
 """What Syzygy adds to Django's schema editor on PostgreSQL."""
 
+from collections.abc import Mapping
 from functools import cached_property
 from typing import Any
 
+from django.db import ProgrammingError
 from django.db.backends import ddl_references
 from django.db.backends.utils import split_identifier
 from django.db.models import Field, Model
 
 from syzygy.backends.base import Backend
 from syzygy.backends.editor import Editor, EditorSQL, Params
+from syzygy.backends.forecast import UNKNOWN_VALUE
 from syzygy.backends.postgresql import partitions
 from syzygy.stages.fields import has_constraint
 
@@ -77,6 +80,16 @@ class PostgreSQLEditor(Editor):
         waiting = self._find_waiting_key(column)
         if waiting is not None and waiting is not sql:
             self.deferred_sql.remove(waiting)
+
+    def _collect(self, sql: EditorSQL, params: Params | Mapping[str, object]) -> None:
+        try:
+            with self.connection.wrap_database_errors:
+                super()._collect(sql, params)
+        except ProgrammingError:
+            # The driver learns a type such as hstore when its extension is created.
+            # With placeholders, the statement still shows its lock.
+            self.syzygy_options.forecast.add_caveat(UNKNOWN_VALUE)
+            super()._collect(sql, None)
 
     @cached_property
     def _separate_foreign_keys(self) -> list[EditorSQL]:
