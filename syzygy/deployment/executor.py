@@ -16,7 +16,7 @@ from syzygy.planning.pre_deploy import PreDeployPlanner
 from syzygy.preview.long_locks import LongLockGuard
 from syzygy.preview.plan import assess
 from syzygy.stages.schedule import MigrationPlan
-from syzygy.steps.resume import interrupted
+from syzygy.steps.resume import advice, interrupted
 from syzygy.steps.step import Begin, JournalUpdate, Step, Steps
 from syzygy.utils import output
 from syzygy.utils.internals import ExecutorHooks
@@ -101,9 +101,9 @@ class Executor(ExecutorHooks):
         unfinished = interrupted.find_pending(
             self.journal, self.loader.applied_migrations
         )
-        if unfinished:
-            names = ", ".join(point.subject.name for point in unfinished)
-            output.say(f"Interrupted, and only partially applied: {names}")
+        for point in unfinished:
+            is_withdrawn = self.planner.selection.withdraws(point.entry.owner)
+            output.say(advice.describe_remains(point, is_withdrawn=is_withdrawn))
         return self.planner.state
 
     def run_backfill(self, steps: Steps) -> None:

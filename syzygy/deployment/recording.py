@@ -1,7 +1,7 @@
 """Records in the journal how far a command has brought its rollout."""
 
 from syzygy.constants import Stage
-from syzygy.deployment.reversals import record_reversal
+from syzygy.deployment.reversals import begin_reversal, end_reversal
 from syzygy.journal.records import Status
 from syzygy.journal.rollouts import RolloutTracker
 from syzygy.planning.planner import Planner
@@ -26,6 +26,7 @@ class RolloutRecorder:
         planner = self.planner
         schedule = planner.schedule
         undo = planner.selection.undo
+        begin_reversal(planner)
         if undo:
             self.rollouts.set_status(undo.rollouts, Status.UNDOING)
             return
@@ -58,7 +59,6 @@ class RolloutRecorder:
         if planner.schedule.migration_plan:
             self.loader.applied_migrations = recorder.applied_migrations()
         recorder.forget_completed_parts()
-        record_reversal(planner)
         if not isinstance(planner, PostDeployPlanner):
             self.rollouts.end_pre_deploy()
         elif undo:
@@ -67,6 +67,7 @@ class RolloutRecorder:
                 self.rollouts.set_status(undo.rollouts, Status.UNDONE)
         else:
             self._end_post_deploy(planner)
+        end_reversal(planner)
 
     def _end_post_deploy(self, planner: PostDeployPlanner) -> None:
         abandoned_apps = planner.selection.abandoned_apps

@@ -18,7 +18,7 @@ from syzygy.backends import get_backend
 from syzygy.backends.errors import Declined
 from syzygy.backends.replicas import find_replicas
 from syzygy.constants import Stage
-from syzygy.deployment.reversals import find_second_stages
+from syzygy.deployment.reversals import find_first_stages, find_second_stages
 from syzygy.journal.loader import History
 from syzygy.journal.records import Entry, Rollout, Status
 from syzygy.journal.tables import HAS_REMOVED_KIND, TolerantJournal
@@ -48,8 +48,10 @@ class StatusReport:
     alias: str
     # The open rollouts and the last rollout, the oldest first.
     rollouts: list[Rollout]
-    # The arguments of the commands that complete a rollback.
+    # The arguments of the commands that a rollback still needs.
+    first_stages: list[list[str]]
     second_stages: list[list[str]]
+    applied: set[MigrationKey]
     postponed: list[MigrationKey]
     temporary: list[Entry]
     # A description of the process that is migrating, if there is one.
@@ -80,11 +82,11 @@ class StatusReport:
         return self._get_rollout_step(option)
 
     def _get_rollout_step(self, option: str) -> str:
+        if self.first_stages:
+            command = _join_commands(self.first_stages, option)
+            return f"Before the rollback, repeat with the new release: {command}"
         if self.second_stages:
-            command = ", and then: ".join(
-                f"migrate {shlex.join(arguments)}{option}"
-                for arguments in self.second_stages
-            )
+            command = _join_commands(self.second_stages, option)
             return f"When only the old release is running: {command}"
         unfinished = self._find_last_unfinished_rollout()
         if unfinished is None:
@@ -117,13 +119,25 @@ class StatusReport:
         return "Nothing."
 
 
+def _join_commands(commands: list[list[str]], option: str) -> str:
+    return ", and then: ".join(
+        f"migrate {shlex.join(arguments)}{option}" for arguments in commands
+    )
+
+
 def read_status(connection: BaseDatabaseWrapper) -> StatusReport:
     """Return the state of a database. Changes nothing."""
     journal = TolerantJournal(connection)
     rollouts = journal.get_open()
-    postponed = _find_postponed(connection, rollouts)
+    applied = set(MigrationRecorder(connection).applied_migrations())
+    postponed = _find_postponed(applied, rollouts)
     last_rollout = journal.get_last()
     if last_rollout and last_rollout not in rollouts:
+        # "migrate APP NAME" reverts migrations without reopening their rollout.
+        apps = {entry.key.column for entry in journal.get_reversals()}
+        is_reverted = any(app_label in apps for app_label, _ in last_rollout.migrations)
+        if is_reverted and last_rollout.status is Status.COMPLETE:
+            last_rollout = replace(last_rollout, status=Status.UNDOING, ended=None)
         rollouts.append(last_rollout)
     backend = get_backend(connection)
     lock_holder = None
@@ -136,7 +150,9 @@ def read_status(connection: BaseDatabaseWrapper) -> StatusReport:
     report = StatusReport(
         alias=connection.alias,
         rollouts=rollouts,
+        first_stages=find_first_stages(journal),
         second_stages=find_second_stages(journal),
+        applied=applied,
         postponed=postponed,
         temporary=journal.get_entries(),
         lock_holder=lock_holder,
@@ -156,10 +172,9 @@ def read_status(connection: BaseDatabaseWrapper) -> StatusReport:
 
 
 def _find_postponed(
-    connection: BaseDatabaseWrapper, rollouts: list[Rollout]
+    applied: set[MigrationKey], rollouts: list[Rollout]
 ) -> list[MigrationKey]:
     """Return the post-deploy migrations that the rollouts still have to apply."""
-    applied = MigrationRecorder(connection).applied_migrations()
     postponed = []
     for rollout in rollouts:
         if rollout.status is Status.UNDOING:
@@ -176,6 +191,9 @@ def as_text(report: StatusReport) -> str:
     for rollout in report.rollouts:
         age = _format_age(rollout.began)
         description = _DESCRIPTIONS[rollout.status]
+        is_applied = report.applied.issuperset(rollout.migrations)
+        if rollout.status is Status.COMPLETE and not is_applied:
+            description = "ended, but not all of its migrations are still applied"
         lines.append(f"Rollout {rollout.id} began {age} ago: {description}.")
     if not lines and not report.unreadable and not report.malformed:
         lines.append("No rollout is on record.")

@@ -77,7 +77,7 @@ class Kind(Enum):
     DROPPED_UNIQUE_TOGETHER = "dropped unique_together"
     WIDENED_COLUMN = "widened column"
     SYNC_TRIGGER = "sync trigger"
-    # The target of a rollback between its stages. See Journal.get_reversals().
+    # The target of an unfinished rollback. See Journal.get_reversals().
     REVERSAL = "reversal"
     # These exist only while a migration runs, and after it was interrupted.
     PREBUILT_INDEX = "prebuilt index"

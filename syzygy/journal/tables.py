@@ -339,9 +339,9 @@ class Journal:
         return [_to_entry(row) for row in rows if row["kind"] != Kind.REVERSAL.value]
 
     def get_reversals(self) -> list[Entry]:
-        """Return an entry for each ``migrate APP NAME`` that has a rollback to finish.
+        """Return an entry for each rollback that a command has yet to finish.
 
-        Its owner is that target. It serves only for advice, and no step depends on it.
+        Its owner is the target. It serves only for advice, and no step depends on it.
         """
         rows = self._read(self._entries())
         return [_to_entry(row) for row in rows if row["kind"] == Kind.REVERSAL.value]

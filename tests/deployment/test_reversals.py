@@ -1,14 +1,16 @@
-"""Between the two stages of a rollback, ``--status`` names the second command."""
+"""During a rollback, ``--status`` names the next command."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 import pytest
+from django.core.management import CommandError
 from django.db import migrations as m
 from django.db.models import IntegerField
 
-from tests.support.books import Books, applied, migrate, read_status
+from tests.support.books import Books, applied, column, execute, migrate, read_status
 from tests.support.schema import schema
 
 ADD = m.AddField("book", "total", IntegerField(null=True))
@@ -44,3 +46,48 @@ def test_only_the_new_release_calls_off_the_rollback(books: Books) -> None:
     books.project.add("shop", "0002_step", [ADD])
     migrate("--pre-deploy")
     assert read_status()["next"] == "Nothing."
+
+
+def fail_first_stage(books: Books, *target: str) -> None:
+    books.deploy("'a', 1", pages=IntegerField(default=0))
+    books.add(DROP)
+    books.add(m.RunSQL("SELECT 1", "SELECT * FROM missing"), stage="post_deploy")
+    migrate()
+    with pytest.raises(CommandError, match="missing"):
+        migrate("--pre-deploy", *target)
+    execute("CREATE TABLE missing (id integer)")
+
+
+@pytest.mark.parametrize("target", [["shop", "0001"], ["--undo"]], ids=str)
+def test_status_says_to_repeat_a_failed_first_stage(
+    books: Books, target: list[str]
+) -> None:
+    fail_first_stage(books, *target)
+    for moment in ("Before the rollback", "When only the old release is running"):
+        status = read_status()
+        assert [rollout["status"] for rollout in status["rollouts"]] == ["undoing"]
+        assert status["next"].startswith(moment)
+        migrate(*status["next"].partition(": migrate")[2].split())
+        assert column("pages") == [0]
+    assert read_status()["next"] == "Nothing."
+    assert "complete" not in migrate("--status")
+
+
+@pytest.mark.parametrize("target", [["shop", "0001"], ["--undo"]], ids=str)
+def test_failed_first_stage_is_called_off(books: Books, target: list[str]) -> None:
+    fail_first_stage(books, *target)
+    migrate("--pre-deploy")
+    migrate()
+    assert read_status()["next"] == "Nothing."
+    assert ": complete." in migrate("--status")
+
+
+def test_release_without_the_files_does_not_finish_the_first_stage(
+    books: Books,
+) -> None:
+    fail_first_stage(books, "--undo")
+    for name in ("0002_step", "0003_step"):
+        books.project.path("shop", name).unlink()
+    with suppress(CommandError):
+        migrate("--pre-deploy", "--undo")
+    assert read_status()["next"].endswith("migrate --pre-deploy --undo 1")

@@ -159,6 +159,21 @@ def describe_failure(point: ResumePoint) -> str:
     return "\n".join(lines)
 
 
+def describe_remains(point: ResumePoint, *, is_withdrawn: bool) -> str:
+    """Return what an interrupted migration has left, after another command."""
+    lines = [
+        f"Interrupted, and only partially applied: {point.subject.name}",
+        *_list_effects(point.progress),
+    ]
+    if is_withdrawn and not point.subject.is_backward:
+        lines.append(
+            "The rollback doesn't revert these changes, and the old release may fail "
+            "on them. Revert them by hand, and run this command again with "
+            f"--resume-at {point.subject.label}:1."
+        )
+    return "\n".join(lines)
+
+
 def list_places(outline: Outline, progress: Progress) -> list[str]:
     """Return the places that ``--resume-at`` accepts, such as "3" and "3.2"."""
     end = str(len(outline.operations) + 1)
@@ -181,7 +196,22 @@ def _format_rows(point: ResumePoint, outline: Outline, progress: Progress) -> li
     for row in _list_rows(outline, progress):
         status = row.status if point.is_trusted else _UNKNOWN
         lines.append(f"  {row.place:<5} {status:<12} {row.text}")
+    if progress.descriptions and outline.is_edited(progress):
+        lines += ["Before the file was edited:", *_list_effects(progress)]
     return lines
+
+
+def _list_effects(progress: Progress) -> list[str]:
+    """Return a line for each operation that has begun, according to the entry."""
+    lines = []
+    begun = [text for text, count in progress.descriptions for _ in range(count)]
+    for position, description in enumerate(begun):
+        if position < progress.place.position:
+            lines.append(f"  Has run: {description}")
+        elif progress.has_begun_operation or progress.is_under_way:
+            lines.append(f"  Has begun: {description}")
+    ran = progress.statements[: progress.done]
+    return lines + [f"    {_format_statement(sql)}" for sql in ran]
 
 
 def _list_rows(outline: Outline, progress: Progress) -> list[_Row]:

@@ -30,7 +30,7 @@ def locate(
         raise advice.refuse(point, outline, point.progress, Doubt.TABLES)
     if progress.is_empty:
         return Progress()
-    if _is_edited(progress, outline):
+    if outline.is_edited(progress):
         raise advice.refuse(point, outline, progress, Doubt.FILE)
     if progress.statements and not progress.remaining:
         progress = progress.after_part()
@@ -101,13 +101,6 @@ def _restores_line(point: ResumePoint) -> bool:
         if is_back and not definitions.is_foreign_key(line):
             return True
     return False
-
-
-def _is_edited(progress: Progress, outline: Outline) -> bool:
-    """Return whether the file no longer has the operations that have had an effect."""
-    if progress.has_begun_operation and not outline.has_current_operation(progress):
-        return True
-    return not outline.has_finished_operations(progress)
 
 
 def _may_be_stale(progress: Progress, outline: Outline) -> bool:

@@ -10,6 +10,7 @@ from copy import copy
 from dataclasses import replace
 from enum import Enum, auto
 from functools import cached_property
+from itertools import groupby
 from typing import cast
 from uuid import uuid4
 
@@ -125,9 +126,17 @@ class Outline:
             return False
         return self._fingerprints[position] == progress.fingerprint
 
+    def is_edited(self, progress: Progress) -> bool:
+        """Return whether the file no longer has the operations that had an effect."""
+        if progress.has_begun_operation and not self.has_current_operation(progress):
+            return True
+        return not self.has_finished_operations(progress)
+
     def move(self, progress: Progress, place: Place) -> Progress:
         """Return the progress at another place of the file as it is now."""
         part_counts = [*self._part_counts, 1]
+        begun = self.operations[: place.position + 1]
+        groups = groupby(str(operation.describe()) for operation in begun)
         return replace(
             progress,
             place=place,
@@ -135,6 +144,7 @@ class Outline:
             part_count=part_counts[place.position],
             digest=self._digests[place.position],
             fingerprint=self._fingerprints[place.position],
+            descriptions=[(text, len(list(group))) for text, group in groups],
         )
 
     def replace_parts(
