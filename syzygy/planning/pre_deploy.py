@@ -34,6 +34,7 @@ class PreDeployPlanner(Planner):
         Raises ``CommandError``, ``InvalidMigrationPlan`` and ``StageError``.
         """
         super().select(targets)
+        refusals.refuse_unrecorded_tables(self.loader, self.selection)
         if self.selection.migrations and self.database.is_in_use:
             self._make_schedule()
         return self.schedule.migration_plan

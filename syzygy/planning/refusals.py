@@ -11,10 +11,10 @@ interrupted migrations. Wrong options are rejected where they are read: in the c
 and in ``undo.py``.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from django.core.management import CommandError
-from django.db.migrations import Migration
+from django.db.migrations import CreateModel, Migration
 from django.db.migrations.exceptions import InvalidMigrationPlan, IrreversibleError
 
 from syzygy.backends import get_backend
@@ -27,6 +27,7 @@ from syzygy.journal.records import Status
 from syzygy.journal.tables import Journal
 from syzygy.planning import restores, taken_over_tables
 from syzygy.planning.newer_release import describe_unusable_table
+from syzygy.planning.request import Faking
 from syzygy.planning.rewritten_history import find_foreign_records
 from syzygy.planning.rollback import is_only_recorded
 from syzygy.planning.selection import Selection
@@ -36,11 +37,14 @@ from syzygy.planning.undo import (
     find_missing_files,
     find_replacement,
 )
+from syzygy.stages.fields import has_table
 from syzygy.stages.graph import find_squashes
 from syzygy.stages.kept_fields import find_kept_fields
 from syzygy.stages.ordering import may_overtake
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_graph_key
+from syzygy.steps.resume.interrupted import find_point
+from syzygy.steps.resume.progress import Subject
 from syzygy.utils.output import format_database_options, format_migration
 
 # The selected migrations, in either stage.
@@ -112,6 +116,47 @@ def refuse_undo_of_dependency(
 
 
 # The schedule of "migrate --pre-deploy".
+
+
+def refuse_unrecorded_tables(loader: Loader, selection: Selection) -> None:
+    """Refuse ``--fake-initial`` if the stages would take existing tables for new ones.
+
+    No change to a new table, or to a new database, is postponed.
+    """
+    if selection.request.faking is not Faking.INITIAL or selection.schedule.is_backward:
+        return
+    connection = loader.journal.connection
+    existing = connection.introspection.table_names()
+    last_by_app = {migration.app_label: migration for migration in selection.migrations}
+    for migration in selection.migrations:
+        is_last = migration is last_by_app[migration.app_label]
+        if is_last and (loader.applied_migrations or len(selection.migrations) == 1):
+            continue  # No other migration takes its tables for new ones.
+        subject = Subject(get_graph_key(migration))
+        for table in _find_initial_tables(migration):
+            # On MySQL, the migration may have created the table before it stopped.
+            if table in existing and not find_point(loader.journal, subject):
+                options = format_database_options(connection.alias)
+                raise CommandError(
+                    f"The table {table} exists, but {migration} isn't recorded as "
+                    "applied, so --pre-deploy can't tell what the old release uses. "
+                    "Nothing was changed.\n"
+                    f'For each such app, first run "migrate APP NAME --fake{options}", '
+                    "where NAME is the last migration that its tables match. If no "
+                    "release uses the database, omit --pre-deploy instead."
+                )
+
+
+def _find_initial_tables(migration: Migration) -> Iterator[str]:
+    """Yield the tables that a migration creates, if ``--fake-initial`` may fake it."""
+    app_label = migration.app_label
+    is_first = all(app != app_label for app, _ in migration.dependencies)
+    if not (migration.initial or is_first):
+        return
+    for operation in migration.operations:
+        if isinstance(operation, CreateModel) and has_table(operation.options):
+            default = f"{app_label}_{operation.name_lower}"
+            yield operation.options.get("db_table") or default
 
 
 def refuse_ambiguous_schedule(journal: Journal, selection: Selection) -> None:
