@@ -5,6 +5,7 @@ from inspect import signature
 from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
+from django.db.migrations.operations.models import IndexOperation
 from django.db.migrations.state import ProjectState
 from django.db.models import Field, TextField
 from django.db.models.functions import Cast
@@ -14,27 +15,29 @@ from syzygy.exceptions import Refused
 from syzygy.stages.column_types import can_compute, get_kind, has_same_type
 from syzygy.stages.fields import find_field, get_column
 from syzygy.stages.table_changes import is_referenced
+from syzygy.utils.states import ModelKey, model_key
 
 
 def add_conversions(migration: Migration, state: ProjectState) -> list[Operation]:
     """Return the operations, with conversions for fields that change type and column.
 
-    Raises :class:`Refused` if an index, a constraint or a foreign key refers to such a
-    field: Django wouldn't recreate it for the new column.
+    Raises :class:`Refused` if an index, a constraint or a foreign key still refers to
+    such a field: Django wouldn't recreate it for the new column.
     """
     rewritten: list[Operation] = []
     for operation in migration.operations:
         if isinstance(operation, ops.AlterField):
-            rewritten += _rewrite_alteration(operation, migration.app_label, state)
+            rewritten += _rewrite_alteration(operation, migration, state)
         else:
             rewritten.append(operation)
     return rewritten
 
 
 def _rewrite_alteration(
-    operation: ops.AlterField, app_label: str, state: ProjectState
+    operation: ops.AlterField, migration: Migration, state: ProjectState
 ) -> list[Operation]:
     """Return a conversion if the operation needs one, and otherwise the operation."""
+    app_label = migration.app_label
     name = operation.name
     model_name = operation.model_name_lower
     old_field = find_field(state, app_label, model_name, name)
@@ -42,13 +45,27 @@ def _rewrite_alteration(
         return [operation]
     if not _needs_conversion(name, old_field, operation.field):
         return [operation]
-    if is_referenced(name, old_field, (app_label, model_name), state):
+    model = app_label, model_name
+    states = state, _apply_constraint_changes(migration, model, state)
+    if all(is_referenced(name, old_field, model, each) for each in states):
         raise Refused(
             f"{operation.describe()}: "
             "an index, a constraint or a foreign key refers to the field.\n"
             "Give the new field another name, and write a ConvertFields operation."
         )
     return _make_conversion(operation, old_field)
+
+
+def _apply_constraint_changes(
+    migration: Migration, model: ModelKey, state: ProjectState
+) -> ProjectState:
+    """Return a state in which a model has its final indexes and constraints."""
+    changed = ProjectState({**state.models, model: state.models[model].clone()})
+    for operation in migration.operations:
+        is_relevant = isinstance(operation, IndexOperation | ops.AlterUniqueTogether)
+        if is_relevant and model_key(operation, migration.app_label) == model:
+            operation.state_forwards(migration.app_label, changed)
+    return changed
 
 
 def _needs_conversion(name: str, old: Field, new: Field) -> bool:

@@ -281,7 +281,8 @@ def test_a_constraint_keeps_a_field_from_getting_another_column(
         CommandError, match="an index, a constraint or a foreign key refers to"
     ):
         develop(
-            {**fields, **reference}, {"Product.size": char(unique=True, db_column="x")}
+            {**fields, **reference},
+            {"Product.size": char(unique=True, db_column="x"), **reference},
         )
 
 

@@ -1,0 +1,69 @@
+"""A date becomes a time, and loses the index or the constraint that it was in."""
+
+from __future__ import annotations
+
+from datetime import date
+from io import StringIO
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from django.core.management import call_command
+from django.db import models
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.state import ProjectState
+
+from tests.support.books import Books, column, execute, migrate
+from tests.support.schema import schema
+
+FIELDS = ["title", "day"]
+RECENT = models.Q(day__gt=date(2000, 1, 1))
+each_kind = pytest.mark.parametrize(
+    "options",
+    [
+        {"unique_together": {tuple(FIELDS)}},
+        {"constraints": [models.UniqueConstraint(fields=FIELDS, name="daily")]},
+        {"constraints": [models.CheckConstraint(condition=RECENT, name="recent")]},
+        {"indexes": [models.Index(fields=FIELDS, name="by_day")]},
+    ],
+    ids=["together", "unique", "check", "index"],
+)
+
+
+def change_type() -> None:
+    state = MigrationLoader(None).project_state()
+    book = state.models["shop", "book"]
+    book.fields["day"] = models.DateTimeField(db_column="moment")
+    book.options = {"indexes": [], "constraints": []}
+    with patch.object(ProjectState, "from_apps", return_value=state):
+        call_command("makemigrations", "shop", interactive=False, stdout=StringIO())
+
+
+@each_kind
+def test_conversion_is_written_and_deployed(
+    books: Books, settings: Any, options: dict[str, Any]
+) -> None:
+    settings.TIME_ZONE = "Asia/Tokyo"
+    books.deploy("'a', '2020-05-05'", options=options, day=models.DateField())
+    change_type()
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title, day) VALUES ('a', '2020-05-06')")
+    execute("INSERT INTO shop_book (title, moment) VALUES ('a', '2020-05-05 23:00:00')")
+    assert [day.day for day in column("day")] == [5, 6, 5]
+    migrate()
+    hours = [(moment.day, moment.hour) for moment in column("moment")]
+    assert hours == [(5, 0), (6, 0), (5, 23)]
+    # Django can't add the required column to a table with rows.
+    books.execute_in_both("DELETE FROM shop_book")
+    books.assert_same_as_django()
+
+
+@each_kind
+def test_conversion_is_undone(books: Books, options: dict[str, Any]) -> None:
+    books.deploy("'a', '2020-05-05'", options=options, day=models.DateField())
+    change_type()
+    migrate()
+    migrate("--pre-deploy", "--undo")
+    migrate("--undo")
+    assert column("day") == column("day", "other")
+    assert schema() == schema("other")
