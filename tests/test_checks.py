@@ -19,6 +19,7 @@ from syzygy.backends.mysql.backend import MySQLBackend
 from syzygy.backends.postgresql.backend import PostgreSQLBackend
 from syzygy.checks import without_stages
 from syzygy.operations import ConvertFields
+from tests.settings import DECLARED_NEWEST_DJANGO
 from tests.support import ROOT
 from tests.support.project import Project
 from tests.support.sources import check_migrations
@@ -456,6 +457,7 @@ def test_untested_version_of_django_gets_a_warning(
         r"Django :: (\d+)\.(\d+)", (ROOT / "pyproject.toml").read_text()
     )
     newest = max((int(major), int(minor)) for major, minor in versions)
+    monkeypatch.setattr("syzygy.conf.NEWEST_TESTED_DJANGO", DECLARED_NEWEST_DJANGO)
     monkeypatch.setattr("django.VERSION", (*newest, 9, "final", 0))
     assert "syzygy.W003" not in check()
     monkeypatch.setattr("django.VERSION", (newest[0], newest[1] + 1, 0, "final", 0))

@@ -30,6 +30,9 @@ importlib.import_module(sys.argv[2])
 from syzygy.management.commands import (
     check_migrations, makemigrations, migrate, rehearse
 )
+# As in tests/settings.py, for the projects that have settings of their own.
+from syzygy import conf
+conf.NEWEST_TESTED_DJANGO = max(conf.NEWEST_TESTED_DJANGO, django.VERSION[:2])
 
 def note(*_):
     try:

@@ -23,7 +23,7 @@ from django.db.models.signals import class_prepared, post_migrate
 
 from syzygy.conf import NEWEST_TESTED_DJANGO
 from syzygy.journal.loader import Loader
-from tests.settings import VENDOR
+from tests.settings import DECLARED_NEWEST_DJANGO, VENDOR
 from tests.support import ROOT
 from tests.support.books import (
     Books,
@@ -148,7 +148,7 @@ def test_untested_django_gets_whole_states(
 
 def test_newest_tested_django_is_the_newest_in_ci() -> None:
     versions = re.findall(r"Django~=(\d+)\.(\d+)", (ROOT / "tox.ini").read_text())
-    assert max(tuple(map(int, each)) for each in versions) == NEWEST_TESTED_DJANGO
+    assert max(tuple(map(int, each)) for each in versions) == DECLARED_NEWEST_DJANGO
 
 
 def wrap(method: Any) -> Any:
