@@ -88,8 +88,8 @@ class OnlinePlanner:
         ]
         if any(map(self._creates_extension, collected.statements)):
             # The work may need the types or the operator classes of the extension.
-            self.obstacle = "its migration also creates an extension"
-            return
+            cause = "its migration also creates an extension"
+            return Takeover(obstacle=Obstacle(cause, remedy=""))
         # In a preview, an operation may fail only because earlier steps haven't run.
         if collected.failure and not self.forecast.statements:
             cause = f"its SQL isn't known in advance: {collected.failure}"
