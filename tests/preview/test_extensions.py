@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from importlib.util import find_spec
 from typing import Any
 
 import pytest
@@ -49,6 +50,7 @@ def test_field_with_a_default(books: Books, first_step: list[str]) -> None:
     books.assert_same_as_django()
 
 
+@pytest.mark.skipif(not find_spec("psycopg"), reason="Django fails with psycopg2.")
 def test_constraint_with_a_value(books: Books) -> None:
     write(books, 2, f"HStoreExtension(), {FIELD.format(False)}, {CHECK}", head=HEAD)
     assert "The SQL may differ" in migrate("--plan")
