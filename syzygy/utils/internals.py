@@ -1,8 +1,37 @@
-"""Every use of Django's private API, and every temporary patch of Django's objects.
+"""What Syzygy uses of Django's private API, and how it patches Django's objects.
 
 All of it was checked against Django 5.2, 6.0 and 6.1. Read this module again for each
 new version of Django. In the other modules, ruff's rule SLF001 rejects the use of
-private names.
+private names, but it can't see the following.
+
+Patches in other modules:
+
+- ``checks.py`` takes a check out of ``registry.registered_checks``.
+- ``autodetector/detector.py`` replaces the questioner's ``defaults`` and its
+  ``ask_unique_callable_default_addition()``.
+- ``backends/mysql/backend.py`` turns off ``features.supports_tuple_lookups``.
+- ``steps/resume/tracking.py`` replaces a schema editor's ``execute()``.
+- ``steps/`` and ``utils/states/binding.py`` replace methods on copies of operations.
+- ``stages/field_copies.py`` and ``operations.py`` set the ``__class__`` of fields.
+- Commands get another ``autodetector``, and loaders another ``graph`` and other
+  ``applied_migrations``.
+
+Undocumented details that other modules rely on:
+
+- The schema editor's ``sql_*`` templates and their placeholders: ``backends/`` replaces
+  some, and ``online/`` recognizes statements by them. Also its ``deferred_sql``,
+  ``collected_sql``, ``atomic_migration``, and the form of the names that it generates.
+- The texts "Apply all migrations" and "No migrations to apply.", in ``migrate.py``.
+- The local variables ``migration`` and ``operation``, in ``utils/diagnosis.py``.
+- An operation's ``_constructor_args``, in ``stages/mentions.py``.
+- The attributes of ``ProjectState``, ``ModelState`` and ``StateApps``, such as
+  ``_relations`` and the cached ``apps``, in ``utils/states/``.
+- ``Query``, ``UpdateQuery`` and their compilers, mostly in ``rows/``.
+- A connection's ``execute_wrappers``, ``in_atomic_block`` and ``needs_rollback``.
+- The methods of the autodetector, executor, graph, loader, recorder and writer, and of
+  the commands that Syzygy extends.
+- ``db.migrations.utils``, ``db.backends.utils``, ``is_psycopg3``, ``OrderWrt``,
+  ``RenameContentType`` and ``emit_post_migrate_signal()``.
 """
 
 import logging
