@@ -31,8 +31,8 @@ from syzygy.stages.graph import MigrationKey
 from syzygy.stages.ordering import may_overtake
 from syzygy.stages.rules.verdicts import (
     DECLARED,
-    OBEYED_CODES,
     SafeIn,
+    Trait,
     Verdict,
     describe_failure,
 )
@@ -359,7 +359,7 @@ def _place_constraint(
     verdict = judged.verdict
     if verdict.stage is not Stage.PRE_DEPLOY or verdict.required:
         return judged
-    if verdict.codes.isdisjoint(OBEYED_CODES):
+    if not verdict.has(Trait.OBEYED):
         return judged
     stage = Stage.PRE_DEPLOY if is_replacement else Stage.POST_DEPLOY
     return judged._replace(

@@ -12,10 +12,10 @@ from syzygy.lint.copies import COPY_THEN_DROP
 from syzygy.lint.findings import Acceptance, Finding, group_by_migration, shorten_path
 from syzygy.lint.linter import lint, select_own
 from syzygy.lint.source import get_path
-from syzygy.stages.decision import RESTRICTION_CODES, JudgedMigration
+from syzygy.stages.decision import JudgedMigration
 from syzygy.stages.graph import MigrationKey
 from syzygy.stages.ordering import find_blockers
-from syzygy.stages.rules.verdicts import DECLARED, Verdict
+from syzygy.stages.rules.verdicts import DECLARED, Trait, Verdict
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_whole_key
 
@@ -119,7 +119,7 @@ def _find_risks(
             continue
         if drops and is_pre_deploy:
             risks.setdefault(_DROPPED_IN_USE, []).extend(str(drop) for drop in drops)
-        elif verdict.safe and verdict.codes & RESTRICTION_CODES and is_pre_deploy:
+        elif verdict.safe and verdict.has(Trait.RESTRICTS) and is_pre_deploy:
             risks[_WRITES_REJECTED] = []
         else:
             risks.setdefault(failure, []).extend(verdict.renamed_tables)

@@ -10,17 +10,15 @@ from syzygy.constants import Stage
 from syzygy.lint.source import is_ignored
 from syzygy.lint.subject import Subject
 from syzygy.stages.column_types import can_compute
-from syzygy.stages.decision import RESTRICTION_CODES
 from syzygy.stages.drops import Drop
 from syzygy.stages.fields import find_model
 from syzygy.stages.mentions import read_mentions
+from syzygy.stages.rules.verdicts import Trait
 from syzygy.utils.sql.actions import find_unique_indexes
 from syzygy.utils.states import ModelKey
 
 COPY_THEN_DROP = "copy-then-drop"
 
-# Django itself replaces the NULLs of a field with "fill-nulls".
-_CONSTRAINT_CODES = RESTRICTION_CODES - {"fill-nulls", "not-null"}
 
 _SECOND_COPY = (
     "copy only the rows that have no copy yet. That misses the old release's updates "
@@ -137,11 +135,13 @@ def describe_missed_rows(subject: Subject) -> str | None:
         return None
     if subject.verdict.needs is not Stage.POST_DEPLOY:
         return None
-    codes = subject.verdict.codes
-    if "fill-nulls" not in codes and codes & {"leaves-null", "not-null"}:
+    verdict = subject.verdict
+    if verdict.has(Trait.FORBIDS_NULL) and not verdict.has(Trait.FILLS_NULLS):
         return _describe_missed_nulls(subject)
-    if codes & _CONSTRAINT_CODES:
-        return _describe_missed_violations(subject)
+    for change in verdict.changes:
+        is_about_nulls = change.traits & (Trait.FORBIDS_NULL | Trait.FILLS_NULLS)
+        if Trait.RESTRICTS in change.traits and not is_about_nulls:
+            return _describe_missed_violations(subject)
     return None
 
 

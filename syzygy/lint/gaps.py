@@ -8,9 +8,8 @@ from syzygy.constants import Stage
 from syzygy.lint.findings import Finding
 from syzygy.lint.source import is_ignored, locate
 from syzygy.stages.decision import JudgedMigration
-from syzygy.stages.expandable import is_expandable
 from syzygy.stages.replacements import CONSTRAINT_GAP, ConstraintChange, Replacement
-from syzygy.stages.rules.verdicts import DECLARED, ONLY_CONSTRAINTS, Verdict
+from syzygy.stages.rules.verdicts import DECLARED, Trait, Verdict
 from syzygy.stages.schedule import Schedule, make_schedule
 
 EXPLANATION = """\
@@ -71,8 +70,11 @@ def is_decided_by_stage(
         return False
     operation = judged.operations[position]
     if stage is Stage.POST_DEPLOY:
-        return is_expandable(operation.operation, operation.verdict)
-    return operation.verdict.codes <= ONLY_CONSTRAINTS
+        return operation.is_expandable
+    late = [
+        each for each in operation.verdict.changes if each.needs is Stage.POST_DEPLOY
+    ]
+    return all(Trait.ADDS_CONSTRAINT in verdict.traits for verdict in late)
 
 
 def _get_judged(schedule: Schedule, change: ConstraintChange) -> JudgedMigration:
@@ -108,7 +110,7 @@ def _is_defeated_by_nulls(schedule: Schedule, replacement: Replacement) -> bool:
             operation = description.operation
             if not isinstance(operation, AlterField) or description.model != new.model:
                 continue
-            becomes_required = verdict.codes & {"leaves-null", "not-null"}
+            becomes_required = verdict.has(Trait.FORBIDS_NULL)
             is_postponed = not schedule.is_running(judged, position)
             if operation.name in names and becomes_required and is_postponed:
                 return True

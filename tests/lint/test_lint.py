@@ -16,11 +16,7 @@ from django.db import IntegrityError, connection, migrations, models
 from pytest_django.fixtures import Settings
 
 import syzygy
-from syzygy.lint import checks
 from syzygy.lint.checks import CHECKS
-from syzygy.stages import rules
-from syzygy.stages.decision import RESTRICTION_CODES
-from syzygy.stages.rules.verdicts import CONVERT
 from tests.support.plugin import require_program
 from tests.support.project import Project
 
@@ -527,11 +523,16 @@ def test_required_field_is_accepted_after_a_backfill(shop: Project) -> None:
     assert codes("--since", "HEAD") == set()
 
 
-def test_codes_that_are_compared_belong_to_a_rule() -> None:
-    paths = Path(rules.__file__).parent.glob("*.py")
-    source = "".join(path.read_text() for path in paths)
-    known = {*re.findall(r'"([a-z-]+)"', source), CONVERT.code}
-    assert known >= checks.ALWAYS_BREAKING_RULES | RESTRICTION_CODES
+def test_wrong_stage_against_a_rule_of_the_project_is_an_error(shop: Project) -> None:
+    body = """
+from syzygy.stages.rules import post, rule
+class Archive(migrations.RunSQL): pass
+rule(Archive)(lambda *args, post=post: post("archive", "The old release reads them."))
+stage = Stage.PRE_DEPLOY
+operations = [Archive("SELECT 1", "")]"""
+    write(shop, body)
+    done = shop.run("check_migrations", "--all")
+    assert "error[wrong-stage]" in done.stdout
 
 
 def test_migrations_in_an_unsafe_order_are_reported(shop: Project) -> None:

@@ -18,6 +18,7 @@ from syzygy.stages.rules.verdicts import (
     NO_EFFECT,
     REMOVE_CONSTRAINT,
     REMOVE_INDEX,
+    Trait,
     Verdict,
     either,
     post,
@@ -72,8 +73,10 @@ def _add_constraint(operation: ops.AddConstraint, context: Context) -> Verdict:
         return CHECK_OF_NULL
     reason = "The old release may still write rows that violate this constraint."
     if isinstance(constraint, CheckConstraint):
-        return post("add-constraint", reason)
-    return post("exclude", reason)
+        return post(
+            "add-constraint", reason, traits=Trait.RESTRICTS | Trait.ADDS_CONSTRAINT
+        )
+    return post("exclude", reason, traits=Trait.RESTRICTS | Trait.ADDS_CONSTRAINT)
 
 
 @rule(ops.AlterConstraint)
@@ -85,7 +88,11 @@ def _alter_constraint(operation: ops.AlterConstraint, context: Context) -> Verdi
 
 @rule(ops.AddIndex)
 def _add_index(operation: ops.AddIndex, context: Context) -> Verdict:
-    return pre("add-index", "The new release may be slow without the index.")
+    return pre(
+        "add-index",
+        "The new release may be slow without the index.",
+        traits=Trait.TOLERABLE | Trait.EXPANDABLE | Trait.ADDS_CONSTRAINT,
+    )
 
 
 @rule(ops.RemoveIndex, ops.AlterIndexTogether)

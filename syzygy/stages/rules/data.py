@@ -10,16 +10,16 @@ from syzygy.stages.description import Description
 from syzygy.stages.fields import find_model, get_column
 from syzygy.stages.rules.registry import Context, judge, rule
 from syzygy.stages.rules.verdicts import (
-    ADD_FIELD,
     ADD_UNIQUE,
-    DELETE_MODEL,
     DROP_BY_SQL,
+    IMPLIED_UNIQUE,
     NO_EFFECT,
     OBEYED_UNIQUE_BY_SQL,
     OPAQUE,
     REMOVE_FIELD,
     UNIQUE_BY_SQL,
     UNKNOWN,
+    Trait,
     Verdict,
     unsafe,
     with_renamed_tables,
@@ -33,8 +33,6 @@ from syzygy.utils.sql.actions import (
 )
 from syzygy.utils.sql.text import get_scripts
 
-_ADDING_CODES = {ADD_FIELD.code, "create-model"}
-_DROPPING_CODES = {DELETE_MODEL.code, DROP_BY_SQL.code, REMOVE_FIELD.code}
 _OPAQUE_CODES = {OPAQUE.code, UNKNOWN.code}
 
 
@@ -89,11 +87,11 @@ def _refuse_mixture(verdicts: list[Verdict], context: Context) -> Verdict | None
 
     ``verdicts`` are those on the operation's SQL and on its nested operations.
     """
-    if not _needs(verdicts, Stage.POST_DEPLOY, _DROPPING_CODES):
+    if not _needs(verdicts, Stage.POST_DEPLOY, Trait.DROPS):
         return None
     parts = context.description.parts
     additions = list(_name_sql_additions(parts, context))
-    if _needs(verdicts, Stage.PRE_DEPLOY, _ADDING_CODES):
+    if _needs(verdicts, Stage.PRE_DEPLOY, Trait.ADDS):
         # The state operations describe the same additions in the terms of the models.
         additions = [str(part.added) for part in parts if part.added] or additions
     if not additions:
@@ -109,12 +107,13 @@ def _refuse_mixture(verdicts: list[Verdict], context: Context) -> Verdict | None
         f"  File 2, with stage = Stage.POST_DEPLOY: drop {dropped}\n"
         "If the new release needs nothing that the operation adds, set "
         "stage = Stage.POST_DEPLOY in this migration instead.",
+        traits=Trait.FIXED_IN_FILE | Trait.MIXED,
     )
 
 
-def _needs(verdicts: Iterable[Verdict], stage: Stage, codes: set[str]) -> bool:
-    """Return whether one of these rules requires a stage."""
-    return any(verdict.needs is stage and verdict.codes & codes for verdict in verdicts)
+def _needs(verdicts: Iterable[Verdict], stage: Stage, trait: Trait) -> bool:
+    """Return whether a verdict with a trait requires a stage."""
+    return any(verdict.needs is stage and verdict.has(trait) for verdict in verdicts)
 
 
 def _name_sql_additions(
@@ -146,7 +145,10 @@ def _join_names(table: str, column: str) -> str:
 
 def _describes_unique_indexes(state_verdicts: Iterable[Verdict]) -> bool:
     """Return whether state operations account for any unique index of their SQL."""
-    return any(ADD_UNIQUE.code in verdict.codes for verdict in state_verdicts)
+    changes = [change for verdict in state_verdicts for change in verdict.changes]
+    return any(
+        change.code in {ADD_UNIQUE.code, IMPLIED_UNIQUE.code} for change in changes
+    )
 
 
 def _judge_unique_indexes(operation: ops.RunSQL, context: Context) -> Verdict | None:
@@ -168,6 +170,7 @@ def _judge_unique_indexes(operation: ops.RunSQL, context: Context) -> Verdict | 
         "The old release may violate the unique index that the SQL creates, and the "
         "new release may need the other changes of the SQL.",
         "Create the unique index in a later migration, with a RunSQL of its own.",
+        traits=Trait.FIXED_IN_FILE,
     )
 
 
@@ -227,7 +230,7 @@ def _separate_database_and_state(
     ]
     if len(verdicts) < len(database_verdicts):
         verdicts = [*state_verdicts, *verdicts]
-    elif _needs(verdicts, Stage.POST_DEPLOY, {DROP_BY_SQL.code}):
+    elif any(DROP_BY_SQL in verdict.changes for verdict in verdicts):
         return _judge_with_drop(verdicts, state_verdicts, context)
     return _refuse_mixture(verdicts, context) or verdicts
 

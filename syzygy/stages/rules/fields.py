@@ -36,6 +36,7 @@ from syzygy.stages.rules.verdicts import (
     REMOVE_FIELD,
     REMOVE_INDEX,
     REQUIRE_NEW_FIELD,
+    Trait,
     Verdict,
     disregard_old_release,
     either,
@@ -63,7 +64,9 @@ _COLUMN_IS_RENAMED = (
     "The old release needs the old column name, and the new release the new one."
 )
 _KEY_IS_REPLACED = "The old release and the new release use different primary keys."
-COLLATION = post("collation", "The old release relies on the old collation.")
+COLLATION = post(
+    "collation", "The old release relies on the old collation.", traits=Trait.TOLERABLE
+)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -93,13 +96,25 @@ def _get_db_default(field: Field) -> list[object]:
 _COLUMN_PROPERTIES = [
     _ColumnProperty(
         get_value=lambda field: field.null,
-        added=pre("null", "The new release may write NULL."),
-        removed=post("not-null", "The old release may still write NULL."),
+        added=pre(
+            "null",
+            "The new release may write NULL.",
+            traits=Trait.TOLERABLE | Trait.EXPANDABLE,
+        ),
+        removed=post(
+            "not-null",
+            "The old release may still write NULL.",
+            traits=Trait.RESTRICTS | Trait.FORBIDS_NULL | Trait.EXPANDABLE,
+        ),
     ),
     _ColumnProperty(
         get_value=lambda field: field.unique,
         added=ADD_UNIQUE,
-        removed=pre("remove-unique", "The new release may write duplicates."),
+        removed=pre(
+            "remove-unique",
+            "The new release may write duplicates.",
+            traits=Trait.TOLERABLE | Trait.EXPANDABLE,
+        ),
     ),
     _ColumnProperty(
         get_value=_has_index,
@@ -107,28 +122,43 @@ _COLUMN_PROPERTIES = [
             "add-index",
             Stage.PRE_DEPLOY,
             "The new release may be slow without the index.",
+            traits=Trait.TOLERABLE | Trait.EXPANDABLE | Trait.ADDS_CONSTRAINT,
         ),
         removed=REMOVE_INDEX,
     ),
     _ColumnProperty(
         get_value=_get_db_default,
-        added=pre("add-default", "The new release relies on the DEFAULT."),
+        added=pre(
+            "add-default",
+            "The new release relies on the DEFAULT.",
+            traits=Trait.EXPANDABLE,
+        ),
         removed=post("remove-default", "The old release relies on the DEFAULT."),
     ),
     _ColumnProperty(
         get_value=has_constraint,
         added=post(
-            "add-constraint", "The old release may still violate the foreign key."
+            "add-constraint",
+            "The old release may still violate the foreign key.",
+            traits=Trait.RESTRICTS | Trait.ADDS_CONSTRAINT,
         ),
         removed=pre(
-            "remove-constraint", "The new release may violate the foreign key."
+            "remove-constraint",
+            "The new release may violate the foreign key.",
+            traits=Trait.TOLERABLE,
         ),
     ),
     _ColumnProperty(
         get_value=get_database_on_delete,
-        added=pre("add-on-delete", "The new release relies on the ON DELETE action."),
+        added=pre(
+            "add-on-delete",
+            "The new release relies on the ON DELETE action.",
+            traits=Trait.TOLERABLE,
+        ),
         removed=post(
-            "drop-on-delete", "The old release relies on the ON DELETE action."
+            "drop-on-delete",
+            "The old release relies on the ON DELETE action.",
+            traits=Trait.TOLERABLE,
         ),
     ),
     _ColumnProperty(
@@ -170,7 +200,9 @@ def _add_field(operation: ops.AddField, context: Context) -> Verdict:
             "the values of the old field are lost. If the release that removes the old "
             "field is already deployed, run migrate first."
         )
-        return unsafe("replace-field", reason, fix)
+        return unsafe(
+            "replace-field", reason, fix, traits=Trait.LOSES_DATA | Trait.NAME_TAKEN
+        )
 
     if isinstance(field, AutoField):
         return unsafe("primary-key", _KEY_IS_REPLACED, "Keep the old primary key.")
@@ -180,9 +212,11 @@ def _add_field(operation: ops.AddField, context: Context) -> Verdict:
     if field.unique and not field.null and not may_differ_by_row:
         reason = "All existing rows would get the same value, but the field is unique."
         fix = f"Give {name} null=True, or a callable default such as uuid.uuid4."
-        return unsafe("add-unique-field", reason, fix)
+        return unsafe(
+            "add-unique-field", reason, fix, traits=Trait.NEEDS_DISTINCT_VALUES
+        )
 
-    return ADD_FIELD._replace(extra_codes=_get_new_column_codes(field))
+    return ADD_FIELD._replace(parts=(ADD_FIELD, *_judge_new_column(field)))
 
 
 def refuse_taken_column(column: str, old_name: str, new_name: str) -> Verdict:
@@ -195,6 +229,7 @@ def refuse_taken_column(column: str, old_name: str, new_name: str) -> Verdict:
         "values.\n"
         f"Otherwise give {new_name} another db_column, or add it in a later rollout. "
         f"That loses the values of {old_name}.",
+        traits=Trait.LOSES_DATA | Trait.NAME_TAKEN,
     )
 
 
@@ -211,12 +246,12 @@ def _is_field_name_taken(name: str, context: Context) -> bool:
     return False
 
 
-def _get_new_column_codes(field: Field) -> tuple[str, ...]:
-    """Return the codes for the work that a new column causes, such as an index."""
+def _judge_new_column(field: Field) -> tuple[Verdict, ...]:
+    """Return the verdicts on the work that a new column causes, such as an index."""
     if field.many_to_many:
         return ()
     return tuple(
-        column_property.added.code
+        column_property.added
         for column_property in _COLUMN_PROPERTIES
         if column_property.get_value(field)
     )
@@ -229,14 +264,18 @@ def _remove_field(operation: ops.RemoveField, context: Context) -> Verdict:
         return NO_EFFECT
     if context.is_new(operation.name):
         reason = "Neither release uses the column."
-        return either("remove-field", Stage.PRE_DEPLOY, reason)
+        return either("remove-field", Stage.PRE_DEPLOY, reason, traits=Trait.DROPS)
     return REMOVE_FIELD
 
 
 @rule(ops.RenameField)
 def _rename_field(operation: ops.RenameField, context: Context) -> Verdict:
     if context.is_new(operation.old_name):
-        return pre("rename-field", "Only the new release uses the column.")
+        return pre(
+            "rename-field",
+            "Only the new release uses the column.",
+            traits=Trait.TOLERABLE,
+        )
 
     # A field that isn't in the state is taken for an ordinary column.
     field = context.find_field(operation.old_name) or Field()
@@ -288,7 +327,11 @@ def _alter_field(operation: ops.AlterField, context: Context) -> Iterator[Verdic
         becomes_required = old.null and not new.null
         if becomes_required and new.has_default():
             # Django replaces the existing NULLs with the default.
-            yield post("fill-nulls", "The old release may still write NULL.")
+            yield post(
+                "fill-nulls",
+                "The old release may still write NULL.",
+                traits=Trait.RESTRICTS | Trait.FILLS_NULLS,
+            )
         is_renamed = (*context.model, name) in context.new.renamed
         for verdict in _compare_fields(name, old, new, context):
             if verdict is ADD_UNIQUE:
@@ -316,6 +359,7 @@ def _alter_new_field(
             "add-unique-field",
             "All rows that the old release inserts get the same default value.",
             _suggest_distinct_values(name, old, context),
+            traits=Trait.NEEDS_DISTINCT_VALUES,
         )
     elif becomes_required:
         yield _require_new_field(new)
@@ -351,7 +395,11 @@ def _require_new_field(field: Field) -> Verdict:
     has_temporary_default = field.has_default() and not field.unique
     if field.has_db_default() or has_temporary_default:
         return REQUIRE_NEW_FIELD
-    return post("leaves-null", "The old release inserts rows with NULL in the column.")
+    return post(
+        "leaves-null",
+        "The old release inserts rows with NULL in the column.",
+        traits=Trait.TOLERABLE | Trait.FORBIDS_NULL | Trait.NEEDS_BACKFILL,
+    )
 
 
 def _compare_fields(
@@ -454,12 +502,20 @@ def _compare_types(name: str, old: Field, new: Field) -> Iterator[Verdict]:
         return
     if widens:
         if get_kind(new) == "text":
-            yield pre("lengthen", "The new release may write longer values.")
+            yield pre(
+                "lengthen",
+                "The new release may write longer values.",
+                traits=Trait.TOLERABLE | Trait.EXPANDABLE,
+            )
         else:
-            yield pre("widen", "The new release may write larger values.")
+            yield pre(
+                "widen",
+                "The new release may write larger values.",
+                traits=Trait.TOLERABLE | Trait.EXPANDABLE,
+            )
     if narrows:
         reason = "The old release may still write values that don't fit the new type."
-        yield post("narrow", reason)
+        yield post("narrow", reason, traits=Trait.RESTRICTS)
 
 
 def _refuse_incompatible_type(name: str, old: Field, new: Field) -> Verdict:

@@ -15,6 +15,7 @@ from syzygy.stages.rules.verdicts import (
     COMMENT,
     DELETE_MODEL,
     NO_EFFECT,
+    Trait,
     Verdict,
     pre,
     unsafe,
@@ -33,7 +34,7 @@ def _create_model(operation: ops.CreateModel, context: Context) -> Verdict:
     table = operation.options.get("db_table")
     if table is not None and is_table_name_taken(table, context):
         return refuse_existing_table(table)
-    return pre("create-model", "The new release uses the table.")
+    return pre("create-model", "The new release uses the table.", traits=Trait.ADDS)
 
 
 def is_table_name_taken(table: str, context: Context) -> bool:
@@ -64,7 +65,12 @@ def refuse_existing_table(table: str) -> Verdict:
         "For a many-to-many field, delete the files of the removal and of the "
         "addition, and run makemigrations: it keeps the table."
     )
-    return unsafe("existing-table", f"The table {table} already exists.", fix)
+    return unsafe(
+        "existing-table",
+        f"The table {table} already exists.",
+        fix,
+        traits=Trait.LOSES_DATA | Trait.NAME_TAKEN,
+    )
 
 
 @rule(ops.DeleteModel)

@@ -17,6 +17,7 @@ from syzygy.stages.rules.verdicts import (
     IMPLIED_UNIQUE,
     NO_EFFECT,
     SafeIn,
+    Trait,
     Verdict,
     combine,
     disregard_old_release,
@@ -141,14 +142,12 @@ def _judge_by_rule(
     ):
         # As with any other unique constraint, the operation may also be postponed.
         combined = combined._replace(safe_in=SafeIn.EITHER_STAGE)
-    codes: list[str] = []
+    parts: list[Verdict] = []
     renamed_tables: list[str] = []
     for verdict in verdicts:
-        codes.extend(verdict.codes)
+        parts.extend(verdict.changes)
         renamed_tables.extend(verdict.renamed_tables)
-    return combined._replace(
-        extra_codes=tuple(codes), renamed_tables=tuple(renamed_tables)
-    )
+    return combined._replace(parts=tuple(parts), renamed_tables=tuple(renamed_tables))
 
 
 def _get_rule(operation: Operation) -> Rule:
@@ -177,14 +176,19 @@ def _judge_both_stages(operation: Operation, verdicts: Iterable[Verdict]) -> Ver
     """Return the verdict on an operation that both lifts a restriction and adds one."""
     if _can_lift_temporarily(operation):
         reason = "During the rollout, the database accepts the writes of both releases."
-        return post("allow-then-forbid", reason)
+        return post("allow-then-forbid", reason, traits=Trait.TOLERABLE)
     requirements = [verdict.reason for verdict in verdicts if verdict.required]
     reasons = " ".join(dict.fromkeys(requirements))  # Without duplicates.
     fix = (
         "Write two migrations: the first lifts the old restriction, the second adds "
         "the new one."
     )
-    return unsafe("both-stages", f"It needs both stages. {reasons}", fix)
+    return unsafe(
+        "both-stages",
+        f"It needs both stages. {reasons}",
+        fix,
+        traits=Trait.FIXED_IN_FILE,
+    )
 
 
 def _can_lift_temporarily(operation: Operation) -> bool:

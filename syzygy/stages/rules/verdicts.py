@@ -1,7 +1,7 @@
 """Verdicts: the stage in which an operation or a migration may run, and why."""
 
 from collections.abc import Iterable
-from enum import Enum, auto
+from enum import Enum, Flag, auto
 from typing import NamedTuple
 
 from syzygy.constants import Stage
@@ -13,6 +13,47 @@ class SafeIn(Enum):
     EITHER_STAGE = auto()
     ONE_STAGE = auto()
     NO_STAGE = auto()
+
+
+class Trait(Flag):
+    """What a verdict means to the schedule and to the checks, beyond its stage.
+
+    Without any trait, an operation is neither postponed nor skipped, and declaring the
+    other stage for it is an error.
+    """
+
+    NONE = 0
+    # In the other stage, a release is only slower, or fails only on certain values.
+    TOLERABLE = auto()
+    # While the operation is postponed, a temporary change can stand in for it.
+    EXPANDABLE = auto()
+    # It adds or drops a table or a column.
+    ADDS = auto()
+    DROPS = auto()
+
+    # Rows may violate what it adds, so a data migration before it may prepare them. In
+    # the other stage, it is tolerable.
+    RESTRICTS = auto()
+    # It only adds a constraint or an index, and is skipped if that is removed again.
+    ADDS_CONSTRAINT = auto()
+    # The old release can't violate the constraint.
+    OBEYED = auto()
+    # A column becomes NOT NULL. Django may fill its NULLs, or only a backfill can.
+    FORBIDS_NULL = auto()
+    FILLS_NULLS = auto()
+    NEEDS_BACKFILL = auto()
+
+    # The remaining traits are for unsafe verdicts.
+    # It can lose data, so that a declared stage doesn't overrule the verdict.
+    LOSES_DATA = auto()
+    # The fix is an edit of the migration, and not one of models.py.
+    FIXED_IN_FILE = auto()
+    # The fix is to split the operation by stage.
+    MIXED = auto()
+    # It takes the name of what an earlier operation removes. The fix replaces both.
+    NAME_TAKEN = auto()
+    # It is safe if a conversion gives each row a value of its own.
+    NEEDS_DISTINCT_VALUES = auto()
 
 
 class Verdict(NamedTuple):
@@ -31,8 +72,9 @@ class Verdict(NamedTuple):
     #: What to write instead, if ``safe`` is false.
     fix: str = ""
     safe_in: SafeIn = SafeIn.ONE_STAGE
-    # The codes of the other rules that apply. It may repeat ``code``.
-    extra_codes: tuple[str, ...] = ()
+    traits: Trait = Trait.NONE
+    # If the operation makes several changes: the verdict on each.
+    parts: "tuple[Verdict, ...]" = ()
     # The tables of the old release that the operation renames, or in which it renames
     # a column. In either stage, one of the releases fails on these tables.
     renamed_tables: tuple[str, ...] = ()
@@ -55,9 +97,17 @@ class Verdict(NamedTuple):
         return None
 
     @property
-    def codes(self) -> set[str]:
-        """The codes of all rules that apply."""
-        return {self.code, *self.extra_codes}
+    def changes(self) -> "tuple[Verdict, ...]":
+        """The verdicts of all rules that apply."""
+        return self.parts or (self,)
+
+    def has(self, traits: Trait) -> bool:
+        """Return whether a change of the operation has one of these traits."""
+        return any(change.traits & traits for change in self.changes)
+
+    def has_only(self, traits: Trait) -> bool:
+        """Return whether each change of the operation has one of these traits."""
+        return all(change.traits & traits for change in self.changes)
 
     @property
     def is_declared(self) -> bool:
@@ -72,34 +122,37 @@ class Verdict(NamedTuple):
         return self._replace(stage=Stage.POST_DEPLOY)
 
 
-def pre(code: str, reason: str) -> Verdict:
+def pre(code: str, reason: str, *, traits: Trait = Trait.NONE) -> Verdict:
     """Return the verdict that an operation has to run before the rollout.
 
     ``code`` identifies the rule, such as ``"create-view"``. Choose a code that Syzygy
     doesn't use. ``reason`` is the sentence with which commands explain the stage.
+    ``traits`` is for Syzygy's own rules, and isn't public.
     """
-    return Verdict(code, Stage.PRE_DEPLOY, reason)
+    return Verdict(code, Stage.PRE_DEPLOY, reason, traits=traits)
 
 
-def post(code: str, reason: str) -> Verdict:
+def post(code: str, reason: str, *, traits: Trait = Trait.NONE) -> Verdict:
     """Return the verdict that an operation has to run after the rollout."""
-    return Verdict(code, Stage.POST_DEPLOY, reason)
+    return Verdict(code, Stage.POST_DEPLOY, reason, traits=traits)
 
 
-def either(code: str, stage: Stage, reason: str) -> Verdict:
+def either(
+    code: str, stage: Stage, reason: str, *, traits: Trait = Trait.NONE
+) -> Verdict:
     """Return the verdict that both stages are safe, and that ``stage`` is preferred."""
-    return Verdict(code, stage, reason, safe_in=SafeIn.EITHER_STAGE)
+    return Verdict(code, stage, reason, safe_in=SafeIn.EITHER_STAGE, traits=traits)
 
 
-def unsafe(code: str, reason: str, fix: str) -> Verdict:
+def unsafe(code: str, reason: str, fix: str, *, traits: Trait = Trait.NONE) -> Verdict:
     """Return the verdict that no stage is safe. ``fix`` says what to write instead."""
-    return Verdict(code, None, reason, fix, safe_in=SafeIn.NO_STAGE)
+    return Verdict(code, None, reason, fix, safe_in=SafeIn.NO_STAGE, traits=traits)
 
 
 def refuse_unknown_stage(error: ValueError) -> Verdict:
     """Return the verdict on a declaration that ``Stage()`` has raised an error for."""
     fix = "Write stage = Stage.PRE_DEPLOY or Stage.POST_DEPLOY."
-    return unsafe(AMBIGUOUS, f"{error}.", fix)
+    return unsafe(AMBIGUOUS, f"{error}.", fix, traits=Trait.FIXED_IN_FILE)
 
 
 def with_renamed_tables(verdict: Verdict, *tables: str) -> Verdict:
@@ -141,11 +194,9 @@ def _get_precedence(verdict: Verdict) -> tuple[bool, ...]:
 def disregard_old_release(verdict: Verdict, reason: str) -> Verdict:
     """Return the verdict for a table or column that the old release doesn't use."""
     if not verdict.safe:
-        return Verdict(verdict.code, Stage.PRE_DEPLOY, reason)
+        return pre(verdict.code, reason, traits=Trait.TOLERABLE)
     if verdict.stage is Stage.POST_DEPLOY:
-        return Verdict(
-            verdict.code, Stage.PRE_DEPLOY, reason, safe_in=SafeIn.EITHER_STAGE
-        )
+        return either(verdict.code, Stage.PRE_DEPLOY, reason, traits=verdict.traits)
     return verdict
 
 
@@ -155,6 +206,9 @@ DECLARED = "declared"
 FALLBACK = "fallback"
 UNDO_CODE = "undo-code"
 
+# The code of a rule that a check reports as well.
+ALTER_TYPE = "alter-type"
+
 # The verdicts that several rules return, or that other modules compare with.
 NO_EFFECT = Verdict(
     code="no-effect",
@@ -163,55 +217,74 @@ NO_EFFECT = Verdict(
     safe_in=SafeIn.EITHER_STAGE,
 )
 UNKNOWN = either("unknown", Stage.PRE_DEPLOY, "Syzygy has no rule for this operation.")
-DELETE_MODEL = post("delete-model", "The old release uses the table.")
-REMOVE_FIELD = post("remove-field", "The old release uses the column.")
+DELETE_MODEL = post(
+    "delete-model", "The old release uses the table.", traits=Trait.DROPS
+)
+REMOVE_FIELD = post(
+    "remove-field", "The old release uses the column.", traits=Trait.DROPS
+)
 DROP_BY_SQL = post(
-    "drop-by-sql", "The old release uses the table or column that the SQL drops."
+    "drop-by-sql",
+    "The old release uses the table or column that the SQL drops.",
+    traits=Trait.DROPS,
 )
-ADD_FIELD = pre("add-field", "The new release uses the column.")
+ADD_FIELD = pre("add-field", "The new release uses the column.", traits=Trait.ADDS)
 REQUIRE_NEW_FIELD = pre(
-    "not-null", "The new release doesn't expect NULL in the column."
+    "not-null",
+    "The new release doesn't expect NULL in the column.",
+    traits=Trait.RESTRICTS | Trait.FORBIDS_NULL | Trait.EXPANDABLE,
 )
-ADD_UNIQUE = post("add-unique", "The old release may still write duplicates.")
+ADD_UNIQUE = post(
+    "add-unique",
+    "The old release may still write duplicates.",
+    traits=Trait.RESTRICTS | Trait.ADDS_CONSTRAINT,
+)
 IMPLIED_UNIQUE = either(
     "implied-unique",
     Stage.PRE_DEPLOY,
     "A unique constraint of the old release already excludes these duplicates.",
-)._replace(extra_codes=(ADD_UNIQUE.code,))
+    traits=Trait.OBEYED | Trait.ADDS_CONSTRAINT | Trait.RESTRICTS,
+)
 IMPLIED_CONSTRAINT = either(
     "implied-constraint",
     Stage.PRE_DEPLOY,
     "A constraint of the old release already excludes these rows.",
+    traits=Trait.OBEYED | Trait.ADDS_CONSTRAINT,
 )
 CHECK_OF_NULL = either(
     "check-of-null",
     Stage.PRE_DEPLOY,
     "The old release leaves the new columns NULL, which the check accepts.",
-)._replace(extra_codes=("add-constraint",))
-# The codes of the rules for constraints that the old release can't violate.
-OBEYED_CODES = {IMPLIED_UNIQUE.code, IMPLIED_CONSTRAINT.code, CHECK_OF_NULL.code}
-# The codes of the rules for an operation that only adds and removes constraints.
-ONLY_CONSTRAINTS = {
-    "add-constraint",
-    "add-index",
-    "add-unique",
-    "allow-then-forbid",
-    "exclude",
-    "remove-constraint",
-    "remove-index",
-    *OBEYED_CODES,
-}
-UNIQUE_BY_SQL = post("unique-by-sql", "The old release may still write duplicates.")
+    traits=Trait.OBEYED | Trait.ADDS_CONSTRAINT | Trait.RESTRICTS,
+)
+UNIQUE_BY_SQL = post(
+    "unique-by-sql",
+    "The old release may still write duplicates.",
+    traits=Trait.RESTRICTS,
+)
 OBEYED_UNIQUE_BY_SQL = either(
-    "unique-by-sql", Stage.PRE_DEPLOY, "Another index already excludes the duplicates."
+    "unique-by-sql",
+    Stage.PRE_DEPLOY,
+    "Another index already excludes the duplicates.",
+    traits=Trait.RESTRICTS,
 )
 REMOVE_CONSTRAINT = pre(
-    "remove-constraint", "The new release may write rows that violate this constraint."
+    "remove-constraint",
+    "The new release may write rows that violate this constraint.",
+    traits=Trait.TOLERABLE | Trait.EXPANDABLE,
 )
 SPLIT = pre("split", "The remaining operations run after the rollout.")
-COMMENT = either("comment", Stage.PRE_DEPLOY, "No query depends on a comment.")
+COMMENT = either(
+    "comment",
+    Stage.PRE_DEPLOY,
+    "No query depends on a comment.",
+    traits=Trait.EXPANDABLE,
+)
 REMOVE_INDEX = either(
-    "remove-index", Stage.POST_DEPLOY, "The old release may be slow without the index."
+    "remove-index",
+    Stage.POST_DEPLOY,
+    "The old release may be slow without the index.",
+    traits=Trait.EXPANDABLE,
 )
 CONVERT = post(
     "convert-fields",
@@ -221,5 +294,7 @@ OPAQUE = pre(
     "opaque", "RunPython and RunSQL run before the rollout, unless a stage is declared."
 )
 PREPARE = post(
-    "prepare", "The data migration prepares the rows for a post-deploy constraint."
+    "prepare",
+    "The data migration prepares the rows for a post-deploy constraint.",
+    traits=Trait.TOLERABLE,
 )
