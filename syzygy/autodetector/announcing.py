@@ -15,16 +15,16 @@ from syzygy.stages.split import get_key
 
 
 def describe_stages(
-    migrations: Sequence[Migration], *, is_update: bool
+    migrations: Sequence[Migration], *, only_declared: bool
 ) -> Iterator[str]:
     """Yield the stage of each migration, or else the decision that it needs.
 
-    The migrations count as a rollout of their own. With ``is_update``, they replace
-    existing files, and only a declared stage is reported.
+    The migrations count as a rollout of their own. ``only_declared`` is for migrations
+    that the autodetector hasn't judged, such as those of ``--update``.
     """
     stages = {each: getattr(each, "stage", None) for each in migrations}
     gaps = []
-    if any(stages.values()) and not is_update:
+    if any(stages.values()) and not only_declared:
         schedule = _make_schedule(migrations)
         gaps = list(report_gaps(schedule, schedule.judged))
         for judged in schedule.judged:
