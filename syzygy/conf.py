@@ -21,7 +21,7 @@ from syzygy.constants import Stage
 
 # With a newer version, "check" warns, and every operation gets all models. Raise this
 # only after tests/django_suite/ has passed with the new version.
-NEWEST_TESTED_DJANGO = (6, 1)
+NEWEST_TESTED_DJANGO: tuple[int, int] = (6, 1)
 
 # A setting may give a stage as a member of Stage, or as the value of a member.
 _STAGES = {
