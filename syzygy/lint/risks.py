@@ -24,7 +24,7 @@ from syzygy.lint.linter import is_overruled, run_checks
 from syzygy.lint.source import is_ignored
 from syzygy.lint.subject import Subject, get_subjects
 from syzygy.stages.decision import JudgedMigration
-from syzygy.stages.refills import find_refills, find_reversed_code
+from syzygy.stages.refills import find_reversed_code
 from syzygy.stages.replacements import CONSTRAINT_GAP
 from syzygy.stages.rules.verdicts import FALLBACK, UNDO_CODE, describe_failure
 from syzygy.stages.schedule import Schedule
@@ -121,10 +121,10 @@ def _find_risks_of_reversal(
     schedule: Schedule, judged: JudgedMigration
 ) -> Iterator[Risk]:
     """Yield a risk if a release may miss rows because a data migration is reverted."""
-    if judged.verdict.stage is not Stage.PRE_DEPLOY or not find_reversed_code(judged):
+    if judged.verdict.stage is not Stage.PRE_DEPLOY:
         return
     verdict = schedule.verdicts[judged.key]
-    if verdict.stage is Stage.PRE_DEPLOY:
+    if verdict.stage is Stage.PRE_DEPLOY and find_reversed_code(judged.migration):
         reason = "A migration that it depends on has to be reverted now."
         if verdict.code == UNDO_CODE:
             reason = verdict.reason
@@ -132,17 +132,6 @@ def _find_risks_of_reversal(
             judged.migration,
             "This data migration is reverted before the old release starts, while the "
             f"new release is still running. {reason}",
-        )
-        return
-    refills = find_refills(judged, schedule.judged)
-    names = ", ".join(sorted({str(refill.restored) for refill in refills}))
-    if names:
-        yield Risk(
-            judged.migration,
-            f"This data migration may refill {names}, but it is reverted only after "
-            "the rollback.",
-            "If it does, stop the new release, and finish the undo before you start "
-            "the old release. Otherwise it overwrites what the old release writes.",
         )
 
 

@@ -6,15 +6,30 @@ from syzygy.changes.schema import TransitionalSchema
 from syzygy.journal.loader import History
 from syzygy.journal.records import Kind
 from syzygy.planning import rewritten_history
-from syzygy.planning.selection import Selection
+from syzygy.planning.rollback import is_only_recorded
+from syzygy.planning.selection import Selection, divide_by_stage
 from syzygy.rows.orphans import describe_orphans
-from syzygy.steps.database import Database
+from syzygy.stages.refills import find_reversed_code, find_written_tables
+from syzygy.steps.database import Database, DatabaseUse
+from syzygy.utils.advice import Place, describe_places
+
+_SKIP_REVERSE = (
+    "To skip a reverse, first set reverse_code=migrations.RunPython.noop or "
+    "reverse_sql=migrations.RunSQL.noop in its operation (in a custom one, empty "
+    "database_backwards()). Nothing is copied back then."
+)
+_FINISH_FIRST = (
+    "If the old release needs its result, stop the new release, and finish the undo "
+    "before you start the old release."
+)
 
 
 def find_warnings(
     database: Database, history: History, selection: Selection
 ) -> Iterator[str]:
     """Yield what the user has to know before the first step."""
+    if selection.schedule.is_backward and database.use is DatabaseUse.LIVE:
+        yield from describe_places(_find_overwrites(history, selection))
     if not database.journal.exists():
         return
     stranded = rewritten_history.find_stranded(history)
@@ -24,6 +39,26 @@ def find_warnings(
     if selection.request.abandons_later_migrations:
         schema = database.read_schema(history.get_state())
         yield from _describe_orphaned_rows(schema, selection)
+
+
+def _find_overwrites(history: History, selection: Selection) -> Iterator[Place]:
+    """Yield each reverse, of either stage, that may write to the old release's rows."""
+    if not any(find_reversed_code(migration) for migration in selection.migrations):
+        return
+    schedule = selection.schedule
+    models = history.get_state().models
+    for judged in schedule.judged or divide_by_stage(history, selection).judged:
+        tables = ", ".join(sorted(set(find_written_tables(judged, models))))
+        if not tables or is_only_recorded(selection, judged.migration):
+            continue
+        is_later = judged.migration in schedule.postponed
+        when = "after the rollback" if is_later else "in this command"
+        yield Place(
+            f"{judged.migration}: Its reverse runs {when}, and may overwrite or delete "
+            f"what the old release has written by then to {tables}.",
+            reason=_FINISH_FIRST if is_later else "",
+            advice=_SKIP_REVERSE,
+        )
 
 
 def _describe_orphaned_rows(

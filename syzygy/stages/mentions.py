@@ -5,11 +5,14 @@ local variables don't count. The two directions of an operation are read separat
 ``unreadable.py`` recognizes the data migrations that may use more than they mention.
 """
 
+import ast
+import inspect
 import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property, partial
+from textwrap import dedent
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import cast
 
@@ -39,6 +42,12 @@ Models = Mapping[ModelKey, ModelState]
 
 # These aren't the fields "order" and "group".
 _CLAUSES = re.compile(r"\b(?:ORDER|GROUP)\s+BY\b", re.IGNORECASE)
+# The columns in "SET a = 1, b = 2", "SET (a, b) = ..." and "INSERT INTO t (a, b)".
+_ASSIGNED_COLUMNS = re.compile(
+    r"(?:\bset\s|,)\s*([\w.\"`]+)\s*=|\b(?:set|into\s+[^\s(]+)\s*\(([^)]*)"
+)
+# The calls whose keyword arguments only select rows.
+_FILTERS = {"Q", "When", "exclude", "filter", "get"}
 _LIBRARIES = {"django", "syzygy", *sys.stdlib_module_names}
 _METHOD_TYPES = (FunctionType, cached_property, classmethod, property, staticmethod)
 
@@ -99,6 +108,16 @@ class Mentions:
                         neighbors |= ends
         return any(self.has_model(neighbor, models) for neighbor in neighbors)
 
+    def find_assigned(self) -> set[str]:
+        """Return the names that evidently get a value, in lower case."""
+        names = []
+        for text in self.strings:
+            for column, columns in _ASSIGNED_COLUMNS.findall(text):
+                names += re.findall(r"\w+", column or columns)
+        for function in self.functions:
+            names += _find_assigned(function)
+        return {name.lower() for name in names}
+
     def _find_origins(self, model: ModelKey, models: Models) -> Iterator[ModelKey]:
         """Yield a model's subclasses, and the other ends of its mentioned relations."""
         for owner, model_state in models.items():
@@ -142,6 +161,22 @@ class Mentions:
         for name in names:
             self.names.add(name)
             self.words.add(name.lower())
+
+
+def _find_assigned(function: FunctionType) -> Iterator[str]:
+    """Yield the attributes, keyword arguments and keys that a function sets."""
+    try:
+        tree = ast.parse(dedent(inspect.getsource(function)))
+    except (OSError, SyntaxError):
+        return  # Only bytecode is shipped, or a lambda's lines are no statement.
+    for node in ast.walk(tree):
+        match node:
+            case ast.Attribute(ctx=ast.Store()):
+                yield node.attr
+            case ast.Call() if ast.unparse(node.func).split(".")[-1] not in _FILTERS:
+                yield from (keyword.arg for keyword in node.keywords if keyword.arg)
+            case ast.Dict(keys=keys):
+                yield from (str(k.value) for k in keys if isinstance(k, ast.Constant))
 
 
 def _get_reverse_names(owner: ModelKey, relation: object) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from io import StringIO
 from typing import Any
 
@@ -40,6 +41,18 @@ def copy(apps, editor):
 
 def refill(apps, editor):
     apps.get_model("shop", "Book").objects.update(pages=models.F("total"))
+
+def refill_in_loop(apps, editor):
+    for book in apps.get_model("shop", "Book").objects.all():
+        book.pages = book.total
+        book.save()
+
+def refill_from_shelf(apps, editor):
+    for shelf in apps.get_model("shop", "Shelf").objects.all():
+        apps.get_model("shop", "Book").objects.update(pages=shelf.id)
+
+def clear(apps, editor):
+    apps.get_model("shop", "Book").objects.filter(pages=7).update(total=None)
 """
 COPY_BY_SQL = (
     'm.RunSQL("UPDATE shop_book SET total = pages", '
@@ -134,6 +147,85 @@ def test_declared_refill_does_not_overwrite_the_old_release(shop: Books) -> None
     execute("UPDATE shop_book SET pages = pages + 1")
     migrate("--undo")
     assert column("pages") == [8]
+
+
+@pytest.mark.parametrize(
+    ("operation", "is_copy"),
+    [
+        (COPY_BY_SQL, True),
+        ("m.RunPython(copy, refill)", True),
+        ("m.RunPython(m.RunPython.noop, refill_in_loop)", True),
+        ("m.RunPython(seed, refill_from_shelf)", True),
+        ("m.RunPython(copy, clear)", False),
+        ('m.RunSQL("", "UPDATE shop_book SET total = NULL WHERE pages = 7")', False),
+    ],
+)
+def test_only_a_copy_into_a_kept_column_is_reverted_first(
+    shop: Books, operation: str, is_copy: bool
+) -> None:
+    write(shop, 2, f"{ADD}, {CREATE}")
+    write(shop, 3, operation, head=FUNCTIONS)
+    migrate("--pre-deploy")
+    execute("UPDATE shop_book SET total = 1")
+    when = "in this command" if is_copy else "after the rollback"
+    assert f"runs {when}, and may overwrite" in migrate("--pre-deploy", "--undo")
+    assert query("SELECT pages, total FROM shop_book") == [(1 if is_copy else 7, 1)]
+    execute("UPDATE shop_book SET pages = 9")
+    output = migrate("--undo")
+    assert ("may overwrite" in output.partition("Unapplying")[0]) != is_copy
+    assert column("pages") == [9]
+
+
+@pytest.mark.parametrize("target", [["--undo"], ["shop", "0001"]])
+@pytest.mark.parametrize("has_stages", [False, True])
+@pytest.mark.parametrize(
+    ("forwards", "reverse"),
+    [
+        ("m.RunPython(copy", "reverse_code=refill"),
+        ('m.RunSQL(""', 'reverse_sql="UPDATE shop_book SET pages = total"'),
+    ],
+)
+def test_reverse_is_skipped_as_advised(
+    shop: Books, target: list[str], has_stages: bool, forwards: str, reverse: str
+) -> None:
+    head = f"from django.db import migrations\n{FUNCTIONS}"
+    write(shop, 2, f"{ADD}, {forwards}, {reverse})", head=head)
+    write(shop, 3, DROP, ACCEPTED)
+    migrate("--pre-deploy")
+    assert "may overwrite" not in migrate("shop", "0001", "--fake", "--plan")
+    output = migrate(*target, "--pre-deploy" if has_stages else "--plan")
+    execute("UPDATE shop_book SET pages = 9")
+    keyword, _, _ = reverse.partition("=")
+    [advised] = re.findall(rf"{keyword}=\S+", output)
+    write(shop, 2, f"{ADD}, {forwards}, {advised})", head=head)
+    assert "WARNING" not in migrate(*target)
+    assert (applied(), column("pages")) == (["0001"], [9])
+
+
+def test_old_release_gets_a_late_copy_if_the_undo_is_finished(shop: Books) -> None:
+    write(shop, 2, f"{ADD}, {COPY_BY_SQL}")
+    migrate("--pre-deploy")
+    assert "finish the undo before" in migrate("--pre-deploy", "--undo")
+    execute("UPDATE shop_book SET total = 9")
+    migrate("--undo")
+    assert column("pages") == [9]
+
+
+@pytest.mark.parametrize(
+    ("operation", "table"),
+    [
+        ("m.RunPython(seed, empty)", "shop_book"),
+        ('m.RunSQL("", "DELETE FROM without_model")', "any table"),
+    ],
+)
+def test_indirect_writes_of_a_reverse_are_announced(
+    shop: Books, operation: str, table: str
+) -> None:
+    key = 'models.ForeignKey("shop.Shelf", models.CASCADE, null=True)'
+    write(shop, 2, f'{CREATE}, m.AddField("book", "shelf", {key})')
+    write(shop, 3, operation, head=FUNCTIONS)
+    migrate()
+    assert f"by then to {table}." in migrate("--undo", "--plan")
 
 
 def test_data_migration_is_no_reason_to_refuse_a_rollback(shop: Books) -> None:
