@@ -58,8 +58,6 @@ def project(
     processes: ForkServer,
 ) -> Project:
     monkeypatch.syspath_prepend(tmp_path)
-    # On a busy machine, any function might count as slow, and be called again.
-    monkeypatch.setattr("syzygy.rows.batches.COMPUTING_SECONDS", 1e6)
     return Project(tmp_path, settings, processes)
 
 

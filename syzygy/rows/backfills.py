@@ -5,7 +5,8 @@ rows. :mod:`~syzygy.rows.batches` divides the rows, and takes their locks.
 """
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -23,8 +24,8 @@ from syzygy.backends import get_backend
 from syzygy.rows.batches import (
     ALL_KEYS,
     KeyRange,
+    PartialBatch,
     get_db_table,
-    limit_time,
     run_in_batches,
     select_for_update,
 )
@@ -39,6 +40,9 @@ from syzygy.rows.timestamps import find_timestamps, update
 from syzygy.rows.verification import format_key, require_visible_rows
 from syzygy.utils import internals
 
+# After computing values for this many seconds, a batch commits those that it has.
+COMPUTING_SECONDS = 1.0
+
 
 @dataclass
 class _Assignment:
@@ -47,6 +51,38 @@ class _Assignment:
     key: object
     old_value: object
     new_value: object
+
+
+class _UpdateBuffer:
+    """Collects the UPDATEs of one field, because sending them together is faster.
+
+    As an execute wrapper, it sends them before any other query, which may read them.
+    """
+
+    def __init__(self, connection: BaseDatabaseWrapper, field: Field) -> None:
+        self.connection = connection
+        self.field = field
+        timestamps = find_timestamps(connection, field.model, assigned=[field.name])
+        self.sql = _get_update_row_sql(connection, field, timestamps)
+        self.pending: list[list[Any]] = []
+        self.changed_count = 0
+        self.query_count = 0
+
+    def __call__(self, execute: Callable[..., object], *arguments: object) -> object:
+        self.query_count += 1
+        self.flush()
+        return execute(*arguments)
+
+    def add(self, row: Model) -> None:
+        self.pending.append(_get_update_row_params(self.connection, self.field, row))
+
+    def flush(self) -> None:
+        # The list is emptied first, because the UPDATEs pass through this wrapper too.
+        params, self.pending = self.pending, []
+        if params:
+            with self.connection.cursor() as cursor:
+                cursor.executemany(self.sql, params)
+                self.changed_count += cursor.rowcount
 
 
 # Backfills of a model's field.
@@ -139,38 +175,49 @@ def _read_assignments(rows: Rows, name: str, value: Any) -> list[_Assignment]:
 
 def _set_computed_values(
     selection: Rows, batch: Rows, name: str, compute: Callable[[Model], object]
-) -> None:
+) -> PartialBatch | None:
     """Set a field in a batch. ``selection`` has the conditions of the backfill."""
+    connection = connections[batch.db]
     field = get_field(batch.model, name)
     # The rows are locked, so that no write of a release is lost between the SELECT and
     # the UPDATE.
-    rows = list(select_for_update(batch, name))
+    rows = list(select_for_update(batch, name).order_by("pk"))
     if not rows:
-        return
-    old_values = [getattr(row, field.attname) for row in rows]
-    _assign_computed_values(rows, field, compute)
-    changed_count = _save_field(batch, name, rows)
-
+        return None
+    updates = _UpdateBuffer(connection, field)
     assignments = []
-    for row, old_value in zip(rows, old_values, strict=True):
-        new_value = getattr(row, field.attname)
-        assignments.append(_Assignment(row.pk, old_value, new_value))
-    _require_changed(batch & selection, name, changed_count, assignments)
+    deadline = time.monotonic() + COMPUTING_SECONDS
+    with connection.execute_wrapper(updates):
+        for row in _with_related_objects(rows, updates):
+            old_value = getattr(row, field.attname)
+            _assign(row, field, compute(row))
+            updates.add(row)
+            new_value = getattr(row, field.attname)
+            assignments.append(_Assignment(row.pk, old_value, new_value))
+            if time.monotonic() >= deadline:
+                break
+    updates.flush()
+    _require_changed(batch & selection, name, updates.changed_count, assignments)
+    if len(assignments) < len(rows):
+        return PartialBatch([assignment.key for assignment in assignments])
+    return None
 
 
-def _assign_computed_values(
-    rows: Sequence[Model], field: Field, compute: Callable[[Model], object]
-) -> None:
-    """Set a field of each instance to what ``compute`` returns, without saving."""
-    started = time.monotonic()
+def _with_related_objects(rows: list[Model], updates: _UpdateBuffer) -> Iterator[Model]:
+    """Yield rows, and prefetch the relations that the caller follows from the first."""
     first_row, *other_rows = rows
-    _assign(first_row, field, compute(first_row))
-    # The function probably follows the same relations from the other rows, so these
-    # relations are fetched for all rows at once.
-    relations = internals.get_fetched_relations(first_row)
+    yield first_row
+    relations = internals.get_relation_cache(first_row)
     models.prefetch_related_objects(other_rows, *relations)
-    for row in limit_time(other_rows, started):
-        _assign(row, field, compute(row))
+    query_count = updates.query_count
+    model = updates.field.model
+    for row in other_rows:
+        cache = internals.get_relation_cache(row)
+        # A related object may be stale if it is backfilled too, or after any query.
+        is_backfilled = any(isinstance(related, model) for related in cache.values())
+        if is_backfilled or updates.query_count > query_count:
+            cache.clear()
+        yield row
 
 
 def _assign(row: Model, field: Field, value: object) -> None:
@@ -182,25 +229,12 @@ def _assign(row: Model, field: Field, value: object) -> None:
             f"{value!r}. Return a plain value, or pass the expression itself as the "
             '"value" of the Backfill.'
         )
+    if isinstance(value, dict | list):
+        value = deepcopy(value)  # The next call may modify it before it is sent.
     if isinstance(value, Model):
         setattr(row, field.name, value)
     else:
         setattr(row, field.attname, value)
-
-
-def _save_field(batch: Rows, name: str, rows: Sequence[Model]) -> int:
-    """Write one field of the rows of a batch. Return the count of changed rows.
-
-    This takes a tenth of the time of ``bulk_update()``.
-    """
-    connection = connections[batch.db]
-    field = get_field(batch.model, name)
-    params = [_get_update_row_params(connection, field, row) for row in rows]
-    timestamps = find_timestamps(connection, field.model, assigned=[name])
-    sql = _get_update_row_sql(connection, field, timestamps)
-    with connection.cursor() as cursor:
-        cursor.executemany(sql, params)
-        return int(cursor.rowcount)
 
 
 def _get_update_row_sql(

@@ -9,7 +9,7 @@ back and halved, and only a batch of one row waits.
 """
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
@@ -34,8 +34,6 @@ from syzygy.utils.output import format_duration, show_progress
 BATCH_SECONDS = 0.1
 # The time of a round trip doesn't shrink with a batch, so a batch has a minimum size.
 SMALLEST_BATCH = 100
-# The seconds for which Python code may compute the values of a batch.
-COMPUTING_SECONDS = 1.0
 # The largest factor by which a batch exceeds the previous batch, which may have been
 # quick only by chance.
 GROWTH = 1.2
@@ -57,31 +55,25 @@ class KeyRange(NamedTuple):
 ALL_KEYS = KeyRange()
 
 
+class PartialBatch(NamedTuple):
+    """The result of a batch that stops early: the keys that are done, in order."""
+
+    keys: list[object]
+
+
 @dataclass
 class _BatchSize:
     """The number of rows in the next batch."""
 
     rows: int
     minimum: int
-    # Whether a batch has exceeded COMPUTING_SECONDS, so the minimum may be too many.
-    is_slow: bool = False
 
     def adapt(self, last_rows: int, seconds: float) -> None:
         """Move toward ``BATCH_SECONDS``, given the size and time of the last batch."""
-        minimum = self.minimum
-        if self.is_slow:
-            # Half of the limit leaves room for rows that take longer.
-            affordable_rows = int(last_rows / seconds * COMPUTING_SECONDS / 2)
-            minimum = min(minimum, affordable_rows)
         factor = min(GROWTH, BATCH_SECONDS / seconds)
         rows = round(self.rows * factor)
-        rows = max(rows, minimum, 1)
+        rows = max(rows, self.minimum)
         self.rows = min(rows, STRETCH)
-
-    def slow_down(self) -> None:
-        """Continue with one row, whose time shows how many a batch can have."""
-        self.rows = 1
-        self.is_slow = True
 
     def halve(self, failed_rows: int) -> None:
         """Halve a batch that has failed."""
@@ -124,22 +116,6 @@ class _RowIsLocked(Exception):
     """A batch was rolled back, because it would have had to wait for a client."""
 
 
-class _BatchIsSlow(Exception):
-    """A batch was rolled back, because computing its values has taken too long."""
-
-
-def limit_time(rows: Iterable[Model], started: float) -> Iterator[Model]:
-    """Yield locked rows, but abandon their batch after ``COMPUTING_SECONDS``.
-
-    :func:`run_in_batches` then continues with smaller batches. ``started`` is from
-    ``time.monotonic()``.
-    """
-    for row in rows:
-        if time.monotonic() - started >= COMPUTING_SECONDS:
-            raise _BatchIsSlow
-        yield row
-
-
 def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
     rows: Rows,
     process: Callable[[Rows], object],
@@ -153,10 +129,11 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
     """Call ``process`` with each batch of ``rows``, in the order of their primary keys.
 
     A batch has as many rows as are processed in ``BATCH_SECONDS``, but at least
-    ``minimum_size``, which defaults to ``SMALLEST_BATCH``; :func:`limit_time` can make
-    it smaller. ``on_commit`` is called with the number of rows in each batch. Only the
-    rows with keys ``within`` the range are used. Clear ``locks_rows`` if ``process``
-    only reads. ``before_batch`` may raise an error to stop the work.
+    ``minimum_size``, which defaults to ``SMALLEST_BATCH``. If ``process`` returns a
+    :class:`PartialBatch`, the next batch begins after its keys. ``on_commit`` is called
+    with the number of rows that each batch has done. Only the rows with keys ``within``
+    the range are used. Clear ``locks_rows`` if ``process`` only reads. ``before_batch``
+    may raise an error to stop the work.
 
     Raises ``CommandError`` with the first row that the database rejects, or if a client
     keeps a row locked for too long.
@@ -200,12 +177,9 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
         batch_started = time.perf_counter()
         batch = _between(rows, position, batch_end)
         try:
-            _process_batch(process, batch, keys, locks_rows=locks_rows)
+            result = _process_batch(process, batch, keys, locks_rows=locks_rows)
         except _RowIsLocked:
             size.halve(len(keys))
-            continue
-        except _BatchIsSlow:
-            size.slow_down()
             continue
         except DatabaseError as error:
             if connection.needs_rollback or not errors.is_caused_by_rows(error):
@@ -213,6 +187,9 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
             _raise_for_single_row(error, table, keys)
             size.bisect(len(keys))
             continue
+        if isinstance(result, PartialBatch):
+            keys = result.keys
+            batch_end = keys[-1]
         on_commit(len(keys))
         position = batch_end
         progress.done += len(keys)
@@ -286,18 +263,18 @@ def _process_batch(
     keys: Sequence[object],
     *,
     locks_rows: bool,
-) -> None:
-    """Process the batch that has these keys, or raise :class:`_RowIsLocked`."""
+) -> object:
+    """Return the result of ``process`` for a batch, or raise :class:`_RowIsLocked`."""
     # An enclosing transaction keeps its locks, so a smaller batch wouldn't help.
     if not locks_rows or connections[batch.db].in_atomic_block:
-        _run_with_lock_timeout(batch, partial(process, batch))
-    elif len(keys) == 1:
-        _run_with_lock_timeout(batch, partial(_process_row, process, batch, keys[0]))
-    else:
-        _process_without_waiting(process, batch)
+        return _run_with_lock_timeout(batch, partial(process, batch))
+    if len(keys) == 1:
+        process_row = partial(_process_row, process, batch, keys[0])
+        return _run_with_lock_timeout(batch, process_row)
+    return _process_without_waiting(process, batch)
 
 
-def _process_without_waiting(process: Callable[[Rows], object], batch: Rows) -> None:
+def _process_without_waiting(process: Callable[[Rows], object], batch: Rows) -> object:
     """Process a batch in a transaction, or raise :class:`_RowIsLocked`."""
     backend = get_backend(connections[batch.db])
     try:
@@ -307,20 +284,20 @@ def _process_without_waiting(process: Callable[[Rows], object], batch: Rows) -> 
                 # other rows, as it might in a range or in another index.
                 keys = _lock_keys(select_for_update(batch))
                 if not keys:
-                    return
+                    return None
                 batch = _get_all_rows(batch).filter(pk__in=keys)
-            process(batch)
+            return process(batch)
     except DatabaseError as error:
         if errors.get_code(error) in errors.LOCK_NOT_GRANTED:
             raise _RowIsLocked from error
         raise
 
 
-def _process_row(process: Callable[[Rows], object], rows: Rows, key: object) -> None:
+def _process_row(process: Callable[[Rows], object], rows: Rows, key: object) -> object:
     """Wait for the lock of a row, and process it if it is still one of ``rows``."""
     row = _get_all_rows(rows).filter(pk=key)
     _lock_keys(select_for_update(row, waits=True))
-    process(rows.filter(pk=key))
+    return process(rows.filter(pk=key))
 
 
 def _lock_keys(locking_rows: Rows) -> list[object]:
@@ -331,7 +308,7 @@ def _lock_keys(locking_rows: Rows) -> list[object]:
     return [key for _, key in results]
 
 
-def _run_with_lock_timeout(batch: Rows, run: Callable[[], object]) -> None:
+def _run_with_lock_timeout(batch: Rows, run: Callable[[], object]) -> object:
     """Call ``run`` in a transaction, and again after each lock timeout."""
     connection = connections[batch.db]
     backend = get_backend(connection)
@@ -340,15 +317,14 @@ def _run_with_lock_timeout(batch: Rows, run: Callable[[], object]) -> None:
     table = get_db_table(batch)
     timeouts.statement = f'"{table}"'
 
-    def attempt() -> None:
+    def attempt() -> object:
         with backend.read_committed():
-            timeouts.limit(run)
+            return timeouts.limit(run)
 
     if connection.in_atomic_block:
         # A retry would keep the locks of the enclosing transaction.
-        attempt()
-    else:
-        timeouts.retry(attempt)
+        return attempt()
+    return timeouts.retry(attempt)
 
 
 def select_for_update(batch: Rows, name: str = "", *, waits: bool = False) -> Rows:

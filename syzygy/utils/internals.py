@@ -87,9 +87,9 @@ def get_referenced_fields(resolved_expression: Any) -> set[Field]:
     return {column.target for column in query._gen_cols([resolved_expression])}
 
 
-def get_fetched_relations(row: Model) -> list[str]:
-    """Return the names of the relations that a model instance has loaded."""
-    return list(row._state.fields_cache)
+def get_relation_cache(row: Model) -> dict[str, Any]:
+    """Return the cache of the related objects that an instance has loaded, by name."""
+    return row._state.fields_cache
 
 
 def insert_without_signals(rows: QuerySet[Model], **values: object) -> Model:

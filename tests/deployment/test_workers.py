@@ -35,11 +35,8 @@ import time
 from pathlib import Path
 from django.db import migrations
 from syzygy.operations import Backfill
-from syzygy.rows import batches
 
 FOLDER = Path({folder!r})
-# A row waits as long as the test needs, and its batch must not be abandoned for that.
-batches.COMPUTING_SECONDS = 1e6
 
 def compute(book):
     with open(FOLDER / "calls", "a") as calls:

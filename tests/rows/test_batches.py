@@ -16,13 +16,16 @@ from django.db.models import (
     F,
     ForeignKey,
     IntegerField,
+    JSONField,
+    Max,
     OneToOneField,
+    Q,
     UUIDField,
 )
 
 from syzygy.backends import get_backend
 from syzygy.operations import Backfill, ConvertFields
-from syzygy.rows import batches
+from syzygy.rows import backfills
 from tests.settings import VENDOR
 from tests.support.books import (
     Books,
@@ -40,6 +43,7 @@ from tests.support.processes import wait_until
 # The first statement of a batch that locks rows.
 LOCKS_ROWS = r"UPDATE .shop_book. (?!.*1 = 0)|SELECT .*shop_book.* FOR (NO KEY )?UPDATE"
 READS: list[str] = []
+CALLS: list[int] = []
 
 
 def seven(book: Any) -> int:
@@ -228,28 +232,68 @@ def test_function_reads_the_row_of_a_parent_model_under_a_lock(books: Books) -> 
 
 
 @only_servers
-def test_slow_function_keeps_only_its_own_row_locked(books: Books) -> None:
+def test_slow_batch_commits_what_it_has(books: Books) -> None:
     books.deploy(*["'a', NULL"] * 4, n=IntegerField(null=True))
     books.add(Backfill("Book", "n", from_row=count_unlocked), atomic=False)
-    books.monkeypatch.setattr(batches, "COMPUTING_SECONDS", 0)
+    books.monkeypatch.setattr(backfills, "COMPUTING_SECONDS", 0)
     migrate()
-    assert column("n") == [3, 3, 3, 3]
+    assert column("n") == [0, 1, 2, 3]
 
 
-@only_servers
-def test_batches_are_large_again_when_a_function_is_no_longer_slow(
-    books: Books,
+def next_number(book: Any) -> int:
+    return int(type(book).objects.aggregate(last=Max("n", default=0))["last"] + 1)
+
+
+def depth(book: Any) -> int:
+    return book.prequel.n + 1 if book.prequel else 1
+
+
+def take_number(book: Any) -> int:
+    shelf = book.shelf
+    type(shelf).objects.update(taken=F("taken") + 1)
+    return int(shelf.taken + 1)
+
+
+def count_calls(book: Any) -> int:
+    CALLS.append(book.pk)
+    return len(CALLS)
+
+
+@pytest.mark.parametrize("is_slow", [False, True])
+@pytest.mark.parametrize("function", [next_number, depth, take_number, count_calls])
+def test_function_numbers_the_rows_as_a_loop_does(
+    books: Books, function: Any, is_slow: bool
 ) -> None:
-    books.deploy(*["'a', NULL"] * 4, n=IntegerField(null=True))
-    books.add(Backfill("Book", "n", from_row=count_unlocked), atomic=False)
-    books.monkeypatch.setattr(batches, "COMPUTING_SECONDS", 0)
+    books.deploy(*["'a', NULL"] * 5, n=IntegerField(null=True))
+    key = IntegerField(primary_key=True)
+    books.add(
+        m.CreateModel("Shelf", [("id", key), ("taken", IntegerField())]),
+        m.AddField("Book", "shelf", ForeignKey("shop.Shelf", CASCADE, null=True)),
+        m.AddField("Book", "prequel", ForeignKey("shop.Book", CASCADE, null=True)),
+        m.AlterModelOptions("Book", {"ordering": ["-id"]}),
+    )
+    migrate()
+    execute("INSERT INTO shop_shelf VALUES (1, 0)")
+    execute("UPDATE shop_book SET shelf_id = 1, prequel_id = NULLIF(id - 1, 0)")
+    books.add(Backfill("Book", "n", from_row=function, where=Q()), atomic=False)
+    if is_slow:
+        books.monkeypatch.setattr(backfills, "COMPUTING_SECONDS", 0)
+    CALLS.clear()
+    migrate()
+    assert column("n") == [1, 2, 3, 4, 5]
 
-    def speed_up() -> None:
-        books.monkeypatch.setattr(batches, "COMPUTING_SECONDS", 1e6)
 
-    with before_statement(r"UPDATE .shop_book. SET", speed_up):
-        migrate()
-    assert column("n") == [3, 1, 1, 1]
+def list_calls(book: Any) -> list[int]:
+    CALLS.append(book.pk)
+    return CALLS
+
+
+def test_function_may_modify_the_value_of_an_earlier_row(books: Books) -> None:
+    books.deploy(*["'a', NULL"] * 3, n=JSONField(null=True))
+    books.add(Backfill("Book", "n", from_row=list_calls), atomic=False)
+    CALLS.clear()
+    migrate()
+    assert column("n") == ["[1]", "[1, 2]", "[1, 2, 3]"]
 
 
 def test_slow_default_leaves_the_transaction_of_its_migration_usable(
@@ -258,7 +302,7 @@ def test_slow_default_leaves_the_transaction_of_its_migration_usable(
     books.deploy("'a'", "'b'", "'c'")
     field = UUIDField(default=uuid4, unique=True, null=True)
     books.add(m.AddField("Book", "token", field))
-    books.monkeypatch.setattr(batches, "COMPUTING_SECONDS", 0)
+    books.monkeypatch.setattr(backfills, "COMPUTING_SECONDS", 0)
     migrate()
     assert len(set(column("token")) - {None}) == 3
 
