@@ -16,7 +16,7 @@ from syzygy.constants import Stage
 from syzygy.exceptions import StageError
 from syzygy.lint import locks
 from syzygy.lint.accepting import find_acceptances
-from syzygy.lint.checks import THIRD_PARTY
+from syzygy.lint.checks import EMPTY_BACKFILL, THIRD_PARTY
 from syzygy.lint.edited import find_edited_migrations
 from syzygy.lint.findings import Finding, MigrationSummary, Report, group_by_migration
 from syzygy.lint.foreign_keys import NEW_FOREIGN_KEY
@@ -26,6 +26,7 @@ from syzygy.lint.linter import lint
 from syzygy.lint.problems import report_problems
 from syzygy.lint.risks import Risk, find_risks
 from syzygy.lint.source import locate
+from syzygy.planning.empty_backfills import find_empty_backfills
 from syzygy.planning.pre_deploy import PreDeployPlanner
 from syzygy.planning.request import Request
 from syzygy.preview.plan import PlannedStep
@@ -164,6 +165,9 @@ class _Review:
                 for error in find_kept_fields(self.graph, judged.migration)
             ]
             findings += locate(kept, judged.migration, may_ignore=False)
+        for error in find_empty_backfills(self.graph, [each.key for each in rollout]):
+            empty = Finding(error.reason, error.fix, is_error=True, code=EMPTY_BACKFILL)
+            findings += locate([empty], error.migration, may_ignore=False)
         problems = list(schedule.problems)
         if self.has_old_release:
             problems += find_destructive_sql(schedule)

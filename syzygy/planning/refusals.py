@@ -26,6 +26,7 @@ from syzygy.journal.loader import History, Loader
 from syzygy.journal.records import Status
 from syzygy.journal.tables import Journal
 from syzygy.planning import restores, taken_over_tables
+from syzygy.planning.empty_backfills import find_empty_backfills
 from syzygy.planning.newer_release import describe_unusable_table
 from syzygy.planning.request import Faking
 from syzygy.planning.rewritten_history import find_foreign_records
@@ -185,6 +186,7 @@ def check_database(
         refuse_undo_of_other_history(loader, selection.undo)
     refuse_irreversible(selection)
     refuse_conversion_of_kept_field(loader, selection)
+    refuse_empty_backfill(loader, selection)
     refuse_losing_temporary_changes(schema, history, selection.schedule)
     refuse_index_on_text(history, selection.schedule)
 
@@ -260,6 +262,14 @@ def refuse_conversion_of_kept_field(loader: Loader, selection: Selection) -> Non
     for migration in selection.migrations:
         for error in find_kept_fields(loader.graph, migration):
             raise CommandError(f"{migration}: {error}\nNothing was changed.")
+
+
+def refuse_empty_backfill(loader: Loader, selection: Selection) -> None:
+    """Refuse to apply a ``Backfill`` that can select no row."""
+    if not selection.schedule.is_backward:
+        keys = map(get_graph_key, selection.migrations)
+        for error in find_empty_backfills(loader.graph, keys):
+            raise CommandError(f"{error.migration}: {error}\nNothing was changed.")
 
 
 def refuse_losing_temporary_changes(

@@ -48,7 +48,7 @@ def large(books: Books) -> Books:
 def test_backfill_operation_runs_only_once_it_is_postponed(large: Books) -> None:
     large.add(Backfill("Book", "n", F("k")), atomic=False)
     where = Backfill("Book", "k", 0, where=Q(k=5))
-    large.add(Backfill("Book", "title", "x"), where, atomic=False)
+    large.add(Backfill("Book", "n", 9), where, atomic=False)
     large.add(INDEX)
     assert '"migrate --pre-deploy" has not postponed it' in backfill()
     assert column("n") == [1, None]
@@ -57,7 +57,7 @@ def test_backfill_operation_runs_only_once_it_is_postponed(large: Books) -> None
         "shop.0002_step:",
         "  Backfill field n on Book... OK",
         "shop.0003_step:",
-        "  Backfill field title on Book... OK",
+        "  Backfill field n on Book... OK",
         "The rest is left for migrate. shop.0003_step: "
         'with "where", it may not be safe to repeat.',
     ]

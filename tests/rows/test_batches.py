@@ -8,6 +8,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
+from django.core.management import CommandError, call_command
 from django.db import OperationalError, connection, router
 from django.db import migrations as m
 from django.db.models import (
@@ -29,6 +30,7 @@ from syzygy.rows import backfills
 from tests.settings import VENDOR
 from tests.support.books import (
     Books,
+    applied,
     column,
     execute,
     migrate,
@@ -373,3 +375,49 @@ def test_backfill_routes_only_the_reads_of_its_own_thread(books: Books) -> None:
     migrate("--database", "other")
     assert READS == ["other", "default"]
     assert not router.routers
+
+
+@pytest.mark.parametrize("where", [None, Q()])
+def test_backfill_counts_the_nulls_that_a_client_has_restored(
+    books: Books, where: Q | None
+) -> None:
+    books.deploy(*["'a', NULL"] * 3, n=IntegerField(null=True))
+    books.add(Backfill("Book", "n", from_row=seven, where=where), atomic=False)
+    books.monkeypatch.setattr(backfills, "COMPUTING_SECONDS", 0)
+
+    def save() -> None:
+        execute("UPDATE shop_book SET n = NULL WHERE id = 1")
+
+    with before_statement(r"SELECT .*shop_book...id. > ", save):
+        assert "Book.n is still NULL in 1 row." in migrate()
+    assert column("n") == [None, 7, 7]
+
+
+@pytest.mark.parametrize("model", ["Book", "Novel", "Proxy"])
+def test_backfill_that_can_select_no_row_is_refused(
+    books: Books, model: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    books.deploy("'a'")
+    link = OneToOneField("shop.Book", CASCADE, parent_link=True, primary_key=True)
+    books.add(
+        m.AddField("Book", "n", IntegerField(default=0, null=model == "Proxy")),
+        m.CreateModel("Novel", [("book_ptr", link)], bases=("shop.book",)),
+        m.CreateModel("Proxy", [], {"proxy": True}, bases=("shop.book",)),
+    )
+    books.add(Backfill(model, "n", 7), atomic=False)
+    for command in ("check --tag syzygy", "migrate --pre-deploy", "migrate"):
+        with pytest.raises(CommandError, match="can select no row"):
+            call_command(*command.split())
+    with pytest.raises((CommandError, SystemExit)):
+        call_command("check_migrations", "--all")
+    assert "can select no row" in capsys.readouterr().out
+    assert applied() == ["0001"]
+
+    books.project.path("shop", "0003_step").unlink()
+    books.project.forget("shop", "0003_step")
+    fill = Backfill("Book", "n", 7, where=Q())
+    books.project.add("shop", "0003_step", [fill], atomic=False)
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('b')")
+    assert "NULL" not in migrate()
+    assert column("n") == [7, 7]

@@ -1,0 +1,60 @@
+"""Finds the ``Backfill`` operations that can select no row, whatever the data."""
+
+from collections.abc import Iterable, Iterator
+
+from django.db.migrations.graph import MigrationGraph
+from django.db.migrations.utils import resolve_relation
+
+from syzygy.exceptions import StageError
+from syzygy.operations import Backfill
+from syzygy.stages.description import flatten
+from syzygy.stages.fields import get_options, has_table
+from syzygy.stages.graph import MigrationKey, get_ancestry, get_migration
+from syzygy.utils.states import ModelKey, State
+
+
+def find_empty_backfills(
+    graph: MigrationGraph, keys: Iterable[MigrationKey]
+) -> Iterator[StageError]:
+    """Yield an error for each such operation in the migrations with these keys."""
+    checked = []
+    for key in keys:
+        operations = flatten(get_migration(graph, key).operations)
+        if any(isinstance(operation, Backfill) for operation in operations):
+            checked.append(key)
+    state = State()
+    for key in get_ancestry(graph, checked):
+        migration = get_migration(graph, key)
+        for operation in migration.operations:
+            for part in flatten([operation]):
+                if isinstance(part, Backfill) and key in checked:
+                    fix = _find_fix(part, migration.app_label, state)
+                    if fix:
+                        reason = f"{part.describe()} can select no row."
+                        yield StageError(migration, reason, fix)
+            operation.state_forwards(migration.app_label, state)
+
+
+def _find_fix(backfill: Backfill, app_label: str, state: State) -> str | None:
+    model = app_label, backfill.model_name.lower()
+    if not has_table(get_options(model, state.models)):
+        return "Migrations skip proxy and unmanaged models. Name a managed model."
+    if backfill.where is None and _is_not_null(model, backfill.name, state):
+        return (
+            'The field is NOT NULL, and without "where" only NULLs are filled. Pass a '
+            "condition, or where=models.Q() to overwrite the field in all rows."
+        )
+    return None
+
+
+def _is_not_null(model: ModelKey, name: str, state: State) -> bool:
+    if model not in state.models:
+        return False
+    fields, bases = state.models[model].fields, state.models[model].bases
+    field = fields.get(name) or fields.get(name.removesuffix("_id"))
+    if field:
+        return not field.null
+    parents = [
+        resolve_relation(base, *model) for base in bases if isinstance(base, str)
+    ]
+    return any(_is_not_null(parent, name, state) for parent in parents)
