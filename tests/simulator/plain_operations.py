@@ -13,7 +13,7 @@ class Backfill(migrations.RunPython):
     """Replace the NULLs of a field by a value."""
 
     def __init__(
-        self, model_name: str, name: str, value: Any, stage: object = None
+        self, model_name: str, name: str, value: Any, **options: object
     ) -> None:
         super().__init__(self.noop)
         self.model_name = model_name
