@@ -170,7 +170,7 @@ class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
 
         If the developer chooses none, record a refusal.
         """
-        description, verdict = judged
+        description, verdict = judged.description, judged.verdict
         if verdict.safe:
             return judged
         operation = description.operation

@@ -84,7 +84,7 @@ def refuse_updates(
 
 def _judge(migration: Migration, state: ProjectState) -> JudgedMigration:
     """Judge a migration as a rollout of its own, as the system check does."""
-    [judged] = judge_migrations([migration], state.clone())
+    [judged] = judge_migrations([migration], state)
     return judged
 
 

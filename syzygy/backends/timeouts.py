@@ -302,9 +302,14 @@ class LockTimeouts:
         if in_transaction and not self._handles_timeout(sql):
             return run()
         self.statement = sql
+        return self._limit_and_retry(run, in_transaction=in_transaction)
+
+    def _limit_and_retry(self, run: Callable[[], T], *, in_transaction: bool) -> T:
+        """Call ``run`` with the lock timeout, and choose what a timeout repeats."""
         if in_transaction and not self._is_retrying:
             return self._retry_in_transaction_of_code(run)
         if self._find_unrepeatable():
+            # Code of the project has run, so only the statement can be repeated.
             return self.retry(partial(self._limit_in_savepoint, run))
         if in_transaction and self.connection.features.can_rollback_ddl:
             # The caller retries the whole transaction.

@@ -122,7 +122,8 @@ def partition_operations(
 
 
 def _judge_alone(migration: Migration) -> JudgedMigration:
-    return next(judge_migrations([migration], None))
+    [judged] = judge_migrations([migration], None)
+    return judged
 
 
 def _make_migration(operations: Iterable[Operation], app_label: str) -> Migration:

@@ -114,7 +114,8 @@ def _find_risks(
     is_pre_deploy = stage is not Stage.POST_DEPLOY
     failure = _OLD_RELEASE_FAILS if is_pre_deploy else _NEW_RELEASE_FAILS
     risks: dict[str, list[str]] = {}
-    for (_, verdict), drops in zip(judged.operations, judged.drops, strict=True):
+    for item in judged.operations:
+        verdict, drops = item.verdict, item.drops
         if verdict.safe and verdict.needs in {None, stage}:
             continue
         if drops and is_pre_deploy:

@@ -106,11 +106,14 @@ def _is_defeated_by_nulls(schedule: Schedule, replacement: Replacement) -> bool:
     new = replacement.new
     names = new.columns.keys() - replacement.old.columns.keys()
     for judged in schedule.judged:
-        for position, (description, verdict) in enumerate(judged.operations):
-            operation = description.operation
-            if not isinstance(operation, AlterField) or description.model != new.model:
+        for position, item in enumerate(judged.operations):
+            operation = item.operation
+            if (
+                not isinstance(operation, AlterField)
+                or item.description.model != new.model
+            ):
                 continue
-            becomes_required = verdict.has(Trait.FORBIDS_NULL)
+            becomes_required = item.verdict.has(Trait.FORBIDS_NULL)
             is_postponed = not schedule.is_running(judged, position)
             if operation.name in names and becomes_required and is_postponed:
                 return True

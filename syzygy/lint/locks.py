@@ -97,8 +97,8 @@ def _find_position(judged: JudgedMigration, table: str) -> int | None:
     """
     if not judged.operations:
         return None
-    for position, (description, _) in enumerate(judged.operations):
-        model = description.model
+    for position, item in enumerate(judged.operations):
+        model = item.description.model
         if model and get_table(model, judged.models) == table:
             return position
     return 0
@@ -122,9 +122,9 @@ def describe_estimated_locks(
     locked_tables = {finding.locked_table for finding in long_locks}
     lines = [finding.reason for finding in long_locks]
     effective_operations = [
-        description
-        for description, verdict in judged.operations
-        if verdict.code != NO_EFFECT.code
+        item.description
+        for item in judged.operations
+        if item.verdict.code != NO_EFFECT.code
     ]
     for part in get_parts(effective_operations):
         table = find_table(part, judged)

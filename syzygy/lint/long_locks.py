@@ -128,10 +128,10 @@ def _find_other_operation(subject: Subject) -> Obstacle | None:
 
 def _renames(judged: JudgedMigration) -> bool:
     """Return whether a migration renames a table or a column, even a new column."""
-    for change in chain.from_iterable(judged.table_changes):
+    for change in chain.from_iterable(item.table_changes for item in judged.operations):
         if isinstance(change, AlteredColumn) and change.is_renamed:
             return True
-    return any(verdict.renamed_tables for _, verdict in judged.operations)
+    return any(item.verdict.renamed_tables for item in judged.operations)
 
 
 def _find_created_target(subject: Subject) -> str:

@@ -101,8 +101,8 @@ def find_risks(schedule: Schedule, connection: BaseDatabaseWrapper) -> Iterator[
 
 def _find_renames(schedule: Schedule, judged: JudgedMigration) -> Iterator[Risk]:
     """Yield which release fails on the tables of a rename, and for how long."""
-    for position, (description, verdict) in enumerate(judged.operations):
-        tables = verdict.renamed_tables
+    for position, item in enumerate(judged.operations):
+        tables = item.verdict.renamed_tables
         if not tables:
             continue
         names = ", ".join(tables)
@@ -114,7 +114,7 @@ def _find_renames(schedule: Schedule, judged: JudgedMigration) -> Iterator[Risk]
             failure = f"The new release fails on {names} until it is replaced."
         else:
             failure = f"The old release fails on {names} until the undo is finished."
-        yield Risk(judged.migration, f"{description.operation.describe()}. {failure}")
+        yield Risk(judged.migration, f"{item.operation.describe()}. {failure}")
 
 
 def _find_risks_of_reversal(

@@ -46,11 +46,11 @@ def as_advised(judged: JudgedMigration) -> JudgedMigration:
         return judged
     backfills = {backfill.position for backfill in suggest_backfills(judged.migration)}
     operations = list(judged.operations)
-    for position, (description, verdict) in enumerate(operations):
-        if verdict.code != OPAQUE.code:
+    for position, item in enumerate(operations):
+        if item.verdict.code != OPAQUE.code:
             continue
         if position in backfills or _is_cleanup(judged, position):
-            operations[position] = JudgedOperation(description, PREPARE)
+            operations[position] = item._replace(verdict=PREPARE)
     return judged._replace(operations=operations)
 
 
@@ -64,9 +64,9 @@ def _is_cleanup(judged: JudgedMigration, position: int) -> bool:
     new_names |= {name for _, name in judged.new_release.models}
     if mentions.words & new_names or (mentions.obstacle and new_names):
         return False  # The new release may need the result.
-    for description, verdict in judged.operations[position:]:
-        model = description.model
-        if is_post_deploy_restriction(verdict) and (
+    for item in judged.operations[position:]:
+        model = item.description.model
+        if is_post_deploy_restriction(item.verdict) and (
             mentions.obstacle or not model or mentions.has_model(model, judged.models)
         ):
             return True
@@ -78,7 +78,7 @@ def advise_on_split(subjects: Sequence[Subject]) -> str:
     judged = subjects[0].judged
     migration = judged.migration
     operations = judged.operations
-    if not all(verdict.safe for _, verdict in operations):
+    if not all(item.verdict.safe for item in operations):
         return "First correct the operations for which no stage is safe."
     backfills = suggest_backfills(migration)
     movable = list(operations)
@@ -112,7 +112,9 @@ def advise_on_split(subjects: Sequence[Subject]) -> str:
                 "so data migrations and the new release may get an IntegrityError."
             )
     pre_deploy_codes = {
-        verdict.code for _, verdict in operations if verdict.needs is Stage.PRE_DEPLOY
+        item.verdict.code
+        for item in operations
+        if item.verdict.needs is Stage.PRE_DEPLOY
     }
     if pre_deploy_codes == {OPAQUE.code}:
         advice += (
@@ -130,11 +132,11 @@ def _order_second_part(judged: JudgedMigration, first_part: list[int]) -> list[i
     """
     ordered: list[int] = []
     removals: list[int] = []
-    for position, (description, _) in enumerate(judged.operations):
+    for position, item in enumerate(judged.operations):
         if position in first_part:
             continue
-        words = read_words(description, judged.migration)
-        if isinstance(description.operation, CONSTRAINT_REMOVALS):
+        words = read_words(item.description, judged.migration)
+        if isinstance(item.operation, CONSTRAINT_REMOVALS):
             removals.append(position)
         elif words & WRITES == {"delete"}:
             ordered.append(position)
@@ -168,9 +170,9 @@ def _describe_conflict(operations: list[JudgedOperation]) -> str:
     blocked = operations[end]
     blocker = next(
         position
-        for position, (description, _) in enumerate(operations[:end])
+        for position, item in enumerate(operations[:end])
         if position not in first_part
-        and not can_swap([blocked.description], [description])
+        and not can_swap([blocked.description], [item.description])
     )
     advice = (
         f"No split fits one rollout: operation {end + 1} "

@@ -116,20 +116,20 @@ def get_subjects(
     """
     subjects: list[Subject] = []
     for judged in rollout:
-        for position, (description, verdict) in enumerate(judged.operations):
-            nested = description.database_operations or [description]
+        for position, item in enumerate(judged.operations):
+            nested = item.description.database_operations or [item.description]
             for database_operation in nested:
                 is_last = database_operation is nested[-1]
                 subject = Subject(
                     description=database_operation,
-                    verdict=verdict,
+                    verdict=item.verdict,
                     judged=judged,
                     backend=backend,
                     earlier=tuple(subjects),
                     position=position,
                     stage=_get_stage(judged, position, scheduled),
-                    drops=judged.drops[position] if is_last else (),
-                    table_changes=judged.table_changes[position] if is_last else (),
+                    drops=item.drops if is_last else (),
+                    table_changes=item.table_changes if is_last else (),
                 )
                 subjects.append(subject)
     return subjects

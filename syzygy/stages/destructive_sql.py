@@ -24,10 +24,10 @@ def find_destructive_sql(schedule: Schedule) -> Iterator[Problem]:
         migration = judged.migration
         if judged.has_chosen_stage or conf.is_third_party(migration.app_label):
             continue
-        for position, (description, verdict) in enumerate(judged.operations):
-            if not verdict.safe:  # The operation is refused anyway.
+        for position, item in enumerate(judged.operations):
+            if not item.verdict.safe:  # The operation is refused anyway.
                 continue
-            evidence = _find_evidence(description)
+            evidence = _find_evidence(item.description)
             if evidence and schedule.is_running(judged, position):
                 error = _destructive_sql_error(migration, evidence)
                 yield Problem(migration, error, cause=None)

@@ -55,10 +55,10 @@ def find_refills(
     ``rollout`` has the reverted migrations, in the order in which they were applied.
     """
     keys = [other.key for other in rollout]
-    restored = []
+    restored: list[Drop] = []
     for later in rollout[keys.index(judged.key) + 1 :]:
-        for drops in later.drops:
-            restored += drops
+        for item in later.operations:
+            restored += item.drops
     for part in find_reversed_code(judged.migration):
         mentions = read_mentions(part, judged, only_copies=True, is_backward=True)
         if not part.is_sql and mentions.names.isdisjoint(_WRITING_METHODS):

@@ -45,7 +45,7 @@ def find_early_squashes(
     unsquashed = []
     for judged in schedule.judged:
         unsquashed += _unsquash(judged.migration, files)
-    originals = list(judge_migrations(unsquashed, get_state()))
+    originals = judge_migrations(unsquashed, get_state())
 
     for squashed in squashes:
         replaced = _unsquash(squashed.migration, files)
@@ -79,9 +79,9 @@ def _runs_too_early(squashed: JudgedMigration, original: JudgedMigration) -> boo
     # The operations of the squashed migration don't show these reasons for a stage.
     if is_post_deploy and original.has_chosen_stage:
         return True
-    for _, verdict in original.operations:
-        is_by_rule = verdict.code not in {DECLARED, PREPARE.code}
-        if verdict.needs is Stage.POST_DEPLOY and not is_by_rule:
+    for item in original.operations:
+        is_by_rule = item.verdict.code not in {DECLARED, PREPARE.code}
+        if item.verdict.needs is Stage.POST_DEPLOY and not is_by_rule:
             return True
     # The rules still recognize the other operations, unless the optimizer removed them.
     positions = squashed.first_part or range(len(squashed.operations))

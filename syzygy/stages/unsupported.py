@@ -13,7 +13,7 @@ from django.db.migrations import AddConstraint, Migration, RemoveConstraint
 from django.db.migrations.state import ProjectState
 from django.db.models import BaseConstraint, UniqueConstraint
 
-from syzygy.stages.decision import JudgedMigration, JudgedOperation, judge_migrations
+from syzygy.stages.decision import JudgedMigration, judge_migrations
 from syzygy.stages.description import Description
 from syzygy.stages.rules.verdicts import SafeIn
 from syzygy.utils import internals
@@ -32,11 +32,10 @@ def judge_for_server(
 ) -> list[JudgedMigration]:
     """Return the result of ``judge_migrations()`` for the server of a connection.
 
-    ``state`` is the state before the migrations, and is MODIFIED.
+    ``state`` is the state before the migrations.
     """
-    # Judging advances the state, so its constraints have to be read first.
     constraints = _get_constraints(state)
-    rollout = list(judge_migrations(migrations, state))
+    rollout = judge_migrations(migrations, state)
     omitted = set(_find_omitted(rollout, constraints, connection))
     return [_revise(judged, omitted) for judged in rollout]
 
@@ -84,11 +83,13 @@ def _revise(judged: JudgedMigration, omitted: set[Description]) -> JudgedMigrati
     if omitted.isdisjoint(judged.parts):
         return judged
     operations = []
-    for description, verdict in judged.operations:
-        is_omitted = bool(description.parts) and omitted.issuperset(description.parts)
-        if is_omitted and verdict.needs and not verdict.is_declared:
-            revised = verdict._replace(safe_in=SafeIn.EITHER_STAGE, reason=_REASON)
-            operations.append(JudgedOperation(description, revised))
+    for item in judged.operations:
+        is_omitted = bool(item.description.parts) and omitted.issuperset(
+            item.description.parts
+        )
+        if is_omitted and item.verdict.needs and not item.verdict.is_declared:
+            revised = item.verdict._replace(safe_in=SafeIn.EITHER_STAGE, reason=_REASON)
+            operations.append(item._replace(verdict=revised))
         else:
-            operations.append(JudgedOperation(description, verdict))
+            operations.append(item)
     return judged.with_operations(operations)

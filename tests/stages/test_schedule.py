@@ -83,7 +83,7 @@ def make_graph(*steps: Step) -> MigrationGraph:
 def make(*steps: Step, is_backward: bool = False) -> Schedule:
     graph = make_graph(*steps)
     deployed, *pending = [get_migration(graph, key) for key in graph.nodes]
-    judged = list(judge_migrations(pending, deployed.mutate_state(ProjectState())))
+    judged = judge_migrations(pending, deployed.mutate_state(ProjectState()))
     return make_schedule(graph, judged, is_backward=is_backward)
 
 

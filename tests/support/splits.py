@@ -70,7 +70,7 @@ def find_refusals(files: list[Migration], state: ProjectState) -> list[str]:
         graph.add_node(key, file)
         if number:
             graph.add_dependency(file, key, (file.app_label, files[number - 1].name))
-    rollout = list(judge_migrations(files, state))
+    rollout = judge_migrations(files, state)
     schedule = make_schedule(graph, rollout)
     findings = [
         *lint(rollout, schedule.verdicts, connection),
@@ -88,6 +88,7 @@ def try_splits() -> Iterator[tuple[Migration, str]]:
         migration = get_migration(graph, key)
         before = state.clone()
         [judged] = judge_migrations([migration], state)
+        migration.mutate_state(state, preserve=False)
         if not judged.needs_splitting or migration.app_label == "contenttypes":
             continue
         findings = lint([judged], {}, connection)
