@@ -1,6 +1,7 @@
 """The ``constraint-gap`` check, which follows from the schedule of a whole rollout."""
 
 from collections.abc import Iterable, Iterator
+from itertools import chain
 
 from django.db.migrations import AlterField
 
@@ -8,6 +9,7 @@ from syzygy.constants import Stage
 from syzygy.lint.findings import Finding
 from syzygy.lint.source import is_ignored, locate
 from syzygy.stages.decision import JudgedMigration
+from syzygy.stages.drops import Drop
 from syzygy.stages.replacements import CONSTRAINT_GAP, ConstraintChange, Replacement
 from syzygy.stages.rules.verdicts import DECLARED, Trait, Verdict
 from syzygy.stages.schedule import Schedule, make_schedule
@@ -50,7 +52,7 @@ def report_gaps(
             finding = Finding(
                 reason=replacement.describe_gap(),
                 fix="\n".join(_offer_choices(schedule, replacement)),
-                is_error=not replacement.old.is_check,
+                is_error=_needs_decision(schedule, replacement),
                 code=CONSTRAINT_GAP,
             )
             yield from locate([finding], addition.migration, addition.position)
@@ -87,18 +89,43 @@ def _get_stage(schedule: Schedule, change: ConstraintChange) -> Stage:
     return Stage.POST_DEPLOY
 
 
-def _has_gap(schedule: Schedule, replacement: Replacement) -> bool:
+def _needs_decision(schedule: Schedule, replacement: Replacement) -> bool:
+    if replacement.old.is_check:
+        return False
+    is_declared = _get_judged(schedule, replacement.removal).verdict.is_declared
+    return not is_declared or replacement.has_gap(*_get_stages(schedule, replacement))
+
+
+def _get_stages(schedule: Schedule, replacement: Replacement) -> tuple[Stage, Stage]:
     removal_stage = _get_stage(schedule, replacement.removal)
-    if removal_stage is Stage.PRE_DEPLOY and _is_defeated_by_nulls(
-        schedule, replacement
-    ):
+    return removal_stage, _get_stage(schedule, replacement.addition)
+
+
+def _has_gap(schedule: Schedule, replacement: Replacement) -> bool:
+    """Return whether neither constraint exists, or NULLs defeat the only one."""
+    removal_stage, addition_stage = _get_stages(schedule, replacement)
+    if replacement.has_gap(removal_stage, addition_stage):
         return True
-    return replacement.has_gap(
-        removal_stage, _get_stage(schedule, replacement.addition)
-    )
+    if removal_stage is Stage.PRE_DEPLOY:
+        return _has_unfilled_key(schedule, replacement)
+    if addition_stage is Stage.POST_DEPLOY:
+        return _find_abandoned_key(schedule, replacement) is not None
+    return False
 
 
-def _is_defeated_by_nulls(schedule: Schedule, replacement: Replacement) -> bool:
+def _find_abandoned_key(schedule: Schedule, replacement: Replacement) -> Drop | None:
+    """Return a field of the old constraint that is NULL in the new release's rows."""
+    old = replacement.old
+    operations = [item for judged in schedule.judged for item in judged.operations]
+    for drop in chain.from_iterable(item.drops for item in operations):
+        if drop.field is None or drop.model != old.model:
+            continue
+        if drop.name in old.columns and (drop.field.null or drop.field.is_relation):
+            return drop
+    return None
+
+
+def _has_unfilled_key(schedule: Schedule, replacement: Replacement) -> bool:
     """Return whether a new key of the constraint becomes required after the rollout.
 
     Until then the old release leaves it NULL, and such rows are never duplicates.
@@ -125,15 +152,28 @@ def _offer_choices(schedule: Schedule, replacement: Replacement) -> Iterator[str
     removing = _get_judged(schedule, replacement.removal)
     adding = _get_judged(schedule, replacement.addition)
     yield 'Decide with one of these edits. Stage needs "from syzygy import Stage".'
-    if replacement.is_continuous and _declare(schedule, removing, Stage.POST_DEPLOY):
-        yield f"- In {removing.migration}, set stage = Stage.POST_DEPLOY."
+    _, addition_stage = _get_stages(schedule, replacement)
+    if abandoned := _find_abandoned_key(schedule, replacement):
+        yield f"- Keep {abandoned} until a later release, and then choose a stage."
+        yield "  The new release leaves it NULL, which defeats the old constraint."
+    elif not replacement.is_continuous and not adding.migration.atomic:
+        yield "- Put the addition before the removal, and give it a name of its own."
+        yield "  Unless it is equal or looser, then choose a stage."
+    elif not replacement.is_continuous and addition_stage is Stage.PRE_DEPLOY:
+        yield f"- Move the removal to the start of {adding.migration}."
+        yield "  One transaction then exchanges the two before the rollout."
     else:
-        yield (
-            "- Move the removal and the addition to one atomic migration with "
-            "stage = Stage.POST_DEPLOY, after the pre-deploy operations and before "
-            "any field of the old constraint is removed."
-        )
-    yield _CONSEQUENCE.format(holding="old", failing="new")
+        if replacement.is_continuous and _declare(
+            schedule, removing, Stage.POST_DEPLOY
+        ):
+            yield f"- In {removing.migration}, set stage = Stage.POST_DEPLOY."
+        else:
+            yield (
+                "- Move the removal and the addition to one atomic migration with "
+                "stage = Stage.POST_DEPLOY, after the pre-deploy operations and before "
+                "any field of the old constraint is removed."
+            )
+        yield _CONSEQUENCE.format(holding="old", failing="new")
     advanced = _declare(schedule, adding, Stage.PRE_DEPLOY)
     if advanced and not _has_gap(advanced, replacement):
         yield f"- In {adding.migration}, set stage = Stage.PRE_DEPLOY."

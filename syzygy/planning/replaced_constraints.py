@@ -5,6 +5,7 @@ last in a rollback. ``stages/replacements.py`` finds the replacements.
 """
 
 from collections.abc import Generator, Iterable, Iterator
+from itertools import product
 
 from django.db import IntegrityError
 from django.db.migrations.operations.base import Operation
@@ -18,12 +19,14 @@ from syzygy.journal.records import Entry, Kind
 from syzygy.planning import temporary
 from syzygy.planning.selection import Selection
 from syzygy.rows.violations import CannotCheck, find_rows_against
-from syzygy.stages.constraints import Constraint
+from syzygy.stages.constraints import Constraint, read_constraint
+from syzygy.stages.description import describe_parts
 from syzygy.stages.replacements import (
     CONSTRAINT_GAP,
     ConstraintChange,
     Replacement,
     find_replacements,
+    get_declarations,
 )
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_key
@@ -82,6 +85,25 @@ def describe_gaps(
         has_gap = replacement.has_gap(get_stage(removal), get_stage(addition))
         if has_gap and addition.migration in schedule.selected:
             yield _describe(replacement)
+    if stage is Stage.PRE_DEPLOY:
+        yield from _describe_converted(history, schedule)
+
+
+def _describe_converted(history: History, schedule: Schedule) -> Iterator[str]:
+    """Warn of each constraint that is dropped before its field is converted back."""
+    parts = [part for each in schedule.running for part in describe_parts(each)]
+    converted = {field for part in parts for field in part.converted_fields}
+    for part, field in product(parts, sorted(converted)):
+        if part.model != field.model:
+            continue
+        for declaration in get_declarations(part):
+            constraint = read_constraint(declaration, field.model, history.get_state())
+            if field.name in constraint.columns:
+                yield (
+                    f"{constraint.table} loses {constraint} before {field} is "
+                    "converted back, and may accept rows that both releases forbid. "
+                    f"[{CONSTRAINT_GAP}]"
+                )
 
 
 def restore(

@@ -256,7 +256,15 @@ def find_rows_against(constraint: Constraint, rows: Rows) -> Rows:
     Raises :class:`CannotCheck`, for example if one of its fields has been removed.
     """
     declaration = constraint.declaration
+    names = {field.column: field.name for field in rows.model._meta.concrete_fields}
     try:
+        for name, column in constraint.columns.items():
+            is_renamed = column in names and name not in {
+                names[column],
+                f"{names[column]}_id",
+            }
+            if is_renamed:
+                rows = rows.alias(**{name: F(names[column])})
         if isinstance(declaration, BaseConstraint):
             return find_violating_rows(rows, declaration)
         return find_duplicates(rows, list(constraint.columns))

@@ -4,12 +4,19 @@
 they can be compared. Only their arguments are compared, not their meaning.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
 from django.db.migrations.state import ProjectState
-from django.db.models import BaseConstraint, CheckConstraint, F, Q, UniqueConstraint
+from django.db.models import (
+    BaseConstraint,
+    CheckConstraint,
+    F,
+    GeneratedField,
+    Q,
+    UniqueConstraint,
+)
 
 from syzygy.stages.fields import find_field, get_column, get_options, get_table
 from syzygy.stages.restrictions import get_unique_sets
@@ -39,6 +46,8 @@ class Constraint:
     options: dict[str, Any]
     # The columns whose values it restricts, by the names of their fields.
     columns: dict[str, str]
+    # These columns, and those from which the database generates them.
+    sources: set[str]
 
     def __str__(self) -> str:
         """Return the name, or else a text such as "UNIQUE (title, year)"."""
@@ -62,8 +71,7 @@ class Constraint:
         """Return whether two constraints of one kind share a column or the name."""
         if self.table != other.table or self.is_check != other.is_check:
             return False
-        shared_columns = set(self.columns.values()) & set(other.columns.values())
-        return bool(shared_columns) or self.identity == other.identity
+        return bool(self.sources & other.sources) or self.identity == other.identity
 
     def implies(self, other: "Constraint") -> bool:
         """Return whether another constraint is equal, or evidently looser.
@@ -136,6 +144,7 @@ def read_constraint(
         condition=condition,
         options=options,
         columns={name: _resolve(name, model, state) for name in names},
+        sources=_find_sources(names, model, state),
     )
 
 
@@ -157,7 +166,19 @@ def _read_unique_fields(
         condition=None,
         options={},
         columns=columns,
+        sources=_find_sources(declaration, model, state),
     )
+
+
+def _find_sources(
+    names: Iterable[str], model: ModelKey, state: ProjectState
+) -> set[str]:
+    sources = set(names)
+    for name in names:
+        field = find_field(state, *model, name)
+        if isinstance(field, GeneratedField):
+            sources |= Q(field.expression).referenced_base_fields
+    return {_resolve(name, model, state) for name in sources}
 
 
 def _resolve(key: Any, model: ModelKey, state: ProjectState) -> Any:

@@ -172,6 +172,8 @@ def _compares_equally(name: str, old: Field, current: Field | None) -> bool:
     """Return whether the distinct values of an old field are still distinct."""
     if current is None or get_column(name, old) != get_column(name, current):
         return False
+    if old.is_relation and current.is_relation:
+        return True  # The column has the type of its target.
     old_collation = getattr(old, "db_collation", None)
     collation = getattr(current, "db_collation", None)
     return old_collation == collation and can_store(current, old)

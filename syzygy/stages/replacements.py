@@ -111,7 +111,7 @@ class Replacement:
         if str(self.old) == str(self.new):
             constraints = f"neither the old nor the new {self.old}"
         return (
-            f"For a time, {self.old.table} has {constraints}, and accepts rows that "
+            f"For a time, {constraints} protects {self.old.table} from rows that "
             "both releases forbid."
         )
 
@@ -126,7 +126,7 @@ def find_replacements(
     state operations show them.
     """
     parts = [part for migration in migrations for part in describe_parts(migration)]
-    if not any(_get_declarations(part) for part in parts):
+    if not any(get_declarations(part) for part in parts):
         return []
     old_state = get_state()
     replacements = list(_pair_changes(migrations, copy_models(old_state)))
@@ -195,7 +195,7 @@ def _matters(
     return not (has_own_addition and has_own_removal)
 
 
-def _get_declarations(part: Description) -> list[Declaration]:
+def get_declarations(part: Description) -> list[Declaration]:
     """Return the constraints that an operation declares. They may exist already."""
     operation = part.operation
     if isinstance(operation, ops.AddConstraint):
@@ -234,7 +234,7 @@ def _read_changes(
         before = [each for each in constraints if _is_superseded(each, part)]
         after = [
             read_constraint(declaration, model, state)
-            for declaration in _get_declarations(part)
+            for declaration in get_declarations(part)
         ]
         # The database operations and the state operations may say the same.
         removed += [each for each in before if each not in after + removed]

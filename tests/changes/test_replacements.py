@@ -21,7 +21,9 @@ from django.db.migrations.state import ProjectState
 from django.db.models import (
     CheckConstraint,
     ExpressionWrapper,
+    F,
     Func,
+    GeneratedField,
     IntegerField,
     OneToOneField,
     Q,
@@ -31,7 +33,7 @@ from django.db.models import (
 from django.db.models.functions import Abs, Lower, Upper
 
 from syzygy import conf
-from syzygy.operations import Backfill
+from syzygy.operations import Backfill, ConvertFields
 from tests.settings import VENDOR
 from tests.support.books import (
     Books,
@@ -354,7 +356,75 @@ def test_two_files_have_to_become_one(books: Books) -> None:
 def test_file_without_a_transaction_has_a_gap(books: Books) -> None:
     deploy(books, meta(unique("code")))
     books.add(REMOVE, add("code", "n"), atomic=False)
-    assert "set stage" not in refuse()
+    assert "Put the addition before the removal" in refuse()
+    books.correct(add("code", "n", name="v"), REMOVE, atomic=False)
+    migrate("--pre-deploy")
+    assert not accepts(ROW)
+
+
+def test_two_files_with_one_name_have_a_gap(books: Books) -> None:
+    deploy(books, meta(unique("code")))
+    books.add(REMOVE)
+    books.add(add("code", "n"))
+    assert "Move the removal to the start of shop.0004_step" in refuse()
+    books.project.path("shop", "0004_step").unlink()
+    books.count -= 1
+    books.correct()
+    books.project.forget("shop", "0004_step")
+    books.add(REMOVE, add("code", "n"))
+    roll_out_and_back(books)
+
+
+def test_removed_key_defeats_the_old_constraint(books: Books) -> None:
+    books.deploy(options=meta(unique("title", "parent")), parent=refer("shop.Book"))
+    operations = REMOVE, m.RemoveField("book", "parent"), add("title")
+    books.add(*operations)
+    advice = refuse()
+    assert "Keep shop.book.parent until a later release" in advice
+    assert "POST_DEPLOY" not in advice
+    books.correct(*operations, stage="post_deploy")
+    assert "[constraint-gap]" in migrate("--pre-deploy", "--plan")
+
+
+def test_generated_field_stands_for_its_source(books: Books) -> None:
+    deploy(books, meta(unique("code")))
+    lower = GeneratedField(
+        expression=Lower("code"), output_field=char(), db_persist=True
+    )
+    books.add(m.AddField("book", "lower", lower))
+    books.add(REMOVE, add("lower", name="v"))
+    refuse()
+
+
+def test_one_to_one_field_implies_a_unique_pair(books: Books) -> None:
+    books.deploy(parent=refer("shop.Book", OneToOneField))
+    books.add(
+        m.AlterField("book", "parent", refer("shop.Book")), add("parent", "title")
+    )
+    assert "constraint-gap" not in review()
+
+
+def test_looser_constraint_on_a_renamed_field(books: Books) -> None:
+    deploy(books, meta(unique("code")))
+    books.add(
+        m.AlterField("book", "code", char(db_column="code")),
+        REMOVE,
+        m.RenameField("book", "code", "isbn"),
+        add("isbn", "n"),
+    )
+    roll_out_and_back(books)
+
+
+def test_rollback_of_a_conversion_warns_of_its_constraint(books: Books) -> None:
+    deploy(books, None)
+    books.add(
+        m.AddField("book", "isbn", char(null=True)),
+        ConvertFields("book", {"isbn": F("code")}, {"code": F("isbn")}),
+        m.RemoveField("book", "code"),
+        add("isbn", "n"),
+    )
+    migrate()
+    assert "[constraint-gap]" in migrate("--undo", "--pre-deploy", "--plan")
 
 
 def test_key_that_the_old_release_leaves_null_needs_a_decision(books: Books) -> None:
