@@ -209,7 +209,7 @@ class Deployment:
         ]
         for step in change.steps:
             state = develop(project, state, step, disable_syzygy=bool(change.refused))
-        if change.id.startswith("swap-together"):
+        if change.has_gap:
             project.accept_gaps()
         self.new = Release(state)
 

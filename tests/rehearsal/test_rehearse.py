@@ -89,6 +89,8 @@ def write(project: Project, change: Change) -> list[str]:
     ]
     for step in change.steps:
         state = develop(project, state, step, disable_syzygy=bool(change.refused))
+    if change.has_gap:
+        project.accept_gaps()
     return start
 
 

@@ -89,6 +89,11 @@ class Change(NamedTuple):
     steps: tuple[Step, ...]
     refused: str
 
+    @property
+    def has_gap(self) -> bool:
+        """Whether both releases work only if neither of two constraints holds."""
+        return self.id.startswith("swap-together")
+
 
 def change(name: str, old: dict[str, Any], *steps: Step, refused: str = "") -> Change:
     return Change(name, old, steps, refused)
