@@ -13,6 +13,7 @@ These modules play a history:
 - ``project`` and ``source``: the files of each release.
 - ``commands``: management commands, which are the only way in which Syzygy is used.
 - ``release`` and ``traffic``: live releases, and what they write and expect to read.
+- ``restrictions``: the rows that both releases forbid.
 - ``reference`` and ``plain_operations``: the same migrations, applied by plain Django.
 - ``databases`` and ``extras``: the catalog, and objects that Django doesn't know.
 - ``results``: faults, and other ends of a history.

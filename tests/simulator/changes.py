@@ -12,6 +12,7 @@ from typing import ClassVar
 
 from tests.simulator.design import (
     CHARS,
+    CHECK_RULES,
     CONDITIONAL_RULES,
     DECIMALS,
     INDEXABLE,
@@ -57,7 +58,7 @@ class Initial(StrEnum):
 
 
 class DeclaredStage(StrEnum):
-    """The stage that a data migration declares."""
+    """The stage that a migration declares."""
 
     NONE = auto()
     PRE_DEPLOY = auto()
@@ -453,11 +454,12 @@ class ToggleRule(FieldChange):
 
     kind: RuleKind
     other_name: str
+    rule_name: str | None = None
 
     def apply(self, design: Design) -> None:
         model = self.get_model(design)
-        rule = Rule(self.kind, [self.name])
-        if self.other_name != self.name and self.kind is not RuleKind.CHECK:
+        rule = Rule(self.kind, [self.name], self.rule_name)
+        if self.other_name != self.name and self.kind not in CHECK_RULES:
             rule.field_names.append(self.other_name)
         if rule in model.rules:
             model.rules.remove(rule)
@@ -466,11 +468,32 @@ class ToggleRule(FieldChange):
             FieldChange(self.model, name).get_field(design) for name in rule.field_names
         ]
         require(all(field.kind in INDEXABLE for field in fields))
-        if self.kind is RuleKind.CHECK or self.kind in CONDITIONAL_RULES:
+        if self.kind in CHECK_RULES or self.kind in CONDITIONAL_RULES:
             require(fields[-1].kind in INTEGERS)
         if self.kind is RuleKind.UNIQUE_TOGETHER:
-            require(len(fields) == 2)
+            require(len(fields) == 2 and self.rule_name is None)
+        if self.kind is RuleKind.EXPRESSION_UNIQUE:
+            require(fields[0].kind in [*CHARS, *INTEGERS])
+        if self.rule_name:
+            require(all(other.name != self.rule_name for other in model.rules))
         model.rules.append(rule)
+
+
+@dataclass(frozen=True)
+class DecideReplacement(Change):
+    """Declare a stage in the pull request's migration, or else accept the gap."""
+
+    stage: DeclaredStage
+    # The fields of the old constraint and of the new constraint.
+    field_names: list[str]
+
+    def apply(self, design: Design) -> None:
+        fields = [
+            FieldChange(self.model, name).get_field(design) for name in self.field_names
+        ]
+        if self.stage is not DeclaredStage.NONE:
+            for field in fields:
+                field.has_staged_constraint = True
 
 
 @dataclass(frozen=True)
@@ -749,6 +772,7 @@ CHANGE_CLASSES: list[type[Change]] = [
     CreateDependentModel,
     CreateModel,
     CreateUniqueIndex,
+    DecideReplacement,
     DeleteModel,
     DropForgottenColumn,
     FillWithBackfill,

@@ -9,7 +9,6 @@ import importlib
 import io
 import itertools
 import os
-import pickle
 import re
 import signal
 import sys
@@ -18,6 +17,7 @@ from collections.abc import Callable
 from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import dataclass
 from enum import Enum, auto
+from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import Any, NoReturn
 from unittest import mock
@@ -36,9 +36,11 @@ from django.db.migrations.questioner import MigrationQuestioner
 from django.test import override_settings
 
 from syzygy.exceptions import AmbiguousPlan, AmbiguousStage
+from syzygy.signals import post_step
 from tests.simulator import plain_operations
 from tests.simulator.databases import Database
 from tests.simulator.design import APPS
+from tests.simulator.results import Stop
 from tests.support.planned import migrate_as_planned
 
 # The file in a release's folder that has the statement before which it was last killed.
@@ -78,6 +80,14 @@ class Status(Enum):
 
 
 @dataclass(frozen=True)
+class Pause:
+    """The step that a command has just run, and the command's output so far."""
+
+    step: str
+    output: str
+
+
+@dataclass(frozen=True)
 class Command:
     """A command line of ``manage.py``, and the circumstances in which it runs."""
 
@@ -94,6 +104,8 @@ class Command:
     kill_at: int | None = None
     # Whether migrate may only send the DDL that --plan lists.
     compares_plan: bool = True
+    # Is called in the simulator's process after each step, while the command waits.
+    after_step: Callable[[Pause], None] | None = None
 
 
 @dataclass(frozen=True)
@@ -118,38 +130,61 @@ def preload() -> None:
 
 def run_command(command: Command) -> Report:
     """Run a command in a forked process, and wait for it."""
-    read_end, write_end = os.pipe()
+    pipe, child_pipe = Pipe()
     process_id = os.fork()
     if process_id == 0:
-        _run_child(command, write_end)
-    os.close(write_end)
-    with open(read_end, "rb") as pipe:
-        answer = pipe.read()
+        _run_child(command, child_pipe)
+    child_pipe.close()
+    try:
+        with pipe:
+            report = _follow_child(command, pipe)
+    except Stop:
+        os.kill(process_id, signal.SIGKILL)
+        os.waitpid(process_id, 0)
+        raise
     _, wait_status = os.waitpid(process_id, 0)
     exit_code = os.waitstatus_to_exitcode(wait_status)
     if exit_code == -signal.SIGKILL and command.kill_at:
         return Report(Status.KILLED)
     if exit_code == -signal.SIGALRM:
         return Report(Status.CRASHED, f"Still running after {TIMEOUT_SECONDS} seconds.")
-    if not answer:
+    if report is None:
         return Report(Status.CRASHED, f"The process ended with {exit_code}.")
-    report: Report = pickle.loads(answer)
     return report
 
 
-def _run_child(command: Command, write_end: int) -> NoReturn:
+def _follow_child(command: Command, pipe: Connection) -> Report | None:
+    """Act whenever the process pauses. Return its report, or ``None`` if it dies."""
+    while True:
+        try:
+            message: Report | Pause = pipe.recv()
+        except EOFError:
+            return None
+        if isinstance(message, Report):
+            return message
+        if command.after_step:
+            command.after_step(message)
+        pipe.send("continue")
+
+
+def _run_child(command: Command, pipe: Connection) -> NoReturn:
     try:
         gc.disable()
         signal.alarm(TIMEOUT_SECONDS)
-        with open(write_end, "wb") as pipe:
-            pickle.dump(_execute(command), pipe)
+        pipe.send(_execute(command, pipe))
     finally:
         # Skip all cleanup: the connections and files belong to the parent.
         os._exit(0)
 
 
-def _execute(command: Command) -> Report:
+def _execute(command: Command, pipe: Connection) -> Report:
     output = io.StringIO()
+
+    def pause(description: str, **arguments: object) -> None:
+        pipe.send(Pause(description, output.getvalue()))
+        pipe.recv()
+
+    post_step.connect(pause)
     try:
         with redirect_stdout(output), redirect_stderr(output):
             _set_up_project(command)

@@ -138,9 +138,19 @@ class RuleKind(StrEnum):
     # These cover the first field, in the rows in which the last field isn't negative.
     CONDITIONAL_INDEX = auto()
     CONDITIONAL_UNIQUE = auto()
+    # This covers Lower() or Abs() of the first field, and the other field as it is.
+    EXPRESSION_UNIQUE = auto()
+    # Unlike CHECK, this allows -1.
+    LOOSE_CHECK = auto()
 
 
-UNIQUE_RULES = [RuleKind.UNIQUE, RuleKind.UNIQUE_TOGETHER, RuleKind.CONDITIONAL_UNIQUE]
+UNIQUE_RULES = [
+    RuleKind.UNIQUE,
+    RuleKind.UNIQUE_TOGETHER,
+    RuleKind.CONDITIONAL_UNIQUE,
+    RuleKind.EXPRESSION_UNIQUE,
+]
+CHECK_RULES = [RuleKind.CHECK, RuleKind.LOOSE_CHECK]
 CONDITIONAL_RULES = [RuleKind.CONDITIONAL_INDEX, RuleKind.CONDITIONAL_UNIQUE]
 
 
@@ -150,6 +160,8 @@ class Rule:
 
     kind: RuleKind
     field_names: list[str]
+    # By default, the name follows from the kind and the fields.
+    name: str | None = field(default=None, compare=False)
 
 
 @dataclass
@@ -179,6 +191,8 @@ class Field:
     # What conversions have added to each value.
     offset: int = 0
     is_converted: bool = False
+    # Whether a declared stage has subjected one release to the other's constraints.
+    has_staged_constraint: bool = False
     # A spare field is the future target of a conversion. No release uses it yet.
     is_spare: bool = False
     # Whether the field is an EmailField, which is a CharField with the same column.
@@ -235,9 +249,7 @@ class Model:
         """Return whether a field accepts negative integers."""
         if self.fields[field_name].kind not in SIGNED_INTEGERS:
             return False
-        return all(
-            rule.kind is not RuleKind.CHECK for rule in self.get_rules(field_name)
-        )
+        return all(rule.kind not in CHECK_RULES for rule in self.get_rules(field_name))
 
     def is_generating(self, field_name: str) -> bool:
         """Return whether a generated field depends on a field."""

@@ -1,6 +1,7 @@
 """A random history for a seed."""
 
 from collections.abc import Collection, Mapping
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Any, TypeVar
@@ -15,6 +16,7 @@ from tests.simulator.changes import (
 )
 from tests.simulator.design import (
     CHARS,
+    CHECK_RULES,
     DECIMALS,
     INTEGERS,
     MODEL_NAMES,
@@ -38,10 +40,18 @@ ROLLOUTS = 3
 CHANGES_IN_FIRST_RELEASE = 12
 # With more relations, each model would refer directly to the head of each chain.
 CHANGES_IN_FIRST_KEYS = 5
+FIRST_CONSTRAINTS = 3
 # How often the arguments of a change are drawn before another type of change is tried.
 ATTEMPTS = 20
 # Most themes have no proxies and no through model.
 ORDINARY_MODELS = ["Brand", "Product", "Lead", "Offer", "Book"]
+# The other kinds occur only where constraints are replaced.
+ORDINARY_RULES = [
+    kind
+    for kind in RuleKind
+    if kind not in {RuleKind.EXPRESSION_UNIQUE, RuleKind.LOOSE_CHECK}
+]
+ORDINARY_UNIQUE_RULES = [kind for kind in UNIQUE_RULES if kind in ORDINARY_RULES]
 
 ADDITIONS = [
     changes.AddCheckedField,
@@ -252,6 +262,22 @@ CLASSES = Theme(
     focus=0.3,
     sizes=RESIZABLE,
 )
+# Each rollout replaces a constraint. These are the changes around the replacement.
+REPLACEMENTS = Theme(
+    weights={
+        changes.AddRelation: 1,
+        changes.AllowNull: 1,
+        changes.RemoveField: 1,
+        changes.RenameKeepingColumn: 2,
+        changes.Resize: 1,
+        changes.SaveAllRows: 1,
+        changes.ToggleIndex: 1,
+    },
+    kinds=[Kind.INTEGER, Kind.INTEGER, Kind.CHAR_10],
+    pull_request_counts=[0, 0, 0, 1],
+    focus=0.3,
+    model_names=["Brand", "Product"],
+)
 FIRST_KEYS_WEIGHTS: Mapping[type[Change], float] = {
     changes.AddCode: 1,
     changes.AddReference: 6,
@@ -271,13 +297,17 @@ def generate_history(
         theme = RECIPES
     if seed % 10 == 6:
         theme = CLASSES
-    if has_partitions and theme in (KEYS, RECIPES):  # They need unique fields.
+    if seed % 10 == 4:
+        theme = REPLACEMENTS
+    # These need unique fields.
+    if has_partitions and theme in (KEYS, RECIPES, REPLACEMENTS):
         theme = SCHEMA
     extra = random.choice(list(Extra)) if theme is COPIES else Extra.NONE
     has_large_tables = random.random() < 0.75
     if has_partitions:
         has_large_tables, extra = True, Extra.NONE
-    team = Team(random, theme, has_partitions=has_partitions)
+    team_class = ReplacingTeam if theme is REPLACEMENTS else Team
+    team = team_class(random, theme, has_partitions=has_partitions)
     first_release = team.invent_first_release()
     releases = [team.invent_release() for _ in range(ROLLOUTS)]
     weights = {
@@ -462,7 +492,7 @@ class Team:
         if self.theme is KEYS:
             arguments |= self._draw_key_arguments(change_class)
         if change_class is changes.WeakenUnique:
-            arguments["kind"] = self.random.choice(UNIQUE_RULES)
+            arguments["kind"] = self.random.choice(ORDINARY_UNIQUE_RULES)
         if issubclass(change_class, FieldChange):
             arguments["name"] = subject.name
         return change_class(subject.model, **arguments)
@@ -493,7 +523,7 @@ class Team:
             changes.SetDatabaseDefault: {"value": default},
             changes.Resize: {"kind": choose(self.theme.sizes)},
             changes.ToggleRule: {
-                "kind": choose(list(RuleKind)),
+                "kind": choose(ORDINARY_RULES),
                 "other_name": other_name,
             },
             changes.RenameKeepingColumn: {"new_name": other_name},
@@ -524,3 +554,108 @@ class Team:
             changes.Resize: {"kind": choose(_without_rare(CHARS + SIGNED_INTEGERS))},
         }
         return arguments.get(change_class, {})
+
+
+class ReplacingTeam(Team):
+    """Replaces a constraint in each release: by an equal, a looser or any other one."""
+
+    def invent_first_release(self) -> PullRequest:
+        pull_request: PullRequest = []
+        for model in self.theme.model_names:
+            pull_request.append(changes.CreateModel(model))
+            for name in get_field_names(model)[:4]:
+                kind = self.random.choice(self.theme.kinds)
+                initial = self.random.choice([Initial.NULL, Initial.DEFAULT])
+                pull_request.append(changes.AddField(model, name, kind, initial))
+        self._try(pull_request)
+        while len(self._get_removals()) < FIRST_CONSTRAINTS:
+            subject = self._choose_field()
+            kinds = self.random.choice([UNIQUE_RULES, UNIQUE_RULES, CHECK_RULES])
+            addition = self._draw_constraint(subject, kinds)
+            if self._try([addition]):
+                pull_request.append(addition)
+        return pull_request
+
+    def invent_release(self) -> list[PullRequest]:
+        before = super().invent_release()
+        replacement = self._invent_replacement()
+        return [*before, *replacement, *super().invent_release()]
+
+    def _invent_replacement(self) -> list[PullRequest]:
+        """Return a removal and an addition, in one pull request or in two."""
+        removals = self._get_removals()
+        for _ in range(ATTEMPTS * len(removals)):
+            removal = self.random.choice(removals)
+            addition = self._draw_successor(removal)
+            decision: PullRequest = []
+            if self.random.random() < 0.6:
+                names = sorted({*_get_names(removal), *_get_names(addition)})
+                stage = self.random.choice(list(DeclaredStage))
+                decision.append(changes.DecideReplacement(removal.model, stage, names))
+            if addition in removals or not self._try([removal, addition, *decision]):
+                continue
+            self._remember(addition)
+            if self.random.random() < 0.25:
+                return [[removal, *decision], [addition, *decision]]
+            return [[removal, addition, *decision]]
+        return []
+
+    def _get_removals(self) -> list[FieldChange]:
+        """Return for each constraint the change that removes it."""
+        removals: list[FieldChange] = []
+        for model in self.design.get_models():
+            unique = [name for name in model.fields if model.fields[name].unique]
+            removals += [changes.ToggleUnique(model.name, name) for name in unique]
+            for rule in model.rules:
+                first, last = rule.field_names[0], rule.field_names[-1]
+                removals.append(
+                    changes.ToggleRule(model.name, first, rule.kind, last, rule.name)
+                )
+        return removals
+
+    def _draw_successor(self, removal: FieldChange) -> FieldChange:
+        """Return a constraint that shares a field or the name with a removed one."""
+        if not isinstance(removal, changes.ToggleRule):
+            return self._draw_constraint(removal, UNIQUE_RULES)
+        kinds = CHECK_RULES if removal.kind in CHECK_RULES else UNIQUE_RULES
+        addition = self._draw_constraint(removal, kinds)
+        if not isinstance(addition, changes.ToggleRule):
+            return addition
+        if self.random.random() < 0.3:
+            addition = replace(addition, other_name=removal.other_name)
+        if removal.rule_name and self._toss():
+            name = self.random.choice([removal.name, removal.name, addition.other_name])
+            addition = replace(addition, name=name, rule_name=removal.rule_name)
+        return addition
+
+    def _draw_constraint(
+        self, subject: FieldChange, kinds: list[RuleKind]
+    ) -> FieldChange:
+        if kinds is UNIQUE_RULES and self.random.random() < 0.2:
+            return changes.ToggleUnique(subject.model, subject.name)
+        kind = self.random.choice(kinds)
+        other_name = self.random.choice([subject.name, *get_field_names(subject.model)])
+        rule_name = None
+        if kind is not RuleKind.UNIQUE_TOGETHER:
+            rule_name = f"rule_{self.design.new_identity()}"
+        return changes.ToggleRule(
+            subject.model, subject.name, kind, other_name, rule_name
+        )
+
+    def _try(self, pull_request: PullRequest) -> bool:
+        """Apply all changes to the design, or none. Return whether they are applied."""
+        design = deepcopy(self.design)
+        try:
+            for change in pull_request:
+                change.apply(design)
+        except Impossible:
+            return False
+        self.design = design
+        return True
+
+
+def _get_names(toggle: FieldChange) -> list[str]:
+    """Return the fields of the constraint that a change adds or removes."""
+    if isinstance(toggle, changes.ToggleRule):
+        return [toggle.name, toggle.other_name]
+    return [toggle.name]

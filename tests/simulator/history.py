@@ -132,7 +132,7 @@ def _load_change(data: dict[str, Any]) -> Change:
     change_class = classes[data["change"]]
     arguments = {}
     for parameter in fields(change_class):
-        value = data[parameter.name]
+        value = data.get(parameter.name, parameter.default)
         if isinstance(parameter.type, EnumType):
             value = parameter.type(value)
         arguments[parameter.name] = value

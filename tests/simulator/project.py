@@ -69,7 +69,8 @@ class Project:
             return
         logger.info("Pull request: %s", possible_changes)
         self.write_models(design)
-        first = possible_changes[0]
+        old_files = self.get_migration_files()
+        first, last = possible_changes[0], possible_changes[-1]
         if isinstance(first, changes.Squash):
             self._squash(APP_LABELS[first.model], first.count)
         elif isinstance(
@@ -79,6 +80,10 @@ class Project:
         elif self._make_migrations(first, *options) is Status.DECLINED:
             self.write_models(self.design)
             return
+        if isinstance(last, changes.DecideReplacement):
+            for file in self.get_migration_files() - old_files:
+                path = self.folder / file
+                path.write_text(source.add_decision(path.read_text(), last.stage))
         self.design = design
 
     def write_models(self, design: Design) -> None:

@@ -20,13 +20,14 @@ from unittest import mock
 from uuid import UUID
 
 from django.apps.registry import Apps
-from django.db import transaction
+from django.db import DataError, IntegrityError, transaction
 from django.db.migrations.state import AppConfigStub
 from django.db.models.options import Options
 
 from tests.simulator import source
 from tests.simulator.databases import Database
 from tests.simulator.design import APPS, PROXIES, TEXTS, Design, Field, Kind, Model
+from tests.simulator.restrictions import Restriction, Violation
 
 # The key and number of rows that are rolled back. It is above all others, and fits a
 # smallint.
@@ -52,6 +53,11 @@ LARGEST_VALUES = {
     Kind.FILE_PATH: "x" * 100,
     Kind.POSITIVE_SMALL_INTEGER: 2**15 - 1,
     Kind.POSITIVE_BIG_INTEGER: 2**62,
+}
+FORBIDDEN_VALUES = {
+    Violation.NULL: None,
+    Violation.NEGATIVE: -100,
+    Violation.ORPHAN: PROBE_KEY - 1,
 }
 # Stands for the primary key, whose cell says that the row exists.
 KEY_IDENTITY = 0
@@ -214,13 +220,11 @@ class Release:
         return links
 
     def insert_probe(
-        self, model: Model, probe: Probe, existing_key: int, converted: Collection[int]
+        self, model: Model, probe: Probe, existing_key: int, exempt: Collection[int]
     ) -> None:
         """Insert an unusual row, with the rows to which it refers.
 
-        The fields with the ``converted`` identities get ordinary values:
-        docs/converting.rst says that the database refuses a value that the conversion
-        can't compute.
+        The fields with the ``exempt`` identities get ordinary values.
         """
         count = 2 if probe is Probe.DUPLICATES else 1
         keys = range(PROBE_KEY, PROBE_KEY + count)
@@ -230,10 +234,51 @@ class Release:
         for key in keys:
             values = self._get_probe_values(model, key)
             for owner, name, field in self._get_written_fields(model):
-                if field.identity not in converted:
+                if field.identity not in exempt:
                     _adjust_value(values, probe, owner, name, existing_key)
             # The database chooses the primary key, if that is automatic.
             self._get_rows(model).create(**values)
+
+    def find_gaps(self, model: Model, restrictions: list[Restriction]) -> list[str]:
+        """Try to violate those restrictions whose fields the model has.
+
+        Return a description of each row that the database has accepted.
+        """
+        names = {
+            field.identity: get_attname(name, field)
+            for name, field in model.fields.items()
+            if _takes_any_value(field)
+        }
+        known = [
+            restriction
+            for restriction in restrictions
+            if restriction.fields | restriction.condition <= names.keys()
+        ]
+        if not known:
+            return []
+        gaps = []
+        with self.rolled_back():
+            self._insert_related_rows(model, PROBE_KEY)
+            self._insert_related_rows(model, PROBE_KEY + 1)
+            original = self._get_probe_values(model, PROBE_KEY)
+            self._get_rows(model).create(pk=PROBE_KEY, **original)
+            for restriction in known:
+                violation = restriction.violation
+                violated = sorted(names[identity] for identity in restriction.fields)
+                values = self._get_probe_values(model, PROBE_KEY + 1)
+                for name in violated:
+                    values[name] = FORBIDDEN_VALUES.get(violation, original[name])
+                if self._is_accepted(model, PROBE_KEY + 1, values):
+                    gaps.append(f"{violation.value} in {model.name} {violated}")
+        return gaps
+
+    def _is_accepted(self, model: Model, key: int, values: dict[str, object]) -> bool:
+        try:
+            with self.rolled_back():
+                self._get_rows(model).create(pk=key, **values)
+        except (IntegrityError, DataError):
+            return False
+        return True
 
     def _insert_related_rows(self, model: Model, key: int) -> None:
         for _, _, field in self._get_written_fields(model):
@@ -296,6 +341,12 @@ class Release:
             get_attname(name, field): get_value(field, _get_probe_key(field, key), key)
             for _, name, field in self._get_written_fields(model)
         }
+
+
+def _takes_any_value(field: Field) -> bool:
+    """Return whether Django inserts the value that a field is given, even NULL."""
+    is_replaced = field.primary_key or field.kind in {Kind.TIMESTAMP, Kind.FILE}
+    return field.is_written and not is_replaced
 
 
 def _get_probe_key(field: Field, key: int) -> int:

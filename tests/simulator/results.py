@@ -17,6 +17,8 @@ class Outcome(StrEnum):
     COMMAND = auto()
     # A live release can't do what its models allow.
     SERVE = auto()
+    # The database accepts a row that both releases forbid.
+    GAP = auto()
     # A live release doesn't read the value that was written.
     DATA = auto()
     # The rows or the schema differ from those of plain Django.

@@ -1,20 +1,36 @@
 """Plays a history: builds each release, and deploys it with its rollout's pipeline."""
 
 import logging
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import partial
 from itertools import chain
 from pathlib import Path
 
-from tests.simulator import extras
-from tests.simulator.changes import RenameColumn, RenameModel
-from tests.simulator.commands import KILLED_BEFORE, Command, Report, Status, run_command
+from tests.simulator import extras, source
+from tests.simulator.changes import (
+    DecideReplacement,
+    DeclaredStage,
+    RenameColumn,
+    RenameModel,
+)
+from tests.simulator.commands import (
+    KILLED_BEFORE,
+    Command,
+    Pause,
+    Report,
+    Status,
+    run_command,
+)
 from tests.simulator.databases import Database, Schema
+from tests.simulator.design import Design
 from tests.simulator.history import Extra, History, Pipeline, PullRequest, Rollout
 from tests.simulator.partitions import partition_tables
 from tests.simulator.project import Project
 from tests.simulator.reference import Reference, compare_schemas
 from tests.simulator.release import Release
+from tests.simulator.restrictions import find_shared_restrictions
 from tests.simulator.results import Outcome, Result, Stop
 from tests.simulator.traffic import Traffic
 from tests.support import resuming
@@ -69,6 +85,12 @@ class Simulation:
         # When the first rollout after that of the deployed release began, for --undo.
         self.undo_time: str | None = None
         self.runs_backfill = False
+        # The last release that was deployed completely, and those that have followed.
+        self.designs: list[Design] = []
+        # The tables for which their migrations have an ignore comment.
+        self.accepted_gaps: set[str] = set()
+        # Whether a kill on MySQL may have come between two statements of a migration.
+        self.is_half_applied = False
 
     def run(self) -> Result:
         """Play the history on empty databases."""
@@ -103,7 +125,7 @@ class Simulation:
         """Merge pull requests, and let plain Django apply their migrations."""
         for pull_request in pull_requests:
             project.merge(pull_request)
-            self.traffic.note_conversions(project.design)
+            self.traffic.note_exemptions(project.design)
         self.traffic.keys += self.reference.migrate(project)
         return Build(project, self.reference.database.read_schema())
 
@@ -111,8 +133,14 @@ class Simulation:
         logger.info("=== Rollout %s: %s", self.rollouts, rollout.pipeline)
         if self.is_complete:
             self._add_resting_rows()
+            self.designs = [self.latest.project.design]
+            self.accepted_gaps.clear()
         project = self.latest.project.copy_to(self.folder / f"release_{self.rollouts}")
         self.latest = self._build(project, rollout.pull_requests)
+        self.designs.append(project.design)
+        self.traffic.restrictions = find_shared_restrictions(self.designs)
+        self.accepted_gaps.update(_find_accepted_gaps(rollout, project.design))
+        self.traffic.tables_with_gaps |= self.accepted_gaps
         self.are_rows_proven = self.is_complete and bool(self.reference.resting_keys)
         self.undo_time = self.undo_time or datetime.now(UTC).isoformat(" ")
         self._correct_rows()
@@ -314,6 +342,7 @@ class Simulation:
         with self.traffic.expecting_success("new", "read"):
             self.reference.compare_rows(self.traffic.releases["new"], step)
         self.traffic.serve()
+        self.traffic.tables_with_gaps.clear()
         self.is_complete = True
 
     def _check_reverted(self) -> None:
@@ -328,6 +357,7 @@ class Simulation:
 
     def _start(self, role: str, build: Build) -> None:
         self.traffic.start(role, Release(build.project.design, self.database))
+        self.traffic.try_forbidden_rows()
 
     def _stop(self, role: str) -> None:
         """Stop one of two releases."""
@@ -366,13 +396,28 @@ class Simulation:
         return Command(folder, self.database, arguments, role=role)
 
     def _run(self, command: Command) -> Report:
-        report = run_command(command)
+        after_step = partial(self._check_step, command)
+        report = run_command(replace(command, after_step=after_step))
+        is_killed = report.status is Status.KILLED
+        self.is_half_applied = is_killed and self.database.vendor == "mysql"
         self.traffic.step = _describe(command)
         logger.info("[%s] $ %s", command.folder.name, " ".join(command.arguments))
         logger.info("%s%s", report.output, report.error)
         if "may have to run again" in report.error and not command.kill_at:
             return self._answer_refusal(command, resuming.Refusal(report.error))
         return report
+
+    def _check_step(self, command: Command, pause: Pause) -> None:
+        """Try forbidden rows while a command waits between two steps."""
+        self.traffic.step = f'"{pause.step}" of {_describe(command)}'
+        self.traffic.note_warnings(pause.output)
+        if self.is_half_applied:
+            return
+        try:
+            self.traffic.try_forbidden_rows()
+        except Stop:
+            logger.info("$ %s\n%s", _describe(command), pause.output)
+            raise
 
     def _answer_refusal(self, command: Command, refusal: resuming.Refusal) -> Report:
         """Tell a command on MySQL how far a data migration had come at the kill."""
@@ -435,6 +480,8 @@ class Simulation:
         report = self._run(replace(self._make_command(arguments), kill_at=kill_at))
         if report.status is Status.KILLED:
             self.traffic.step += " was killed"
+            if not self.is_half_applied:
+                self.traffic.try_forbidden_rows()
             self.traffic.serve()
             self._correct_rows()
 
@@ -449,6 +496,15 @@ class Simulation:
 def _has_breaking_rename(rollout: Rollout) -> bool:
     changes = chain.from_iterable(rollout.pull_requests)
     return any(isinstance(change, RenameColumn | RenameModel) for change in changes)
+
+
+def _find_accepted_gaps(rollout: Rollout, design: Design) -> Iterator[str]:
+    """Yield the tables in which an ignore comment accepts a gap."""
+    for change in chain.from_iterable(rollout.pull_requests):
+        if not isinstance(change, DecideReplacement):
+            continue
+        if change.stage is DeclaredStage.NONE and change.model in design.models:
+            yield source.get_table(design.models[change.model])
 
 
 def _describe(command: Command) -> str:

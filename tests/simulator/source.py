@@ -9,6 +9,7 @@ from tests.simulator.changes import CONVERSION_OFFSET, Change, DeclaredStage
 from tests.simulator.design import (
     APP_LABELS,
     CHARS,
+    CHECK_RULES,
     CONDITIONAL_RULES,
     DECIMALS,
     PARENTS,
@@ -29,7 +30,7 @@ import decimal
 import uuid
 
 from django.db import models
-from django.db.models.functions import Cast
+from django.db.models.functions import Abs, Cast, Lower
 from django.utils import timezone
 """
 
@@ -138,6 +139,11 @@ FIXED_ARGUMENTS = {
 def get_label(model: Model) -> str:
     """Return the name of a model's class with its app."""
     return f"{APP_LABELS[model.name]}.{model.class_name}"
+
+
+def get_table(model: Model) -> str:
+    """Return the name of a model's table."""
+    return f"{APP_LABELS[model.name]}_{model.class_name.lower()}"
 
 
 def render_models(design: Design, app_label: str) -> str:
@@ -255,9 +261,15 @@ def _render_rule(model: Model, rule: Rule) -> str:
     if rule.kind is RuleKind.UNIQUE_TOGETHER:
         return repr(tuple(rule.field_names))
     identities = [str(model.fields[name].identity) for name in rule.field_names]
-    name = "_".join([model.name.lower(), rule.kind, *identities])
-    condition = f"condition=models.Q({rule.field_names[-1]}__gte=0)"
-    if rule.kind is RuleKind.CHECK:
+    name = rule.name or "_".join([model.name.lower(), rule.kind, *identities])
+    if rule.kind is RuleKind.EXPRESSION_UNIQUE:
+        first, *others = rule.field_names
+        function = "Lower" if model.fields[first].kind in CHARS else "Abs"
+        expressions = ", ".join([f"{function}({first!r})", *map(repr, others)])
+        return f"models.UniqueConstraint({expressions}, name={name!r})"
+    minimum = -1 if rule.kind is RuleKind.LOOSE_CHECK else 0
+    condition = f"condition=models.Q({rule.field_names[-1]}__gte={minimum})"
+    if rule.kind in CHECK_RULES:
         return f"models.CheckConstraint({condition}, name={name!r})"
     rule_class = "Index" if _get_meta_option(rule) == "indexes" else "UniqueConstraint"
     if rule.kind in CONDITIONAL_RULES:
@@ -311,7 +323,7 @@ def render_migration(
 def _render_recipe(change: changes.HandWritten, model: Model) -> str:
     """Return the operations of a recipe that teams also use without Syzygy."""
     model_name = model.class_name.lower()
-    table = f"{APP_LABELS[model.name]}_{model_name}"
+    table = get_table(model)
     name = change.name
     match change:
         # On SQLite, Django loses an undeclared column whenever it copies the table.
@@ -335,6 +347,13 @@ def _render_recipe(change: changes.HandWritten, model: Model) -> str:
             arguments = f"{index!r}, {table!r}, {name!r}"
             return f"*data_migrations.create_unique_index({arguments})"
     raise TypeError(f"{change} has no hand-written migration.")
+
+
+def add_decision(migration: str, stage: DeclaredStage) -> str:
+    """Return a migration's text with the line that decides on a replaced constraint."""
+    if stage is DeclaredStage.NONE:
+        return f"# syzygy: ignore[constraint-gap]\n{migration}"
+    return f"from syzygy import Stage\n{migration}    stage = {_render_stage(stage)}\n"
 
 
 def _render_stage(stage: DeclaredStage) -> str:

@@ -28,7 +28,7 @@ from tests.support import ROOT
 REGRESSIONS = ROOT / "tests" / "simulator" / "regressions.jsonl"
 # Together these have every type of change.
 # The last seed of each batch changes keys that other tables depend on.
-SEEDS = ["1,18,255,1252", "39,61,305,2", "6,28,91,3877", "16,68,70,989"]
+SEEDS = ["1,18,84,255,1252", "39,61,94,305,2", "6,28,91,3877", "16,68,70,989"]
 
 
 def simulate(*arguments: str) -> None:

@@ -1,15 +1,20 @@
 """What the live releases do to the database, and what they expect to read."""
 
 import itertools
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from django.core.exceptions import ValidationError
 from django.db import DatabaseError
 
+from tests.simulator import source
 from tests.simulator.design import Design, Model
 from tests.simulator.release import KEY_IDENTITY, Cell, Probe, Release, get_value
+from tests.simulator.restrictions import Restriction
 from tests.simulator.results import Outcome, Stop
+
+TABLE = re.compile(r"\b(?:shop|crm)_\w+")
 
 
 class Traffic:
@@ -24,8 +29,12 @@ class Traffic:
         # each cell.
         self.keys: list[int] = []
         self.ledger: dict[Cell, int] = {}
-        # The identities of the fields that any release converts.
-        self.converted: set[int] = set()
+        # The identities of the fields in which the database may reject unusual values.
+        self.exempt: set[int] = set()
+        # What both releases forbid, and the tables in which a gap is announced, by a
+        # warning or by an ignore comment.
+        self.restrictions: list[Restriction] = []
+        self.tables_with_gaps: set[str] = set()
         # Keys and numbers both come from here. They are above those that the database
         # generates.
         self.numbers = itertools.count(1000)
@@ -39,12 +48,36 @@ class Traffic:
         if role in self.releases:
             self.releases.pop(role).close()
 
-    def note_conversions(self, design: Design) -> None:
-        """Take note of the fields that a release converts."""
+    def note_exemptions(self, design: Design) -> None:
+        """Take note of the fields in which a release can't write all that it allows.
+
+        The database rejects a value that a conversion can't compute, or that violates a
+        constraint whose stage the author has declared.
+        """
         for model in design.get_models():
             for field in model.fields.values():
-                if field.is_converted:
-                    self.converted.add(field.identity)
+                if field.is_converted or field.has_staged_constraint:
+                    self.exempt.add(field.identity)
+
+    def note_warnings(self, output: str) -> None:
+        """Take note of the gaps that the output of a command announces."""
+        for line in output.splitlines():
+            if "[constraint-gap]" in line:
+                self.tables_with_gaps.update(TABLE.findall(line))
+
+    def try_forbidden_rows(self) -> None:
+        """Check that no live release can insert a row that both releases forbid."""
+        for role, release in self.releases.items():
+            for model in release.design.get_models():
+                if source.get_table(model) in self.tables_with_gaps:
+                    continue
+                with self.expecting_success(role, f"insert in {model.name}"):
+                    gaps = release.find_gaps(model, self.restrictions)
+                if gaps:
+                    message = (
+                        f"the {role} release can insert {gaps[0]} after {self.step}"
+                    )
+                    raise Stop(Outcome.GAP, message)
 
     def serve(self) -> None:
         """Let each live release write, read and delete its own and the other's rows."""
@@ -130,7 +163,7 @@ class Traffic:
         for model, probe in itertools.product(release.design.get_models(), Probe):
             action = f"insert {probe.value} in {model.name}"
             with self.expecting_success(role, action), release.rolled_back():
-                release.insert_probe(model, probe, existing_key, self.converted)
+                release.insert_probe(model, probe, existing_key, self.exempt)
 
     def _delete(self, role: str, key: int) -> None:
         release = self.releases[role]
