@@ -5,10 +5,10 @@ command warns of these risks before its first step.
 """
 
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.migrations import Migration
+from django.db.migrations import AlterField, Migration
 
 from syzygy import conf
 from syzygy.backends import get_backend
@@ -24,6 +24,7 @@ from syzygy.lint.linter import is_overruled, run_checks
 from syzygy.lint.source import is_ignored
 from syzygy.lint.subject import Subject, get_subjects
 from syzygy.stages.decision import JudgedMigration
+from syzygy.stages.fields import get_table
 from syzygy.stages.refills import find_reversed_code
 from syzygy.stages.replacements import CONSTRAINT_GAP
 from syzygy.stages.rules.verdicts import FALLBACK, UNDO_CODE, describe_failure
@@ -78,6 +79,7 @@ def find_risks(schedule: Schedule, connection: BaseDatabaseWrapper) -> Iterator[
             reason = f"It runs {verdict.stage} by a fallback in the settings."
             yield Risk(judged.migration, reason, verdict.reason)
         yield from _find_renames(schedule, judged)
+        yield from _find_reinstated(judged)
         if schedule.is_backward:
             yield from _find_risks_of_reversal(schedule, judged)
     verdicts = schedule.verdicts
@@ -115,6 +117,29 @@ def _find_renames(schedule: Schedule, judged: JudgedMigration) -> Iterator[Risk]
         else:
             failure = f"The old release fails on {names} until the undo is finished."
         yield Risk(judged.migration, f"{item.operation.describe()}. {failure}")
+
+
+def _find_reinstated(judged: JudgedMigration) -> Iterator[Risk]:
+    """Yield the gaps of columns that a rollout relaxes, and then restricts again."""
+    new_release = judged.new_release
+    for position, item in enumerate(judged.operations):
+        lifting = new_release.restrictions.reinstated.get(item.description)
+        model = item.description.model
+        if lifting is None or model is None or model in new_release.models:
+            continue
+        name = cast("AlterField", item.operation).name
+        runs_at_once = (
+            lifting in judged.parts and judged.verdict.stage is Stage.PRE_DEPLOY
+        )
+        if runs_at_once or (*model, name) in new_release.fields:
+            continue
+        if not is_ignored(CONSTRAINT_GAP, judged.migration, position):
+            yield Risk(
+                judged.migration,
+                f"It restricts {name}, which an earlier operation relaxes. For a time, "
+                f"{get_table(model, judged.models)} may accept rows that both releases "
+                f"forbid. [{CONSTRAINT_GAP}]",
+            )
 
 
 def _find_risks_of_reversal(

@@ -84,11 +84,14 @@ class RestrictionLog:
     """Follows the operations of a rollout, in the order in which Django applies them.
 
     ``reversals`` maps each operation whose restriction the new release doesn't have to
-    the :class:`Reversal` that lifts it.
+    the :class:`Reversal` that lifts it. ``reinstated`` maps each ``AlterField`` that
+    brings back a lifted restriction to the operation that has lifted it.
     """
 
     def __init__(self) -> None:
         self.reversals: dict[Description, Reversal] = {}
+        self.reinstated: dict[Description, Description] = {}
+        self._lifted: dict[_Element, _FieldHistory] = defaultdict(dict)
         self._fields: dict[_Element, _FieldHistory] = defaultdict(dict)
         self._unique_sets: dict[ModelKey, _UniqueHistory] = defaultdict(dict)
         # The operation that has added each constraint.
@@ -102,8 +105,9 @@ class RestrictionLog:
         if isinstance(operation, ops.AlterField):
             self._alter_field(description, _Element(model, operation.name), state)
         elif isinstance(operation, ops.RenameField):
-            history = self._fields.pop(_Element(model, operation.old_name), {})
-            self._fields[_Element(model, operation.new_name)] = history
+            for histories in (self._fields, self._lifted):
+                history = histories.pop(_Element(model, operation.old_name), {})
+                histories[_Element(model, operation.new_name)] = history
         elif isinstance(operation, ops.RemoveField):
             self._remove_field(description, _Element(model, operation.name))
         elif isinstance(operation, ops.DeleteModel):
@@ -143,8 +147,16 @@ class RestrictionLog:
                 self.reversals.pop(earlier, None)
 
         old_field = find_field(state, *key.model, key.name)
-        if old_field is not None:
-            history[alteration] = find_restrictions(old_field, new_field)
+        if old_field is None:
+            return
+        history[alteration] = find_restrictions(old_field, new_field)
+        for earlier, lifted in self._lifted[key].items():
+            if lifted & history[alteration]:
+                self.reinstated[alteration] = earlier
+        # Unique fields are a matter of replacements.py, and a default rejects no value.
+        ignored = {Restriction.UNIQUE, Restriction.NO_DEFAULT}
+        lifted = find_restrictions(old=new_field, new=old_field)
+        self._lifted[key][alteration] = lifted - ignored
 
     def _remove_field(self, removal: Description, key: _Element) -> None:
         history = self._fields.pop(key, {})
