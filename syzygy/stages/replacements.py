@@ -129,7 +129,8 @@ def find_replacements(
     if not any(get_declarations(part) for part in parts):
         return []
     old_state = get_state()
-    replacements = list(_pair_changes(migrations, copy_models(old_state)))
+    pairs = list(_pair_changes(migrations, copy_models(old_state)))
+    replacements = [pair for pair in pairs if not _is_indirect(pair, pairs)]
     if not replacements:
         return []
     existing: list[Constraint] = []
@@ -186,13 +187,17 @@ def _matters(
         is_renamed = other.is_equal and (has_same_removal or has_same_addition)
         if is_renamed and not replacement.is_equal:
             return False
+    return True
+
+
+def _is_indirect(replacement: Replacement, others: list[Replacement]) -> bool:
+    """Return whether each of two files has a replacement of its own, which decides."""
     if replacement.is_in_one_file:
-        return True
-    # Each of the two files has a replacement of its own, which decides.
+        return False
     in_one_file = [other for other in others if other.is_in_one_file]
     has_own_addition = replacement.removal in [other.removal for other in in_one_file]
     has_own_removal = replacement.addition in [other.addition for other in in_one_file]
-    return not (has_own_addition and has_own_removal)
+    return has_own_addition and has_own_removal
 
 
 def get_declarations(part: Description) -> list[Declaration]:

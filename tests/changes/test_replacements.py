@@ -47,6 +47,7 @@ from tests.support.books import (
 from tests.support.changes import changed
 from tests.support.fields import char, refer
 from tests.support.interference import before_statement, other_session
+from tests.support.planned import migrate_as_planned
 from tests.support.schema import schema
 
 not_mysql = pytest.mark.skipif(VENDOR == "mysql", reason="MySQL omits the constraint.")
@@ -521,3 +522,44 @@ def test_rollback_resumes_after_a_duplicate_in_djangos_gap(
     execute("DELETE FROM shop_book WHERE id > 1")
     migrate("--undo")
     assert schema() == before
+
+
+def add_check(minimum: int) -> m.AddConstraint:
+    constraint = CheckConstraint(condition=Q(n__gte=minimum), name="u")
+    return m.AddConstraint("book", constraint)
+
+
+def test_replacement_that_a_later_file_takes_back_needs_a_decision(
+    books: Books,
+) -> None:
+    deploy(books, meta(unique("code", "n")))
+    books.add(REMOVE, add("code", "title"))
+    books.add(REMOVE, add("code", "n", name="v"))
+    assert "error[constraint-gap]" in review()
+
+
+def test_addition_of_a_replacement_is_not_skipped(books: Books) -> None:
+    deploy(books, meta(add_check(0).constraint))
+    books.add(REMOVE, add_check(1))
+    books.add(REMOVE)
+    with pytest.raises(CommandError, match=r"shop\.0003_step"):
+        migrate("--pre-deploy")
+    assert applied() == ["0001", "0002"]
+
+
+def test_rollback_of_a_check_with_the_same_name_follows_its_plan(books: Books) -> None:
+    deploy(books, meta(add_check(0).constraint))
+    books.add(REMOVE, add_check(1))
+    for options in ["--pre-deploy"], [], ["--pre-deploy", "--undo"], ["--undo"]:
+        migrate_as_planned(*options)
+    assert accepts("'t', 'c', 0")
+    assert not accepts("'t', 'c', -1")
+
+
+def test_column_that_is_relaxed_and_restricted_again_is_a_warning(books: Books) -> None:
+    deploy(books, None)
+    books.add(m.AlterField("book", "n", IntegerField(null=True)))
+    books.add(m.AlterField("book", "n", IntegerField()))
+    assert "[constraint-gap]" in migrate("--pre-deploy")
+    migrate()
+    assert "[constraint-gap]" in migrate("--pre-deploy", "--undo")
