@@ -300,7 +300,9 @@ class AlterationPlanner:
         for statement in statements:
             if statement.table.endswith(join_table):
                 return True
-            if key.table in statement.table and column in statement.sql:
+            # SQLite drops a constraint by copying the table without it.
+            is_copy = statement.sql.startswith("CREATE TABLE")
+            if key.table in statement.table and (is_copy or column in statement.sql):
                 return True
         return False
 
