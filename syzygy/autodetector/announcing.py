@@ -39,6 +39,8 @@ def describe_stages(
             yield f"  {migration}  {Stage(stage)}: {when} the rollout"
         for finding in findings:
             yield indent(finding.details, "    ")
+    if gaps:
+        yield '  If other migrations are pending, "check_migrations" may offer less.'
 
 
 def _make_schedule(migrations: Sequence[Migration]) -> Schedule:

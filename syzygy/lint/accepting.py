@@ -32,7 +32,7 @@ _WRITES_REJECTED = "The database may reject writes of the old release."
 _RISKS_BY_CODE = {
     COPY_THEN_DROP: "What the old release writes after a data migration is lost.",
     "default-hides-rows": "The rows that the old release inserts keep the default.",
-    "nulls-not-filled": '"migrate" fails if the old release has inserted a NULL.',
+    "nulls-not-filled": 'An INSERT of the old release fails, or makes "migrate" fail.',
     "undeclared-stage": (
         "The preceding data migration misses the rows that the old release writes "
         "after it."

@@ -174,6 +174,7 @@ def _offer_choices(schedule: Schedule, replacement: Replacement) -> Iterator[str
                 "any field of the old constraint is removed."
             )
         yield _CONSEQUENCE.format(holding="old", failing="new")
+        yield '  "migrate" fails on rows that violate the new constraint.'
     advanced = _declare(schedule, adding, Stage.PRE_DEPLOY)
     if advanced and not _has_gap(advanced, replacement):
         yield f"- In {adding.migration}, set stage = Stage.PRE_DEPLOY."

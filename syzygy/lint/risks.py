@@ -152,7 +152,10 @@ def _find_risks_of_reversal(
     if verdict.stage is Stage.PRE_DEPLOY and find_reversed_code(judged.migration):
         reason = "A migration that it depends on has to be reverted now."
         if verdict.code == UNDO_CODE:
-            reason = verdict.reason
+            reason = (
+                f"{verdict.reason} The new release's later writes aren't copied back. "
+                "To keep them, stop that release first."
+            )
         yield Risk(
             judged.migration,
             "This data migration is reverted before the old release starts, while the "

@@ -217,7 +217,23 @@ def _with_related_objects(rows: list[Model], updates: _UpdateBuffer) -> Iterator
         is_backfilled = any(isinstance(related, model) for related in cache.values())
         if is_backfilled or updates.query_count > query_count:
             cache.clear()
+        # Rows share a prefetched object, which the caller may modify.
+        for name, related in cache.items():
+            if related is not None:
+                cache[name] = _copy_row(related, updates.connection.alias)
         yield row
+
+
+def _copy_row(row: Model, alias: str) -> Model:
+    # deepcopy() would return an instance of the installed model, not of the historical.
+    names = [field.attname for field in row._meta.concrete_fields]
+    values = {name: _detach(vars(row)[name]) for name in names if name in vars(row)}
+    return type(row).from_db(alias, list(values), list(values.values()))
+
+
+def _detach(value: object) -> object:
+    """Return a value that doesn't change if the given JSON or array is modified."""
+    return deepcopy(value) if isinstance(value, dict | list) else value
 
 
 def _assign(row: Model, field: Field, value: object) -> None:
@@ -229,8 +245,7 @@ def _assign(row: Model, field: Field, value: object) -> None:
             f"{value!r}. Return a plain value, or pass the expression itself as the "
             '"value" of the Backfill.'
         )
-    if isinstance(value, dict | list):
-        value = deepcopy(value)  # The next call may modify it before it is sent.
+    value = _detach(value)  # The next call may modify it before it is sent.
     if isinstance(value, Model):
         setattr(row, field.name, value)
     else:

@@ -3,15 +3,26 @@
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from django.db.migrations import AddField, AlterField, Migration
+from django.db.migrations import AddField, Migration
+from django.db.models import Field
 
 from syzygy.stages.description import Description, Effect, describe, get_parts
-from syzygy.stages.fields import is_automatic_timestamp
+from syzygy.stages.fields import has_computed_default
 from syzygy.stages.mentions import read_words
 
 # The words by which Python code and SQL change rows that exist.
 UPDATES = {"bulk_update", "save", "update"}
 WRITES = {*UPDATES, "bulk_create", "create", "delete", "get_or_create", "insert"}
+
+_MAY_BE_STALE = (
+    "This keeps the values that the new release has set. If they follow from columns "
+    "that the old release changes, compute all of them again with where=models.Q()."
+)
+_SELECTS_ALL = "Q() selects all rows, and overwrites what the new release has written."
+_WITHOUT_DEFAULT = (
+    "Give its AddField null=True and no default, so that NULL marks the rows to fill. "
+    "Set the default in a later migration."
+)
 
 
 class SuggestedBackfill(NamedTuple):
@@ -19,6 +30,8 @@ class SuggestedBackfill(NamedTuple):
 
     position: int
     source: str
+    # What the project has to know about the rows that it selects.
+    note: str
 
 
 def suggest_backfills(
@@ -40,17 +53,19 @@ def suggest_backfills(
         if not any(part.may_write_rows for part in description.parts):
             continue
         words = read_words(description, migration)
-        only_updates = words & UPDATES and words & WRITES <= UPDATES
-        if description.effect is not Effect.DATA_ONLY or not only_updates:
-            return []
-        sources = [
-            _write_backfill(other.operation, parts)
+        additions = [
+            other.operation
             for other in [*earlier, *descriptions[:position]]
             if isinstance(other.operation, AddField) and _names(words, other.operation)
         ]
-        if not sources or words & dropped_names:
+        if description.effect is not Effect.DATA_ONLY or words & dropped_names:
             return []
-        backfills += [SuggestedBackfill(position, source) for source in sources]
+        if not additions and words & WRITES:
+            continue  # A clean-up or a seed, which doesn't use the new fields.
+        only_updates = words & UPDATES and words & WRITES <= UPDATES
+        if not additions or not only_updates:
+            return []
+        backfills += [_suggest(position, addition) for addition in additions]
     return backfills
 
 
@@ -62,20 +77,24 @@ def _names(words: set[str], addition: AddField) -> bool:
     return any(addition.model_name_lower in word.split("_") for word in words)
 
 
-def _write_backfill(addition: AddField, parts: Iterable[Description]) -> str:
-    fields = [addition.field]
-    for part in parts:
-        other = part.operation
-        if isinstance(other, AlterField) and other.is_same_field_operation(addition):
-            fields.append(other.field)
-    has_default = any(
-        field.has_default() or field.has_db_default() or is_automatic_timestamp(field)
-        for field in fields
-    )
+def _suggest(position: int, addition: AddField) -> SuggestedBackfill:
+    """Return a ``Backfill`` for the rows that still have the field's initial value."""
+    field = addition.field
     arguments = f'"{addition.model_name}", "{addition.name}", from_row=...'
-    if has_default or not addition.field.null:
-        arguments += ", where=models.Q()"
-    return f"Backfill({arguments})"
+    note = _MAY_BE_STALE
+    if has_computed_default(field):
+        note = _WITHOUT_DEFAULT
+    else:
+        # A foreign key's own method needs the class of its target.
+        initial = (
+            field.db_default if field.has_db_default() else Field.get_default(field)
+        )
+        if type(initial) in {bool, int, str}:
+            arguments += f", where=models.Q({addition.name}={initial!r})"
+        elif initial is not None:
+            arguments += ", where=models.Q()"
+            note = _SELECTS_ALL
+    return SuggestedBackfill(position, f"Backfill({arguments})", note)
 
 
 def describe_backfills(backfills: list[SuggestedBackfill]) -> str:
@@ -83,17 +102,13 @@ def describe_backfills(backfills: list[SuggestedBackfill]) -> str:
     if not backfills:
         return ""
     lines = [
-        "Replace the code that fills the field with this, from syzygy.operations, in a "
-        "migration of its own with stage = Stage.POST_DEPLOY and atomic = False:",
+        "Replace the code that fills the field with a Backfill from syzygy.operations. "
+        "Give it a migration with stage = Stage.POST_DEPLOY and atomic = False:",
         *(f"  {backfill.source}" for backfill in backfills),
         "from_row is a function that returns the value for a row. Operations that need "
         "the values, such as NOT NULL, belong in a later migration.",
     ]
-    if any("where=" in backfill.source for backfill in backfills):
-        lines.append(
-            "Q() selects all rows. If the new release writes values that from_row "
-            "can't compute, select only the rows that still have the default."
-        )
+    lines += dict.fromkeys(backfill.note for backfill in backfills)
     lines.append(
         "The values then arrive after the rollout. If that is too late, see "
         '"Compute values that the new release needs at once" in the documentation. '

@@ -164,7 +164,7 @@ class Mentions:
 
 
 def _find_assigned(function: FunctionType) -> Iterator[str]:
-    """Yield the attributes, keyword arguments and keys that a function sets."""
+    """Yield the attributes, keyword arguments and keys that may get a copied value."""
     try:
         tree = ast.parse(dedent(inspect.getsource(function)))
     except (OSError, SyntaxError):
@@ -174,7 +174,11 @@ def _find_assigned(function: FunctionType) -> Iterator[str]:
             case ast.Attribute(ctx=ast.Store()):
                 yield node.attr
             case ast.Call() if ast.unparse(node.func).split(".")[-1] not in _FILTERS:
-                yield from (keyword.arg for keyword in node.keywords if keyword.arg)
+                yield from (
+                    keyword.arg
+                    for keyword in node.keywords
+                    if keyword.arg and not isinstance(keyword.value, ast.Constant)
+                )
             case ast.Dict(keys=keys):
                 yield from (str(k.value) for k in keys if isinstance(k, ast.Constant))
 

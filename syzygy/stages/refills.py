@@ -71,6 +71,9 @@ def _find_copied_fields(mentions: Mentions, judged: JudgedMigration) -> list[Dro
     """Return the old fields that code assigns to, if it also uses a new field."""
     new = judged.new_release
     assigned = mentions.find_assigned()
+    uses_new_model = any(mentions.has_model(each, judged.models) for each in new.models)
+    if "delete" in mentions.names and not uses_new_model:
+        return []  # It detaches and deletes a seed, which the new release still needs.
     uses_new_field = False
     copied = []
     for model, model_state in judged.models.items():

@@ -13,9 +13,10 @@ CONSTRAINT_REMOVALS = ops.RemoveConstraint, ops.AlterUniqueTogether
 _CONSTRAINT_ADDITIONS = ops.AddConstraint, ops.AlterUniqueTogether
 # It belongs to any advice that takes a data migration out of a schema change's lock.
 RISK_WITHOUT_LOCK = (
-    "Without the table's lock, clients write while the data migration runs. It may "
-    "miss or overwrite their changes, and save() inserts deleted rows again. Use "
-    "Backfill, or update() only the fields that change."
+    "In a file of its own, a data migration doesn't lock its table, so clients "
+    "write meanwhile. It may miss or overwrite their changes, and save() inserts "
+    "deleted rows again. Use Backfill, or update() only the fields that change. Before "
+    "the rollout, it also misses all later writes of the old release."
 )
 
 

@@ -75,6 +75,33 @@ def test_new_field_gets_one_backfill_that_fills_all_rows(
     assert column("size") == [1, 2, 0]
 
 
+@pytest.mark.parametrize("default", ["7", "os.getpid"])
+def test_advised_backfill_keeps_what_the_new_release_sets(
+    shop: Books, default: str
+) -> None:
+    add = ADD.replace("null=True", f"default={default}")
+    write(shop, 2, f"{add}, {RUN}", head=f"import os\n{define(LOOP)}")
+    report = check_migrations()
+    [backfill] = re.findall(r"Backfill\(.*", report)
+    write(shop, 2, ADD if "null=True and no default" in report else add)
+    write(shop, 3, backfill.replace("...", "lambda row: 1"), "atomic = False")
+    write(shop, 4, add.replace("AddField", "AlterField"), head="import os")
+    migrate("--pre-deploy")
+    execute("UPDATE shop_book SET size = 99 WHERE id = 2")
+    execute("INSERT INTO shop_book (title) VALUES ('d')")
+    migrate()
+    assert column("size") == [1, 99, 1, 1]
+
+
+def test_cleanup_does_not_hide_the_advice_on_a_new_field(shop: Books) -> None:
+    cleanup = 'm.RunSQL("DELETE FROM shop_book WHERE pages < 0", "")'
+    constraint = f'm.AddConstraint("book", {CHECK})'
+    write(shop, 2, f"{ADD}, {RUN}, {cleanup}, {constraint}", head=define(LOOP))
+    message = refusal()
+    assert 'Backfill("book", "size"' in message
+    assert re.search(r"POST_DEPLOY:\n +operation 2", message)
+
+
 @pytest.mark.parametrize("stage", ["PRE_DEPLOY", "POST_DEPLOY"])
 def test_only_a_plain_save_of_a_loaded_row_is_reported(shop: Books, stage: str) -> None:
     is_reported = {

@@ -51,6 +51,15 @@ def refill_from_shelf(apps, editor):
     for shelf in apps.get_model("shop", "Shelf").objects.all():
         apps.get_model("shop", "Book").objects.update(pages=shelf.id)
 
+def reset(apps, editor):
+    apps.get_model("shop", "Book").objects.filter(total=5).update(pages=0)
+
+def unseed(apps, editor):
+    books = apps.get_model("shop", "Book").objects
+    for seed in books.filter(total=5):
+        books.filter(pages=seed.pk).update(pages=seed.pages)
+        seed.delete()
+
 def clear(apps, editor):
     apps.get_model("shop", "Book").objects.filter(pages=7).update(total=None)
 """
@@ -157,6 +166,8 @@ def test_declared_refill_does_not_overwrite_the_old_release(shop: Books) -> None
         ("m.RunPython(m.RunPython.noop, refill_in_loop)", True),
         ("m.RunPython(seed, refill_from_shelf)", True),
         ("m.RunPython(copy, clear)", False),
+        ("m.RunPython(copy, reset)", False),
+        ("m.RunPython(copy, unseed)", False),
         ('m.RunSQL("", "UPDATE shop_book SET total = NULL WHERE pages = 7")', False),
     ],
 )

@@ -285,6 +285,26 @@ def test_function_numbers_the_rows_as_a_loop_does(
     assert column("n") == [1, 2, 3, 4, 5]
 
 
+def test_rows_do_not_share_a_related_object(books: Books) -> None:
+    books.deploy(*["'a', NULL"] * 4, n=IntegerField(null=True))
+    key = IntegerField(primary_key=True)
+    books.add(
+        m.CreateModel("Shelf", [("id", key), ("taken", IntegerField())]),
+        m.AddField("Book", "shelf", ForeignKey("shop.Shelf", CASCADE, null=True)),
+    )
+    migrate()
+    execute("INSERT INTO shop_shelf VALUES (1, 0)")
+    execute("UPDATE shop_book SET shelf_id = 1")
+    books.add(Backfill("Book", "n", from_row=modify_shelf), atomic=False)
+    migrate()
+    assert column("n") == [1, 1, 1, 1]
+
+
+def modify_shelf(book: Any) -> int:
+    book.shelf.taken += 1
+    return int(book.shelf.taken)
+
+
 def list_calls(book: Any) -> list[int]:
     CALLS.append(book.pk)
     return CALLS
@@ -421,3 +441,13 @@ def test_backfill_that_can_select_no_row_is_refused(
     execute("INSERT INTO shop_book (title) VALUES ('b')")
     assert "NULL" not in migrate()
     assert column("n") == [7, 7]
+
+
+def test_backfill_of_a_new_nullable_field_with_a_default_is_refused(
+    books: Books,
+) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "n", IntegerField(default=0, null=True)))
+    books.add(Backfill("Book", "n", 7), atomic=False)
+    with pytest.raises(CommandError, match="The rows get the default"):
+        migrate("--pre-deploy")

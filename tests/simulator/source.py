@@ -301,8 +301,7 @@ def render_migration(
         case changes.FillWithBackfill(name=name, value=value, stage=stage):
             attributes = "atomic = False"
             arguments = f"{model!r}, {name!r}, {value}, stage={_render_stage(stage)}"
-            if not subject.fields[name].null:
-                arguments += f", where=models.Q({name}__isnull=True)"
+            arguments += f", where=models.Q({name}__isnull=True)"
             operations = f"operations.Backfill({arguments})"
         case changes.FillWithRunPython(name=name, value=value, stage=stage):
             attributes = f"stage = {_render_stage(stage)}"
