@@ -2,7 +2,8 @@
 
 Begin with ``detector.py``. Before it judges the operations, ``renames.py`` and
 ``conversions.py`` rewrite those for which a safe alternative exists.
-``rewriting.py`` is about the commands that rewrite an existing file.
+``rewriting.py`` is about the commands that rewrite an existing file, and
+``announcing.py`` says when the new files run.
 """
 
 from typing import TYPE_CHECKING

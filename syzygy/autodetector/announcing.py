@@ -9,7 +9,7 @@ from django.db.migrations import Migration
 from syzygy.constants import Stage
 from syzygy.journal.loader import Loader
 from syzygy.lint.gaps import report_gaps
-from syzygy.stages.decision import judge_rollouts
+from syzygy.stages.classifier import judge_rollouts
 from syzygy.stages.schedule import Schedule, make_schedule
 from syzygy.stages.split import get_key
 

@@ -11,11 +11,11 @@ from django.db.models import Field, TextField
 from django.db.models.functions import Cast
 
 from syzygy import operations
+from syzygy.analysis.column_types import can_compute, get_kind, has_same_type
+from syzygy.analysis.fields import find_field, get_column
+from syzygy.analysis.table_changes import is_referenced
 from syzygy.exceptions import Refused
-from syzygy.stages.column_types import can_compute, get_kind, has_same_type
-from syzygy.stages.fields import find_field, get_column
-from syzygy.stages.table_changes import is_referenced
-from syzygy.utils.states import ModelKey, model_key
+from syzygy.states import ModelKey, model_key
 
 
 def add_conversions(migration: Migration, state: ProjectState) -> list[Operation]:

@@ -14,11 +14,13 @@ from django.db.migrations.questioner import (
 from django.db.migrations.state import ProjectState
 
 from syzygy import operations
+from syzygy.analysis.description import Description, get_parts
+from syzygy.analysis.graph import MigrationKey
 from syzygy.autodetector.conversions import add_conversions
 from syzygy.autodetector.renames import RenameDetector, keep_tables
 from syzygy.constants import Stage
 from syzygy.exceptions import Refused
-from syzygy.stages.decision import (
+from syzygy.stages.classifier import (
     JudgedMigration,
     JudgedOperation,
     combine_verdicts,
@@ -26,8 +28,6 @@ from syzygy.stages.decision import (
     has_conversion,
     judge_migrations,
 )
-from syzygy.stages.description import Description, get_parts
-from syzygy.stages.graph import MigrationKey
 from syzygy.stages.ordering import may_overtake
 from syzygy.stages.rules.verdicts import (
     DECLARED,

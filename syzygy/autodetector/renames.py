@@ -12,7 +12,7 @@ from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import Expression, F, Field, Index, Q, When
 from django.db.models.constants import LOOKUP_SEP
 
-from syzygy.stages.fields import (
+from syzygy.analysis.fields import (
     find_field,
     get_column,
     get_join_table,
@@ -20,7 +20,7 @@ from syzygy.stages.fields import (
     has_column,
 )
 from syzygy.stages.new_release import FieldKey
-from syzygy.utils.states import ModelKey
+from syzygy.states import ModelKey
 
 
 class _KeptColumn(NamedTuple):

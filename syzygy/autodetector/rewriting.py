@@ -13,14 +13,14 @@ from django.db.migrations.state import ProjectState
 from django.db.migrations.writer import MigrationWriter
 
 from syzygy import conf
+from syzygy.analysis.description import Description, describe
+from syzygy.analysis.graph import MigrationKey, get_ancestry
 from syzygy.constants import Stage
 from syzygy.exceptions import Refused
 from syzygy.journal.loader import Loader
 from syzygy.lint.source import find_ignored_codes, read_lines
-from syzygy.stages.decision import JudgedMigration, judge_migrations
+from syzygy.stages.classifier import JudgedMigration, judge_migrations
 from syzygy.stages.declarations import find_declared
-from syzygy.stages.description import Description, describe
-from syzygy.stages.graph import MigrationKey, get_ancestry
 from syzygy.stages.rules.verdicts import FALLBACK, Verdict
 from syzygy.stages.split import get_first_part_key, get_graph_key
 

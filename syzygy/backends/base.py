@@ -19,16 +19,16 @@ from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.models import Field, Model
 
 from syzygy import conf
+from syzygy.analysis.table_changes import TableChange
 from syzygy.backends import errors
 from syzygy.backends.editor import PLAIN_TEMPLATES, Editor, EditorOptions, Template
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.query_statistics import BlindSpot
 from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
-from syzygy.stages.table_changes import TableChange
+from syzygy.sql.locks import NO_LOCK, Blocks, Lock, Work
+from syzygy.sql.text import SQL, parse
 from syzygy.utils import internals
 from syzygy.utils.internals import Constraints
-from syzygy.utils.sql.locks import NO_LOCK, Blocks, Lock, Work
-from syzygy.utils.sql.text import SQL, parse
 
 # A smaller table is altered in milliseconds, so online DDL isn't worth its extra
 # statements.
@@ -64,7 +64,7 @@ class Column:
 
 
 @dataclass(frozen=True)
-class Progress:
+class StatementProgress:
     """The progress of a running statement, as far as the server reports it.
 
     ``fraction`` is the completed share of the current ``phase``, from 0 to 1.
@@ -96,7 +96,7 @@ class Remedy(NamedTuple):
     instruction: str = ""
 
 
-class Gap(NamedTuple):
+class StatisticsGap(NamedTuple):
     """A sentence that says which queries the statistics hide, and how to show them."""
 
     cause: str
@@ -385,7 +385,7 @@ class Statistics(Part):
         """Return how to get query statistics, if the server could have some."""
         return []
 
-    def find_gaps(self, models: Sequence[type[Model]]) -> Iterable[Gap]:
+    def find_gaps(self, models: Sequence[type[Model]]) -> Iterable[StatisticsGap]:
         """Return why the statistics would hide some queries for these models."""
         return []
 
@@ -821,12 +821,12 @@ class Backend:
         """Return the ID by which another session finds this one's work on a table."""
         return None
 
-    def read_progress(self, work_id: int | None) -> Progress:
+    def read_progress(self, work_id: int | None) -> StatementProgress:
         """Return the progress of another session's statement.
 
         ``work_id`` is the result of :meth:`find_work_id` in that session.
         """
-        return Progress()
+        return StatementProgress()
 
     def get_analyze_sql(self, table: str) -> list[str]:
         """Return the SQL that collects statistics for a new index on an expression."""

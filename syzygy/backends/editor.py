@@ -10,9 +10,9 @@ from django.core.management import CommandError
 from django.db.backends import ddl_references
 from django.db.models import Field, Model
 
+from syzygy.analysis.fields import has_computed_default
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Statement
-from syzygy.stages.fields import has_computed_default
 from syzygy.utils.internals import Constraints, EditorHooks, filtering_constraints
 
 # The arguments of a schema editor's execute().

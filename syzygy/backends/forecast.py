@@ -9,7 +9,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 
 from syzygy.backends.statements import Statement
-from syzygy.utils.sql.text import unquote
+from syzygy.sql.text import unquote
 
 # The caveat for a statement that still has its placeholders, and so can't be run.
 UNKNOWN_VALUE = "the database driver doesn't know the type of a value yet"

@@ -8,7 +8,7 @@ for the queries of Django's ORM, and makes a good guess for other queries.
 import re
 from dataclasses import dataclass
 
-from syzygy.utils.sql.text import remove_comments
+from syzygy.sql.text import remove_comments
 
 # The statements that count as using a table. This excludes DDL and backups: pg_dump
 # uses COPY, and mysqldump uses SELECT SQL_NO_CACHE.

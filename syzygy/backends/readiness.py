@@ -13,7 +13,7 @@ from syzygy.backends.base import Backend, Remedy
 from syzygy.backends.errors import get_reason
 
 
-class Shortcoming(NamedTuple):
+class ReadinessWarning(NamedTuple):
     """The ID of a system check, its message, and its hint."""
 
     code: str
@@ -23,14 +23,14 @@ class Shortcoming(NamedTuple):
 
 def find_shortcomings(
     backend: Backend, models: Sequence[type[Model]]
-) -> Iterator[Shortcoming]:
+) -> Iterator[ReadinessWarning]:
     """Yield what would stop or blind a deployment of the project's ``models``."""
     try:
         yield from _examine_statistics(backend, models)
         yield from _examine_triggers(backend, models)
         yield from _examine_probes(backend)
     except DatabaseError as error:
-        yield Shortcoming(
+        yield ReadinessWarning(
             code="syzygy.W013",
             message=f"The server can't be examined: {get_reason(error)}",
             hint="Run this check where the database can be reached.",
@@ -39,10 +39,10 @@ def find_shortcomings(
 
 def _examine_statistics(
     backend: Backend, models: Sequence[type[Model]]
-) -> Iterator[Shortcoming]:
+) -> Iterator[ReadinessWarning]:
     remedies = list(backend.statistics.advise_on_missing())
     if remedies:
-        yield Shortcoming(
+        yield ReadinessWarning(
             code="syzygy.W009",
             message=(
                 'This login can\'t read any query statistics, so "migrate" drops a '
@@ -51,7 +51,7 @@ def _examine_statistics(
             hint=_format_hint(remedies),
         )
     for cause, remedies in backend.statistics.find_gaps(models):
-        yield Shortcoming(
+        yield ReadinessWarning(
             code="syzygy.W010",
             message=f'{cause} So "migrate" may drop a column that a client still uses.',
             hint=_format_hint(remedies),
@@ -60,7 +60,7 @@ def _examine_statistics(
 
 def _examine_triggers(
     backend: Backend, models: Sequence[type[Model]]
-) -> Iterator[Shortcoming]:
+) -> Iterator[ReadinessWarning]:
     remedies: list[Remedy] = []
     for model in models:
         remedies += backend.triggers.advise(model._meta.db_table)
@@ -69,18 +69,18 @@ def _examine_triggers(
     loss = '"migrate --pre-deploy" refuses a ConvertFields'
     if backend.builds_online:
         loss += ", and a column's type can't be changed online"
-    yield Shortcoming(
+    yield ReadinessWarning(
         code="syzygy.W011",
         message=f"This login may not create triggers, so {loss}.",
         hint=_format_hint(remedies),
     )
 
 
-def _examine_probes(backend: Backend) -> Iterator[Shortcoming]:
+def _examine_probes(backend: Backend) -> Iterator[ReadinessWarning]:
     remedies = backend.advise_on_probes()
     if not remedies:
         return
-    yield Shortcoming(
+    yield ReadinessWarning(
         code="syzygy.W012",
         message=(
             "This login may not try statements on a scratch table. So the plan has to "

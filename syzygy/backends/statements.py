@@ -4,9 +4,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from syzygy.stages.table_changes import TableChange
-from syzygy.utils.sql.locks import Lock, Locking, Work, get_locking
-from syzygy.utils.sql.text import find_table, matches, unquote
+from syzygy.analysis.table_changes import TableChange
+from syzygy.sql.locks import Lock, Locking, Work, get_locking
+from syzygy.sql.text import find_table, matches, unquote
 
 
 class QuotedColumn(NamedTuple):

@@ -27,12 +27,12 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from syzygy.backends import errors
 from syzygy.backends.base import Backend
+from syzygy.sql.locks import locks_shared_table, locks_table
+from syzygy.sql.text import matches
+from syzygy.sql.transactions import Scope, TransactionControl, get_control
 from syzygy.stages.split_advice import RISK_WITHOUT_LOCK
 from syzygy.utils import internals
 from syzygy.utils.output import say
-from syzygy.utils.sql.locks import locks_shared_table, locks_table
-from syzygy.utils.sql.text import matches
-from syzygy.utils.sql.transactions import Control, Scope, get_control
 
 T = TypeVar("T")
 
@@ -124,7 +124,7 @@ class OwnTransactions:
     def track(
         self,
         run: Callable[[], T],
-        control: Control,
+        control: TransactionControl,
         context: dict[str, Any],
         *,
         has_timeout: bool,
@@ -145,7 +145,9 @@ class OwnTransactions:
         return result
 
     @contextmanager
-    def limiting_lock_waits(self, seconds: float, control: Control) -> Iterator[None]:
+    def limiting_lock_waits(
+        self, seconds: float, control: TransactionControl
+    ) -> Iterator[None]:
         """Set a lock timeout, unless it is 0, until the SQL leaves nothing open."""
         if seconds and not self._reset_sql:
             self._reset_sql = self.backend.locks.set_lock_timeout(
@@ -231,7 +233,7 @@ class LockTimeouts:
             return self._run_as_written(control, execute, sql, *args)
         return self._run_with_retries(execute, sql, *args)
 
-    def _must_run_as_written(self, control: Control) -> bool:
+    def _must_run_as_written(self, control: TransactionControl) -> bool:
         """Return whether SQL can't be given a transaction and be retried in it."""
         if self.own_transactions.is_open:
             return True
@@ -246,7 +248,11 @@ class LockTimeouts:
         return has_committed and self.backend.locks.has_left_transaction()
 
     def _run_as_written(
-        self, control: Control, execute: Callable[..., T], sql: str, *args: Any
+        self,
+        control: TransactionControl,
+        execute: Callable[..., T],
+        sql: str,
+        *args: Any,
     ) -> T:
         """Run SQL that has, or is part of, a transaction or table locks of its own."""
         connection = self.connection

@@ -15,6 +15,8 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
 from django.db.models import Q
 
+from syzygy.analysis.description import describe_parts
+from syzygy.analysis.graph import MigrationKey
 from syzygy.backends.statements import Access
 from syzygy.journal.loader import Loader
 from syzygy.journal.tables import Journal
@@ -22,14 +24,12 @@ from syzygy.operations import Backfill
 from syzygy.planning.planner import Planner
 from syzygy.rows.batches import ALL_KEYS, KeyRange
 from syzygy.rows.fields import Rows
-from syzygy.stages.description import describe_parts
-from syzygy.stages.graph import MigrationKey
+from syzygy.sql.locks import ROW_LOCKS, Work
 from syzygy.stages.ordering import find_blockers
 from syzygy.stages.split import get_key
+from syzygy.states import ModelKey
 from syzygy.steps.step import Step, StepKind, Steps
 from syzygy.utils.output import format_migration
-from syzygy.utils.sql.locks import ROW_LOCKS, Work
-from syzygy.utils.states import ModelKey
 
 
 class NotPostponed(CommandError):

@@ -13,8 +13,8 @@ from syzygy.deployment.reporting import Reporter
 from syzygy.journal.loader import Loader, Recorder
 from syzygy.planning.planner import Planner
 from syzygy.planning.pre_deploy import PreDeployPlanner
+from syzygy.preview.dry_run import assess
 from syzygy.preview.long_locks import LongLockGuard
-from syzygy.preview.plan import assess
 from syzygy.stages.schedule import MigrationPlan
 from syzygy.steps.resume import advice, interrupted
 from syzygy.steps.step import Begin, JournalUpdate, Step, Steps

@@ -1,7 +1,8 @@
 """Refuses ``migrate --pre-deploy`` with all its problems at once.
 
-These are the errors of ``check_migrations``, and whatever ``planning/refusals.py`` and
-``preview/long_locks.py`` would refuse after those are corrected.
+These are the errors of ``check_migrations``, and whatever
+``planning/guards/refusals.py`` and ``preview/long_locks.py`` would refuse after those
+are corrected.
 """
 
 from collections.abc import Iterable, Iterator
@@ -15,11 +16,11 @@ from django.db.migrations.exceptions import InconsistentMigrationHistory
 from syzygy.exceptions import StageError
 from syzygy.lint.accepting import describe_acceptances, find_acceptances
 from syzygy.lint.problems import describe_errors, find_errors, report_problems
-from syzygy.planning import refusals
+from syzygy.planning.guards import refusals
 from syzygy.planning.pre_deploy import PreDeployPlanner
 from syzygy.planning.request import Request
+from syzygy.preview.dry_run import make_plan
 from syzygy.preview.long_locks import describe_refused_locks
-from syzygy.preview.plan import make_plan
 from syzygy.stages.schedule import MigrationPlan
 from syzygy.utils import memo
 

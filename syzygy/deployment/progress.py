@@ -13,7 +13,7 @@ from threading import Event, Thread
 from django.db import Error
 
 from syzygy.backends import get_backend
-from syzygy.backends.base import Backend, Progress
+from syzygy.backends.base import Backend, StatementProgress
 from syzygy.backends.errors import get_reason
 from syzygy.utils.output import format_duration, say, say_once, show_progress
 
@@ -74,7 +74,7 @@ class _ProgressWatcher:
             say(f"Waiting for an older transaction to end. {progress.blocker}")
         show_progress(self._describe(progress), progress.fraction)
 
-    def _describe(self, progress: Progress) -> str:
+    def _describe(self, progress: StatementProgress) -> str:
         """Return a line such as "shop_book: building index, 40%, 0:00:12 so far"."""
         clauses = []
         if progress.phase:

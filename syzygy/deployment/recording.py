@@ -1,12 +1,12 @@
 """Records in the journal how far a command has brought its rollout."""
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.constants import Stage
 from syzygy.deployment.reversals import begin_reversal, end_reversal
 from syzygy.journal.records import Status
 from syzygy.journal.rollouts import RolloutTracker
 from syzygy.planning.planner import Planner
 from syzygy.planning.post_deploy import PostDeployPlanner
-from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_key
 from syzygy.steps.step import Step
 

@@ -12,16 +12,16 @@ from django.db import DatabaseError, IntegrityError
 from django.db.migrations import Migration
 
 from syzygy import signals
+from syzygy.analysis.graph import MigrationKey
 from syzygy.backends import errors, timeouts
 from syzygy.deployment import progress
 from syzygy.planning.planner import Planner
-from syzygy.preview.plan import PlannedStep
+from syzygy.preview.dry_run import PlannedStep
 from syzygy.rows.violations import describe_violations
-from syzygy.stages.graph import MigrationKey
+from syzygy.sql.locks import ROW_LOCKS
 from syzygy.stages.split import get_graph_key, get_key
 from syzygy.steps.step import MigrationRun, Step, StepKind
 from syzygy.utils import output
-from syzygy.utils.sql.locks import ROW_LOCKS
 
 T = TypeVar("T")
 

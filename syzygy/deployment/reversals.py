@@ -6,7 +6,7 @@ and may not even change the database, so the journal gets an entry with its targ
 """
 
 from syzygy.constants import Stage
-from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind, Status
+from syzygy.journal.records import Entry, EntryKey, EntryKind, EntryStatus, Status
 from syzygy.journal.tables import Journal
 from syzygy.planning.planner import Planner
 from syzygy.planning.request import Goal
@@ -79,7 +79,7 @@ def _record(
     journal = planner.journal
     earlier = [each for each in journal.get_reversals() if _supersedes(planner, each)]
     if target and journal.exists():
-        key = EntryKey(Kind.REVERSAL, "", target[0])
+        key = EntryKey(EntryKind.REVERSAL, "", target[0])
         definition = {"fake": planner.request.is_fake, "in_first_stage": in_first_stage}
         journal.add_entry(Entry(key, target, definition, EntryStatus.DONE))
     journal.delete_entries(earlier)

@@ -14,6 +14,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.recorder import MigrationRecorder
 from django.utils import timezone
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.backends import get_backend
 from syzygy.backends.errors import Declined
 from syzygy.backends.replicas import find_replicas
@@ -22,8 +23,7 @@ from syzygy.deployment.reversals import find_first_stages, find_second_stages
 from syzygy.journal.loader import History
 from syzygy.journal.records import Entry, Rollout, Status
 from syzygy.journal.tables import HAS_REMOVED_KIND, TolerantJournal
-from syzygy.planning import rewritten_history
-from syzygy.stages.graph import MigrationKey
+from syzygy.planning.guards import rewritten_history
 from syzygy.utils.output import format_database_options
 
 _DESCRIPTIONS = {

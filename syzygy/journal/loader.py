@@ -14,9 +14,9 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
 
+from syzygy.analysis.graph import MigrationKey, get_ancestry
 from syzygy.journal.records import RolloutMigration
 from syzygy.journal.tables import Journal
-from syzygy.stages.graph import MigrationKey, get_ancestry
 from syzygy.stages.ordering import may_overtake
 from syzygy.stages.skipping import has_overtaken, restore_skipped
 from syzygy.stages.split import (
@@ -26,9 +26,9 @@ from syzygy.stages.split import (
     is_applied,
     split,
 )
+from syzygy.states import State, copy_models
 from syzygy.utils import memo
 from syzygy.utils.output import format_migration
-from syzygy.utils.states import State, copy_models
 
 
 class _Files(NamedTuple):

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple, TypeAlias
 
 from django.utils import timezone
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.constants import Stage
-from syzygy.stages.graph import MigrationKey
 
 # The parameters of an entry, as JSON. Each kind of entry has its own.
 Definition: TypeAlias = dict[str, Any]
@@ -66,7 +66,7 @@ class Rollout:
     migrations: dict[MigrationKey, RolloutMigration]
 
 
-class Kind(Enum):
+class EntryKind(Enum):
     """What an entry records: a temporary change, or the progress of some work."""
 
     TEMPORARY_DEFAULT = "temporary default"
@@ -89,14 +89,14 @@ class Kind(Enum):
     @property
     def is_prebuilt(self) -> bool:
         """Whether it is an object that is built before its migration runs."""
-        return self.name.startswith("PREBUILT_") or self is Kind.SHADOW_COLUMN
+        return self.name.startswith("PREBUILT_") or self is EntryKind.SHADOW_COLUMN
 
     @property
     def is_transitional(self) -> bool:
         """Whether it belongs to the schema that the two releases share."""
         if self.is_prebuilt:
             return False
-        return self not in {Kind.REVERSAL, Kind.UNFINISHED_STATEMENT}
+        return self not in {EntryKind.REVERSAL, EntryKind.UNFINISHED_STATEMENT}
 
 
 class EntryStatus(Enum):
@@ -109,7 +109,7 @@ class EntryStatus(Enum):
     ENDING = "ending"  # The statement that ends it may or may not have run.
 
 
-class Purpose(Enum):
+class DefaultPurpose(Enum):
     """Why a column has a temporary default."""
 
     NEW = "new"  # The old release doesn't know the column.
@@ -124,7 +124,7 @@ class EntryKey(NamedTuple):
     For ``unique_together`` it has the names of the columns, separated by commas.
     """
 
-    kind: Kind
+    kind: EntryKind
     table: str
     column: str
 

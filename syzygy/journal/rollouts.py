@@ -5,10 +5,10 @@ from collections.abc import Collection, Container, Iterable, Mapping
 from django.db.migrations.recorder import MigrationRecorder
 from django.utils import timezone
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.constants import Stage
 from syzygy.journal.records import Rollout, RolloutMigration, Status
 from syzygy.journal.tables import Journal
-from syzygy.stages.graph import MigrationKey
 
 
 class RolloutTracker:

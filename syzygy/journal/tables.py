@@ -23,13 +23,14 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Model, QuerySet
 from django.utils import timezone
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.backends import errors, get_backend
 from syzygy.constants import Stage
 from syzygy.journal.records import (
     Entry,
     EntryKey,
+    EntryKind,
     EntryStatus,
-    Kind,
     Rollout,
     RolloutMigration,
     Status,
@@ -39,7 +40,6 @@ from syzygy.journal.validation import (
     find_invalid_in_entry,
     find_invalid_in_rollout,
 )
-from syzygy.stages.graph import MigrationKey
 from syzygy.utils import internals
 from syzygy.utils.output import name_shell, say
 
@@ -336,7 +336,9 @@ class Journal:
     def get_entries(self) -> list[Entry]:
         """Return the entries except for the reversals, the oldest first."""
         rows = self._read(self._entries())
-        return [_to_entry(row) for row in rows if row["kind"] != Kind.REVERSAL.value]
+        return [
+            _to_entry(row) for row in rows if row["kind"] != EntryKind.REVERSAL.value
+        ]
 
     def get_reversals(self) -> list[Entry]:
         """Return an entry for each rollback that a command has yet to finish.
@@ -344,7 +346,9 @@ class Journal:
         Its owner is the target. It serves only for advice, and no step depends on it.
         """
         rows = self._read(self._entries())
-        return [_to_entry(row) for row in rows if row["kind"] == Kind.REVERSAL.value]
+        return [
+            _to_entry(row) for row in rows if row["kind"] == EntryKind.REVERSAL.value
+        ]
 
     def find_entry(self, key: EntryKey) -> Entry | None:
         """Return the entry with this key, if there is one."""
@@ -485,7 +489,7 @@ def describe_unknown_format(row: Row) -> str | None:
         return HAS_REMOVED_KIND
     if isinstance(row["version"], int) and row["version"] > VERSION:
         unknown = f"the format version {row['version']}"
-    elif "kind" in row and row["kind"] not in {kind.value for kind in Kind}:
+    elif "kind" in row and row["kind"] not in {kind.value for kind in EntryKind}:
         unknown = f"an entry of the kind {json.dumps(str(row['kind']))}"
     else:
         return None
@@ -559,7 +563,7 @@ class _StoredMigration(TypedDict):
 
 
 def _to_entry(row: Row) -> Entry:
-    kind = Kind(row["kind"])
+    kind = EntryKind(row["kind"])
     return Entry(
         key=EntryKey(kind, row["table_name"], row["column_name"]),
         owner=(row["app"], row["migration"]),

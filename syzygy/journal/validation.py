@@ -20,10 +20,10 @@ from typing import Any, TypeAlias
 from syzygy.backends.base import PREBUILT_PREFIX, SYNC_TRIGGER_PREFIX
 from syzygy.constants import Stage
 from syzygy.journal.records import (
+    DefaultPurpose,
     Definition,
+    EntryKind,
     EntryStatus,
-    Kind,
-    Purpose,
     Status,
 )
 
@@ -52,9 +52,9 @@ def find_invalid_in_entry(row: Row, quote: Callable[[str], str]) -> str | None:
 
     ``quote`` is the connection's ``quote_name()``.
     """
-    if not _is_value_of(Kind, row["kind"]):
+    if not _is_value_of(EntryKind, row["kind"]):
         return "kind"
-    kind = Kind(row["kind"])
+    kind = EntryKind(row["kind"])
     return _find_invalid(
         app=_is_text(row["app"]),
         migration=_is_text(row["migration"]),
@@ -119,25 +119,25 @@ def _is_migration(stored: object) -> bool:
 # The names and the status of an entry.
 
 
-def _is_table(kind: Kind, name: str, quote: Callable[[str], str]) -> bool:
+def _is_table(kind: EntryKind, name: str, quote: Callable[[str], str]) -> bool:
     if not _is_text(name):
         return False
-    if kind in {Kind.REVERSAL, Kind.UNFINISHED_STATEMENT}:
+    if kind in {EntryKind.REVERSAL, EntryKind.UNFINISHED_STATEMENT}:
         return not name
     # db_table may have a schema, and the name of the database before that.
     return _is_identifier(name, quote, max_qualifiers=2)
 
 
-def _is_column(kind: Kind, name: str, quote: Callable[[str], str]) -> bool:
+def _is_column(kind: EntryKind, name: str, quote: Callable[[str], str]) -> bool:
     if not _is_text(name):
         return False
-    if kind is Kind.SYNC_TRIGGER:
+    if kind is EntryKind.SYNC_TRIGGER:
         return bool(_SYNC_TRIGGER_NAME.fullmatch(name))
-    if kind.is_prebuilt and kind is not Kind.PREBUILT_COLUMN:
+    if kind.is_prebuilt and kind is not EntryKind.PREBUILT_COLUMN:
         return bool(_PREBUILT_NAME.fullmatch(name))
-    if kind is Kind.UNFINISHED_STATEMENT:
+    if kind is EntryKind.UNFINISHED_STATEMENT:
         return True
-    if kind is Kind.DROPPED_UNIQUE_TOGETHER:
+    if kind is EntryKind.DROPPED_UNIQUE_TOGETHER:
         return all(_is_identifier(column, quote) for column in name.split(", "))
     return _is_identifier(name, quote)
 
@@ -154,16 +154,16 @@ def _is_identifier(
     return bool(re.fullmatch(pattern, quote(name)))
 
 
-def _is_entry_status(kind: Kind, status: object) -> bool:
+def _is_entry_status(kind: EntryKind, status: object) -> bool:
     if status == EntryStatus.BACKFILLED.value:
-        return kind is Kind.SYNC_TRIGGER
+        return kind is EntryKind.SYNC_TRIGGER
     return _is_value_of(EntryStatus, status)
 
 
 # The definition of an entry.
 
 
-def _is_definition(kind: Kind, definition: object) -> bool:
+def _is_definition(kind: EntryKind, definition: object) -> bool:
     if not isinstance(definition, dict):
         return False
     is_valid = _DEFINITIONS.get(kind)
@@ -171,7 +171,7 @@ def _is_definition(kind: Kind, definition: object) -> bool:
 
 
 def _is_temporary_default(definition: Definition) -> bool:
-    has_purpose = _is_value_of(Purpose, definition.get("purpose"))
+    has_purpose = _is_value_of(DefaultPurpose, definition.get("purpose"))
     return has_purpose and isinstance(definition.get("is_null"), bool)
 
 
@@ -196,11 +196,11 @@ def _has_final_name(definition: Definition) -> bool:
 
 
 # The other kinds have no parameters.
-_DEFINITIONS: dict[Kind, Callable[[Definition], bool]] = {
-    Kind.TEMPORARY_DEFAULT: _is_temporary_default,
-    Kind.WIDENED_COLUMN: _is_type,
-    Kind.SYNC_TRIGGER: _is_sync_trigger,
-    Kind.PREBUILT_INDEX: _has_final_name,
-    Kind.PREBUILT_CONSTRAINT: _has_final_name,
-    Kind.SHADOW_COLUMN: _has_final_name,
+_DEFINITIONS: dict[EntryKind, Callable[[Definition], bool]] = {
+    EntryKind.TEMPORARY_DEFAULT: _is_temporary_default,
+    EntryKind.WIDENED_COLUMN: _is_type,
+    EntryKind.SYNC_TRIGGER: _is_sync_trigger,
+    EntryKind.PREBUILT_INDEX: _has_final_name,
+    EntryKind.PREBUILT_CONSTRAINT: _has_final_name,
+    EntryKind.SHADOW_COLUMN: _has_final_name,
 }

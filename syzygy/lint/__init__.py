@@ -6,6 +6,7 @@ the help of ``git.py``, ``linter.py`` runs the checks on them, and ``formats.py`
 the findings. Django's system checks are in ``syzygy/checks.py``.
 
 ``long_locks.py`` predicts long locks. ``copies.py`` finds a copy that a drop makes
-incomplete, with the help of ``stages/mentions.py``. ``risks.py`` has the warnings of
-``migrate --pre-deploy``.
+incomplete, with the help of ``stages/references.py``. ``risks.py`` has the warnings of
+``migrate --pre-deploy``. ``gaps.py`` checks replaced constraints, and ``splits.py``
+advises on mixed migrations.
 """

@@ -6,14 +6,14 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.loader import MigrationLoader
 
 from syzygy import conf
+from syzygy.analysis.graph import MigrationKey
 from syzygy.constants import Stage
 from syzygy.lint.checks import ATOMIC_BACKFILL
 from syzygy.lint.copies import COPY_THEN_DROP
 from syzygy.lint.findings import Acceptance, Finding, group_by_migration, shorten_path
 from syzygy.lint.linter import lint, select_own
 from syzygy.lint.source import get_path
-from syzygy.stages.decision import JudgedMigration
-from syzygy.stages.graph import MigrationKey
+from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.ordering import find_blockers
 from syzygy.stages.rules.verdicts import DECLARED, Trait, Verdict
 from syzygy.stages.schedule import Schedule

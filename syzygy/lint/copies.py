@@ -6,16 +6,16 @@ from typing import NamedTuple
 
 from django.db.migrations import AlterField
 
+from syzygy.analysis.column_types import can_compute
+from syzygy.analysis.fields import find_model
 from syzygy.constants import Stage
+from syzygy.lint.operation import LintedOperation
 from syzygy.lint.source import is_ignored
-from syzygy.lint.subject import Subject
-from syzygy.stages.column_types import can_compute
+from syzygy.sql.actions import find_unique_indexes
 from syzygy.stages.drops import Drop
-from syzygy.stages.fields import find_model
-from syzygy.stages.mentions import read_mentions
+from syzygy.stages.references import read_mentions
 from syzygy.stages.rules.verdicts import Trait
-from syzygy.utils.sql.actions import find_unique_indexes
-from syzygy.utils.states import ModelKey
+from syzygy.states import ModelKey
 
 COPY_THEN_DROP = "copy-then-drop"
 
@@ -30,8 +30,8 @@ _SECOND_COPY = (
 class LostCopy(NamedTuple):
     """A pre-deploy data migration, and the drop of something that it mentions."""
 
-    copy: Subject
-    dropping: Subject
+    copy: LintedOperation
+    dropping: LintedOperation
     drop: Drop
     # If the data migration only may use what is dropped: why Syzygy can't read it.
     obstacle: str = ""
@@ -113,7 +113,7 @@ class LostCopy(NamedTuple):
         return closest[0] if closest else ""
 
 
-def find_lost_copies(subject: Subject) -> Iterator[LostCopy]:
+def find_lost_copies(subject: LintedOperation) -> Iterator[LostCopy]:
     """Yield the lost copies of what an operation drops, except for ignored ones."""
     for drop in subject.drops:
         lost_copies = [
@@ -129,7 +129,7 @@ def find_lost_copies(subject: Subject) -> Iterator[LostCopy]:
             yield from lost_copies
 
 
-def describe_missed_rows(subject: Subject) -> str | None:
+def describe_missed_rows(subject: LintedOperation) -> str | None:
     """Return a warning if rows are prepared in pre-deploy for a later restriction."""
     if subject.stage is not Stage.POST_DEPLOY:
         return None
@@ -145,7 +145,7 @@ def describe_missed_rows(subject: Subject) -> str | None:
     return None
 
 
-def _describe_missed_nulls(subject: Subject) -> str | None:
+def _describe_missed_nulls(subject: LintedOperation) -> str | None:
     operation = subject.operation
     if not isinstance(operation, AlterField) or subject.model is None:
         return None
@@ -163,7 +163,7 @@ def _describe_missed_nulls(subject: Subject) -> str | None:
     )
 
 
-def _describe_missed_violations(subject: Subject) -> str | None:
+def _describe_missed_violations(subject: LintedOperation) -> str | None:
     for model in _find_restricted_models(subject):
         table = Drop(model)
         preparations = _find_unrepeated(subject, table, only_copies=False)
@@ -177,7 +177,7 @@ def _describe_missed_violations(subject: Subject) -> str | None:
     return None
 
 
-def _find_restricted_models(subject: Subject) -> Iterator[ModelKey]:
+def _find_restricted_models(subject: LintedOperation) -> Iterator[ModelKey]:
     """Yield the model that an operation alters, or those that its SQL makes unique."""
     if subject.model and subject.table:
         yield subject.model
@@ -188,7 +188,7 @@ def _find_restricted_models(subject: Subject) -> Iterator[ModelKey]:
 
 
 def _find_unrepeated(
-    subject: Subject, drop: Drop, *, only_copies: bool = True
+    subject: LintedOperation, drop: Drop, *, only_copies: bool = True
 ) -> list[LostCopy]:
     """Return the earlier pre-deploy data migrations that may use a field or a model.
 

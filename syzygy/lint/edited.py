@@ -12,10 +12,10 @@ from itertools import zip_longest
 
 from django.db.migrations import Migration
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.lint.findings import Finding
 from syzygy.lint.git import ChangedFile, find_changed
 from syzygy.lint.source import locate
-from syzygy.stages.graph import MigrationKey
 
 FINDING_CODE = "edited-migration"
 EXPLANATION = """\

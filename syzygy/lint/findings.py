@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from operator import attrgetter
 
-from syzygy.utils.advice import Place, group_places
+from syzygy.utils.grouping import Occurrence, group_places
 
 
 @dataclass(frozen=True)
@@ -120,13 +120,13 @@ def describe_by_cause(findings: Iterable[Finding]) -> Iterator[str]:
             yield "\n".join(texts)
 
 
-def _get_place(finding: Finding, *, is_general: bool) -> Place:
+def _get_place(finding: Finding, *, is_general: bool) -> Occurrence:
     heading = f"{finding.level}[{finding.code}] {finding.operation}"
     if finding.path:
         heading = f"{shorten_path(finding.path)}:{finding.line}: {heading}"
     if is_general and finding.general_fix:
-        return Place(heading, finding.reason, finding.general_fix)
-    return Place(heading, finding.reason, finding.fix)
+        return Occurrence(heading, finding.reason, finding.general_fix)
+    return Occurrence(heading, finding.reason, finding.fix)
 
 
 def group_by_migration(findings: Iterable[Finding]) -> dict[str, list[Finding]]:

@@ -6,9 +6,9 @@ from django.db.migrations import AddField, AlterField, CreateModel
 from django.db.migrations.state import ProjectState
 from django.db.models import PROTECT, Field
 
-from syzygy.stages import fields
-from syzygy.stages.decision import JudgedMigration
-from syzygy.utils.states import ModelKey
+from syzygy.analysis import fields
+from syzygy.stages.classifier import JudgedMigration
+from syzygy.states import ModelKey
 
 NEW_FOREIGN_KEY = "new-foreign-key"
 

@@ -8,7 +8,7 @@ from django.db.migrations import AlterField
 from syzygy.constants import Stage
 from syzygy.lint.findings import Finding
 from syzygy.lint.source import is_ignored, locate
-from syzygy.stages.decision import JudgedMigration
+from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.drops import Drop
 from syzygy.stages.replacements import CONSTRAINT_GAP, ConstraintChange, Replacement
 from syzygy.stages.rules.verdicts import DECLARED, Trait, Verdict

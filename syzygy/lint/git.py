@@ -11,7 +11,7 @@ from pathlib import Path
 from django.core.management import CommandError
 from django.db.migrations.loader import MigrationLoader
 
-from syzygy.stages.graph import MigrationKey
+from syzygy.analysis.graph import MigrationKey
 
 logger = logging.getLogger("syzygy")
 

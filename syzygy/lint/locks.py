@@ -4,16 +4,16 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
+from syzygy.analysis.description import get_parts
+from syzygy.analysis.fields import get_table
+from syzygy.analysis.graph import MigrationKey
 from syzygy.lint.findings import Finding
+from syzygy.lint.operation import find_table
 from syzygy.lint.source import locate
-from syzygy.lint.subject import find_table
 from syzygy.planning.pre_deploy import PreDeployPlanner
-from syzygy.preview.plan import LongLock, PlannedStep, make_plan, plan_post_deploy
+from syzygy.preview.dry_run import LongLock, PlannedStep, make_plan, plan_post_deploy
 from syzygy.preview.reports import describe_effect
-from syzygy.stages.decision import JudgedMigration
-from syzygy.stages.description import get_parts
-from syzygy.stages.fields import get_table
-from syzygy.stages.graph import MigrationKey
+from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.rules.verdicts import NO_EFFECT
 
 UNKNOWN_LOCKS = "depends on its Python code or SQL"

@@ -7,8 +7,12 @@ from typing import NamedTuple
 
 from django.db.models import NOT_PROVIDED
 
+from syzygy.analysis.description import FieldOrModel
+from syzygy.analysis.field_copies import with_options
+from syzygy.analysis.fields import get_related_model, get_table, has_constraint
+from syzygy.analysis.table_changes import AlteredColumn, NewColumn, TableChange
 from syzygy.backends.statements import Obstacle, Statement
-from syzygy.lint.subject import Subject
+from syzygy.lint.operation import LintedOperation
 from syzygy.online.obstacles import (
     ACCEPT_LOCK,
     ALSO_CREATES_TARGET,
@@ -16,14 +20,10 @@ from syzygy.online.obstacles import (
     find_obstacle,
     suggest_separate_files,
 )
-from syzygy.stages.decision import JudgedMigration
-from syzygy.stages.description import FieldOrModel
-from syzygy.stages.field_copies import with_options
-from syzygy.stages.fields import get_related_model, get_table, has_constraint
-from syzygy.stages.table_changes import AlteredColumn, NewColumn, TableChange
-from syzygy.utils.sql.actions import find_created_tables, get_plain_name
-from syzygy.utils.sql.locks import Blocks
-from syzygy.utils.sql.text import parse
+from syzygy.sql.actions import find_created_tables, get_plain_name
+from syzygy.sql.locks import Blocks
+from syzygy.sql.text import parse
+from syzygy.stages.classifier import JudgedMigration
 
 _SLOW_SQL = Obstacle("its SQL scans or rewrites the table", ACCEPT_LOCK)
 
@@ -35,20 +35,20 @@ class PredictedLock(NamedTuple):
     obstacle: Obstacle
 
 
-def predict_long_locks(subject: Subject) -> list[PredictedLock]:
+def predict_long_locks(subject: LintedOperation) -> list[PredictedLock]:
     """Return the locks of an operation that are long if their tables are large."""
     unavoidable = [*_find_locks_of_changes(subject), *_find_locks_of_sql(subject)]
     return unavoidable or list(_find_locks_without_online_ddl(subject))
 
 
-def _find_locks_of_changes(subject: Subject) -> Iterator[PredictedLock]:
+def _find_locks_of_changes(subject: LintedOperation) -> Iterator[PredictedLock]:
     for change in subject.table_changes:
         obstacle = subject.backend.predict_obstacle(_as_deployed(change, subject))
         if obstacle and change.table not in subject.new_tables:
             yield PredictedLock(change.table, obstacle)
 
 
-def _as_deployed(change: TableChange, subject: Subject) -> TableChange:
+def _as_deployed(change: TableChange, subject: LintedOperation) -> TableChange:
     """Return a change as ``migrate`` makes it: a converted column starts out empty."""
     if not isinstance(change, NewColumn):
         return change
@@ -59,7 +59,7 @@ def _as_deployed(change: TableChange, subject: Subject) -> TableChange:
     return change
 
 
-def _find_locks_of_sql(subject: Subject) -> Iterator[PredictedLock]:
+def _find_locks_of_sql(subject: LintedOperation) -> Iterator[PredictedLock]:
     """Yield each table in use that a ``RunSQL`` scans or rewrites under a lock."""
     backend = subject.backend
     sql = subject.description.sql
@@ -87,7 +87,7 @@ def _find_locks_of_sql(subject: Subject) -> Iterator[PredictedLock]:
             locked_tables.clear()
 
 
-def _find_locks_without_online_ddl(subject: Subject) -> Iterator[PredictedLock]:
+def _find_locks_without_online_ddl(subject: LintedOperation) -> Iterator[PredictedLock]:
     """Yield the locks that online DDL would avoid, if the migration could use it."""
     tables = list(_find_tables_for_online_ddl(subject))
     if not tables:
@@ -98,7 +98,7 @@ def _find_locks_without_online_ddl(subject: Subject) -> Iterator[PredictedLock]:
             yield PredictedLock(table, obstacle)
 
 
-def _find_tables_for_online_ddl(subject: Subject) -> Iterator[str]:
+def _find_tables_for_online_ddl(subject: LintedOperation) -> Iterator[str]:
     """Yield each table in use on which an operation has slow work to do."""
     backend = subject.backend
     # Such as AddIndexConcurrently and AddConstraintNotValid.
@@ -115,7 +115,7 @@ def _find_tables_for_online_ddl(subject: Subject) -> Iterator[str]:
             yield change.table
 
 
-def _find_other_operation(subject: Subject) -> Obstacle | None:
+def _find_other_operation(subject: LintedOperation) -> Obstacle | None:
     """Return how another operation of the migration rules out online DDL, if at all."""
     if _renames(subject.judged):
         cause = ALSO_RENAMES
@@ -134,7 +134,7 @@ def _renames(judged: JudgedMigration) -> bool:
     return any(item.verdict.renamed_tables for item in judged.operations)
 
 
-def _find_created_target(subject: Subject) -> str:
+def _find_created_target(subject: LintedOperation) -> str:
     """Return the table of a new foreign key's target, if the migration creates it."""
     model = subject.model
     added = [other.description.added for other in subject.earlier_in_migration]

@@ -16,7 +16,7 @@ from django.utils import translation
 from syzygy import conf
 from syzygy.lint.findings import Finding
 from syzygy.lint.source import find_ignored_codes
-from syzygy.utils.states import model_key
+from syzygy.states import model_key
 
 FINDING_CODE = "missing-migration"
 EXPLANATION = """\

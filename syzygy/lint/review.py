@@ -11,6 +11,7 @@ from django.db.migrations import Migration
 from django.db.migrations.loader import MigrationLoader
 
 from syzygy import conf
+from syzygy.analysis.graph import MigrationKey, find_exempt_migrations
 from syzygy.backends import get_backend
 from syzygy.constants import Stage
 from syzygy.exceptions import StageError
@@ -26,13 +27,12 @@ from syzygy.lint.linter import lint
 from syzygy.lint.problems import report_problems
 from syzygy.lint.risks import Risk, find_risks
 from syzygy.lint.source import locate
-from syzygy.planning.empty_backfills import find_empty_backfills
+from syzygy.planning.guards.empty_backfills import find_empty_backfills
 from syzygy.planning.pre_deploy import PreDeployPlanner
 from syzygy.planning.request import Request
-from syzygy.preview.plan import PlannedStep
-from syzygy.stages.decision import JudgedMigration, judge_rollouts
+from syzygy.preview.dry_run import PlannedStep
+from syzygy.stages.classifier import JudgedMigration, judge_rollouts
 from syzygy.stages.destructive_sql import find_destructive_sql
-from syzygy.stages.graph import MigrationKey, find_exempt_migrations
 from syzygy.stages.kept_fields import find_kept_fields
 from syzygy.stages.rules.verdicts import CONVERT, SPLIT, Verdict
 from syzygy.stages.schedule import make_schedule

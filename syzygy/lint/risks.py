@@ -11,6 +11,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import AlterField, Migration
 
 from syzygy import conf
+from syzygy.analysis.fields import get_table
 from syzygy.backends import get_backend
 from syzygy.constants import Stage
 from syzygy.lint.copies import COPY_THEN_DROP, describe_missed_rows, find_lost_copies
@@ -21,15 +22,14 @@ from syzygy.lint.foreign_keys import (
 )
 from syzygy.lint.gaps import find_gaps
 from syzygy.lint.linter import is_overruled, run_checks
+from syzygy.lint.operation import LintedOperation, get_subjects
 from syzygy.lint.source import is_ignored
-from syzygy.lint.subject import Subject, get_subjects
-from syzygy.stages.decision import JudgedMigration
-from syzygy.stages.fields import get_table
-from syzygy.stages.refills import find_reversed_code
+from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.replacements import CONSTRAINT_GAP
+from syzygy.stages.reverse_copies import find_reversed_code
 from syzygy.stages.rules.verdicts import FALLBACK, UNDO_CODE, describe_failure
 from syzygy.stages.schedule import Schedule
-from syzygy.utils.advice import Place, describe_places
+from syzygy.utils.grouping import Occurrence, describe_places
 
 
 class Risk(NamedTuple):
@@ -43,7 +43,7 @@ class Risk(NamedTuple):
 def describe_risks(schedule: Schedule, connection: BaseDatabaseWrapper) -> list[str]:
     """Return a warning for each risk of a schedule, with each piece of advice once."""
     warnings = describe_places(
-        Place(f"{risk.migration}: {risk.reason}", advice=risk.advice)
+        Occurrence(f"{risk.migration}: {risk.reason}", advice=risk.advice)
         for risk in find_risks(schedule, connection)
     )
     return [*warnings, *_describe_new_keys(schedule)]
@@ -163,7 +163,7 @@ def _find_risks_of_reversal(
         )
 
 
-def _describe_missed_rows(subject: Subject) -> Iterator[str]:
+def _describe_missed_rows(subject: LintedOperation) -> Iterator[str]:
     """Yield the risks for rows that are written after a data migration."""
     migration = subject.migration
     for lost in find_lost_copies(subject):
@@ -175,7 +175,7 @@ def _describe_missed_rows(subject: Subject) -> Iterator[str]:
             yield warning
 
 
-def _describe_breaks(subject: Subject, *, is_backward: bool) -> Iterator[str]:
+def _describe_breaks(subject: LintedOperation, *, is_backward: bool) -> Iterator[str]:
     """Yield what breaks in the stage that a migration or the settings declare."""
     if not subject.judged.verdict.is_declared or subject.verdict.renamed_tables:
         return

@@ -4,9 +4,9 @@ import ast
 from types import FunctionType
 
 from syzygy.constants import Stage
+from syzygy.lint.operation import LintedOperation
 from syzygy.lint.source import read_lines
-from syzygy.lint.subject import Subject
-from syzygy.stages.mentions import read_mentions
+from syzygy.stages.references import read_mentions
 
 # The methods by which a manager returns rows that exist.
 _LOADS = {
@@ -17,7 +17,7 @@ _LOADS = {
 }
 
 
-def saves_loaded_rows(subject: Subject) -> bool:
+def saves_loaded_rows(subject: LintedOperation) -> bool:
     """Return whether a data migration calls a plain ``save()`` on rows in use."""
     judged = subject.judged
     old_models = judged.models.keys() - judged.new_release.models

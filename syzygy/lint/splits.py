@@ -4,25 +4,25 @@ from collections.abc import Iterator, Sequence
 
 from django.db.migrations import RunPython
 
+from syzygy.analysis.description import Description
 from syzygy.constants import Stage
 from syzygy.lint.checks import check_nulls_not_filled
 from syzygy.lint.copies import COPY_THEN_DROP, find_lost_copies
-from syzygy.lint.subject import Subject
+from syzygy.lint.operation import LintedOperation
 from syzygy.stages.backfill_advice import (
     UPDATES,
     WRITES,
     describe_backfills,
     suggest_backfills,
 )
-from syzygy.stages.decision import (
+from syzygy.stages.classifier import (
     JudgedMigration,
     JudgedOperation,
     find_first_part,
     is_post_deploy_restriction,
 )
-from syzygy.stages.description import Description
-from syzygy.stages.mentions import read_mentions, read_words
 from syzygy.stages.ordering import can_swap
+from syzygy.stages.references import read_mentions, read_words
 from syzygy.stages.rules.verdicts import AMBIGUOUS, OPAQUE, PREPARE
 from syzygy.stages.split_advice import (
     CONSTRAINT_REMOVALS,
@@ -73,7 +73,7 @@ def _is_cleanup(judged: JudgedMigration, position: int) -> bool:
     return False
 
 
-def advise_on_split(subjects: Sequence[Subject]) -> str:
+def advise_on_split(subjects: Sequence[LintedOperation]) -> str:
     """Return how to split the migration of these operations, or why no split works."""
     judged = subjects[0].judged
     migration = judged.migration
@@ -146,7 +146,7 @@ def _order_second_part(judged: JudgedMigration, first_part: list[int]) -> list[i
     return ordered + removals
 
 
-def _suggest_new_files(subjects: Sequence[Subject]) -> Iterator[SuggestedFile]:
+def _suggest_new_files(subjects: Sequence[LintedOperation]) -> Iterator[SuggestedFile]:
     """Yield the data migrations without which the checks refuse the other files."""
     drops = {str(lost.drop) for each in subjects for lost in find_lost_copies(each)}
     if drops:

@@ -35,7 +35,7 @@ class _ErrorTerminal(OutputWrapper):
         self._stream.write(msg, style_func or str, ending)
 
 
-class Printing(BaseCommand):
+class SyzygyCommand(BaseCommand):
     """A command that can print any character, and whose long errors stay legible."""
 
     # Whether it was started at the command line, and not by call_command().
@@ -71,7 +71,7 @@ def _get_stream(option: TextIO | None, default: OutputWrapper) -> OutputWrapper:
     return OutputWrapper(option) if option else default
 
 
-class Interruptible(Printing):
+class InterruptibleCommand(SyzygyCommand):
     """A command that cleans up on SIGTERM and Ctrl+C, and exits without a traceback."""
 
     def run_from_argv(self, argv: list[str]) -> None:
@@ -86,7 +86,7 @@ class Interruptible(Printing):
                 sys.exit(1)
 
 
-class Validating(Printing):
+class ValidatingCommand(SyzygyCommand):
     """A command that also validates the keyword arguments of ``call_command()``."""
 
     # The "dest" of each option that Syzygy defines, unless it is true or false.
@@ -98,7 +98,7 @@ class Validating(Printing):
         return super().execute(*args, **clean(parser, options, self.own_options))
 
 
-class DropIn(Validating):
+class DropInCommand(ValidatingCommand):
     """A command that takes the place of one of Django's, also for callers in Python.
 
     With the option ``short_errors``, which is the default at the command line, an error

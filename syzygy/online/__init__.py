@@ -5,4 +5,5 @@ that replace them are in ``building.py`` (indexes, constraints and shadow column
 ``swaps.py`` (type changes) and ``null_backfills.py`` (NOT NULL). ``prebuilt.py``
 records and drops the prebuilt objects, and ``conflicts.py`` tells when one has become
 useless. ``obstacles.py`` explains why a migration can't run online.
+``takeover.py`` has the result: the SQL that the migration still runs.
 """

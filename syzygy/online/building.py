@@ -15,11 +15,11 @@ from syzygy.backends.postgresql.online import Build, CatalogObject
 from syzygy.backends.postgresql.shadow_columns import ShadowColumn
 from syzygy.backends.postgresql.timeouts import without_time_limits
 from syzygy.backends.statements import Statement
-from syzygy.journal.records import Entry, EntryStatus, Kind
+from syzygy.journal.records import Entry, EntryKind, EntryStatus
 from syzygy.online.prebuilt import PrebuiltObjects
+from syzygy.sql.text import unquote
 from syzygy.steps.step import Step, Steps
 from syzygy.utils.output import format_bytes
-from syzygy.utils.sql.text import unquote
 
 
 class Builder:
@@ -92,7 +92,11 @@ class Builder:
         return online.find_objects(self.backend, build.table, build.temporary_name)
 
     def _make_build_entry(self, build: Build) -> Entry:
-        kind = Kind.PREBUILT_INDEX if build.is_index else Kind.PREBUILT_CONSTRAINT
+        kind = (
+            EntryKind.PREBUILT_INDEX
+            if build.is_index
+            else EntryKind.PREBUILT_CONSTRAINT
+        )
         return self.prebuilt.make_entry(
             kind=kind,
             table=unquote(build.table),
@@ -165,7 +169,7 @@ class Builder:
     def add_shadow_column(self, shadow: ShadowColumn) -> Steps:
         """Add a shadow column and its sync trigger, unless an earlier run has."""
         entry = self.prebuilt.make_entry(
-            kind=Kind.SHADOW_COLUMN,
+            kind=EntryKind.SHADOW_COLUMN,
             table=unquote(shadow.table),
             name=shadow.name,
             definition={"name": unquote(shadow.column)},
@@ -198,7 +202,7 @@ class Builder:
     def make_column_entry(self, addition: Statement) -> Entry:
         """Return the journal entry of a new column that is about to be added."""
         return self.prebuilt.make_entry(
-            kind=Kind.PREBUILT_COLUMN,
+            kind=EntryKind.PREBUILT_COLUMN,
             table=unquote(addition.quoted_table),
             name=unquote(addition.quoted_column),
             definition={},

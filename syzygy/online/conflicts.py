@@ -9,9 +9,9 @@ import re
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 
 from syzygy.backends.statements import Statement
-from syzygy.journal.records import Entry, Kind
-from syzygy.utils.sql import text
-from syzygy.utils.sql.text import unquote
+from syzygy.journal.records import Entry, EntryKind
+from syzygy.sql import text
+from syzygy.sql.text import unquote
 
 # Strings count as well, because the body of a function or dynamic SQL may be executed.
 _TABLE_DDL = re.compile(r"\b(CREATE|ALTER|DROP)\s+TABLE\b", re.IGNORECASE)
@@ -73,12 +73,12 @@ def invalidates_object(
 ) -> bool:
     """Return whether an entry's prebuilt object must be dropped for a statement."""
     kind, table, _ = entry.key
-    if kind is Kind.PREBUILT_COLUMN:
+    if kind is EntryKind.PREBUILT_COLUMN:
         return _conflicts_with_column(editor, statement, entry)
     if redefines_table(editor, statement, table):
         # An index would be taken over on the wrong column, and a trigger would fail.
         return True
-    if kind is Kind.SHADOW_COLUMN:
+    if kind is EntryKind.SHADOW_COLUMN:
         if statement.table != table:
             return False
         original = entry.definition["name"]
@@ -113,7 +113,7 @@ def _may_drop_original(statement: Statement, entry: Entry) -> bool:
     original = entry.definition["name"]
     if not statement.template:
         return original in statement.sql and "DROP" in statement.sql.upper()
-    if entry.key.kind is Kind.PREBUILT_INDEX:
+    if entry.key.kind is EntryKind.PREBUILT_INDEX:
         name = unquote(statement.get_placeholder("name"))
         return drops_constraint(statement) and name == original
     # The copy of a foreign key has another name than the original.

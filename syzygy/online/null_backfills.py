@@ -12,13 +12,13 @@ from functools import partial
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.backends.postgresql import shadow_columns
 from syzygy.backends.statements import QuotedColumn, Statement
 from syzygy.rows.backfills import backfill_table
-from syzygy.stages.graph import MigrationKey
+from syzygy.sql.text import unquote
 from syzygy.steps.database import Database
 from syzygy.steps.step import Step, make_backfill_step
-from syzygy.utils.sql.text import unquote
 
 
 class NullBackfills:

@@ -3,9 +3,9 @@
 from django.db.migrations import Migration
 
 from syzygy import conf
+from syzygy.analysis.description import describe, is_schema_only
 from syzygy.backends.statements import Obstacle
 from syzygy.stages.backfill_advice import describe_backfills, suggest_backfills
-from syzygy.stages.description import describe, is_schema_only
 from syzygy.stages.split_advice import (
     RISK_WITHOUT_LOCK,
     describe_files,

@@ -20,6 +20,7 @@ from django.db import DatabaseError, DataError, ProgrammingError
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.backends import errors
 from syzygy.backends.postgresql import online, partitions, shadow_columns
 from syzygy.backends.postgresql.online import Build, Recipe
@@ -33,11 +34,10 @@ from syzygy.online.swaps import SwapSteps
 from syzygy.online.takeover import Substitute, Takeover
 from syzygy.rows import nulls
 from syzygy.rows.violations import CannotCheck
-from syzygy.stages.graph import MigrationKey
+from syzygy.sql.text import unquote
 from syzygy.steps.collecting import CollectedSQL
 from syzygy.steps.database import Database
 from syzygy.steps.step import Begin, JournalUpdate, Step, Steps, make_check_step
-from syzygy.utils.sql.text import unquote
 
 _REMOVE_OR_CONVERT = (
     "Remove that cause while you migrate. Or, unless the field is a key or has a "

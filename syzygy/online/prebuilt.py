@@ -16,16 +16,16 @@ from django.core.management import CommandError
 from django.db import Error
 from django.db.migrations.state import ProjectState
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.backends import errors, timeouts
 from syzygy.backends.postgresql import online
 from syzygy.backends.postgresql.timeouts import limiting_all_lock_waits
 from syzygy.backends.statements import Statement
-from syzygy.changes.translation import locate
-from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
+from syzygy.journal.records import Entry, EntryKey, EntryKind, EntryStatus
 from syzygy.online import conflicts
-from syzygy.stages.graph import MigrationKey
 from syzygy.steps.database import Database
 from syzygy.steps.step import JournalUpdate, Steps
+from syzygy.transitional.translation import locate
 from syzygy.utils.output import format_database_options, say
 
 # For how many seconds the cleanup after a failure retries to get a lock. The failure is
@@ -49,7 +49,7 @@ class PrebuiltObjects:
         self._harmless_keys: set[EntryKey] = set()
 
     def make_entry(
-        self, kind: Kind, table: str, name: str, definition: dict[str, str]
+        self, kind: EntryKind, table: str, name: str, definition: dict[str, str]
     ) -> Entry:
         """Return the journal entry of an object that is about to be built."""
         return Entry(
@@ -85,7 +85,7 @@ class PrebuiltObjects:
                 # drop_unused() deletes their entries after the transaction.
                 continue
             # When it is taken over, any object but a column loses its temporary name.
-            is_column = entry.key.kind is Kind.PREBUILT_COLUMN
+            is_column = entry.key.kind is EntryKind.PREBUILT_COLUMN
             if is_column or not _get_drop_sql(self.database, entry):
                 self.journal.delete_entry(entry)
 
@@ -130,7 +130,7 @@ class PrebuiltObjects:
         if entry.key not in self._harmless_keys:
             return False
         kind, table, name = entry.key
-        if kind is not Kind.PREBUILT_INDEX:
+        if kind is not EntryKind.PREBUILT_INDEX:
             return True
         # No query uses the invalid index of a failed build, but writes may update it.
         backend = self.database.backend
@@ -154,11 +154,11 @@ class PrebuiltObjects:
         for entry in leftovers:
             if is_obsolete(entry) or self._is_invalidated(entry, statements):
                 invalid.append(entry)
-                if entry.key.kind is Kind.SHADOW_COLUMN:
+                if entry.key.kind is EntryKind.SHADOW_COLUMN:
                     owners_of_shadows.add(entry.owner)
         # The foreign key of another table may refer to a shadow column.
         for entry in leftovers:
-            is_constraint = entry.key.kind is Kind.PREBUILT_CONSTRAINT
+            is_constraint = entry.key.kind is EntryKind.PREBUILT_CONSTRAINT
             if is_constraint and entry.owner in owners_of_shadows:
                 invalid.append(entry)
         oldest_first = [entry for entry in leftovers if entry in invalid]
@@ -190,7 +190,7 @@ def forget_taken_over_columns(
     if not database.is_in_use:
         return
     for entry in _find_prebuilt(database):
-        if entry.key.kind is Kind.PREBUILT_COLUMN and is_taken_over(entry):
+        if entry.key.kind is EntryKind.PREBUILT_COLUMN and is_taken_over(entry):
             yield from _unmark_column(database, entry)
             yield _make_deletion(database, entry)
 
@@ -274,7 +274,7 @@ def _get_drop_sql(database: Database, entry: Entry) -> list[str]:
     if not backend.builds_online:
         return []
     quoted_table = backend.quote(table)
-    if kind is not Kind.PREBUILT_COLUMN:
+    if kind is not EntryKind.PREBUILT_COLUMN:
         # journal/validation.py has made sure that this is a temporary name.
         objects = online.find_objects(backend, quoted_table, name)
         return [prebuilt.drop_sql for prebuilt in objects]

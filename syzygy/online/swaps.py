@@ -7,14 +7,14 @@ from functools import partial
 
 from django.core.management import CommandError
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.backends.postgresql import online, shadow_columns, snapshots
 from syzygy.backends.postgresql.shadow_columns import ColumnSwap, ShadowColumn
 from syzygy.rows.backfills import backfill_table
 from syzygy.rows.verification import find_unverified_row
-from syzygy.stages.graph import MigrationKey
+from syzygy.sql.text import unquote
 from syzygy.steps.database import Database
 from syzygy.steps.step import Step, StepKind, make_backfill_step, make_check_step
-from syzygy.utils.sql.text import unquote
 
 
 class SwapSteps:

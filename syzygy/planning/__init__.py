@@ -6,16 +6,15 @@ runs none. ``pre_deploy.py`` and ``post_deploy.py`` have what the stages do diff
 
 Which migrations run
     ``request.py``, ``selection.py`` and ``undo.py``.
-What is refused
-    ``refusals.py``, and what is only pointed out: ``warnings.py``. They ask
-    ``restores.py``, ``rewritten_history.py``, ``newer_release.py`` and
-    ``taken_over_tables.py``.
+What is refused, or pointed out
+    ``guards/``.
 The steps of the migrations
-    ``applying.py`` and ``rollback.py``. Both use ``migration_steps.py``, and end in
+    ``forwards.py`` and ``backwards.py``. Both use ``migration_steps.py``, and end in
     ``alteration.py``.
 The steps around the migrations
     ``waiting.py``, ``journal_steps.py``, ``conversions.py``, ``temporary.py`` and
-    ``default_drops.py``. ``ownership.py`` decides which temporary changes end.
+    ``default_drops.py``. ``ownership.py`` decides which temporary changes end, and
+    ``replaced_constraints.py`` which constraints are never dropped temporarily.
 
 ``columns.py`` names the columns and tables of a state for all of these.
 """

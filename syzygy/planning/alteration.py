@@ -8,12 +8,12 @@ from django.db.migrations import Migration
 from django.db.migrations.operations.base import Operation
 from django.db.models import Expression
 
+from syzygy import states
+from syzygy.analysis.description import describe, flatten
+from syzygy.analysis.fields import get_table
 from syzygy.backends.editor import EditorOptions
 from syzygy.backends.statements import Obstacle, Statement
-from syzygy.changes.elements import get_state_field
-from syzygy.changes.recording import recorded
-from syzygy.changes.translation import locate
-from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
+from syzygy.journal.records import Entry, EntryKey, EntryKind, EntryStatus
 from syzygy.online.obstacles import (
     find_obstacle,
     find_obstacle_in_reverse,
@@ -24,17 +24,17 @@ from syzygy.online.prebuilt import forget_taken_over_columns
 from syzygy.online.takeover import Takeover
 from syzygy.operations import find_conversions
 from syzygy.rows.defaults import get_purpose
-from syzygy.stages.description import describe, flatten
-from syzygy.stages.fields import get_table
+from syzygy.sql.transactions import find_isolation_level
+from syzygy.states import model_key
 from syzygy.steps.alteration import Alteration
 from syzygy.steps.collecting import CollectedSQL, Collector
 from syzygy.steps.concerned_tables import may_concern_large_table
 from syzygy.steps.database import Database
 from syzygy.steps.running import Runner
 from syzygy.steps.step import Step, StepKind, Steps, StepsToState
-from syzygy.utils import states
-from syzygy.utils.sql.transactions import find_isolation_level
-from syzygy.utils.states import model_key
+from syzygy.transitional.elements import get_state_field
+from syzygy.transitional.recording import recorded
+from syzygy.transitional.translation import locate
 
 
 class AlterationPlanner:
@@ -173,7 +173,7 @@ class AlterationPlanner:
         key = alteration.migration.app_label, alteration.migration.name
         if alteration.is_backward or leftover.owner != key:
             return False
-        if leftover.key.kind is Kind.PREBUILT_COLUMN:
+        if leftover.key.kind is EntryKind.PREBUILT_COLUMN:
             # A column that the migration gives to a model may already be in use.
             return locate(self.runner.resulting_state, leftover.key) is None
         return True
@@ -215,7 +215,7 @@ class AlterationPlanner:
         if is_atomic:
             prologue += self._get_isolation_sql()
             prologue += takeover.lock_sql
-            if any(entry.key.kind is Kind.SYNC_TRIGGER for entry in entries):
+            if any(entry.key.kind is EntryKind.SYNC_TRIGGER for entry in entries):
                 prologue += backend.triggers.get_refresh_sql()
         statements = [Statement(sql, needs_no_scan=True) for sql in prologue]
         statements += takeover.replace(collected.statements)
@@ -314,7 +314,7 @@ class AlterationPlanner:
         alteration = self.alteration
         defaults = self.database.known_defaults
         for key in alteration.before.keys() | alteration.after.keys():
-            if key.kind is not Kind.TEMPORARY_DEFAULT:
+            if key.kind is not EntryKind.TEMPORARY_DEFAULT:
                 continue
             column = key.table, key.column
             defaults.pop(column, None)

@@ -7,12 +7,12 @@ from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
-from syzygy.stages.description import Description, describe_parts
-from syzygy.stages.fields import find_field, get_column, get_join_table, get_table
-from syzygy.utils.states import ModelKey, get_models
+from syzygy.analysis.description import Description, describe_parts
+from syzygy.analysis.fields import find_field, get_column, get_join_table, get_table
+from syzygy.states import ModelKey, get_models
 
 
-class Name(NamedTuple):
+class ColumnOrTable(NamedTuple):
     """A column, or a whole table if ``column`` is ""."""
 
     table: str
@@ -25,16 +25,18 @@ class Name(NamedTuple):
         return f"{self.table}.{self.column}"
 
 
-Names: TypeAlias = set[Name]
+Names: TypeAlias = set[ColumnOrTable]
 
 
-def format_names(names: Iterable[Name]) -> str:
+def format_names(names: Iterable[ColumnOrTable]) -> str:
     """Return tables and columns in alphabetical order, separated by commas."""
     descriptions = sorted(name.describe() for name in names)
     return ", ".join(descriptions)
 
 
-def find_columns(state: ProjectState, keys: Iterable[ModelKey]) -> dict[Name, Field]:
+def find_columns(
+    state: ProjectState, keys: Iterable[ModelKey]
+) -> dict[ColumnOrTable, Field]:
     """Return the field of each column of these models and their join tables."""
     columns = {}
     for model in get_models(state, keys):
@@ -42,7 +44,7 @@ def find_columns(state: ProjectState, keys: Iterable[ModelKey]) -> dict[Name, Fi
         if not options.managed:
             continue
         for field in options.local_concrete_fields:
-            name = Name(options.db_table, str(field.column))
+            name = ColumnOrTable(options.db_table, str(field.column))
             columns[name] = field
     return columns
 
@@ -50,7 +52,7 @@ def find_columns(state: ProjectState, keys: Iterable[ModelKey]) -> dict[Name, Fi
 def find_sql_drops(migration: Migration, *, is_backward: bool = False) -> Names:
     """Return the tables and the columns that the SQL of a migration drops."""
     return {
-        Name(drop.table, drop.column)
+        ColumnOrTable(drop.table, drop.column)
         for part in _describe_sql(migration, is_backward=is_backward)
         for drop in part.sql_drops
     }
@@ -59,7 +61,7 @@ def find_sql_drops(migration: Migration, *, is_backward: bool = False) -> Names:
 def find_sql_additions(migration: Migration, *, is_backward: bool) -> Names:
     """Return the tables, views and columns that the SQL of a migration adds."""
     return {
-        Name(addition.name, addition.column)
+        ColumnOrTable(addition.name, addition.column)
         for part in _describe_sql(migration, is_backward=is_backward)
         for addition in part.sql_additions
     }
@@ -75,20 +77,22 @@ def _describe_sql(migration: Migration, *, is_backward: bool) -> list[Descriptio
 def find_tables_and_columns(state: ProjectState) -> Names:
     """Return the tables and the columns of the models."""
     columns = set(find_columns(state, state.models))
-    tables = {Name(column.table) for column in columns}
+    tables = {ColumnOrTable(column.table) for column in columns}
     return columns | tables
 
 
-def get_name(state: ProjectState, model: ModelKey, field_name: str) -> Name | None:
+def get_name(
+    state: ProjectState, model: ModelKey, field_name: str
+) -> ColumnOrTable | None:
     """Return the column of a field, or a column of its join table. Renders no model."""
     field = find_field(state, *model, field_name)
     if field is None:
         return None
     if field.many_to_many:
         join_table = get_join_table(field_name, field, model, state.models)
-        return Name(join_table, "id") if join_table else None
+        return ColumnOrTable(join_table, "id") if join_table else None
     table = get_table(model, state.models)
-    return Name(table, get_column(field_name, field))
+    return ColumnOrTable(table, get_column(field_name, field))
 
 
 def find_declared_columns(state: ProjectState) -> Names:

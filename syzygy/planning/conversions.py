@@ -14,13 +14,11 @@ from django.core.management import CommandError
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
+from syzygy.analysis.description import describe_parts
+from syzygy.analysis.graph import MigrationKey
 from syzygy.backends import timeouts
-from syzygy.changes.elements import ElementKey, field_key
-from syzygy.changes.schema import TransitionalSchema
-from syzygy.changes.strategies.base import PlannedRollout
-from syzygy.changes.strategies.convert_fields import ConvertFieldsStrategy
 from syzygy.journal.loader import History
-from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
+from syzygy.journal.records import Entry, EntryKey, EntryKind, EntryStatus
 from syzygy.journal.tables import Journal
 from syzygy.operations import (
     ConversionRun,
@@ -29,8 +27,6 @@ from syzygy.operations import (
     find_conversions,
 )
 from syzygy.rows.conversions import Conversion, Side
-from syzygy.stages.description import describe_parts
-from syzygy.stages.graph import MigrationKey
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_key
 from syzygy.steps.database import Database
@@ -41,6 +37,10 @@ from syzygy.steps.step import (
     make_backfill_step,
     make_check_step,
 )
+from syzygy.transitional.elements import ElementKey, field_key
+from syzygy.transitional.schema import TransitionalSchema
+from syzygy.transitional.strategies.base import PlannedRollout
+from syzygy.transitional.strategies.convert_fields import ConvertFieldsStrategy
 
 
 def has_triggers(database: Database, conversion: Conversion) -> bool:
@@ -120,7 +120,9 @@ def _make_entry(
     unfilled = conversion.get_columns(side)
     if not is_new:
         unfilled += conversion.get_columns(conversion.get_other_side(side))
-    key = EntryKey(Kind.SYNC_TRIGGER, conversion.table, conversion.find_trigger_name())
+    key = EntryKey(
+        EntryKind.SYNC_TRIGGER, conversion.table, conversion.find_trigger_name()
+    )
     return Entry(key, owner, {"unfilled": unfilled}, EntryStatus.INTENDED)
 
 

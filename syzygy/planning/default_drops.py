@@ -12,20 +12,20 @@ from functools import partial
 from django.db.migrations.operations.base import Operation
 from django.db.models import Field
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.backends import timeouts
 from syzygy.backends.editor import EditorOptions
-from syzygy.changes.elements import ElementKey, Elements
-from syzygy.changes.recording import recorded
-from syzygy.changes.schema import TransitionalSchema
 from syzygy.online.prebuilt import PrebuiltObjects
-from syzygy.planning.columns import Name, format_names
+from syzygy.planning.columns import ColumnOrTable, format_names
 from syzygy.rows.fields import get_field
-from syzygy.stages.graph import MigrationKey
+from syzygy.states import ModelKey, get_model
 from syzygy.steps.database import Database
 from syzygy.steps.resume import interrupted
 from syzygy.steps.resume.progress import find_unfinished
 from syzygy.steps.step import Step, StepKind, Steps
-from syzygy.utils.states import ModelKey, get_model
+from syzygy.transitional.elements import ElementKey, Elements
+from syzygy.transitional.recording import recorded
+from syzygy.transitional.schema import TransitionalSchema
 
 
 def drop_defaults(
@@ -101,7 +101,7 @@ def _drop_in_table(
     is_atomic = database.backend.can_enclose_migrations()
     retry = timeouts.retry_atomic if is_atomic else timeouts.retry
     noun = "default" if len(columns) == 1 else "defaults"
-    names = format_names(Name(table, column) for column in columns)
+    names = format_names(ColumnOrTable(table, column) for column in columns)
     yield Step(
         kind=StepKind.SCHEMA,
         description=f"Drop the temporary {noun} of {names}",

@@ -13,7 +13,7 @@ from syzygy.stages.split import get_graph_key, get_key
 from syzygy.steps.alteration import Alteration
 from syzygy.steps.database import Database
 from syzygy.steps.resume.interrupted import find_point
-from syzygy.steps.resume.progress import Subject
+from syzygy.steps.resume.progress import ResumeTarget
 from syzygy.steps.step import MigrationRun, Step, StepKind
 
 
@@ -67,7 +67,7 @@ def make_fake_step(
         else:
             claim(history.recorder, migration, is_applied=False)
             history.apply_migration(ProjectState(), migration, fake=True)
-        if point := find_point(history.loader.journal, Subject.of(migration_run)):
+        if point := find_point(history.loader.journal, ResumeTarget.of(migration_run)):
             point.forget()
 
     outcome = "reverted" if is_backward else "applied"

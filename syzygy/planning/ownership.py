@@ -9,13 +9,13 @@ Only ``--undo`` and a named target also end the changes of later migrations.
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.journal.loader import Loader
 from syzygy.journal.records import Entry
 from syzygy.journal.tables import Journal
 from syzygy.planning.request import Goal
 from syzygy.planning.selection import Selection
 from syzygy.planning.undo import Undo
-from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_key
 
 

@@ -8,27 +8,24 @@ from typing import Any, Self
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.state import ProjectState
 
-from syzygy.changes.schema import AppOperation, TransitionalSchema
 from syzygy.constants import Stage
 from syzygy.journal.loader import History, Loader
 from syzygy.journal.tables import Journal
-from syzygy.planning import (
-    journal_steps,
-    refusals,
-    replaced_constraints,
-)
-from syzygy.planning.applying import Applier
+from syzygy.planning import journal_steps, replaced_constraints
+from syzygy.planning.backwards import Reverter
 from syzygy.planning.conversions import Synchronizer
+from syzygy.planning.forwards import Applier
+from syzygy.planning.guards import refusals
+from syzygy.planning.guards.warnings import find_warnings
 from syzygy.planning.request import Goal, Request
-from syzygy.planning.rollback import Reverter
 from syzygy.planning.selection import Selection, select
 from syzygy.planning.undo import select_rollouts
-from syzygy.planning.warnings import find_warnings
 from syzygy.stages.schedule import MigrationPlan, Schedule
 from syzygy.steps import concerned_tables
 from syzygy.steps.database import Database, DatabaseUse
 from syzygy.steps.resume import interrupted
 from syzygy.steps.step import Begin, JournalUpdate, Steps, StepsToState
+from syzygy.transitional.schema import AppOperation, TransitionalSchema
 
 
 class Planner(ABC):

@@ -2,16 +2,16 @@
 
 from functools import partial
 
-from syzygy.changes.elements import Elements
-from syzygy.changes.schema import TransitionalSchema
 from syzygy.constants import Stage
-from syzygy.journal.records import Entry, Kind
+from syzygy.journal.records import Entry, EntryKind
 from syzygy.online import prebuilt
 from syzygy.planning import temporary, waiting
+from syzygy.planning.backwards import is_only_recorded
 from syzygy.planning.ownership import Ownership, find_ownership
 from syzygy.planning.planner import Planner
-from syzygy.planning.rollback import is_only_recorded
 from syzygy.steps.step import JournalUpdate, Steps
+from syzygy.transitional.elements import Elements
+from syzygy.transitional.schema import TransitionalSchema
 
 
 class PostDeployPlanner(Planner):
@@ -91,7 +91,7 @@ class PostDeployPlanner(Planner):
         backend = database.backend
         for entry in self.journal.get_entries():
             kind, table, trigger_name = entry.key
-            if kind is not Kind.SYNC_TRIGGER or not owned.owns(entry):
+            if kind is not EntryKind.SYNC_TRIGGER or not owned.owns(entry):
                 continue
             # In a preview, an earlier step may have dropped the triggers.
             may_exist = database.forecast.triggers.get(trigger_name, True)

@@ -9,11 +9,10 @@ from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
 from syzygy.backends import replicas
-from syzygy.changes.schema import TransitionalSchema
-from syzygy.changes.strategies.base import PlannedRollout
 from syzygy.constants import Stage
 from syzygy.operations import find_conversions
-from syzygy.planning import refusals, replaced_constraints, temporary
+from syzygy.planning import replaced_constraints, temporary
+from syzygy.planning.guards import refusals
 from syzygy.planning.planner import Planner
 from syzygy.planning.selection import divide_by_stage
 from syzygy.stages.destructive_sql import find_destructive_sql
@@ -21,6 +20,8 @@ from syzygy.stages.schedule import MigrationPlan
 from syzygy.stages.split import is_applied
 from syzygy.steps.resume import interrupted
 from syzygy.steps.step import Step, StepKind, Steps
+from syzygy.transitional.schema import TransitionalSchema
+from syzygy.transitional.strategies.base import PlannedRollout
 
 
 class PreDeployPlanner(Planner):

@@ -10,17 +10,14 @@ from itertools import product
 from django.db import IntegrityError
 from django.db.migrations.operations.base import Operation
 
-from syzygy.changes.elements import locate_constraints
-from syzygy.changes.schema import TransitionalSchema
-from syzygy.changes.translation import locate
+from syzygy.analysis.constraints import Constraint, read_constraint
+from syzygy.analysis.description import describe_parts
 from syzygy.constants import Stage
 from syzygy.journal.loader import History
-from syzygy.journal.records import Entry, Kind
+from syzygy.journal.records import Entry, EntryKind
 from syzygy.planning import temporary
 from syzygy.planning.selection import Selection
 from syzygy.rows.violations import CannotCheck, find_rows_against
-from syzygy.stages.constraints import Constraint, read_constraint
-from syzygy.stages.description import describe_parts
 from syzygy.stages.replacements import (
     CONSTRAINT_GAP,
     ConstraintChange,
@@ -30,12 +27,19 @@ from syzygy.stages.replacements import (
 )
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_key
+from syzygy.states import get_model
 from syzygy.steps.database import Database
 from syzygy.steps.step import Step, Steps, make_check_step
+from syzygy.transitional.elements import locate_constraints
+from syzygy.transitional.schema import TransitionalSchema
+from syzygy.transitional.translation import locate
 from syzygy.utils.output import say
-from syzygy.utils.states import get_model
 
-_DROPPED = {Kind.DROPPED_CONSTRAINT, Kind.DROPPED_UNIQUE, Kind.DROPPED_UNIQUE_TOGETHER}
+_DROPPED = {
+    EntryKind.DROPPED_CONSTRAINT,
+    EntryKind.DROPPED_UNIQUE,
+    EntryKind.DROPPED_UNIQUE_TOGETHER,
+}
 
 
 def find_kept(history: History, schedule: Schedule) -> list[Constraint]:

@@ -8,12 +8,12 @@ from django.db.migrations import Migration
 from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.state import ProjectState
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.constants import Stage
 from syzygy.journal.loader import History, Loader
 from syzygy.planning.request import Goal, Request
 from syzygy.planning.undo import Undo, plan_undo
-from syzygy.stages.decision import JudgedMigration
-from syzygy.stages.graph import MigrationKey
+from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.schedule import Schedule, make_schedule
 from syzygy.stages.split import get_key
 from syzygy.stages.squashed import find_early_squashes

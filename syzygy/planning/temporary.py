@@ -12,32 +12,20 @@ from django.db.migrations.state import ProjectState
 from django.db.models import Field, Model
 from django.utils.text import capfirst
 
+from syzygy.analysis.constraints import Constraint
+from syzygy.analysis.field_copies import with_options
+from syzygy.analysis.fields import find_field
+from syzygy.analysis.graph import MigrationKey
 from syzygy.backends.errors import is_caused_by_rows
-from syzygy.changes import strategies
-from syzygy.changes.defaults import has_own_values
-from syzygy.changes.elements import (
-    Element,
-    ElementKey,
-    Elements,
-    get_state_field,
-    is_indexed_as_text,
-    keep_constraints,
-    keep_temporary_changes,
-)
-from syzygy.changes.schema import AppOperation, TransitionalSchema
-from syzygy.changes.translation import TemporaryChanges, find_temporary_changes
-from syzygy.journal.records import Kind
+from syzygy.journal.records import EntryKind
 from syzygy.planning.alteration import AlterationPlanner
 from syzygy.planning.default_drops import drop_defaults
 from syzygy.rows import backfills
 from syzygy.rows.defaults import get_purpose
 from syzygy.rows.fields import get_field
 from syzygy.rows.violations import find_rounded, loses_decimal_places
-from syzygy.stages.constraints import Constraint
-from syzygy.stages.field_copies import with_options
-from syzygy.stages.fields import find_field
-from syzygy.stages.graph import MigrationKey
 from syzygy.stages.split import get_key
+from syzygy.states import advance
 from syzygy.steps.alteration import Alteration
 from syzygy.steps.database import Database
 from syzygy.steps.step import (
@@ -48,8 +36,20 @@ from syzygy.steps.step import (
     make_backfill_step,
     make_check_step,
 )
+from syzygy.transitional import strategies
+from syzygy.transitional.defaults import has_own_values
+from syzygy.transitional.elements import (
+    Element,
+    ElementKey,
+    Elements,
+    get_state_field,
+    is_indexed_as_text,
+    keep_constraints,
+    keep_temporary_changes,
+)
+from syzygy.transitional.schema import AppOperation, TransitionalSchema
+from syzygy.transitional.translation import TemporaryChanges, find_temporary_changes
 from syzygy.utils.output import format_migration
-from syzygy.utils.states import advance
 
 # Yields steps, and returns the operations that have failed because existing rows
 # violate them.
@@ -68,26 +68,26 @@ class _Wording(NamedTuple):
 
 
 _WORDINGS = {
-    Kind.TEMPORARY_DEFAULT: _Wording(
+    EntryKind.TEMPORARY_DEFAULT: _Wording(
         creation="give {} a temporary default",
         removal="drop the temporary default of {}",
     ),
-    Kind.DROPPED_NOT_NULL: _Wording(
+    EntryKind.DROPPED_NOT_NULL: _Wording(
         creation="allow NULL in {}", removal="restore NOT NULL on {}"
     ),
-    Kind.DROPPED_UNIQUE: _Wording(
+    EntryKind.DROPPED_UNIQUE: _Wording(
         creation="allow duplicates in {}", removal="restore UNIQUE on {}"
     ),
-    Kind.DROPPED_FOREIGN_KEY: _Wording(
+    EntryKind.DROPPED_FOREIGN_KEY: _Wording(
         creation="drop the foreign key of {}", removal="restore the foreign key of {}"
     ),
-    Kind.DROPPED_CONSTRAINT: _Wording(
+    EntryKind.DROPPED_CONSTRAINT: _Wording(
         creation="drop the constraint {}", removal="restore the constraint {}"
     ),
-    Kind.DROPPED_UNIQUE_TOGETHER: _Wording(
+    EntryKind.DROPPED_UNIQUE_TOGETHER: _Wording(
         creation="allow duplicates in {}", removal="restore UNIQUE on {}"
     ),
-    Kind.WIDENED_COLUMN: _Wording(
+    EntryKind.WIDENED_COLUMN: _Wording(
         creation="widen {}", removal="restore the type of {}"
     ),
 }

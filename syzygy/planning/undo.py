@@ -9,10 +9,10 @@ from django.db.migrations import Migration
 from django.db.migrations.recorder import MigrationRecorder
 from django.utils import timezone
 
+from syzygy.analysis.graph import MigrationKey, find_squashes
 from syzygy.journal.loader import History, Loader
 from syzygy.journal.records import Rollout, RolloutMigration, Status
 from syzygy.journal.tables import Journal
-from syzygy.stages.graph import MigrationKey, find_squashes
 from syzygy.stages.schedule import MigrationPlan
 from syzygy.stages.split import get_graph_key, get_key, get_whole_key
 from syzygy.utils.output import format_time

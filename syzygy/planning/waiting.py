@@ -18,14 +18,13 @@ from django.core.management import CommandError
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
+from syzygy.analysis.fields import get_join_table, get_table
 from syzygy.backends import replicas
 from syzygy.backends.base import Backend
 from syzygy.backends.errors import Declined
 from syzygy.backends.query_statistics import BlindSpot, parse_query
-from syzygy.changes.elements import Elements
-from syzygy.changes.schema import TransitionalSchema
 from syzygy.planning.columns import (
-    Name,
+    ColumnOrTable,
     Names,
     find_columns,
     find_declared_columns,
@@ -33,11 +32,12 @@ from syzygy.planning.columns import (
     find_sql_drops,
     format_names,
 )
-from syzygy.stages.fields import get_join_table, get_table
+from syzygy.states import ModelKey
 from syzygy.steps.database import Database
 from syzygy.steps.step import Step, StepKind, Steps
+from syzygy.transitional.elements import Elements
+from syzygy.transitional.schema import TransitionalSchema
 from syzygy.utils.output import say
-from syzygy.utils.states import ModelKey
 
 # Seconds without a query that needs a column, after which the column counts as unused.
 QUIET_SECONDS = 5
@@ -88,7 +88,7 @@ def find_removals(
         if name.table in tables_after:
             dropped.add(name)
         else:
-            dropped.add(Name(name.table))
+            dropped.add(ColumnOrTable(name.table))
     newly_required = required_after - required_before
     return Removals(dropped=dropped, defaults=newly_required - dropped_columns)
 
@@ -109,7 +109,7 @@ def find_removals_by_sql(
         return dropped
     # Another operation may add a column or a table of the same name.
     columns = find_declared_columns(after)
-    tables = {Name(column.table) for column in columns}
+    tables = {ColumnOrTable(column.table) for column in columns}
     return dropped - columns - tables
 
 
@@ -148,13 +148,13 @@ def _find_required_columns(state: ProjectState, keys: Iterable[ModelKey]) -> Nam
     }
 
 
-def find_used_names(query: str, names: Iterable[Name]) -> Names:
+def find_used_names(query: str, names: Iterable[ColumnOrTable]) -> Names:
     """Return the tables and columns in ``names`` that a query reads or writes."""
     parsed = parse_query(query)
     return {name for name in names if parsed.uses(name.table, name.column)}
 
 
-def find_used_defaults(query: str, columns: Iterable[Name]) -> Names:
+def find_used_defaults(query: str, columns: Iterable[ColumnOrTable]) -> Names:
     """Return the ``columns`` that a query omits, if the query is an INSERT."""
     parsed = parse_query(query)
     return {name for name in columns if parsed.omits(name.table, name.column)}

@@ -5,13 +5,13 @@ from collections.abc import Iterator, Sequence
 from django.core.management import CommandError
 from django.db.migrations.exceptions import IrreversibleError
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.planning.planner import Planner
-from syzygy.preview.plan import LongLock, PlannedStep, make_plan, plan_post_deploy
-from syzygy.stages.graph import MigrationKey
+from syzygy.preview.dry_run import LongLock, PlannedStep, make_plan, plan_post_deploy
 from syzygy.stages.split import get_key
 from syzygy.steps.database import Database
 from syzygy.steps.step import Step
-from syzygy.utils.advice import Place, describe_places
+from syzygy.utils.grouping import Occurrence, describe_places
 from syzygy.utils.output import say
 
 _WILL_REFUSE = '"migrate" will refuse the lock without --allow-long-locks.'
@@ -120,6 +120,6 @@ def describe_postponed_locks(plan: Sequence[PlannedStep]) -> Iterator[str]:
     yield from describe_places(places)
 
 
-def _get_place(prefix: str, lock: LongLock, step: Step) -> Place:
+def _get_place(prefix: str, lock: LongLock, step: Step) -> Occurrence:
     title = step.migration or step.description
-    return Place(f"{prefix}{title}: {lock.sentence}", advice=lock.remedy)
+    return Occurrence(f"{prefix}{title}: {lock.sentence}", advice=lock.remedy)

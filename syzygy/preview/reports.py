@@ -6,13 +6,13 @@ from collections.abc import Container, Iterator, Mapping, Sequence
 from django.db.migrations import Migration
 from django.utils.text import capfirst
 
+from syzygy.analysis.description import describe
+from syzygy.analysis.dynamic_code import explain_sql
 from syzygy.backends.statements import TableSize
-from syzygy.preview.plan import LongLock, PlannedStep, TableEffect
-from syzygy.stages.description import describe
-from syzygy.stages.unreadable import explain_sql
+from syzygy.preview.dry_run import LongLock, PlannedStep, TableEffect
+from syzygy.sql.locks import NO_LOCK, Blocks, Work
 from syzygy.steps.step import Step, StepKind
 from syzygy.utils.output import format_bytes, pluralize
-from syzygy.utils.sql.locks import NO_LOCK, Blocks, Work
 
 _BLOCKS = {
     Blocks.NOTHING: "nothing",

@@ -7,16 +7,16 @@ from typing import NamedTuple
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
-from syzygy.planning.columns import Name, Names
-from syzygy.stages.fields import (
+from syzygy.analysis.fields import (
     get_column,
     get_join_table,
     get_table,
     get_target,
     has_table,
 )
-from syzygy.stages.restrictions import get_unique_sets
-from syzygy.utils.states import ModelKey
+from syzygy.analysis.restrictions import get_unique_sets
+from syzygy.planning.columns import ColumnOrTable, Names
+from syzygy.states import ModelKey
 
 
 class Reference(NamedTuple):
@@ -50,7 +50,7 @@ class Footprint:
         return tables | {reference.target for reference in self.references}
 
 
-class _Element(NamedTuple):
+class _TablePart(NamedTuple):
     """A part of a table. ``definition`` changes whenever an operation replaces it."""
 
     definition: object
@@ -71,15 +71,15 @@ def find_footprint(before: ProjectState, after: ProjectState) -> Footprint:
     return Footprint(added, removed, altered, references)
 
 
-def _list_elements(state: ProjectState) -> Iterator[tuple[Name, _Element]]:
+def _list_elements(state: ProjectState) -> Iterator[tuple[ColumnOrTable, _TablePart]]:
     for model, model_state in state.models.items():
         options = model_state.options
         if not has_table(options):
             continue
         table = get_table(model, state.models)
-        yield Name(table), _Element(definition=None)
+        yield ColumnOrTable(table), _TablePart(definition=None)
         for constraint in options.get("constraints", ()):
-            yield Name(table, constraint.name), _Element(constraint)
+            yield ColumnOrTable(table, constraint.name), _TablePart(constraint)
         unique_sets = get_unique_sets(options.get("unique_together"))
         for name, field in model_state.fields.items():
             own_sets = {names for names in unique_sets if name in names}
@@ -88,14 +88,16 @@ def _list_elements(state: ProjectState) -> Iterator[tuple[Name, _Element]]:
             place = _locate(state, model, name, field)
             if place.table:
                 references = _find_references(state, model, field, place.table)
-                yield place, _Element(definition, frozenset(references))
+                yield place, _TablePart(definition, frozenset(references))
 
 
-def _locate(state: ProjectState, model: ModelKey, name: str, field: Field) -> Name:
+def _locate(
+    state: ProjectState, model: ModelKey, name: str, field: Field
+) -> ColumnOrTable:
     """Return the column of a field, or its join table, which may be ""."""
     if field.many_to_many:
-        return Name(get_join_table(name, field, model, state.models))
-    return Name(get_table(model, state.models), get_column(name, field))
+        return ColumnOrTable(get_join_table(name, field, model, state.models))
+    return ColumnOrTable(get_table(model, state.models), get_column(name, field))
 
 
 def _find_references(

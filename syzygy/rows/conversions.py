@@ -19,9 +19,10 @@ from django.db.models.functions import Cast
 from django.db.models.sql import Query
 from django.db.models.sql.where import WhereNode
 
+from syzygy.analysis.column_types import get_kind
 from syzygy.backends import errors, get_backend
 from syzygy.backends.base import SYNC_TRIGGER_PREFIX, Backend, SyncedSide
-from syzygy.journal.records import Entry, EntryStatus, Kind
+from syzygy.journal.records import Entry, EntryKind, EntryStatus
 from syzygy.journal.tables import Journal
 from syzygy.rows import batches, timestamps
 from syzygy.rows.fields import (
@@ -32,7 +33,6 @@ from syzygy.rows.fields import (
     get_key_columns,
 )
 from syzygy.rows.verification import find_unverified_row, require_visible_rows
-from syzygy.stages.column_types import get_kind
 from syzygy.utils.output import say
 
 # Maps the name of each field to the expression that computes it from the other side.
@@ -104,7 +104,7 @@ class Conversion:
         name = self.find_trigger_name()
         for entry in journal.get_entries():
             key = entry.key
-            if key.kind is Kind.SYNC_TRIGGER and key.column == name:
+            if key.kind is EntryKind.SYNC_TRIGGER and key.column == name:
                 return entry
         return None
 

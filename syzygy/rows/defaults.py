@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 from django.db.models import Field, Func, Value
 
-from syzygy.journal.records import Purpose
+from syzygy.journal.records import DefaultPurpose
 
 # Stands for NULL as a temporary default, where None would mean "no default". NULL tells
 # a sync trigger or a backfill which rows have no value yet.
@@ -22,7 +22,7 @@ class TemporaryValue(Value):
     # Whether a function has returned the value, such as a field's callable default.
     is_computed = False
 
-    def __init__(self, value: object, purpose: Purpose) -> None:
+    def __init__(self, value: object, purpose: DefaultPurpose) -> None:
         if value is NULL:
             value = None
         output_field: Field | None = None
@@ -38,7 +38,7 @@ class TemporaryExpression(Func):
 
     template = "%(expressions)s"
 
-    def __init__(self, expression: Func, purpose: Purpose) -> None:
+    def __init__(self, expression: Func, purpose: DefaultPurpose) -> None:
         # With a decimal field as the output, SQLite would add another cast each time
         # that it copies the table.
         super().__init__(expression, output_field=Field())
@@ -48,7 +48,7 @@ class TemporaryExpression(Func):
 TemporaryDefault: TypeAlias = TemporaryValue | TemporaryExpression
 
 
-def get_purpose(field: Field) -> Purpose | None:
+def get_purpose(field: Field) -> DefaultPurpose | None:
     """Return why a field has a temporary default, or ``None`` if it has none."""
     return getattr(field.db_default, "purpose", None)
 

@@ -32,13 +32,13 @@ from django.db.models import (
 )
 from django.db.models.functions import Cast, Length, Round
 
+from syzygy.analysis.column_types import can_store, get_kind
+from syzygy.analysis.constraints import Constraint
+from syzygy.analysis.description import flatten
 from syzygy.backends import get_backend
 from syzygy.backends.errors import STATEMENT_TIMEOUT, Declined, get_code, get_reason
 from syzygy.rows.fields import Rows, exclude_nulls, filter_nulls, get_field
-from syzygy.stages.column_types import can_store, get_kind
-from syzygy.stages.constraints import Constraint
-from syzygy.stages.description import flatten
-from syzygy.utils.states import model_key
+from syzygy.states import model_key
 
 # The statement timeout of a count, in seconds, so that a large table doesn't delay the
 # rollout.

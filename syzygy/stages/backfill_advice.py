@@ -6,9 +6,9 @@ from typing import NamedTuple
 from django.db.migrations import AddField, Migration
 from django.db.models import Field
 
-from syzygy.stages.description import Description, Effect, describe, get_parts
-from syzygy.stages.fields import has_computed_default
-from syzygy.stages.mentions import read_words
+from syzygy.analysis.description import Description, Effect, describe, get_parts
+from syzygy.analysis.fields import has_computed_default
+from syzygy.stages.references import read_words
 
 # The words by which Python code and SQL change rows that exist.
 UPDATES = {"bulk_update", "save", "update"}

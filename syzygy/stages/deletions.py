@@ -9,13 +9,13 @@ from django.db.migrations import Migration
 from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.utils import field_references
 
+from syzygy.analysis.description import FieldOrModel, describe_parts
+from syzygy.analysis.fields import find_field
+from syzygy.analysis.graph import MigrationKey, get_migration
 from syzygy.constants import Stage
 from syzygy.stages.declarations import find_declared
-from syzygy.stages.description import FieldOrModel, describe_parts
-from syzygy.stages.fields import find_field
-from syzygy.stages.graph import MigrationKey, get_migration
 from syzygy.stages.split import FirstPart, get_graph_key
-from syzygy.utils.states import State
+from syzygy.states import State
 
 
 def find_unrelated_fields(

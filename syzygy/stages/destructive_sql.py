@@ -6,11 +6,11 @@ from django.db.migrations import Migration, RemoveConstraint, RemoveIndex
 from django.db.migrations.operations.base import OperationCategory
 
 from syzygy import conf
+from syzygy.analysis.description import Description
 from syzygy.exceptions import AmbiguousStage
-from syzygy.stages.description import Description
+from syzygy.sql.actions import find_destructive_keyword
 from syzygy.stages.rules.registry import has_project_rule
 from syzygy.stages.schedule import Problem, Schedule
-from syzygy.utils.sql.actions import find_destructive_keyword
 
 
 def find_destructive_sql(schedule: Schedule) -> Iterator[Problem]:

@@ -6,8 +6,8 @@ from typing import NamedTuple
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
-from syzygy.stages.description import Description, FieldOrModel
-from syzygy.stages.fields import (
+from syzygy.analysis.description import Description, FieldOrModel
+from syzygy.analysis.fields import (
     find_field,
     get_column,
     get_join_table,
@@ -17,7 +17,7 @@ from syzygy.stages.fields import (
 from syzygy.stages.new_release import NewRelease
 from syzygy.stages.rules.registry import judge
 from syzygy.stages.rules.verdicts import NO_EFFECT
-from syzygy.utils.states import ModelKey
+from syzygy.states import ModelKey
 
 
 class Drop(NamedTuple):

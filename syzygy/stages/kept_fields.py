@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from django.db.migrations import Migration
 from django.db.migrations.graph import MigrationGraph
 
+from syzygy.analysis.description import FieldOrModel, describe_parts
+from syzygy.analysis.graph import get_migration
 from syzygy.exceptions import StageError
-from syzygy.stages.description import FieldOrModel, describe_parts
-from syzygy.stages.graph import get_migration
 from syzygy.stages.split import get_key
 
 

@@ -7,8 +7,8 @@ from typing import TypeAlias
 from django.db.migrations import operations as ops
 from django.db.migrations.state import ProjectState
 
-from syzygy.stages.description import Description, FieldOrModel, Rename
-from syzygy.stages.fields import (
+from syzygy.analysis.description import Description, FieldOrModel, Rename
+from syzygy.analysis.fields import (
     find_field,
     get_column,
     get_join_table,
@@ -17,9 +17,9 @@ from syzygy.stages.fields import (
     has_column,
     has_table,
 )
+from syzygy.analysis.restrictions import RestrictionLog
 from syzygy.stages.old_release import OldRelease
-from syzygy.stages.restrictions import RestrictionLog
-from syzygy.utils.states import ModelKey
+from syzygy.states import ModelKey
 
 # The app label, the model's name in lower case, and the field's name.
 FieldKey: TypeAlias = tuple[str, str, str]

@@ -22,23 +22,23 @@ from django.db.models import (
     Q,
 )
 
-from syzygy.stages.column_types import can_store, find_custom_classes
-from syzygy.stages.constraints import (
+from syzygy.analysis.column_types import can_store, find_custom_classes
+from syzygy.analysis.constraints import (
     Constraint,
     Declaration,
     find_constraints,
     read_constraint,
 )
-from syzygy.stages.description import Description, Effect, describe_parts
-from syzygy.stages.fields import (
+from syzygy.analysis.description import Description, Effect, describe_parts
+from syzygy.analysis.fields import (
     find_field,
     find_model,
     get_column,
     is_automatic_timestamp,
 )
-from syzygy.utils.sql.actions import find_unique_indexes
-from syzygy.utils.sql.text import SQL, get_scripts
-from syzygy.utils.states import ModelKey
+from syzygy.sql.actions import find_unique_indexes
+from syzygy.sql.text import SQL, get_scripts
+from syzygy.states import ModelKey
 
 # The lookups whose result is NULL if the column is NULL. A check accepts that result.
 _COMPARISONS = {

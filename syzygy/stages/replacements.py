@@ -12,20 +12,20 @@ from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.state import ProjectState
 
-from syzygy.constants import Stage
-from syzygy.stages.constraints import (
+from syzygy.analysis.constraints import (
     Constraint,
     Declaration,
     find_constraints,
     read_constraint,
 )
+from syzygy.analysis.description import Description, describe, describe_parts
+from syzygy.analysis.fields import has_table
+from syzygy.analysis.restrictions import get_unique_sets
+from syzygy.constants import Stage
 from syzygy.stages.declarations import find_declared
-from syzygy.stages.description import Description, describe, describe_parts
-from syzygy.stages.fields import has_table
 from syzygy.stages.ordering import may_overtake
-from syzygy.stages.restrictions import get_unique_sets
 from syzygy.stages.split import get_graph_key
-from syzygy.utils.states import copy_models
+from syzygy.states import copy_models
 
 # The code of the finding, and of the warnings of "migrate".
 CONSTRAINT_GAP = "constraint-gap"

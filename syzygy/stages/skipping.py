@@ -14,9 +14,9 @@ from django.db.migrations import operations as ops
 from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.operations.base import Operation
 
-from syzygy.stages.fields import has_constraint
-from syzygy.stages.graph import MigrationKey, copy_graph, get_migration
-from syzygy.stages.restrictions import get_unique_sets
+from syzygy.analysis.fields import has_constraint
+from syzygy.analysis.graph import MigrationKey, copy_graph, get_migration
+from syzygy.analysis.restrictions import get_unique_sets
 
 
 class OperationKey(NamedTuple):

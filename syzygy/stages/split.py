@@ -11,7 +11,7 @@ from copy import copy
 from django.db.migrations import Migration
 from django.db.migrations.graph import MigrationGraph
 
-from syzygy.stages.graph import MigrationKey, copy_graph, get_migration
+from syzygy.analysis.graph import MigrationKey, copy_graph, get_migration
 
 # A prefix rather than a suffix, so that "migrate APP 0003" matches only the whole
 # migration.

@@ -6,8 +6,8 @@ from typing import NamedTuple
 from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 
+from syzygy.analysis.description import describe, is_schema_only
 from syzygy.constants import Stage
-from syzygy.stages.description import describe, is_schema_only
 
 CONSTRAINT_REMOVALS = ops.RemoveConstraint, ops.AlterUniqueTogether
 _CONSTRAINT_ADDITIONS = ops.AddConstraint, ops.AlterUniqueTogether

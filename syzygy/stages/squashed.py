@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterator, Mapping
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.constants import Stage
 from syzygy.exceptions import AmbiguousStage
-from syzygy.stages.decision import JudgedMigration, judge_migrations
+from syzygy.stages.classifier import JudgedMigration, judge_migrations
 from syzygy.stages.declarations import find_declared
-from syzygy.stages.graph import MigrationKey
 from syzygy.stages.rules.verdicts import DECLARED, PREPARE
 from syzygy.stages.schedule import Problem, Schedule
 from syzygy.stages.split import get_key

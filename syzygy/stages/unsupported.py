@@ -13,11 +13,11 @@ from django.db.migrations import AddConstraint, Migration, RemoveConstraint
 from django.db.migrations.state import ProjectState
 from django.db.models import BaseConstraint, UniqueConstraint
 
-from syzygy.stages.decision import JudgedMigration, judge_migrations
-from syzygy.stages.description import Description
+from syzygy.analysis.description import Description
+from syzygy.stages.classifier import JudgedMigration, judge_migrations
 from syzygy.stages.rules.verdicts import SafeIn
+from syzygy.states import ModelKey
 from syzygy.utils import internals
-from syzygy.utils.states import ModelKey
 
 # By their model and their name.
 _Constraints: TypeAlias = dict[tuple[ModelKey | None, str], BaseConstraint]

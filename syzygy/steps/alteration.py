@@ -7,11 +7,11 @@ from functools import cached_property
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
-from syzygy.changes.translation import TemporaryChanges
+from syzygy import states
+from syzygy.analysis.graph import MigrationKey
 from syzygy.journal.records import EntryKey
-from syzygy.stages.graph import MigrationKey
 from syzygy.steps.step import MigrationRun
-from syzygy.utils import states
+from syzygy.transitional.translation import TemporaryChanges
 
 
 @dataclass(frozen=True)

@@ -14,20 +14,21 @@ from django.db.migrations import Migration, RunPython, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
+from syzygy import states
+from syzygy.analysis.description import Description
+from syzygy.analysis.fields import get_table
+from syzygy.analysis.table_changes import TableChange, find_table_changes
 from syzygy.backends.editor import EditorOptions
 from syzygy.backends.errors import get_reason, is_interruption
 from syzygy.backends.forecast import UNKNOWN_VALUE
 from syzygy.backends.statements import Access, Statement
 from syzygy.operations import Backfill
-from syzygy.stages.description import Description
-from syzygy.stages.fields import get_table
-from syzygy.stages.table_changes import TableChange, find_table_changes
+from syzygy.sql.locks import ROW_LOCKS, Work
+from syzygy.states import ModelKey
 from syzygy.steps.database import Database
-from syzygy.utils import internals, states
-from syzygy.utils.code import has_own_apply
+from syzygy.utils import internals
 from syzygy.utils.internals import Constraints
-from syzygy.utils.sql.locks import ROW_LOCKS, Work
-from syzygy.utils.states import ModelKey
+from syzygy.utils.provenance import has_own_apply
 
 
 @dataclass

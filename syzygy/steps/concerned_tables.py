@@ -13,11 +13,8 @@ from django.db.migrations.operations.fields import FieldOperation
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
-from syzygy.changes.elements import get_state_field
-from syzygy.changes.translation import locate
-from syzygy.journal.records import Entry, Kind
-from syzygy.stages.description import Description, Effect, describe_parts
-from syzygy.stages.fields import (
+from syzygy.analysis.description import Description, Effect, describe_parts
+from syzygy.analysis.fields import (
     find_field,
     get_default_table,
     get_join_table,
@@ -27,8 +24,11 @@ from syzygy.stages.fields import (
     has_constraint,
     has_table,
 )
+from syzygy.journal.records import Entry, EntryKind
+from syzygy.states import ModelKey
 from syzygy.steps.database import Database
-from syzygy.utils.states import ModelKey
+from syzygy.transitional.elements import get_state_field
+from syzygy.transitional.translation import locate
 
 
 def may_concern_large_table(
@@ -68,7 +68,7 @@ def _is_about_large_table(
     database: Database, entry: Entry, state: ProjectState
 ) -> bool:
     kind = entry.key.kind
-    if kind is Kind.UNFINISHED_STATEMENT:
+    if kind is EntryKind.UNFINISHED_STATEMENT:
         return True  # Only its statements name the table.
     key = locate(state, entry.key) if kind.is_transitional else None
     if key is None:
@@ -77,7 +77,7 @@ def _is_about_large_table(
     if key.is_field:
         name = key.field_name
         field = get_state_field(state, key)
-        if kind is Kind.WIDENED_COLUMN and _may_be_referenced(name, field, state):
+        if kind is EntryKind.WIDENED_COLUMN and _may_be_referenced(name, field, state):
             return True
         tables.update(_find_related_tables(name, field, key.model, state))
     return any(database.is_large(table) for table in sorted(tables))

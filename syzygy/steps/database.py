@@ -10,14 +10,14 @@ from django.db.migrations.state import ProjectState
 from django.db.models import Expression
 
 from syzygy import conf
+from syzygy.analysis.graph import MigrationKey
 from syzygy.backends import get_backend, timeouts
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Statement, TableSize
-from syzygy.changes.schema import TransitionalSchema
 from syzygy.journal.tables import DraftJournal, Journal
-from syzygy.stages.graph import MigrationKey
+from syzygy.states import Renderer
 from syzygy.steps.step import Step, StepKind
-from syzygy.utils.states import Renderer
+from syzygy.transitional.schema import TransitionalSchema
 
 
 class DatabaseUse(Enum):

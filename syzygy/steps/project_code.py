@@ -12,9 +12,9 @@ from functools import partial
 from django.db.migrations import Migration, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation
 
+from syzygy.analysis.description import Description, describe, flatten, get_parts
 from syzygy.operations import Backfill
-from syzygy.stages.description import Description, describe, flatten, get_parts
-from syzygy.utils.code import (
+from syzygy.utils.provenance import (
     KNOWN_PACKAGES,
     find_project_methods,
     get_package,

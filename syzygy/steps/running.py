@@ -6,16 +6,17 @@ from contextlib import AbstractContextManager, nullcontext
 from django.db import DatabaseError
 from django.db.migrations.state import ProjectState
 
+from syzygy import states
 from syzygy.backends import errors, timeouts
 from syzygy.backends.editor import EditorOptions
-from syzygy.changes.recording import recorded
 from syzygy.journal.records import EntryStatus
 from syzygy.operations import find_conversions
 from syzygy.steps import project_code
 from syzygy.steps.alteration import Alteration
 from syzygy.steps.database import Database
 from syzygy.steps.resume.resumption import Resumption
-from syzygy.utils import internals, states
+from syzygy.transitional.recording import recorded
+from syzygy.utils import internals
 
 _LATE_ISOLATION_LEVEL = (
     "Syzygy runs queries at the start of an atomic migration. Set the isolation level "

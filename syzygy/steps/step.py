@@ -8,10 +8,10 @@ from typing import TypeAlias
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.backends.statements import Access, Obstacle, Statement
-from syzygy.stages.graph import MigrationKey
+from syzygy.sql.locks import NO_LOCK, ROW_LOCKS, Work
 from syzygy.utils.output import format_migration
-from syzygy.utils.sql.locks import NO_LOCK, ROW_LOCKS, Work
 
 
 class StepKind(Enum):

@@ -10,6 +10,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.dateparse import parse_datetime
 from django_tenants import utils
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.backends import get_backend
 from syzygy.backends.errors import get_reason
 from syzygy.backends.postgresql import tenant_schemas
@@ -17,7 +18,6 @@ from syzygy.journal.loader import Loader
 from syzygy.journal.records import Status
 from syzygy.journal.tables import describe_unknown_format
 from syzygy.journal.validation import find_invalid_in_rollout
-from syzygy.stages.graph import MigrationKey
 
 
 @dataclass(frozen=True)

@@ -11,8 +11,8 @@ Patches in other modules:
   ``ask_unique_callable_default_addition()``.
 - ``backends/mysql/backend.py`` turns off ``features.supports_tuple_lookups``.
 - ``steps/resume/tracking.py`` replaces a schema editor's ``execute()``.
-- ``steps/`` and ``utils/states/binding.py`` replace methods on copies of operations.
-- ``stages/field_copies.py`` and ``operations.py`` set the ``__class__`` of fields.
+- ``steps/`` and ``states/binding.py`` replace methods on copies of operations.
+- ``analysis/field_copies.py`` and ``operations.py`` set the ``__class__`` of fields.
 - Commands get another ``autodetector``, and loaders another ``graph`` and other
   ``applied_migrations``.
 
@@ -23,9 +23,9 @@ Undocumented details that other modules rely on:
   ``collected_sql``, ``atomic_migration``, and the form of the names that it generates.
 - The texts "Apply all migrations" and "No migrations to apply.", in ``migrate.py``.
 - The local variables ``migration`` and ``operation``, in ``utils/diagnosis.py``.
-- An operation's ``_constructor_args``, in ``stages/mentions.py``.
+- An operation's ``_constructor_args``, in ``stages/references.py``.
 - The attributes of ``ProjectState``, ``ModelState`` and ``StateApps``, such as
-  ``_relations`` and the cached ``apps``, in ``utils/states/``.
+  ``_relations`` and the cached ``apps``, in ``states/``.
 - ``Query``, ``UpdateQuery`` and their compilers, mostly in ``rows/``.
 - A connection's ``execute_wrappers``, ``in_atomic_block`` and ``needs_rollback``.
 - The methods of the autodetector, executor, graph, loader, recorder and writer, and of

@@ -30,10 +30,10 @@ from syzygy.backends import get_backend
 from syzygy.backends.base import FilePosition
 from syzygy.backends.errors import CannotProbe
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.mysql.offline import runs_online
 from syzygy.backends.mysql.probe import Prober
+from syzygy.backends.mysql.probe_fallback import runs_online
 from syzygy.backends.statements import Statement
-from syzygy.utils.sql.locks import Work
+from syzygy.sql.locks import Work
 from tests.support.books import (
     Books,
     applied,

@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 from django.db.models import BigAutoField, IntegerField, PositiveIntegerField, TextField
 
-from syzygy.backends.forecast import Forecast
-from syzygy.backends.mysql import locks, online, predictions
-from syzygy.backends.statements import Statement
-from syzygy.stages.table_changes import (
+from syzygy.analysis.table_changes import (
     AlteredColumn,
     CheckedJoinTable,
     NewColumn,
     TableChange,
 )
+from syzygy.backends.forecast import Forecast
+from syzygy.backends.mysql import locks, online, predictions
+from syzygy.backends.statements import Statement
 from tests.support.fields import refer
 
 KEY = BigAutoField(primary_key=True)

@@ -9,11 +9,11 @@ from django.contrib.postgres.constraints import ExclusionConstraint
 from django.db import connection
 from django.db.models import AutoField, Field, Func, IntegerField
 
+from syzygy.analysis.table_changes import NewColumn, NewIndexOrConstraint
 from syzygy.backends import get_backend
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.postgresql import offline, predictions
+from syzygy.backends.postgresql import predictions, probe_fallback
 from syzygy.backends.statements import Statement
-from syzygy.stages.table_changes import NewColumn, NewIndexOrConstraint
 from tests.support.books import execute, only_postgresql
 
 pytestmark = only_postgresql
@@ -56,7 +56,7 @@ SLOW_CASES = {
 
 def keeps_rows(action: str, forecast: Forecast) -> bool:
     statement = Statement(f"ALTER TABLE item {action}")
-    return offline.keeps_rows(get_backend(connection), statement, forecast)
+    return probe_fallback.keeps_rows(get_backend(connection), statement, forecast)
 
 
 @pytest.mark.parametrize("case", SLOW_CASES.values(), ids=SLOW_CASES)

@@ -15,10 +15,10 @@ from django.db import migrations as m
 from django.db.migrations.recorder import MigrationRecorder
 from django.utils import timezone
 
-from syzygy.changes.translation import build_type
-from syzygy.journal.records import Kind
+from syzygy.journal.records import EntryKind
 from syzygy.journal.tables import Journal
 from syzygy.journal.validation import find_invalid_in_entry, find_invalid_in_rollout
+from syzygy.transitional.translation import build_type
 from tests.settings import VENDOR
 from tests.support.books import (
     Books,
@@ -57,13 +57,13 @@ FIND_TRIGGERS = {
     "sqlite": "SELECT name FROM sqlite_master WHERE type = 'trigger'",
 }[VENDOR]
 # The definition that Syzygy could have written for each kind that has one.
-DEFINITIONS: dict[Kind, dict[str, Any]] = {
-    Kind.TEMPORARY_DEFAULT: {"purpose": "new", "is_null": True},
-    Kind.WIDENED_COLUMN: {"type": "BigIntegerField", "max_length": None},
-    Kind.SYNC_TRIGGER: {"unfilled": []},
-    Kind.PREBUILT_INDEX: {"name": "x"},
-    Kind.PREBUILT_CONSTRAINT: {"name": "x"},
-    Kind.SHADOW_COLUMN: {"name": "x"},
+DEFINITIONS: dict[EntryKind, dict[str, Any]] = {
+    EntryKind.TEMPORARY_DEFAULT: {"purpose": "new", "is_null": True},
+    EntryKind.WIDENED_COLUMN: {"type": "BigIntegerField", "max_length": None},
+    EntryKind.SYNC_TRIGGER: {"unfilled": []},
+    EntryKind.PREBUILT_INDEX: {"name": "x"},
+    EntryKind.PREBUILT_CONSTRAINT: {"name": "x"},
+    EntryKind.SHADOW_COLUMN: {"name": "x"},
 }
 # The fields of the model, and the objects that an administrator has added.
 TARGETS = [
@@ -108,7 +108,7 @@ def shop(books: Books) -> Books:
     return books
 
 
-def forge(kind: Kind, name: str, **columns: Any) -> None:
+def forge(kind: EntryKind, name: str, **columns: Any) -> None:
     """Add an entry, for a migration that is applied."""
     row = {
         "app": "shop",
@@ -166,8 +166,8 @@ def assert_refused_until_deleted() -> None:
     assert read_objects() == before
 
 
-@pytest.mark.parametrize("kind", Kind, ids=lambda kind: kind.name.lower())
-def test_forged_entry_drops_nothing(shop: Books, kind: Kind) -> None:
+@pytest.mark.parametrize("kind", EntryKind, ids=lambda kind: kind.name.lower())
+def test_forged_entry_drops_nothing(shop: Books, kind: EntryKind) -> None:
     before = read_objects()
     for status, arguments in product(["done", "intended"], [[PRE], []]):
         for name in TARGETS:
@@ -181,16 +181,20 @@ def test_forged_entry_drops_nothing(shop: Books, kind: Kind) -> None:
 @pytest.mark.parametrize(
     ("kind", "name", "reason"),
     [
-        (Kind.DROPPED_CONSTRAINT, "positive", "the constraint exists"),
-        (Kind.DROPPED_FOREIGN_KEY, "related", "the join table has both foreign keys"),
-        (Kind.DROPPED_FOREIGN_KEY, "sequel_id", "the column has a foreign key"),
-        (Kind.DROPPED_NOT_NULL, "isbn", "the column is NOT NULL"),
-        (Kind.DROPPED_UNIQUE, "isbn", "the column is unique"),
-        (Kind.DROPPED_NOT_NULL, "title", "the column doesn't exist"),
+        (EntryKind.DROPPED_CONSTRAINT, "positive", "the constraint exists"),
+        (
+            EntryKind.DROPPED_FOREIGN_KEY,
+            "related",
+            "the join table has both foreign keys",
+        ),
+        (EntryKind.DROPPED_FOREIGN_KEY, "sequel_id", "the column has a foreign key"),
+        (EntryKind.DROPPED_NOT_NULL, "isbn", "the column is NOT NULL"),
+        (EntryKind.DROPPED_UNIQUE, "isbn", "the column is unique"),
+        (EntryKind.DROPPED_NOT_NULL, "title", "the column doesn't exist"),
     ],
 )
 def test_entry_that_the_catalog_contradicts_is_refused(
-    shop: Books, kind: Kind, name: str, reason: str
+    shop: Books, kind: EntryKind, name: str, reason: str
 ) -> None:
     if name == "title":
         execute("ALTER TABLE shop_book RENAME COLUMN title TO name")
@@ -204,7 +208,7 @@ def test_entry_that_the_catalog_contradicts_is_refused(
 
 def test_change_that_was_only_intended_is_still_made(shop: Books) -> None:
     shop.add(m.AlterField("Book", "title", char(null=True)), stage="post_deploy")
-    forge(Kind.DROPPED_NOT_NULL, "title", status="intended", migration="0003_step")
+    forge(EntryKind.DROPPED_NOT_NULL, "title", status="intended", migration="0003_step")
     migrate(PRE)
     execute("INSERT INTO shop_book (isbn) VALUES (2)")
 
@@ -223,31 +227,39 @@ def test_type_that_no_rollout_gives_to_a_column_is_ignored(
     assert build_type(field, {"type": recorded_type}) is field
 
 
-MALFORMED: dict[str, tuple[Kind, str, Mapping[str, Any]]] = {
-    "column as an index": (Kind.PREBUILT_INDEX, "title", {"table_name": "nowhere"}),
-    "trigger of the project": (Kind.SYNC_TRIGGER, "audit", {}),
-    "SQL after a name": (Kind.SYNC_TRIGGER, "syzygy_convert_1_2; DROP TABLE x", {}),
-    "unchecked status": (Kind.DROPPED_UNIQUE, "isbn", {"status": "backfilled"}),
-    "unknown status": (Kind.DROPPED_UNIQUE, "isbn", {"status": "x"}),
+MALFORMED: dict[str, tuple[EntryKind, str, Mapping[str, Any]]] = {
+    "column as an index": (
+        EntryKind.PREBUILT_INDEX,
+        "title",
+        {"table_name": "nowhere"},
+    ),
+    "trigger of the project": (EntryKind.SYNC_TRIGGER, "audit", {}),
+    "SQL after a name": (
+        EntryKind.SYNC_TRIGGER,
+        "syzygy_convert_1_2; DROP TABLE x",
+        {},
+    ),
+    "unchecked status": (EntryKind.DROPPED_UNIQUE, "isbn", {"status": "backfilled"}),
+    "unknown status": (EntryKind.DROPPED_UNIQUE, "isbn", {"status": "x"}),
     "quotes in a table": (
-        Kind.DROPPED_NOT_NULL,
+        EntryKind.DROPPED_NOT_NULL,
         "x",
         {"table_name": 'a`"; DROP TABLE "`b'},
     ),
-    "quotes in a column": (Kind.DROPPED_NOT_NULL, 'a`"; DROP TABLE "`b', {}),
+    "quotes in a column": (EntryKind.DROPPED_NOT_NULL, 'a`"; DROP TABLE "`b', {}),
     "line break": (
-        Kind.DROPPED_NOT_NULL,
+        EntryKind.DROPPED_NOT_NULL,
         "x",
         {"migration": "a\nDROP TABLE shop_book;"},
     ),
     "SQL as a size": (
-        Kind.WIDENED_COLUMN,
+        EntryKind.WIDENED_COLUMN,
         "title",
         {"definition": {"type": "CharField", "max_length": "9); DROP TABLE x; --"}},
     ),
-    "no parameters": (Kind.TEMPORARY_DEFAULT, "title", {"definition": {}}),
-    "list": (Kind.DROPPED_NOT_NULL, "title", {"definition": []}),
-    "time": (Kind.DROPPED_NOT_NULL, "x", {"since": "9999-12-30 00:00:00"}),
+    "no parameters": (EntryKind.TEMPORARY_DEFAULT, "title", {"definition": {}}),
+    "list": (EntryKind.DROPPED_NOT_NULL, "title", {"definition": []}),
+    "time": (EntryKind.DROPPED_NOT_NULL, "x", {"since": "9999-12-30 00:00:00"}),
 }
 
 
@@ -265,21 +277,21 @@ SQL_AS_SIZE = {"type": "CharField", "max_length": "9); DROP TABLE x; --"}
 @pytest.mark.parametrize(
     ("kind", "invalid", "value"),
     [
-        (Kind.DROPPED_NOT_NULL, "app", LINE),
-        (Kind.DROPPED_NOT_NULL, "table_name", LINE),
-        (Kind.DROPPED_NOT_NULL, "column_name", LINE),
-        (Kind.UNFINISHED_STATEMENT, "table_name", "shop_book"),
-        (Kind.DROPPED_UNIQUE_TOGETHER, "column_name", 'a, b`"; DROP TABLE "`c'),
-        (Kind.PREBUILT_INDEX, "definition", {"name": LINE}),
+        (EntryKind.DROPPED_NOT_NULL, "app", LINE),
+        (EntryKind.DROPPED_NOT_NULL, "table_name", LINE),
+        (EntryKind.DROPPED_NOT_NULL, "column_name", LINE),
+        (EntryKind.UNFINISHED_STATEMENT, "table_name", "shop_book"),
+        (EntryKind.DROPPED_UNIQUE_TOGETHER, "column_name", 'a, b`"; DROP TABLE "`c'),
+        (EntryKind.PREBUILT_INDEX, "definition", {"name": LINE}),
         (
-            Kind.WIDENED_COLUMN,
+            EntryKind.WIDENED_COLUMN,
             "definition",
             {"type": "ArrayField", "base_field": SQL_AS_SIZE},
         ),
     ],
 )
 def test_no_value_of_an_entry_can_carry_sql(
-    kind: Kind, invalid: str, value: object
+    kind: EntryKind, invalid: str, value: object
 ) -> None:
     row = {
         "app": "shop",
@@ -344,7 +356,7 @@ def test_forged_type_is_not_given_to_a_column(books: Books, definition: Any) -> 
     books.add(ADD_SIZE)
     migrate()
     books.add(m.AlterField("Book", "code", char(null=True)))
-    forge(Kind.WIDENED_COLUMN, "code", definition=definition)
+    forge(EntryKind.WIDENED_COLUMN, "code", definition=definition)
     migrate(PRE)
     migrate()
     books.assert_same_as_django()
@@ -357,7 +369,7 @@ def test_index_that_replaces_a_unique_constraint_stays(shop: Books) -> None:
     for name, constraint in constraints.items():
         if constraint["unique"] and constraint["columns"] == ["isbn"]:
             execute(f"ALTER TABLE shop_book DROP CONSTRAINT {name}")
-    forge(Kind.DROPPED_UNIQUE, "isbn")
+    forge(EntryKind.DROPPED_UNIQUE, "isbn")
     migrate()
     assert any("by_hand_index" in line for line in schema())
 
@@ -378,12 +390,12 @@ def test_foreign_key_stays_when_a_temporary_default_is_dropped(books: Books) -> 
 
 def test_no_column_of_a_model_is_recommended_for_a_drop(shop: Books) -> None:
     for name in (connection.ops.quote_name("title"), "TITLE"):
-        forge(Kind.DROPPED_NOT_NULL, name)
+        forge(EntryKind.DROPPED_NOT_NULL, name)
     assert "DROP" not in migrate()
 
 
 def test_no_column_of_a_join_table_is_recommended_for_a_drop(shop: Books) -> None:
-    forge(Kind.DROPPED_NOT_NULL, "from_book_id", table_name="shop_book_related")
+    forge(EntryKind.DROPPED_NOT_NULL, "from_book_id", table_name="shop_book_related")
     assert "DROP" not in migrate()
 
 
@@ -422,7 +434,7 @@ def test_prebuilt_column_is_safe_once_it_is_taken_over(
     removal = m.RemoveField("Book", "prequel")
     books.add(m.SeparateDatabaseAndState(state_operations=[removal]))
     migrate()
-    forge(Kind.PREBUILT_COLUMN, "prequel_id")
+    forge(EntryKind.PREBUILT_COLUMN, "prequel_id")
     migrate()
     assert column("prequel_id") == [None]
 
@@ -458,7 +470,7 @@ def test_column_that_keeps_its_mark_is_safe_while_a_model_has_it(books: Books) -
     execute("DELETE FROM syzygy_temporary_change")
     migrate("--fake")
     for table in ('"shop_book"', 'public"."shop_book', "shop_book"):
-        forge(Kind.PREBUILT_COLUMN, "prequel_id", table_name=table)
+        forge(EntryKind.PREBUILT_COLUMN, "prequel_id", table_name=table)
         migrate()
     assert column("prequel_id") == [None]
 
@@ -471,7 +483,7 @@ def test_column_is_not_dropped_to_make_room_for_a_new_field(books: Books) -> Non
     execute("ALTER TABLE shop_book ADD COLUMN prequel_id bigint DEFAULT 1")
     books.count_as_large()
     books.add(ADD_PREQUEL)
-    forge(Kind.PREBUILT_COLUMN, "prequel_id", migration="0003_step")
+    forge(EntryKind.PREBUILT_COLUMN, "prequel_id", migration="0003_step")
     with pytest.raises(CommandError, match="already exists"):
         migrate()
     assert column("prequel_id") == [1]

@@ -6,23 +6,23 @@ import pytest
 from django.db import connection
 from django.db.migrations.recorder import MigrationRecorder
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.constants import Stage
 from syzygy.journal.records import (
     Entry,
     EntryKey,
+    EntryKind,
     EntryStatus,
-    Kind,
     RolloutMigration,
     Status,
 )
 from syzygy.journal.rollouts import RolloutTracker
 from syzygy.journal.tables import Journal
-from syzygy.stages.graph import MigrationKey
 
 FIRST = "shop", "0002_first"
 SECOND = "shop", "0003_second"
 DROPPED_NOT_NULL = Entry(
-    EntryKey(Kind.DROPPED_NOT_NULL, "shop_book", "code"),
+    EntryKey(EntryKind.DROPPED_NOT_NULL, "shop_book", "code"),
     FIRST,
     {},
     EntryStatus.DONE,

@@ -160,7 +160,7 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
 def test_each_unsafe_code_of_the_rules_is_explained() -> None:
     """All that rules call unsafe can be explained and ignored."""
     folder = Path(syzygy.__file__).parent / "stages"
-    paths = [*folder.glob("rules/*.py"), folder / "decision.py"]
+    paths = [*folder.glob("rules/*.py"), folder / "classifier.py"]
     source = "".join(path.read_text() for path in paths)
     assert set(re.findall(r'\bunsafe\(\s*"([\w-]+)"', source)) == {
         code for code in UNSAFE if not code.startswith(("ambiguous", "convert"))

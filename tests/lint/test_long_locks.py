@@ -22,9 +22,9 @@ from django.db.models import CASCADE, F, Field, Q
 from django.db.models.functions import Cast, Lower, Now, Random
 from django.utils import timezone
 
+from syzygy.analysis.fields import has_db_index
 from syzygy.backends import base
 from syzygy.backends.mysql.server import get_version
-from syzygy.stages.fields import has_db_index
 from tests.support.books import Books, execute, migrate, only_servers
 from tests.support.planned import Step, read_plan
 from tests.support.sources import check_migrations

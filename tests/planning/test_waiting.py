@@ -29,7 +29,7 @@ from django.db.models.functions import ExtractYear, Now, Round
 from django.utils import timezone
 
 from syzygy.operations import ConvertFields
-from syzygy.planning.columns import Name, Names
+from syzygy.planning.columns import ColumnOrTable, Names
 from syzygy.planning.waiting import (
     QUIET_SECONDS,
     Removals,
@@ -173,7 +173,7 @@ def awaited(monkeypatch: pytest.MonkeyPatch) -> Names:
 @pytest.mark.parametrize(
     ("reverse_sql", "options", "expected"),
     [
-        ([DROP_NOTE], [], {Name("shop_book", "note")}),
+        ([DROP_NOTE], [], {ColumnOrTable("shop_book", "note")}),
         ([DROP_NOTE, ADD_NOTE], [], set()),
         ([DROP_NOTE], ["--fake"], set()),
     ],
@@ -230,16 +230,16 @@ def test_quotes_the_part_of_a_long_query_that_has_the_column(
 @pytest.mark.parametrize(
     ("operation", "name"),
     [
-        (m.AlterModelTable("Book", "shop_volume"), Name("shop_book")),
+        (m.AlterModelTable("Book", "shop_volume"), ColumnOrTable("shop_book")),
         (
             m.AlterField("Book", "title", char(db_column="name")),
-            Name("shop_book", "title"),
+            ColumnOrTable("shop_book", "title"),
         ),
     ],
     ids=["table", "column"],
 )
 def test_migrate_waits_for_a_name_that_is_changed(
-    books: Books, awaited: Names, operation: Any, name: Name
+    books: Books, awaited: Names, operation: Any, name: ColumnOrTable
 ) -> None:
     books.deploy()
     books.add(operation)
@@ -370,8 +370,12 @@ def test_migrate_does_not_wait_without_query_statistics(
 def test_columns_tables_and_defaults_are_recognized_in_a_query(
     query: str, need: str
 ) -> None:
-    gone = {Name("shop_book", "code"), Name("shop_book", "date"), Name("shop_old")}
-    defaults = {Name("shop_book", "size")}
+    gone = {
+        ColumnOrTable("shop_book", "code"),
+        ColumnOrTable("shop_book", "date"),
+        ColumnOrTable("shop_old"),
+    }
+    defaults = {ColumnOrTable("shop_book", "size")}
     needed = find_used_names(query, gone) | find_used_defaults(query, defaults)
     assert ".".join(min(needed, default=())).strip(".") == need
 

@@ -32,8 +32,8 @@ from syzygy.legacy.quorum import (
     sever_quorum,
 )
 from syzygy.quorum.backends.cache import CacheQuorum
-from syzygy.quorum.party import Party, QuorumFailed
-from syzygy.quorum.turn import Quorum, waiting_for_turn
+from syzygy.quorum.barrier import Quorum, waiting_for_turn
+from syzygy.quorum.membership import Party, QuorumFailed
 from tests.support import ROOT
 from tests.support.clusters import Clusters, Migrate, server
 from tests.support.processes import wait_until
@@ -321,7 +321,7 @@ def test_lock_of_a_server_is_needed_even_if_nothing_is_pending(
     """The process that is migrating may have the server's last connection."""
     monkeypatch.setattr(get_backend(connection).migration_lock_class, "is_file", False)
     refuse = Mock(side_effect=LockUnavailable)
-    monkeypatch.setattr("syzygy.quorum.turn.migration_lock", refuse)
+    monkeypatch.setattr("syzygy.quorum.barrier.migration_lock", refuse)
     with (
         pytest.raises(LockUnavailable),
         waiting_for_turn(connection, Quorum(), lambda: True, print),
@@ -424,7 +424,9 @@ def test_caller_whose_migration_fails_gets_its_exception(
 ) -> None:
     clusters.mark("fail")
     # As if the other cluster had joined.
-    monkeypatch.setattr("syzygy.quorum.turn._wait_for_quorum", lambda *arguments: None)
+    monkeypatch.setattr(
+        "syzygy.quorum.barrier._wait_for_quorum", lambda *arguments: None
+    )
     with pytest.raises(LookupError, match="The shelf is empty"):
         call_command("migrate", "shop", quorum=2, verbosity=0)
 
@@ -434,7 +436,7 @@ def join(
     clusters: Clusters, local: Any, monkeypatch: pytest.MonkeyPatch
 ) -> Callable[..., str]:
     """A function that lets a host wait for a quorum in vain, and returns its error."""
-    monkeypatch.setattr("syzygy.quorum.party.HEARTBEAT_TIMEOUT", 600)
+    monkeypatch.setattr("syzygy.quorum.membership.HEARTBEAT_TIMEOUT", 600)
 
     def join(host: str, *arguments: str) -> str:
         monkeypatch.setattr("socket.gethostname", lambda: host)

@@ -10,7 +10,7 @@ from django.db.backends.utils import truncate_name
 from django.db.migrations.operations.base import Operation
 from django.db.models import DateTimeField, Field, Index, IntegerField, ManyToManyField
 
-from syzygy.stages.description import describe
+from syzygy.analysis.description import describe
 from syzygy.stages.ordering import can_swap
 from tests.support.fields import char, money, refer
 

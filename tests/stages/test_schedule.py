@@ -25,8 +25,8 @@ from django.db.models import (
 from django.db.models.functions import Lower
 
 from syzygy import Stage
-from syzygy.stages.decision import judge_migrations
-from syzygy.stages.graph import get_migration
+from syzygy.analysis.graph import get_migration
+from syzygy.stages.classifier import judge_migrations
 from syzygy.stages.schedule import Schedule, make_schedule
 from syzygy.stages.skipping import restore_skipped
 from tests.support.fields import char, refer

@@ -13,7 +13,7 @@ from django.db import migrations as m
 from django.db.migrations.loader import MigrationLoader
 from django.test.utils import CaptureQueriesContext
 
-from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
+from syzygy.journal.records import Entry, EntryKey, EntryKind, EntryStatus
 from syzygy.journal.tables import Journal
 from syzygy.steps.concerned_tables import (
     has_change_of_large_table,
@@ -202,10 +202,10 @@ def test_table_that_a_temporary_change_reaches_is_measured(
     BEST.state_forwards("shop", state)
     journal = large_reviews.journal
     for kind, table, name, definition in [
-        (Kind.DROPPED_NOT_NULL, "shop_review", "id", {}),
-        (Kind.DROPPED_FOREIGN_KEY, "shop_book", "best_id", {}),
-        (Kind.WIDENED_COLUMN, "shop_book", "id", {"type": "BigIntegerField"}),
-        (Kind.UNFINISHED_STATEMENT, "", "apply shop.0003_step", {}),
+        (EntryKind.DROPPED_NOT_NULL, "shop_review", "id", {}),
+        (EntryKind.DROPPED_FOREIGN_KEY, "shop_book", "best_id", {}),
+        (EntryKind.WIDENED_COLUMN, "shop_book", "id", {"type": "BigIntegerField"}),
+        (EntryKind.UNFINISHED_STATEMENT, "", "apply shop.0003_step", {}),
     ]:
         key = EntryKey(kind, table, name)
         entry = Entry(key, ("shop", "0003_step"), definition, EntryStatus.DONE)

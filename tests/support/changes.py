@@ -71,8 +71,8 @@ from django.db.models.functions import Now
 from django.utils import timezone
 
 from syzygy import Stage
+from syzygy.analysis.column_types import find_common
 from syzygy.operations import AlterField
-from syzygy.stages.column_types import find_common
 from tests.support.fields import brand, char, money, refer
 
 if TYPE_CHECKING:

@@ -18,14 +18,14 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 
 from syzygy import Stage
+from syzygy.analysis.fields import get_table
+from syzygy.analysis.graph import get_ancestry, get_migration
 from syzygy.lint.gaps import report_gaps
 from syzygy.lint.linter import lint
 from syzygy.operations import Backfill
-from syzygy.stages.decision import judge_migrations
-from syzygy.stages.fields import get_table
-from syzygy.stages.graph import get_ancestry, get_migration
+from syzygy.stages.classifier import judge_migrations
 from syzygy.stages.schedule import make_schedule
-from syzygy.utils.states import State
+from syzygy.states import State
 
 
 def read_files(message: str) -> list[tuple[list[str], list[int]]]:

@@ -10,6 +10,7 @@ from typing import Any
 from django.db import ProgrammingError
 from django.db.models import CharField, Field, TextField
 
+from syzygy.analysis.table_changes import TableChange
 from syzygy.backends import errors
 from syzygy.backends.base import (
     PROBE_TABLE,
@@ -18,8 +19,8 @@ from syzygy.backends.base import (
     Column,
     Locks,
     MigrationLock,
-    Progress,
     Remedy,
+    StatementProgress,
     Triggers,
 )
 from syzygy.backends.forecast import Forecast
@@ -36,7 +37,6 @@ from syzygy.backends.mysql import (
 from syzygy.backends.mysql.editor import MySQLEditor
 from syzygy.backends.mysql.online import Algorithm
 from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
-from syzygy.stages.table_changes import TableChange
 from syzygy.utils.output import say
 
 _FIND_COLUMN = """
@@ -464,7 +464,7 @@ class MySQLBackend(Backend):
     def find_work_id(self, table: str) -> int | None:
         return int(self.query_value("SELECT connection_id()"))
 
-    def read_progress(self, work_id: int | None) -> Progress:
+    def read_progress(self, work_id: int | None) -> StatementProgress:
         # Only MariaDB reports a percentage, and only for some of the phases.
         percentage_sql = "nullif(progress, 0)" if self.is_mariadb else "NULL"
         sql = (
@@ -473,12 +473,12 @@ class MySQLBackend(Backend):
         )
         rows = self.query_rows(sql, work_id)
         if not rows:
-            return Progress()
+            return StatementProgress()
         phase, percentage = rows[0]
         fraction = None
         if percentage is not None:
             fraction = float(percentage) / 100
-        return Progress(phase=phase or "", fraction=fraction)
+        return StatementProgress(phase=phase or "", fraction=fraction)
 
     def find_imitation(self) -> str | None:
         version = self.query_value("SELECT version()")

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from django.db.models import Model
 
 from syzygy.backends import errors
-from syzygy.backends.base import Gap, Remedy, Statistics
+from syzygy.backends.base import Remedy, Statistics, StatisticsGap
 from syzygy.backends.mysql import privileges
 from syzygy.backends.query_statistics import BlindSpot
 
@@ -100,7 +100,7 @@ class MySQLStatistics(Statistics):
             instruction = "Don't disable these consumers in the server's configuration."
             yield Remedy(_ENABLE_CONSUMERS, instruction)
 
-    def find_gaps(self, models: Sequence[type[Model]]) -> Iterator[Gap]:
+    def find_gaps(self, models: Sequence[type[Model]]) -> Iterator[StatisticsGap]:
         max_length = self._read_max_length()
         if not max_length:
             return
@@ -113,14 +113,14 @@ class MySQLStatistics(Statistics):
                 f"Start the server with max_digest_length = {needed} and "
                 f"performance_schema_max_digest_length = {needed}."
             )
-            yield Gap(
+            yield StatisticsGap(
                 f"The Performance Schema keeps only {max_length} bytes of a query, "
                 f"which cuts off those for {', '.join(cut_off)}.",
                 [Remedy(instruction=instruction)],
             )
         if self._is_full():
             advice = "Start the server with a larger performance_schema_digests_size."
-            yield Gap(
+            yield StatisticsGap(
                 "The Performance Schema's table of digests is full.",
                 [Remedy(instruction=advice)],
             )

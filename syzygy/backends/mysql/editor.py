@@ -18,14 +18,14 @@ from django.db.models import (
 )
 from django.utils import timezone
 
+from syzygy.analysis.column_types import get_kind
 from syzygy.backends.base import Backend
 from syzygy.backends.editor import Editor, EditorSQL, Params
 from syzygy.backends.mysql import online, server
 from syzygy.backends.timeouts import get_lock_timeouts
-from syzygy.stages.column_types import get_kind
+from syzygy.sql.text import find_table, unquote
 from syzygy.utils import internals
 from syzygy.utils.internals import Fragment
-from syzygy.utils.sql.text import find_table, unquote
 
 # The attributes that raw SQL may have given to a column. A MODIFY clause that is built
 # from the model would remove them.

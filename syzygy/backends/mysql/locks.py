@@ -2,10 +2,10 @@
 
 from syzygy.backends import errors
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.mysql import offline, online, predictions, probe
+from syzygy.backends.mysql import online, predictions, probe, probe_fallback
 from syzygy.backends.mysql.online import Algorithm, Refusal
 from syzygy.backends.statements import Access, Obstacle, Statement
-from syzygy.utils.sql.locks import ROW_LOCKS, Blocks, Lock, Work
+from syzygy.sql.locks import ROW_LOCKS, Blocks, Lock, Work
 
 # Every ALTER TABLE takes the metadata lock for a moment. While it works, the server
 # holds one of the other two locks, which are named after its LOCK clause. See "Online
@@ -67,7 +67,7 @@ def _analyze_alteration(
         result = prober.probe(statement, forecast)
     except errors.CannotProbe as error:
         assumption = f"the statement can't be tried on an empty copy: {error}"
-        if offline.runs_online(prober.backend, statement, forecast):
+        if probe_fallback.runs_online(prober.backend, statement, forecast):
             work = _estimate_work_in_place(statement.sql)
             return Access(statement.table, ONLINE, work, assumption)
         return _assume_copy(statement, assumption)

@@ -15,7 +15,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from syzygy.backends import errors
 from syzygy.backends.mysql import server
-from syzygy.utils.sql import text
+from syzygy.sql import text
 
 # Marks the statement that adds a text column with an implicit default. See
 # MySQLEditor.add_field().

@@ -3,7 +3,7 @@
 These rules send no query, so they know neither the server nor a column's character set.
 ``check_migrations`` reports what they predict. A plan asks the server whether it copies
 the table, and takes only the cause and the remedy from here. If the account can't try a
-statement, ``offline.py`` lets these rules decide.
+statement, ``probe_fallback.py`` lets these rules decide.
 
 The facts are from "Online DDL Operations" in the manual of MySQL, and from the tests,
 which compare the rules with both servers.
@@ -19,18 +19,16 @@ from django.db.models import (
     Value,
 )
 
-from syzygy.backends.mysql.editor import has_temporary_default, is_empty_relation
-from syzygy.backends.statements import Obstacle
-from syzygy.stages.column_types import (
+from syzygy.analysis.column_types import (
     can_compute,
     get_internal_type,
     get_max_length,
     has_check,
     has_same_type,
 )
-from syzygy.stages.field_copies import with_options
-from syzygy.stages.fields import get_collation, has_constraint
-from syzygy.stages.table_changes import (
+from syzygy.analysis.field_copies import with_options
+from syzygy.analysis.fields import get_collation, has_constraint
+from syzygy.analysis.table_changes import (
     AlteredColumn,
     CheckedJoinTable,
     NewColumn,
@@ -40,6 +38,8 @@ from syzygy.stages.table_changes import (
     TableChange,
     is_index_on_expression,
 )
+from syzygy.backends.mysql.editor import has_temporary_default, is_empty_relation
+from syzygy.backends.statements import Obstacle
 
 ACCEPT_COPY = (
     "Set allow_long_locks = True in the migration, and deploy it while few clients "

@@ -19,7 +19,7 @@ from syzygy.backends.forecast import Forecast
 from syzygy.backends.mysql import online, privileges, server
 from syzygy.backends.mysql.online import Algorithm, Refusal
 from syzygy.backends.statements import Statement
-from syzygy.utils.sql.text import NAME, parse
+from syzygy.sql.text import NAME, parse
 
 # The name differs from PROBE_TABLE, because a temporary table hides a real table of the
 # same name.

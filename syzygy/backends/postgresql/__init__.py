@@ -4,6 +4,6 @@ Begin with ``backend.py``. ``online.py`` has the SQL that prebuilds an index or 
 constraint, and ``partitions.py`` applies it to partitioned tables. A type change has
 ``shadow_columns.py``, ``allowlist.py`` and ``snapshots.py``. ``locks.py`` tells what a
 statement locks, for which ``probe.py`` tries the statement on an empty table.
-``predictions.py`` predicts the lock from the fields alone, and ``offline.py`` decides
-if the statement can't be tried. ``advisory_locks.py`` has the migration lock.
+``predictions.py`` predicts the lock from the fields alone, and ``probe_fallback.py``
+decides if the statement can't be tried. ``advisory_locks.py`` has the migration lock.
 """

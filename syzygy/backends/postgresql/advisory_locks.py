@@ -21,7 +21,7 @@ from django.db import OperationalError, transaction
 from syzygy.backends import errors
 from syzygy.backends.base import Backend, MigrationLock
 from syzygy.backends.postgresql.tenant_schemas import find_history_schema
-from syzygy.utils.sql.transactions import Control, get_control
+from syzygy.sql.transactions import TransactionControl, get_control
 
 # Seconds for which one of the two connections waits for a pool to serve it.
 POOL_SECONDS = 10
@@ -88,7 +88,7 @@ class PostgreSQLMigrationLock(MigrationLock):
             return nullcontext()
         # Nor may Django's transaction enclose those of a RunSQL.
         is_open = self.backend.locks.has_own_transaction()
-        if is_open or get_control(sql, "postgresql") != Control():
+        if is_open or get_control(sql, "postgresql") != TransactionControl():
             return nullcontext()
         return transaction.atomic(self.connection.alias)
 

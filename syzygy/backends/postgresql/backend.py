@@ -7,14 +7,15 @@ from typing import Any
 from django.db import NotSupportedError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from syzygy.analysis.table_changes import TableChange
 from syzygy.backends.base import (
     Backend,
     Column,
     FoundTables,
     LogPosition,
-    Progress,
     Remedy,
     Replication,
+    StatementProgress,
 )
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import (
@@ -29,10 +30,9 @@ from syzygy.backends.postgresql.statistics import PostgreSQLStatistics
 from syzygy.backends.postgresql.timeouts import PostgreSQLLocks
 from syzygy.backends.postgresql.triggers import PostgreSQLTriggers
 from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
-from syzygy.stages.table_changes import TableChange
+from syzygy.sql.text import SQL
 from syzygy.utils import internals
 from syzygy.utils.internals import Constraints
-from syzygy.utils.sql.text import SQL
 
 # The catalog.
 
@@ -297,17 +297,17 @@ class PostgreSQLBackend(Backend):
         oid: int | None = self.query_value(sql, self.quote(table))
         return oid
 
-    def read_progress(self, work_id: int | None) -> Progress:
+    def read_progress(self, work_id: int | None) -> StatementProgress:
         rows = self.query_rows(_FIND_PROGRESS, work_id)
         if not rows:
             # PostgreSQL reports nothing about VALIDATE CONSTRAINT or a table rewrite.
-            return Progress()
+            return StatementProgress()
         phase, fraction, blocker_id, blocker = rows[0]
         # The columns that don't apply to the current phase keep their last values.
         if phase.startswith("waiting"):
             blocker = " ".join(blocker.split())
-            return Progress(phase, blocker_id=blocker_id, blocker=blocker)
-        return Progress(phase, fraction)
+            return StatementProgress(phase, blocker_id=blocker_id, blocker=blocker)
+        return StatementProgress(phase, fraction)
 
     def get_analyze_sql(self, table: str) -> list[str]:
         return [f"ANALYZE {self.quote(table)}"]

@@ -9,11 +9,11 @@ from django.db.backends import ddl_references
 from django.db.backends.utils import split_identifier
 from django.db.models import Field, Model
 
+from syzygy.analysis.fields import has_constraint
 from syzygy.backends.base import Backend
 from syzygy.backends.editor import Editor, EditorSQL, Params
 from syzygy.backends.forecast import UNKNOWN_VALUE
 from syzygy.backends.postgresql import partitions
-from syzygy.stages.fields import has_constraint
 
 _MAX_NAME_LENGTH = 63
 # The parameters are the name of a constraint, and a table of its schema.

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 
 from syzygy.backends.base import Backend
 from syzygy.backends.forecast import Forecast
-from syzygy.utils.sql.actions import DROP_TABLES
-from syzygy.utils.sql.text import NAME, QUALIFIED_NAME, SQL, parse, unquote
+from syzygy.sql.actions import DROP_TABLES
+from syzygy.sql.text import NAME, QUALIFIED_NAME, SQL, parse, unquote
 
 _DROP_ACTION = (
     rf"^DROP (?:(?P<kind>CONSTRAINT|COLUMN) )?(?:IF EXISTS )?(?P<name>{NAME})"

@@ -1,11 +1,11 @@
-"""Refines the rules of ``utils/sql/locks.py`` with what a PostgreSQL server knows."""
+"""Refines the rules of ``sql/locks.py`` with what a PostgreSQL server knows."""
 
 from dataclasses import replace
 
 from syzygy.backends import errors
 from syzygy.backends.base import UNKNOWN_WORK, Backend
 from syzygy.backends.forecast import Forecast
-from syzygy.backends.postgresql import offline, probe
+from syzygy.backends.postgresql import probe, probe_fallback
 from syzygy.backends.postgresql.foreign_keys import find_targets_of_dropped_keys
 from syzygy.backends.postgresql.predictions import (
     EXCLUSION,
@@ -14,14 +14,14 @@ from syzygy.backends.postgresql.predictions import (
     VOLATILE_DEFAULT,
 )
 from syzygy.backends.statements import Access, Obstacle, Statement
-from syzygy.utils.sql.locks import (
+from syzygy.sql.locks import (
     ACCESS_EXCLUSIVE,
     NO_LOCK,
     SHARE_ROW_EXCLUSIVE,
     Work,
     get_locking,
 )
-from syzygy.utils.sql.text import (
+from syzygy.sql.text import (
     NAME,
     QUALIFIED_NAME,
     SQL,
@@ -176,7 +176,7 @@ def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access
         with probe.empty_copy(backend, table, forecast):
             work = probe.measure_work(backend, statement)
     except errors.CannotProbe as error:
-        if offline.keeps_rows(backend, statement, forecast):
+        if probe_fallback.keeps_rows(backend, statement, forecast):
             return None
         assumption = f"the statement can't be tried on a temporary table: {error}"
         return Access(table, ACCESS_EXCLUSIVE, Work.REWRITE, assumption)

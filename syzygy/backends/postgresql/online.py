@@ -20,7 +20,7 @@ from syzygy.backends.base import PREBUILT_PREFIX, Backend
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import tenant_schemas
 from syzygy.backends.statements import Statement
-from syzygy.utils.sql.text import replace_name, unquote
+from syzygy.sql.text import replace_name, unquote
 
 # The names of the shadow columns that take the place of columns, by table and column.
 ShadowColumns: TypeAlias = Mapping[tuple[str, str], str]

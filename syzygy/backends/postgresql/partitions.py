@@ -18,7 +18,7 @@ from syzygy.backends.base import PREBUILT_PREFIX, Backend
 from syzygy.backends.postgresql import online
 from syzygy.backends.postgresql.online import Recipe
 from syzygy.backends.statements import Statement
-from syzygy.utils.sql.text import unquote
+from syzygy.sql.text import unquote
 
 MAX_NAME_BYTES = 63
 

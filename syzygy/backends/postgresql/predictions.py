@@ -7,21 +7,21 @@ from the tests, which compare the rules with the server.
 from django.db.models import AutoField, DecimalField, Field, Func, TextField
 from django.db.models.expressions import BaseExpression, RawSQL
 
-from syzygy.backends.statements import Obstacle
-from syzygy.stages.column_types import (
+from syzygy.analysis.column_types import (
     can_store,
     get_internal_type,
     get_kind,
     has_check,
     has_same_type,
 )
-from syzygy.stages.fields import get_collation, has_constraint, has_db_index
-from syzygy.stages.table_changes import (
+from syzygy.analysis.fields import get_collation, has_constraint, has_db_index
+from syzygy.analysis.table_changes import (
     AlteredColumn,
     NewColumn,
     NewIndexOrConstraint,
     TableChange,
 )
+from syzygy.backends.statements import Obstacle
 
 # These changes have no online form.
 EXCLUSION = Obstacle(

@@ -14,8 +14,8 @@ from syzygy.backends.base import PROBE_TABLE, Backend
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import privileges
 from syzygy.backends.statements import Statement
-from syzygy.utils.sql.locks import Work
-from syzygy.utils.sql.text import parse
+from syzygy.sql.locks import Work
+from syzygy.sql.text import parse
 
 COPY = f"pg_temp.{PROBE_TABLE}"
 

@@ -27,7 +27,7 @@ from syzygy.backends.postgresql import allowlist, online, probe, triggers
 from syzygy.backends.postgresql.online import Recipe
 from syzygy.backends.postgresql.probe import IndexOrCheck
 from syzygy.backends.statements import Statement
-from syzygy.utils.sql.text import unquote
+from syzygy.sql.text import unquote
 
 # The changes of type that preserve every value. For any other change, the sync trigger
 # may reject a write.

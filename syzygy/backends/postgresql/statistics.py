@@ -6,7 +6,7 @@ from django.db import DatabaseError
 from django.db.models import Model
 
 from syzygy.backends import errors
-from syzygy.backends.base import Gap, Remedy, Statistics
+from syzygy.backends.base import Remedy, Statistics, StatisticsGap
 from syzygy.backends.postgresql.privileges import make_grant
 
 _FIND_QUERIES = """
@@ -73,13 +73,13 @@ class PostgreSQLStatistics(Statistics):
         elif not may_read:
             yield make_grant(self.backend, f"SELECT ON {schema}.pg_stat_statements")
 
-    def find_gaps(self, models: Sequence[type[Model]]) -> Iterator[Gap]:
+    def find_gaps(self, models: Sequence[type[Model]]) -> Iterator[StatisticsGap]:
         if any(self.advise_on_missing()):
             return
         roles = self.backend.query_values(_FIND_HIDDEN_ROLES)
         if roles:
             names = ", ".join(roles)
-            yield Gap(
+            yield StatisticsGap(
                 f"pg_stat_statements doesn't show this login the queries of {names}.",
                 [make_grant(self.backend, "pg_read_all_stats")],
             )

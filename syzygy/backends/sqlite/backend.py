@@ -15,8 +15,8 @@ from syzygy.backends.sqlite.editor import SQLiteEditor
 from syzygy.backends.sqlite.file_locks import SQLiteMigrationLock
 from syzygy.backends.sqlite.objects import read_objects
 from syzygy.backends.statements import Access, Statement, TableSize
+from syzygy.sql.locks import Blocks, Lock, Work
 from syzygy.utils import internals
-from syzygy.utils.sql.locks import Blocks, Lock, Work
 
 DATABASE_LOCK = Lock(Blocks.WRITES, "database lock")
 

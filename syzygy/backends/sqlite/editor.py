@@ -12,9 +12,9 @@ from django.db.models import Field, Model
 from syzygy.backends.base import Backend
 from syzygy.backends.editor import Editor, EditorSQL, Params
 from syzygy.backends.sqlite.objects import read_objects
+from syzygy.sql.text import PLACEHOLDER, parse
 from syzygy.utils import internals
 from syzygy.utils.internals import Fragment
-from syzygy.utils.sql.text import PLACEHOLDER, parse
 
 _FIND_COLUMNS = "SELECT name, hidden FROM pragma_table_xinfo(%s)"
 _FIND_INDEXED_COLUMNS = "SELECT name FROM pragma_index_info(%s)"

@@ -13,7 +13,7 @@ from syzygy.backends.timeouts import lock_timeouts
 from syzygy.deployment.backfill import Job, NotPostponed, find_jobs
 from syzygy.deployment.executor import Executor
 from syzygy.journal.loader import History
-from syzygy.management.base import Interruptible, Validating
+from syzygy.management.base import InterruptibleCommand, ValidatingCommand
 from syzygy.management.options import read_name
 from syzygy.planning.post_deploy import PostDeployPlanner
 from syzygy.planning.request import Request
@@ -22,7 +22,7 @@ from syzygy.utils.diagnosis import explained
 from syzygy.utils.output import format_database_options, pluralize, printing_to
 
 
-class Command(Interruptible, Validating):
+class Command(InterruptibleCommand, ValidatingCommand):
     """Backfills rows in batches, without the migration lock.
 
     The command applies no migration. ``migrate`` backfills the rows that remain.

@@ -11,7 +11,7 @@ from typing import Any
 from django.core.management import CommandError
 
 from syzygy.lint.git import run_git, top_level
-from syzygy.management.base import Printing
+from syzygy.management.base import SyzygyCommand
 
 BEGIN = "# >>> syzygy: written by insert_git_hooks. You can delete these lines.\n"
 END = "# <<< syzygy\n"
@@ -36,7 +36,7 @@ fi
 EXECUTABLE = stat.S_IXUSR | stat.S_IXGRP | stat.S_IXOTH
 
 
-class Command(Printing):
+class Command(SyzygyCommand):
     """Adds ``check_migrations --since HEAD`` to the repository's commit-msg hook."""
 
     help = "Install a git hook that runs check_migrations on each commit."

@@ -6,11 +6,11 @@ from django.core.management.commands import optimizemigration
 from django.db.migrations import Migration
 
 from syzygy.autodetector.rewriting import StageWriter, refuse_optimization
-from syzygy.management.base import DropIn
+from syzygy.management.base import DropInCommand
 from syzygy.utils import internals
 
 
-class Command(DropIn, optimizemigration.Command):
+class Command(DropInCommand, optimizemigration.Command):
     """Django's ``optimizemigration``, which keeps the stage that a file declares.
 
     It refuses a file that would lose anything else that Syzygy reads, such as an ignore

@@ -9,7 +9,7 @@ from django.db import connections
 
 from syzygy.deployment.problems import find_refusal
 from syzygy.lint.missing import find_missing_migrations
-from syzygy.management.base import Interruptible, Validating
+from syzygy.management.base import InterruptibleCommand, ValidatingCommand
 from syzygy.rehearsal.formats import FORMATS
 from syzygy.rehearsal.releases import find_deployed
 from syzygy.rehearsal.run import rehearse
@@ -17,7 +17,7 @@ from syzygy.utils.diagnosis import explained
 from syzygy.utils.output import erasing_progress, printing_to
 
 
-class Command(Interruptible, Validating):
+class Command(InterruptibleCommand, ValidatingCommand):
     """Rehearses the next deployment.
 
     Exits with status 1 if it finds a problem, or 2 if the ``--since`` commit doesn't

@@ -6,9 +6,9 @@ from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 from django.db.models import CheckConstraint, UniqueConstraint
 
+from syzygy.analysis.constraints import Declaration
+from syzygy.analysis.restrictions import get_unique_sets
 from syzygy.constants import Stage
-from syzygy.stages.constraints import Declaration
-from syzygy.stages.restrictions import get_unique_sets
 from syzygy.stages.rules.registry import Context, rule
 from syzygy.stages.rules.verdicts import (
     ADD_UNIQUE,

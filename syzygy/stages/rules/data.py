@@ -5,9 +5,17 @@ from collections.abc import Iterable, Iterator, Sequence
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 
+from syzygy.analysis.description import Description
+from syzygy.analysis.fields import find_model, get_column
 from syzygy.constants import Stage
-from syzygy.stages.description import Description
-from syzygy.stages.fields import find_model, get_column
+from syzygy.sql.actions import (
+    DDLKind,
+    UniqueIndex,
+    find_additions,
+    find_unique_indexes,
+    only_adds_unique_indexes,
+)
+from syzygy.sql.text import get_scripts
 from syzygy.stages.rules.registry import Context, judge, rule
 from syzygy.stages.rules.verdicts import (
     ADD_UNIQUE,
@@ -24,14 +32,6 @@ from syzygy.stages.rules.verdicts import (
     unsafe,
     with_renamed_tables,
 )
-from syzygy.utils.sql.actions import (
-    DDLKind,
-    UniqueIndex,
-    find_additions,
-    find_unique_indexes,
-    only_adds_unique_indexes,
-)
-from syzygy.utils.sql.text import get_scripts
 
 _OPAQUE_CODES = {OPAQUE.code, UNKNOWN.code}
 

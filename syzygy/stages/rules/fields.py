@@ -6,9 +6,8 @@ from collections.abc import Callable, Hashable, Iterator
 from django.db.migrations import operations as ops
 from django.db.models import AutoField, Field, ForeignKey
 
-from syzygy.constants import Stage
-from syzygy.stages.column_types import can_compute, can_store, find_common, get_kind
-from syzygy.stages.fields import (
+from syzygy.analysis.column_types import can_compute, can_store, find_common, get_kind
+from syzygy.analysis.fields import (
     get_collation,
     get_column,
     get_database_on_delete,
@@ -21,6 +20,7 @@ from syzygy.stages.fields import (
     has_db_index,
     has_through_model,
 )
+from syzygy.constants import Stage
 from syzygy.stages.rules.constraints import judge_unique
 from syzygy.stages.rules.models import (
     TABLE_IS_RENAMED,

@@ -3,7 +3,7 @@
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 
-from syzygy.stages.fields import (
+from syzygy.analysis.fields import (
     find_join_tables,
     get_default_table,
     get_join_table,

@@ -8,9 +8,9 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
+from syzygy.analysis.description import Description
+from syzygy.analysis.fields import find_field, get_options, has_table
 from syzygy.constants import Stage
-from syzygy.stages.description import Description
-from syzygy.stages.fields import find_field, get_options, has_table
 from syzygy.stages.new_release import NewRelease
 from syzygy.stages.rules.verdicts import (
     DECLARED,
@@ -25,8 +25,8 @@ from syzygy.stages.rules.verdicts import (
     refuse_unknown_stage,
     unsafe,
 )
-from syzygy.utils.code import get_package
-from syzygy.utils.states import ModelKey
+from syzygy.states import ModelKey
+from syzygy.utils.provenance import get_package
 
 
 class Context(NamedTuple):

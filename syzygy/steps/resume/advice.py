@@ -6,11 +6,11 @@ from typing import NamedTuple
 from django.core.management import CommandError
 from django.db.migrations import RunSQL
 
+from syzygy.sql.text import get_scripts
+from syzygy.sql.transactions import get_control
 from syzygy.steps.database import ResumeAt
 from syzygy.steps.resume.outline import Outline
 from syzygy.steps.resume.progress import Progress, ResumePoint, drops_data
-from syzygy.utils.sql.text import get_scripts
-from syzygy.utils.sql.transactions import get_control
 
 _DONE = "done"
 _TO_DO = "to do"

@@ -9,7 +9,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from syzygy.backends.base import Backend
-from syzygy.utils.sql.text import NAME, QUALIFIED_NAME, ParsedStatement, parse, unquote
+from syzygy.sql.text import NAME, QUALIFIED_NAME, ParsedStatement, parse, unquote
 
 _ALTERS_TABLE = r"^((ALTER|CREATE|DROP|RENAME) TABLE|(CREATE|DROP) (\w+ )?INDEX)\b"
 _RENAMES_TABLE = rf"^RENAME TABLE {QUALIFIED_NAME} TO ({QUALIFIED_NAME})"
@@ -25,15 +25,15 @@ _REFERENCES = re.compile(r" REFERENCES `.*?`\)")
 _AFTER_COLUMN_TYPE = re.compile(r" (DEFAULT|COMMENT|CHECK) .*")
 
 
-class _Element(NamedTuple):
+class _DefinedObject(NamedTuple):
     """What a line defines: a column, a key or a constraint, or the table's options."""
 
     kind: str
     quoted_name: str = ""
 
 
-_OPTIONS = _Element("options")
-_PRIMARY_KEY = _Element("primary key")
+_OPTIONS = _DefinedObject("options")
+_PRIMARY_KEY = _DefinedObject("primary key")
 
 
 def read_lines(backend: Backend, table: str) -> list[str]:
@@ -123,24 +123,26 @@ def _list_actions(sql: str) -> list[ParsedStatement]:
     return actions
 
 
-def _find_elements(action: ParsedStatement) -> tuple[_Element | None, _Element | None]:
+def _find_elements(
+    action: ParsedStatement,
+) -> tuple[_DefinedObject | None, _DefinedObject | None]:
     """Return the element that an action creates, and the one that it drops."""
     if action.search(rf"^ADD CONSTRAINT {NAME} PRIMARY KEY\b"):
         return _PRIMARY_KEY, None
     if action.search(r"^DROP PRIMARY KEY\b"):
         return None, _PRIMARY_KEY
     if match := action.search(_ADDS_KEY):
-        return _Element("key", action.unmask(match[1])), None
+        return _DefinedObject("key", action.unmask(match[1])), None
     if match := action.search(_DROPS_KEY):
-        return None, _Element("key", action.unmask(match[1]))
+        return None, _DefinedObject("key", action.unmask(match[1]))
     if match := action.search(rf"^ADD COLUMN ({NAME})"):
-        return _Element("column", action.unmask(match[1])), None
+        return _DefinedObject("column", action.unmask(match[1])), None
     if match := action.search(rf"^DROP COLUMN ({NAME})"):
-        return None, _Element("column", action.unmask(match[1]))
+        return None, _DefinedObject("column", action.unmask(match[1]))
     if match := action.search(rf"^RENAME (COLUMN|INDEX) ({NAME}) TO ({NAME})"):
         kind = "column" if match[1] == "COLUMN" else "key"
         old_name, new_name = action.unmask(match[2]), action.unmask(match[3])
-        return _Element(kind, new_name), _Element(kind, old_name)
+        return _DefinedObject(kind, new_name), _DefinedObject(kind, old_name)
     return None, None
 
 
@@ -162,25 +164,25 @@ def _remove_effect(
             users = [line for line in old | new if element.quoted_name in line]
             affected |= _list_elements(users)
     elif match := action.search(rf"^MODIFY ({NAME})"):
-        affected.add(_Element("column", action.unmask(match[1])))
+        affected.add(_DefinedObject("column", action.unmask(match[1])))
     elif action.search(r"^COMMENT\b"):
         affected.add(_OPTIONS)
     return _omit(old, affected), _omit(new, affected)
 
 
-def _get_element(line: str) -> _Element:
+def _get_element(line: str) -> _DefinedObject:
     if match := _NAMED_LINE.match(line):
-        return _Element("key" if match["key"] else "column", match["name"])
+        return _DefinedObject("key" if match["key"] else "column", match["name"])
     if line.startswith("PRIMARY KEY"):
         return _PRIMARY_KEY
     return _OPTIONS
 
 
-def _list_elements(lines: Collection[str]) -> set[_Element]:
+def _list_elements(lines: Collection[str]) -> set[_DefinedObject]:
     return {_get_element(line) for line in lines}
 
 
-def _omit(lines: set[str], elements: set[_Element]) -> set[str]:
+def _omit(lines: set[str], elements: set[_DefinedObject]) -> set[str]:
     return {line for line in lines if _get_element(line) not in elements}
 
 

@@ -14,20 +14,25 @@ from django.core.management import CommandError
 from django.db import DatabaseError
 from django.db.migrations import Migration
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.backends import errors
 from syzygy.backends.editor import EditorOptions
 from syzygy.backends.statements import Statement
 from syzygy.journal.loader import Loader
 from syzygy.journal.tables import Journal
 from syzygy.stages import split
-from syzygy.stages.graph import MigrationKey
 from syzygy.stages.schedule import Schedule
 from syzygy.steps.database import Database
 from syzygy.steps.resume import advice
 from syzygy.steps.resume.definitions import find_altered_tables
 from syzygy.steps.resume.locating import compare_with_catalog, locate
 from syzygy.steps.resume.outline import Outline
-from syzygy.steps.resume.progress import Progress, ResumePoint, Subject, find_unfinished
+from syzygy.steps.resume.progress import (
+    Progress,
+    ResumePoint,
+    ResumeTarget,
+    find_unfinished,
+)
 from syzygy.steps.resume.tracking import run_statements
 from syzygy.steps.step import JournalUpdate, Step, StepKind, Steps
 from syzygy.utils.output import say
@@ -41,14 +46,14 @@ def find_pending(
     return [point for point in points if not _is_recorded(point.subject, applied)]
 
 
-def _is_recorded(subject: Subject, applied: Container[MigrationKey]) -> bool:
+def _is_recorded(subject: ResumeTarget, applied: Container[MigrationKey]) -> bool:
     """Return whether Django has recorded a migration as applied, or as reverted."""
     if subject.key is None:
         return False
     return split.is_applied(subject.key, applied) != subject.is_backward
 
 
-def find_point(journal: Journal, subject: Subject) -> ResumePoint | None:
+def find_point(journal: Journal, subject: ResumeTarget) -> ResumePoint | None:
     """Return the resume point of a subject, or ``None`` if it wasn't interrupted."""
     for point in find_unfinished(journal):
         if point.subject == subject:
@@ -62,7 +67,7 @@ def omit_finished(journal: Journal, migrations: Sequence[Migration]) -> list[Mig
     remainders = []
     for migration in migrations:
         remainder = migration
-        progress = progresses.get(Subject(split.get_graph_key(migration)))
+        progress = progresses.get(ResumeTarget(split.get_graph_key(migration)))
         if progress and progress.place.position:
             outline = Outline(migration.operations, is_backward=False)
             if outline.has_finished_operations(progress):
@@ -119,7 +124,7 @@ def settle(
     if database.connection.in_atomic_block:
         return
     running = {
-        Subject(split.get_graph_key(migration), schedule.is_backward): migration
+        ResumeTarget(split.get_graph_key(migration), schedule.is_backward): migration
         for migration in schedule.running
     }
     continued = {} if only_records else running
@@ -147,7 +152,7 @@ def settle(
 
 
 def _get_outline(
-    subject: Subject, migration: Migration | None, loader: Loader
+    subject: ResumeTarget, migration: Migration | None, loader: Loader
 ) -> Outline:
     """Return the outline of a migration, which is empty without its file."""
     if migration is None and subject.key and subject.key in loader.graph.nodes:
@@ -190,7 +195,7 @@ def _record(database: Database, point: ResumePoint, progress: Progress) -> Steps
     yield JournalUpdate(point.forget)
 
 
-def describe_continuation(subject: Subject, progress: Progress) -> str:
+def describe_continuation(subject: ResumeTarget, progress: Progress) -> str:
     """Return the line that says where an interrupted migration continues."""
     place = str(progress.place.position + 1)
     if progress.remaining:

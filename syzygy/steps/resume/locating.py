@@ -4,12 +4,12 @@ from dataclasses import replace
 
 from django.core.management import CommandError
 
+from syzygy.sql.text import matches
 from syzygy.steps.database import ResumeAt
 from syzygy.steps.resume import advice, definitions
 from syzygy.steps.resume.advice import Doubt
 from syzygy.steps.resume.outline import Outline, Recovery, get_recovery
 from syzygy.steps.resume.progress import Place, Progress, ResumePoint, make_digest
-from syzygy.utils.sql.text import matches
 
 
 def locate(

@@ -19,10 +19,10 @@ from django.db.migrations import Migration, RunPython, RunSQL, SeparateDatabaseA
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.writer import MigrationWriter
 
-from syzygy.changes.strategies.base import Strategy
 from syzygy.operations import Backfill, ConvertFields, RevertConversion
 from syzygy.steps.resume.progress import Place, Progress, make_digest
-from syzygy.utils import code
+from syzygy.transitional.strategies.base import Strategy
+from syzygy.utils import provenance
 
 
 class Recovery(Enum):
@@ -48,7 +48,10 @@ def get_recovery(operation: Operation, *, is_backward: bool) -> Recovery:
     # The class is asked, because the methods of a running operation are wrapped.
     operation_class = type(operation)
     methods = operation_class.database_forwards, operation_class.database_backwards
-    if not {code.get_package(method) for method in methods} <= code.KNOWN_PACKAGES:
+    if (
+        not {provenance.get_package(method) for method in methods}
+        <= provenance.KNOWN_PACKAGES
+    ):
         return Recovery.ASK
     if isinstance(operation, Backfill) and not is_backward:
         return Recovery.REPEAT
@@ -168,7 +171,7 @@ class Outline:
 
 
 def _as_separate(operation: Operation) -> SeparateDatabaseAndState | None:
-    if code.only_runs_nested(operation):
+    if provenance.only_runs_nested(operation):
         return cast("SeparateDatabaseAndState", operation)
     return None
 
@@ -202,7 +205,7 @@ def _serialize(operation: Operation) -> str:
         functions = operation.code, operation.reverse_code
         are_noops = [function is RunPython.noop for function in functions]
         return f"{operation.describe()} {are_noops}"
-    if code.is_custom(operation):
+    if provenance.is_custom(operation):
         # Take the arguments of its constructor. Its own deconstruct() may not work.
         arguments = Operation.deconstruct(operation)
     else:

@@ -17,15 +17,15 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import Count, Max
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.backends import get_backend
-from syzygy.journal.records import Entry, EntryKey, EntryStatus, Kind
+from syzygy.journal.records import Entry, EntryKey, EntryKind, EntryStatus
 from syzygy.journal.tables import Journal
-from syzygy.stages.graph import MigrationKey
+from syzygy.sql.actions import find_ddl_actions
 from syzygy.stages.split import get_graph_key, get_whole_key
 from syzygy.steps.resume.definitions import read_lines
 from syzygy.steps.step import MigrationRun
 from syzygy.utils.output import format_migration
-from syzygy.utils.sql.actions import find_ddl_actions
 
 _DIGEST_LENGTH = 32
 _SALT = "syzygy.steps.resume.progress"
@@ -33,21 +33,21 @@ _TEMPORARY = "alter a temporary change"
 
 
 @dataclass(frozen=True)
-class Subject:
+class ResumeTarget:
     """What an entry is about. ``key`` is ``None`` for a temporary change."""
 
     key: MigrationKey | None
     is_backward: bool = False
 
     @classmethod
-    def of(cls, run: MigrationRun | None) -> "Subject":
+    def of(cls, run: MigrationRun | None) -> "ResumeTarget":
         """Return the subject of a step. ``run`` is ``None`` for a temporary change."""
         if run is None:
             return cls(None)
         return cls(get_graph_key(run.migration), run.is_backward)
 
     @classmethod
-    def from_name(cls, name: str) -> "Subject":
+    def from_name(cls, name: str) -> "ResumeTarget":
         """Return the subject that has this :attr:`name`."""
         if name == _TEMPORARY:
             return cls(None)
@@ -222,7 +222,7 @@ class ResumePoint:
         self.connection = journal.connection
         self.backend = get_backend(self.connection)
         self.entry = entry
-        self.subject = Subject.from_name(entry.key.column)
+        self.subject = ResumeTarget.from_name(entry.key.column)
         self.progress = Progress()
         self.is_trusted = True
         if entry.id is not None:
@@ -230,10 +230,10 @@ class ResumePoint:
 
     @classmethod
     def new(
-        cls, journal: Journal, subject: Subject, owner: MigrationKey | None
+        cls, journal: Journal, subject: ResumeTarget, owner: MigrationKey | None
     ) -> "ResumePoint":
         """Return a resume point whose entry, once it is saved, belongs to ``owner``."""
-        key = EntryKey(Kind.UNFINISHED_STATEMENT, table="", column=subject.name)
+        key = EntryKey(EntryKind.UNFINISHED_STATEMENT, table="", column=subject.name)
         return cls(journal, Entry(key, owner or ("", ""), {}, EntryStatus.DONE))
 
     def _load(self) -> None:
@@ -291,7 +291,7 @@ def select_unfinished(journal: Journal, entries: Sequence[Entry]) -> list[Resume
     return [
         ResumePoint(journal, entry)
         for entry in entries
-        if entry.key.kind is Kind.UNFINISHED_STATEMENT
+        if entry.key.kind is EntryKind.UNFINISHED_STATEMENT
     ]
 
 

@@ -14,7 +14,12 @@ from syzygy.steps.database import Database
 from syzygy.steps.resume import interrupted
 from syzygy.steps.resume.locating import locate
 from syzygy.steps.resume.outline import Outline
-from syzygy.steps.resume.progress import Place, ResumePoint, Subject, select_unfinished
+from syzygy.steps.resume.progress import (
+    Place,
+    ResumePoint,
+    ResumeTarget,
+    select_unfinished,
+)
 from syzygy.steps.resume.tracking import Tracker
 from syzygy.steps.step import JournalUpdate, Steps
 from syzygy.utils.output import say
@@ -29,7 +34,7 @@ class Resumption:
     def __init__(self, database: Database, alteration: Alteration) -> None:
         self.database = database
         self.adapted = alteration.migration
-        subject = Subject.of(alteration.migration_run)
+        subject = ResumeTarget.of(alteration.migration_run)
         self.outline = Outline(
             alteration.written_migration.operations,
             alteration.part_counts,

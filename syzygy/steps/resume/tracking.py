@@ -21,6 +21,7 @@ from django.db.migrations.operations.base import Operation
 
 from syzygy.backends import errors, timeouts
 from syzygy.backends.editor import EditorSQL, Params
+from syzygy.sql.text import get_scripts, parse
 from syzygy.steps.resume.definitions import find_altered_tables, read_lines
 from syzygy.steps.resume.outline import Outline, Recovery, get_recovery
 from syzygy.steps.resume.progress import (
@@ -32,7 +33,6 @@ from syzygy.steps.resume.progress import (
     read_history,
 )
 from syzygy.utils import internals
-from syzygy.utils.sql.text import get_scripts, parse
 
 # An operation's ``database_forwards`` or ``database_backwards``, with all arguments
 # except the schema editor.

@@ -27,11 +27,11 @@ from syzygy.journal.loader import Loader
 from syzygy.journal.rollouts import RolloutTracker
 from syzygy.journal.tables import Journal
 from syzygy.management import next_commands
-from syzygy.management.base import DropIn, Interruptible
+from syzygy.management.base import DropInCommand, InterruptibleCommand
 from syzygy.management.commands import migrate
 from syzygy.planning import waiting
 from syzygy.planning.undo import LAST
-from syzygy.quorum.turn import Quorum, waiting_for_turn
+from syzygy.quorum.barrier import Quorum, waiting_for_turn
 from syzygy.steps.database import Database
 from syzygy.steps.step import Step
 from syzygy.tenants import running, status
@@ -58,7 +58,7 @@ _OPTIONS_OF_GOAL = (
 )
 
 
-class Command(Interruptible, DropIn, migrate_schemas.Command):  # type: ignore[misc]
+class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # type: ignore[misc]
     """Migrates the public schema, and then each tenant that has something to do."""
 
     own_options = migrate.Command.own_options

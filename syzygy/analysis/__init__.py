@@ -1,0 +1,8 @@
+"""Facts about operations, fields and graphs, without a database.
+
+Begin with ``description.py``, which says what one operation does. ``table_changes.py``
+says what it does to a table, and ``dynamic_code.py`` whether its code can be read.
+``fields.py``, ``column_types.py``, ``constraints.py`` and ``restrictions.py`` look up
+and compare the parts of a model, and ``field_copies.py`` varies a field. ``graph.py``
+looks up migrations.
+"""

@@ -1,0 +1,296 @@
+"""Compare the types of two fields, by the values that their columns can store."""
+
+import math
+from collections.abc import Collection
+from typing import NamedTuple, cast
+
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.models import (
+    AutoField,
+    BigIntegerField,
+    DecimalField,
+    Field,
+    GeneratedField,
+    Value,
+)
+
+from syzygy.analysis.field_copies import get_class, with_options, with_type
+
+# The keys and members of these two are results of Field.get_internal_type().
+_INTEGER_BITS = {
+    "SmallAutoField": 16,
+    "SmallIntegerField": 16,
+    "PositiveSmallIntegerField": 16,
+    "AutoField": 32,
+    "IntegerField": 32,
+    "PositiveIntegerField": 32,
+    "BigAutoField": 64,
+    "BigIntegerField": 64,
+    "PositiveBigIntegerField": 64,
+}
+_TEXT_TYPES = {"CharField", "SlugField", "FileField", "FilePathField", "TextField"}
+# The types that a column can have while it is widened. A primary key never is.
+WIDENED_TYPES = {
+    "DecimalField",
+    *_TEXT_TYPES,
+    *(name for name in _INTEGER_BITS if not name.endswith("AutoField")),
+}
+
+# A custom field that overrides one of these methods may store its values in a format of
+# its own.
+_STORAGE_METHODS = {
+    "db_type",
+    "get_prep_value",
+    "get_db_prep_value",
+    "get_db_prep_save",
+    "get_placeholder",
+    "get_placeholder_sql",
+}
+# A custom field that overrides one of these methods may have another column than its
+# base class, although the type is the same.
+_COLUMN_METHODS = {"db_check", "db_parameters", "db_type_suffix"}
+
+
+class _Capacity(NamedTuple):
+    """The values that a column can store.
+
+    The meaning of ``limits`` depends on ``kind``, and a greater limit always allows
+    more values:
+
+    - "integer": the bits for positive values, and the bits for negative values;
+    - "text": the number of characters;
+    - "decimal": the digits before the decimal point, and the digits after it.
+    """
+
+    kind: str
+    limits: tuple[float, ...] = ()
+
+
+def _has_internal_type(field: Field) -> bool:
+    """Return whether a field names its type, instead of reporting its class name."""
+    return type(field).get_internal_type is not Field.get_internal_type
+
+
+def get_internal_type(field: Field) -> str:
+    """Return the internal type of a field, which a mere subclass doesn't change."""
+    if not _has_internal_type(field):
+        for field_class in type(field).__mro__:
+            if field_class is Field:
+                break
+            is_django_class = field_class.__module__.startswith("django.")
+            defines_type = is_django_class or "db_type" in vars(field_class)
+            if defines_type and issubclass(field_class, Field):
+                return field_class.__name__
+    return field.get_internal_type()
+
+
+def _get_capacity(field: Field) -> _Capacity:
+    internal_type = get_internal_type(field)
+    if field.generated:
+        generated_field = cast("GeneratedField", field)
+        field = cast("Field", generated_field.output_field)
+
+    if internal_type in _INTEGER_BITS:
+        bits = _INTEGER_BITS[internal_type]
+        negative_bits = bits
+        if internal_type.startswith("Positive"):
+            negative_bits = 0
+        return _Capacity("integer", (bits, negative_bits))
+
+    if internal_type in _TEXT_TYPES:
+        # The max_length of a TextField only applies to forms.
+        if internal_type == "TextField" or not field.max_length:
+            return _Capacity("text", (math.inf,))
+        return _Capacity("text", (field.max_length,))
+
+    if internal_type == "DecimalField":
+        decimal = cast("DecimalField", field)
+        if decimal.max_digits:
+            places = decimal.decimal_places
+            whole_digits = decimal.max_digits - places
+            return _Capacity("decimal", (whole_digits, places))
+
+    base_field = getattr(field, "base_field", None)
+    if isinstance(base_field, Field):  # An ArrayField.
+        item_capacity = _get_capacity(base_field)
+        kind = f"{internal_type} of {item_capacity.kind}"
+        return _Capacity(kind, item_capacity.limits)
+
+    return _Capacity(internal_type + _describe_geometry(field))
+
+
+def _describe_geometry(field: Field) -> str:
+    """Return what PostGIS requires of each value, or "" for any other field."""
+    if hasattr(field, "dim") and hasattr(field, "srid"):
+        shape = getattr(field, "geom_type", "")
+        return f" ({shape}, {field.dim}D, SRID {field.srid})"
+    return ""
+
+
+def get_kind(field: Field) -> str:
+    """Return the kind of values that a column stores, regardless of their size.
+
+    That is "integer", "text" or "decimal", and the internal type for other fields.
+    """
+    return _get_capacity(field).kind
+
+
+def get_max_length(field: Field) -> int | None:
+    """Return the length of a ``varchar`` column, or ``None`` for any other type."""
+    kind, limits = _get_capacity(field)
+    if kind != "text" or limits == (math.inf,):
+        return None
+    return int(limits[0])
+
+
+def has_check(field: Field) -> bool:
+    """Return whether Django gives a column a check that it isn't negative."""
+    return get_internal_type(field).startswith("Positive")
+
+
+def has_same_type(old: Field, new: Field) -> bool:
+    """Return whether the columns of two fields have the same type.
+
+    Two relations always do, because only the state knows the types of their targets.
+    """
+    if old.is_relation and new.is_relation:
+        return True
+    if isinstance(old, AutoField) != isinstance(new, AutoField):
+        return False
+    return can_store(old, new) and can_store(new, old)
+
+
+def can_store(field: Field, other: Field) -> bool:
+    """Return whether the column of ``field`` can store all values of ``other``."""
+    return has_capacity_of(field, other) and _has_same_storage(field, other)
+
+
+def has_capacity_of(field: Field, other: Field) -> bool:
+    """Return whether a column is of the same kind as another, and at least as large.
+
+    Unlike :func:`can_store`, this ignores how custom fields encode their values.
+    """
+    capacity = _get_capacity(field)
+    other_capacity = _get_capacity(other)
+    if capacity.kind != other_capacity.kind:
+        return False
+    pairs = zip(capacity.limits, other_capacity.limits, strict=False)
+    return all(limit >= other_limit for limit, other_limit in pairs)
+
+
+def may_round(field: Field, other: Field) -> bool:
+    """Return whether the column of ``field`` may round values of ``other`` silently."""
+    items = getattr(field, "base_field", field)
+    other_items = getattr(other, "base_field", other)
+    if get_kind(items) in {"DateField", "TimeField"}:
+        return get_kind(other_items) == "DateTimeField"
+    if get_kind(items) not in {"integer", "decimal"}:
+        return False
+    return _get_decimal_places(items) < _get_decimal_places(other_items)
+
+
+def _get_decimal_places(field: Field) -> float:
+    """Return the places that a column keeps. A float or a text has any number."""
+    kind, limits = _get_capacity(field)
+    if kind in {"integer", "BooleanField"} or field.is_relation:
+        return 0
+    if kind == "decimal":
+        _, places = limits
+        return places
+    return math.inf
+
+
+def find_common(old: Field, new: Field) -> Field | None:
+    """Return a field whose column can store all values of both fields, or ``None``."""
+    kind = get_kind(old)
+    if kind != get_kind(new) or not _has_same_storage(old, new):
+        return None
+    if can_store(old, new):
+        return old
+    if can_store(new, old):
+        return new
+    # Each field is larger in one respect, and smaller in another.
+    if kind == "integer":
+        return BigIntegerField()
+    if kind == "decimal":
+        return _get_common_decimal(old, new)
+    return None
+
+
+def _get_common_decimal(old: Field, new: Field) -> Field:
+    """Return a copy of ``new`` with enough digits on each side of the decimal point."""
+    old_digits, old_places = _get_capacity(old).limits
+    new_digits, new_places = _get_capacity(new).limits
+    whole_digits = max(old_digits, new_digits)
+    places = max(old_places, new_places)
+    return with_options(new, max_digits=whole_digits + places, decimal_places=places)
+
+
+def can_compute(old: Field, new: Field) -> bool:
+    """Return whether ``ConvertFields`` can convert between two fields."""
+    for field in (old, new):
+        if field.is_relation or field.generated or field.primary_key:
+            return False
+        if field.has_db_default() or find_custom_classes(field, _STORAGE_METHODS):
+            return False
+    return True
+
+
+def widen(old: Field, new: Field) -> Field:
+    """Return a field whose column accepts the writes of both fields.
+
+    It differs from ``old`` only in ways that the journal can record. Return ``old`` if
+    there is no such field.
+    """
+    becomes_foreign_key = old.one_to_one and new.many_to_one
+    common = old if becomes_foreign_key else find_common(old, new)
+    if common is None:
+        return old
+    if old.many_to_many or old.generated or old.primary_key:
+        return old
+    db_default = old.db_default
+    if not old.has_db_default() and not _has_null_as_default(new):
+        db_default = new.db_default
+    return with_options(
+        with_type(old, common),
+        null=old.null or new.null,
+        unique=old.unique and new.unique,
+        db_default=db_default,
+    )
+
+
+def _has_null_as_default(field: Field) -> bool:
+    """Return whether ``db_default`` is NULL, which to the server means no default."""
+    return field.db_default in (None, Value(None))
+
+
+def _has_same_storage(old: Field, new: Field) -> bool:
+    """Return whether the same custom classes, if any, store both fields' values."""
+    methods = _STORAGE_METHODS | _COLUMN_METHODS
+    if find_custom_classes(old, methods) != find_custom_classes(new, methods):
+        return False
+    old_items = getattr(old, "base_field", None)
+    new_items = getattr(new, "base_field", None)
+    if isinstance(old_items, Field) and isinstance(new_items, Field):
+        return _has_same_storage(old_items, new_items)
+    if get_class(old) is get_class(new) or _has_internal_type(old):
+        return True
+    if not find_custom_classes(old, {"db_type"}):
+        return True
+    # A subclass may set the attributes from which the inherited method builds the type.
+    database = connections[DEFAULT_DB_ALIAS]
+    return old.db_type(database) == new.db_type(database)
+
+
+def find_custom_classes(field: Field, methods: Collection[str]) -> list[type]:
+    """Return the custom classes of a field that define one of these methods.
+
+    These are the class of the field and its base classes, except for Django's own.
+    """
+    classes = []
+    for field_class in type(field).__mro__:
+        if field_class.__module__.startswith("django."):
+            continue
+        if any(method in vars(field_class) for method in methods):
+            classes.append(field_class)
+    return classes

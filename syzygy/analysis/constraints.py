@@ -1,0 +1,189 @@
+"""The unique, exclusion and check constraints of a model, however it declares them.
+
+``unique=True``, ``unique_together`` and ``Meta.constraints`` get one form here, so that
+they can be compared. Only their arguments are compared, not their meaning.
+"""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from typing import Any, TypeAlias
+
+from django.db.migrations.state import ProjectState
+from django.db.models import (
+    BaseConstraint,
+    CheckConstraint,
+    F,
+    GeneratedField,
+    Q,
+    UniqueConstraint,
+)
+
+from syzygy.analysis.fields import find_field, get_column, get_options, get_table
+from syzygy.analysis.restrictions import get_unique_sets
+from syzygy.states import ModelKey
+
+# The name of a unique field, an item of unique_together, or one of Meta.constraints.
+Declaration: TypeAlias = str | tuple[str, ...] | BaseConstraint
+
+# The arguments of a constraint that don't affect which rows it accepts.
+_LABELS = {"name", "violation_error_code", "violation_error_message"}
+
+
+@dataclass(frozen=True)
+class Constraint:
+    """A constraint of a model, as a state has it."""
+
+    model: ModelKey
+    table: str
+    declaration: Declaration
+    # Identifies the constraint in its table, even after its fields are renamed.
+    identity: str | tuple[str, ...]
+    constraint_class: type[BaseConstraint]
+    # The columns and expressions that are unique together.
+    keys: list[object]
+    condition: object
+    # The other arguments, except for the name and the error message.
+    options: dict[str, Any]
+    # The columns whose values it restricts, by the names of their fields.
+    columns: dict[str, str]
+    # These columns, and those from which the database generates them.
+    sources: set[str]
+
+    def __str__(self) -> str:
+        """Return the name, or else a text such as "UNIQUE (title, year)"."""
+        return self.name or f"UNIQUE ({', '.join(self.columns.values())})"
+
+    @property
+    def name(self) -> str:
+        """The name in ``Meta.constraints``, or "" if Django generates one."""
+        return getattr(self.declaration, "name", "")
+
+    @property
+    def is_check(self) -> bool:
+        """Whether it is a check constraint, which doesn't compare rows."""
+        return issubclass(self.constraint_class, CheckConstraint)
+
+    def has_identity_of(self, other: "Constraint") -> bool:
+        """Return whether the same operation would remove either constraint."""
+        return self.table == other.table and self.identity == other.identity
+
+    def overlaps(self, other: "Constraint") -> bool:
+        """Return whether two constraints of one kind share a column or the name."""
+        if self.table != other.table or self.is_check != other.is_check:
+            return False
+        return bool(self.sources & other.sources) or self.identity == other.identity
+
+    def implies(self, other: "Constraint") -> bool:
+        """Return whether another constraint is equal, or evidently looser.
+
+        It is looser if it has further keys, or applies to fewer rows.
+        """
+        if self.table != other.table:
+            return False
+        if self.constraint_class is not other.constraint_class:
+            return False
+        # "include" may be added, but not removed: some servers omit such a constraint.
+        other_options = dict(other.options)
+        if "include" not in self.options:
+            other_options.pop("include", None)
+        if self.options != other_options:
+            return False
+        if self.is_check:
+            return self.condition == other.condition
+        if not all(key in other.keys for key in self.keys):
+            return False
+        other_terms = _get_terms(other.condition)
+        return all(term in other_terms for term in _get_terms(self.condition))
+
+
+def _get_terms(condition: object) -> list[object]:
+    """Return the parts of a condition that all have to be true."""
+    if condition is None:
+        return []
+    if isinstance(condition, Q) and condition.connector == Q.AND:
+        return [condition] if condition.negated else list(condition.children)
+    return [condition]
+
+
+def find_constraints(model: ModelKey, state: ProjectState) -> Iterator[Constraint]:
+    """Yield the constraints of a model in a state, including its primary key."""
+    for name, field in state.models[model].fields.items():
+        if field.unique:
+            yield read_constraint(name, model, state)
+    options = get_options(model, state.models)
+    for names in sorted(get_unique_sets(options.get("unique_together"))):
+        yield read_constraint(names, model, state)
+    for constraint in options.get("constraints", ()):
+        yield read_constraint(constraint, model, state)
+
+
+def read_constraint(
+    declaration: Declaration, model: ModelKey, state: ProjectState
+) -> Constraint:
+    """Return the constraint that a declaration puts on a model of a state."""
+    if not isinstance(declaration, BaseConstraint):
+        return _read_unique_fields(declaration, model, state)
+    _, expressions, arguments = declaration.deconstruct()
+    options = {key: value for key, value in arguments.items() if key not in _LABELS}
+    condition = options.pop("condition", None)
+    keys = [*options.pop("fields", ()), *expressions]
+    if isinstance(declaration, CheckConstraint):
+        operands = [condition]
+    else:
+        # An exclusion constraint pairs each expression with an operator.
+        operands = keys or [pair[0] for pair in options.get("expressions", ())]
+    references = [F(each) if isinstance(each, str) else each for each in operands]
+    names = sorted(Q(*references).referenced_base_fields)
+    return Constraint(
+        model=model,
+        table=get_table(model, state.models),
+        declaration=declaration,
+        identity=(declaration.name,),
+        constraint_class=type(declaration),
+        keys=[_resolve(key, model, state) for key in keys],
+        condition=condition,
+        options=options,
+        columns={name: _resolve(name, model, state) for name in names},
+        sources=_find_sources(names, model, state),
+    )
+
+
+def _read_unique_fields(
+    declaration: str | tuple[str, ...], model: ModelKey, state: ProjectState
+) -> Constraint:
+    if isinstance(declaration, str):
+        constraint = _read_unique_fields((declaration,), model, state)
+        column = constraint.columns[declaration]
+        return replace(constraint, declaration=declaration, identity=column)
+    columns = {name: _resolve(name, model, state) for name in declaration}
+    return Constraint(
+        model=model,
+        table=get_table(model, state.models),
+        declaration=declaration,
+        identity=tuple(columns.values()),
+        constraint_class=UniqueConstraint,
+        keys=list(columns.values()),
+        condition=None,
+        options={},
+        columns=columns,
+        sources=_find_sources(declaration, model, state),
+    )
+
+
+def _find_sources(
+    names: Iterable[str], model: ModelKey, state: ProjectState
+) -> set[str]:
+    sources = set(names)
+    for name in names:
+        field = find_field(state, *model, name)
+        if isinstance(field, GeneratedField):
+            sources |= Q(field.expression).referenced_base_fields
+    return {_resolve(name, model, state) for name in sources}
+
+
+def _resolve(key: Any, model: ModelKey, state: ProjectState) -> Any:
+    """Return the column for the name of a field, and any other key as it is."""
+    if not isinstance(key, str):
+        return key
+    field = find_field(state, *model, key)
+    return key if field is None else get_column(key, field)

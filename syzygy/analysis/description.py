@@ -1,0 +1,368 @@
+"""What an operation does, as far as its class and its SQL show.
+
+The rules, the ordering, the linter, the wait, the plan and resuming all
+read a :class:`Description`, so that they agree. It needs neither a project state nor a
+database. ``stages/drops.py`` looks up its drops in a state.
+"""
+
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import cached_property
+from typing import Any, NamedTuple
+
+from django.db.migrations import Migration
+from django.db.migrations import operations as ops
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+
+from syzygy.constants import Stage
+from syzygy.sql.actions import (
+    Addition,
+    DDLAction,
+    deletes_rows,
+    find_additions,
+    find_ddl_actions,
+)
+from syzygy.sql.locks import locks_table
+from syzygy.sql.text import SQL
+from syzygy.states import ModelKey, model_key
+from syzygy.utils import provenance
+
+# What is meant as a stage, even if it is spelled otherwise than the values of Stage.
+_LIKE_A_STAGE = re.compile(r"pre|post|.*deploy.*", re.IGNORECASE)
+
+
+class Effect(Enum):
+    """What an operation does to the database."""
+
+    # A schema change by one of Django's or Syzygy's own operations.
+    KNOWN = auto()
+    # A data migration, as far as its state operations and its SQL show.
+    DATA_ONLY = auto()
+    # SQL or a custom operation that may change the schema.
+    UNKNOWN = auto()
+
+
+class FieldOrModel(NamedTuple):
+    """A field of a model, or the whole model if ``name`` is ""."""
+
+    model: ModelKey
+    name: str = ""
+
+    def __str__(self) -> str:
+        """Return a label such as "shop.order" or "shop.order.coupon"."""
+        label = ".".join(self.model)
+        return f"{label}.{self.name}" if self.name else label
+
+
+class Rename(NamedTuple):
+    """A field or a model, before and after it is renamed."""
+
+    old: FieldOrModel
+    new: FieldOrModel
+
+
+class BaseConversion(Operation):
+    """What the stages know of ``ConvertFields``, which belongs to a higher layer."""
+
+    model_name_lower: str
+    # The expression for each new field, and for each old field.
+    forwards: Mapping[str, Any]
+    backwards: Mapping[str, Any]
+
+    @property
+    def is_schema_only(self) -> bool:
+        """Whether the operation only runs statements that are safe to repeat."""
+        raise NotImplementedError
+
+
+@dataclass(frozen=True, eq=False)
+class Description:
+    """What an operation of an app does. Each fact is found when it is first read.
+
+    Descriptions are compared by identity. So the description of a position in a
+    migration can be a key, although a custom operation may be unhashable, or equal to
+    another one.
+    """
+
+    operation: Operation
+    app_label: str
+
+    @cached_property
+    def model(self) -> ModelKey | None:
+        """The existing model that the operation changes, if it names one."""
+        return model_key(self.operation, self.app_label)
+
+    @property
+    def declared_stage(self) -> Stage | None:
+        """The stage that the operation itself declares.
+
+        Raises ``ValueError`` if there is no such stage.
+        """
+        declaration = getattr(self.operation, "stage", None)
+        if not declaration:
+            return None
+        is_text = isinstance(declaration, Stage | str)
+        is_meant_as_stage = is_text and _LIKE_A_STAGE.fullmatch(str(declaration))
+        if self.is_custom and not is_meant_as_stage:
+            return None  # The operation has another use for the attribute.
+        return Stage(declaration)
+
+    # Nested operations.
+
+    @cached_property
+    def database_operations(self) -> "list[Description]":
+        """The nested operations that run in the database."""
+        return self._describe_nested("database_operations")
+
+    @cached_property
+    def state_operations(self) -> "list[Description]":
+        """The nested operations that change the models, and never run.
+
+        A custom operation may list them as ``RunSQL`` does.
+        """
+        return self._describe_nested("state_operations")
+
+    def _describe_nested(self, attribute: str) -> "list[Description]":
+        # A custom operation may have another use for the attribute.
+        value = getattr(self.operation, attribute, ())
+        if not isinstance(value, Iterable):
+            return []
+        operations = [item for item in value if isinstance(item, Operation)]
+        return describe(operations, self.app_label)
+
+    @property
+    def is_separate(self) -> bool:
+        """Whether the operation is a ``SeparateDatabaseAndState``."""
+        return isinstance(self.operation, ops.SeparateDatabaseAndState)
+
+    @property
+    def parts(self) -> "list[Description]":
+        """The operation, followed by its state operations.
+
+        A ``SeparateDatabaseAndState`` is replaced by the operations inside of it, and a
+        ``RunPython`` that does nothing is omitted.
+        """
+        if self.is_separate:
+            return get_parts([*self.database_operations, *self.state_operations])
+        if self.is_noop:
+            return []
+        return [self, *get_parts(self.state_operations)]
+
+    @property
+    def running_parts(self) -> "list[Description]":
+        """The operation, followed by its database operations, at any depth."""
+        running = [self]
+        for nested in self.database_operations:
+            running += nested.running_parts
+        return running
+
+    # Whose code runs. See syzygy.utils.provenance for how the questions differ.
+
+    @property
+    def is_custom(self) -> bool:
+        """Whether the class of the operation is neither Django's nor Syzygy's."""
+        return provenance.is_custom(self.operation)
+
+    @property
+    def runs_project_code(self) -> bool:
+        """Whether applying or reverting the operation calls the project's code."""
+        return any(
+            provenance.runs_project_code(part.operation, is_backward=is_backward)
+            for part in self.running_parts
+            for is_backward in (False, True)
+        )
+
+    @property
+    def is_python(self) -> bool:
+        """Whether the operation is a ``RunPython``, as a ``Backfill`` is."""
+        return isinstance(self.operation, ops.RunPython)
+
+    @property
+    def is_sql(self) -> bool:
+        """Whether the operation is a ``RunSQL``."""
+        return isinstance(self.operation, ops.RunSQL)
+
+    @property
+    def is_noop(self) -> bool:
+        """Whether the operation is a ``RunPython`` that does nothing forwards."""
+        # A subclass, such as Backfill, may do its work without "code".
+        if type(self.operation) is not ops.RunPython:
+            return False
+        return self.operation.code is ops.RunPython.noop
+
+    # What it does to rows.
+
+    @cached_property
+    def effect(self) -> Effect:
+        """Whether the operation runs Python or SQL, and what that may do."""
+        if self.is_sql:
+            if self.state_operations or locks_table(self.sql):
+                return Effect.UNKNOWN
+            return Effect.DATA_ONLY
+        if self.is_python or self.conversion:
+            return Effect.DATA_ONLY
+        if not self.is_custom:
+            return Effect.KNOWN
+        if self._extends_django_operation() or self._changes_models():
+            return Effect.UNKNOWN
+        return Effect.DATA_ONLY
+
+    def _extends_django_operation(self) -> bool:
+        classes = type(self.operation).__mro__
+        return any(
+            cls is not Operation and provenance.is_djangos(cls) for cls in classes
+        )
+
+    def _changes_models(self) -> bool:
+        """Return whether a custom operation creates or alters a model."""
+        # Try the operation on an empty state.
+        state = ProjectState()
+        try:
+            self.operation.state_forwards(self.app_label, state)
+        except Exception:  # noqa: BLE001 - a fault shows again with the real state
+            # It has missed the model that it alters, in whichever way it looks for it.
+            return True
+        return bool(state.models)
+
+    @property
+    def may_write_rows(self) -> bool:
+        """Whether the operation runs Python or SQL, which may read and write rows."""
+        return self.effect is not Effect.KNOWN
+
+    @property
+    def conversion(self) -> BaseConversion | None:
+        """The operation, if it is a ``ConvertFields``."""
+        if isinstance(self.operation, BaseConversion):
+            return self.operation
+        return None
+
+    @property
+    def converted_fields(self) -> list[FieldOrModel]:
+        """The new fields that a ``ConvertFields`` computes."""
+        if self.conversion is None or self.model is None:
+            return []
+        return [FieldOrModel(self.model, name) for name in self.conversion.forwards]
+
+    # What it adds, drops and renames in the state. Nested operations don't count.
+
+    @property
+    def added(self) -> FieldOrModel | None:
+        """The field or the model that the operation adds."""
+        operation = self.operation
+        if isinstance(operation, ops.AddField):
+            return self._locate(operation.model_name, operation.name)
+        if isinstance(operation, ops.CreateModel):
+            return self._locate(operation.name)
+        return None
+
+    @property
+    def dropped(self) -> FieldOrModel | None:
+        """The field or the model that the operation removes."""
+        operation = self.operation
+        if isinstance(operation, ops.RemoveField):
+            return self._locate(operation.model_name, operation.name)
+        if isinstance(operation, ops.DeleteModel):
+            return self._locate(operation.name)
+        return None
+
+    @property
+    def renamed(self) -> Rename | None:
+        """The field or the model that the operation renames."""
+        operation = self.operation
+        if isinstance(operation, ops.RenameField):
+            old = self._locate(operation.model_name, operation.old_name)
+            return Rename(old, old._replace(name=operation.new_name))
+        if isinstance(operation, ops.RenameModel):
+            old = self._locate(operation.old_name)
+            return Rename(old, self._locate(operation.new_name))
+        return None
+
+    def _locate(self, model_name: str, field_name: str = "") -> FieldOrModel:
+        model = self.app_label, model_name.lower()
+        return FieldOrModel(model, field_name)
+
+    # What it does by SQL.
+
+    @property
+    def sql(self) -> SQL:
+        """The SQL that applies a ``RunSQL``, or "" for another operation."""
+        if isinstance(self.operation, ops.RunSQL):
+            return self.operation.sql or ""
+        return ""
+
+    @property
+    def reverse_sql(self) -> SQL:
+        """The SQL that reverts a ``RunSQL``, or "" if there is none."""
+        if isinstance(self.operation, ops.RunSQL):
+            return self.operation.reverse_sql or ""
+        return ""
+
+    @cached_property
+    def sql_reversal(self) -> "Description":
+        """A ``RunSQL`` that applies ``reverse_sql``."""
+        sql: Any = self.reverse_sql
+        return Description(ops.RunSQL(sql), self.app_label)
+
+    @cached_property
+    def ddl_actions(self) -> list[DDLAction]:
+        """What ``sql`` does to the tables that it doesn't create."""
+        return find_ddl_actions(self.sql)
+
+    @property
+    def sql_drops(self) -> list[DDLAction]:
+        """The tables and the columns that ``sql`` drops."""
+        return [action for action in self.ddl_actions if action.is_drop]
+
+    @cached_property
+    def sql_additions(self) -> list[Addition]:
+        """The tables, columns, views and routines that ``sql`` leaves behind."""
+        return find_additions(self.sql)
+
+    def destroys_data(self, *, is_backward: bool) -> bool:
+        """Return whether a column or a table is dropped, or SQL deletes rows."""
+        if is_backward:
+            removed, sql = self.added, self.reverse_sql
+        else:
+            removed, sql = self.dropped, self.sql
+        if removed or deletes_rows(sql):
+            return True
+        return any(action.is_drop for action in find_ddl_actions(sql))
+
+
+def describe(operations: Iterable[Operation], app_label: str) -> list[Description]:
+    """Return the description of each of an app's operations."""
+    return [Description(operation, app_label) for operation in operations]
+
+
+def get_parts(descriptions: Iterable[Description]) -> list[Description]:
+    """Return the :attr:`~Description.parts` of all these operations, in order."""
+    return [part for description in descriptions for part in description.parts]
+
+
+def describe_parts(migration: Migration) -> list[Description]:
+    """Return the :attr:`~Description.parts` of all operations of a migration."""
+    return get_parts(describe(migration.operations, migration.app_label))
+
+
+def flatten(operations: Iterable[Operation]) -> Iterator[Operation]:
+    """Yield the operation of each of the :attr:`~Description.parts` of operations."""
+    for part in get_parts(describe(operations, app_label="")):
+        yield part.operation
+
+
+def is_schema_only(migration: Migration) -> bool:
+    """Return whether a migration is atomic, and runs no custom Python code or SQL.
+
+    Only then can some of its work be done online, before its transaction.
+    """
+    if not migration.atomic:
+        return False
+    for part in describe_parts(migration):
+        if part.conversion and part.conversion.is_schema_only:
+            continue
+        if part.may_write_rows:
+            return False
+    return True

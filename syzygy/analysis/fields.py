@@ -1,0 +1,202 @@
+"""Look up the fields, columns and tables of a project state, without rendering it."""
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple, cast
+
+from django.db import connection
+from django.db.backends.utils import truncate_name
+from django.db.migrations.state import ModelState, ProjectState
+from django.db.migrations.utils import resolve_relation
+from django.db.models import (
+    Field,
+    ForeignKey,
+    ForeignObjectRel,
+)
+
+from syzygy.sql.actions import get_plain_name
+from syzygy.states import ModelKey
+
+
+def find_field(
+    state: ProjectState, app_label: str, model_name: str, name: str
+) -> Field | None:
+    """Return a field of a model, or ``None`` if the state has no such model or field.
+
+    ``model_name`` is in lower case.
+    """
+    model_state: ModelState | None = state.models.get((app_label, model_name))
+    if model_state is None:
+        return None
+    return model_state.fields.get(name)
+
+
+def has_column(field: Field) -> bool:
+    """Return whether a field has a column in the table of its model."""
+    return not field.is_relation or isinstance(field, ForeignKey)
+
+
+def get_column(name: str, field: Field) -> str:
+    """Return the name of the column of the field called ``name``."""
+    if field.db_column:
+        return field.db_column
+    if field.many_to_one or field.one_to_one:
+        return f"{name}_id"
+    return name
+
+
+def get_default_table(model: ModelKey) -> str:
+    """Return the name of the table of a model without ``db_table``."""
+    return truncate_name("_".join(model), connection.ops.max_name_length())
+
+
+def get_options(
+    model: ModelKey, models: Mapping[ModelKey, ModelState]
+) -> dict[str, Any]:
+    """Return the ``Meta`` options of a model. An unknown model has none."""
+    if model not in models:
+        return {}
+    return models[model].options
+
+
+def has_table(options: Mapping[str, object]) -> bool:
+    """Return whether Django manages a table for a model with these options."""
+    is_managed = bool(options.get("managed", True))
+    return is_managed and not options.get("proxy")
+
+
+def get_table(model: ModelKey, models: Mapping[ModelKey, ModelState]) -> str:
+    """Return the name of a model's table, as its ``_meta.db_table`` has it."""
+    options = get_options(model, models)
+    return options.get("db_table") or get_default_table(model)
+
+
+def find_model(table: str, models: Mapping[ModelKey, ModelState]) -> ModelKey | None:
+    """Return the managed model of a table, whose name is plain and in lower case."""
+    for model, model_state in models.items():
+        if not has_table(model_state.options):
+            continue
+        name = get_plain_name(get_table(model, models))
+        if name.lower() == table:
+            return model
+    return None
+
+
+def has_through_model(field: Field) -> bool:
+    """Return whether a field is a many-to-many field with a ``through`` model."""
+    return bool(getattr(field.remote_field, "through", None))
+
+
+def get_join_table(
+    name: str, field: Field, model: ModelKey, models: Mapping[ModelKey, ModelState]
+) -> str:
+    """Return the join table that Django creates for a field, or "" if it has none."""
+    if not field.many_to_many or has_through_model(field):
+        return ""
+    db_table: str | None = getattr(field, "db_table", None)
+    if db_table:
+        return db_table
+    model_table = get_table(model, models)
+    max_length = connection.ops.max_name_length()
+    return truncate_name(f"{model_table}_{name}", max_length)
+
+
+def get_related_model(field: Field, model: ModelKey) -> ModelKey:
+    """Return the model that a relation of ``model`` names, which may be a proxy."""
+    relation = cast("ForeignObjectRel", field.remote_field)
+    return resolve_relation(relation.model, *model)
+
+
+def find_join_tables(model: ModelKey, state: ProjectState) -> list[str]:
+    """Return the automatic join tables that have a model on either side."""
+    tables = []
+    for owner, model_state in state.models.items():
+        for name, field in model_state.fields.items():
+            if not field.many_to_many or has_through_model(field):
+                continue
+            if not field.remote_field:
+                continue
+            related_model = get_related_model(field, owner)
+            if model in (owner, related_model):
+                tables.append(get_join_table(name, field, owner, state.models))
+    return tables
+
+
+class Target(NamedTuple):
+    """The concrete model and the field that a foreign key references."""
+
+    model: ModelKey
+    field_name: str
+
+
+def get_target(field: Field, model: ModelKey, state: ProjectState) -> Target:
+    """Return the target of a foreign key of ``model``."""
+    related_model = get_related_model(field, model)
+    concrete_model = _get_concrete_model(related_model, state)
+    to_fields = getattr(field, "to_fields", ())
+    if to_fields and to_fields[0] is not None:
+        field_name = to_fields[0]
+    else:
+        field_name = _get_primary_key_name(concrete_model, state)
+    return Target(concrete_model, field_name)
+
+
+def _get_primary_key_name(model: ModelKey, state: ProjectState) -> str:
+    """Return the name of a model's primary key, or "id" if the state doesn't tell."""
+    model_state: ModelState | None = state.models.get(model)
+    if model_state is not None:
+        for name, field in model_state.fields.items():
+            if field.primary_key:
+                return name
+    return "id"
+
+
+def _get_concrete_model(model: ModelKey, state: ProjectState) -> ModelKey:
+    while get_options(model, state.models).get("proxy"):
+        bases = state.models[model].bases
+        # Skip mixins, which are plain classes. A model is a label, or has the metaclass
+        # ModelBase.
+        parents = [base for base in bases if type(base) is not type]
+        model = resolve_relation(parents[0])
+    return model
+
+
+def has_constraint(field: Field) -> bool:
+    """Return whether a field has foreign key constraints.
+
+    A many-to-many field has them in its join table.
+    """
+    if field.many_to_many:
+        return getattr(field.remote_field, "db_constraint", False)
+    return getattr(field, "db_constraint", False)
+
+
+def get_database_on_delete(field: Field) -> object:
+    """Return the ON DELETE action of an option such as ``DB_CASCADE``, or ``None``."""
+    on_delete = getattr(field.remote_field, "on_delete", None)
+    return getattr(on_delete, "operation", None)
+
+
+def is_automatic_timestamp(field: Field) -> bool:
+    """Return whether a field has ``auto_now`` or ``auto_now_add``."""
+    if getattr(field, "auto_now", False):
+        return True
+    return getattr(field, "auto_now_add", False)
+
+
+def has_computed_default(field: Field) -> bool:
+    """Return whether the default of a field may be another value at each use."""
+    default = field.default
+    # A class, such as dict, always returns the same empty value.
+    is_function = callable(default) and not isinstance(default, type)
+    return is_function or is_automatic_timestamp(field)
+
+
+def get_collation(field: Field) -> str | None:
+    """Return the ``db_collation`` of a field, which only text fields can have."""
+    return getattr(field, "db_collation", None)
+
+
+def has_db_index(field: Field) -> bool:
+    """Return the ``db_index`` option of a field, which is missing from the stubs."""
+    db_index: bool = field.db_index  # type: ignore[attr-defined]
+    return db_index

@@ -1,0 +1,255 @@
+"""What an operation adds to a table or alters in it, as far as the models tell.
+
+This combines a ``Description`` with a project state. The backends predict long locks
+from the result, without a query.
+"""
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import TypeAlias
+
+from django.db.migrations import operations as ops
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+from django.db.migrations.utils import field_is_referenced, get_references
+from django.db.models import BaseConstraint, F, Field, Index, OrderBy, UniqueConstraint
+from django.db.models.constants import LOOKUP_SEP
+
+from syzygy.analysis.column_types import has_same_type
+from syzygy.analysis.description import Description
+from syzygy.analysis.fields import (
+    find_field,
+    find_join_tables,
+    get_collation,
+    get_column,
+    get_join_table,
+    get_options,
+    get_table,
+    has_constraint,
+    has_table,
+)
+from syzygy.analysis.restrictions import get_unique_sets
+from syzygy.states import ModelKey
+
+
+@dataclass(frozen=True)
+class NewColumn:
+    """A field is added to a table."""
+
+    table: str
+    name: str
+    field: Field
+    # Whether the table has such an index, or a unique constraint with expressions.
+    has_index_on_expression: bool
+
+
+@dataclass(frozen=True)
+class AlteredColumn:
+    """A field is altered or renamed.
+
+    ``is_referenced`` is looked up, by :func:`is_referenced`, only if the type or the
+    collation changes.
+    """
+
+    table: str
+    name: str
+    old: Field
+    new: Field
+    is_renamed: bool = False
+    is_referenced: bool = False
+
+    @property
+    def altered_options(self) -> set[str]:
+        """The options that differ, if Django adds a foreign key again for them."""
+        old = _get_database_options(self.old)
+        new = _get_database_options(self.new)
+        # An option with its default value is omitted.
+        omitted = old.keys() ^ new.keys()
+        shared = old.keys() & new.keys()
+        return omitted | {option for option in shared if old[option] != new[option]}
+
+
+def _get_database_options(field: Field) -> dict[str, object]:
+    _, path, _, options = field.deconstruct()
+    ignored = {*field.non_db_attrs, "db_comment"}
+    kept = {option: value for option, value in options.items() if option not in ignored}
+    return {**kept, "class": path}
+
+
+@dataclass(frozen=True)
+class RetypedReference:
+    """A foreign key in ``table`` gets the new type of the key in ``target_table``."""
+
+    table: str
+    target_table: str
+
+
+@dataclass(frozen=True)
+class RenamedTarget:
+    """Django adds a foreign key in ``table`` again, because its model is renamed."""
+
+    table: str
+    target_table: str
+
+
+@dataclass(frozen=True)
+class CheckedJoinTable:
+    """The join table of a many-to-many field gets its foreign key constraints."""
+
+    table: str
+
+
+@dataclass(frozen=True)
+class NewIndexOrConstraint:
+    """An index or a constraint from the ``Meta`` options is added to a table."""
+
+    table: str
+    definition: Index | BaseConstraint
+
+
+TableChange: TypeAlias = (
+    NewColumn
+    | AlteredColumn
+    | RetypedReference
+    | RenamedTarget
+    | CheckedJoinTable
+    | NewIndexOrConstraint
+)
+
+
+def find_table_changes(
+    description: Description, state: ProjectState
+) -> Iterator[TableChange]:
+    """Yield the changes of an operation. ``state`` is the state before it."""
+    for nested in description.database_operations:
+        yield from find_table_changes(nested, state)
+    model = description.model
+    if model is not None and has_table(get_options(model, state.models)):
+        yield from _find_own_changes(description.operation, model, state)
+
+
+def _find_own_changes(
+    operation: Operation, model: ModelKey, state: ProjectState
+) -> Iterator[TableChange]:
+    table = get_table(model, state.models)
+    options = get_options(model, state.models)
+    if isinstance(operation, ops.AddField) and not operation.field.many_to_many:
+        definitions = [*options.get("indexes", ()), *options.get("constraints", ())]
+        has_expressions = any(map(is_index_on_expression, definitions))
+        yield NewColumn(table, operation.name, operation.field, has_expressions)
+    elif isinstance(operation, ops.AlterField):
+        yield from _find_alterations(operation, model, state)
+    elif isinstance(operation, ops.RenameField):
+        yield from _find_renamed_column(operation, model, state)
+    elif isinstance(operation, ops.RenameModel):
+        for referring_table in _find_tables_to_check_again(model, state):
+            yield RenamedTarget(referring_table, table)
+    elif isinstance(operation, ops.AddIndex):
+        yield NewIndexOrConstraint(table, operation.index)
+    elif isinstance(operation, ops.AddConstraint):
+        yield NewIndexOrConstraint(table, operation.constraint)
+    elif isinstance(operation, ops.AlterUniqueTogether):
+        old_sets = get_unique_sets(options.get("unique_together"))
+        for names in get_unique_sets(operation.option_value) - old_sets:
+            unique = UniqueConstraint(fields=list(names), name="unique_together")
+            yield NewIndexOrConstraint(table, unique)
+
+
+def _find_tables_to_check_again(model: ModelKey, state: ProjectState) -> Iterator[str]:
+    """Yield the tables whose foreign keys Django adds again if a model is renamed."""
+    yield from find_join_tables(model, state)
+    if get_options(model, state.models).get("db_table"):
+        return
+    for model_state, _, field, _ in get_references(state, model):
+        is_foreign_key = has_constraint(field) and not field.many_to_many
+        if is_foreign_key and has_table(model_state.options):
+            owner = model_state.app_label, model_state.name_lower
+            yield get_table(owner, state.models)
+
+
+def is_index_on_expression(definition: Index | BaseConstraint) -> bool:
+    """Return whether an index or a unique constraint covers more than plain columns."""
+    if not isinstance(definition, (Index, UniqueConstraint)):
+        return False
+    for expression in definition.expressions:
+        operand = expression
+        if isinstance(expression, OrderBy):
+            [operand] = expression.get_source_expressions()
+        if not isinstance(operand, F):
+            return True
+        if LOOKUP_SEP in operand.name:  # type: ignore[attr-defined]
+            return True
+    return False
+
+
+def _find_renamed_column(
+    operation: ops.RenameField, model: ModelKey, state: ProjectState
+) -> Iterator[TableChange]:
+    field = find_field(state, *model, operation.old_name)
+    if field is None or field.many_to_many or field.db_column:
+        return
+    table = get_table(model, state.models)
+    yield AlteredColumn(table, operation.new_name, field, field, is_renamed=True)
+
+
+def _find_alterations(
+    operation: ops.AlterField, model: ModelKey, state: ProjectState
+) -> Iterator[TableChange]:
+    name = operation.name
+    old = find_field(state, *model, name)
+    new = operation.field
+    if old is None:
+        return
+    if new.many_to_many:
+        join_table = get_join_table(name, new, model, state.models)
+        if join_table and has_constraint(new) and not has_constraint(old):
+            yield CheckedJoinTable(join_table)
+        return
+    table = get_table(model, state.models)
+    is_retyped = not has_same_type(old, new)
+    is_stored_differently = is_retyped or get_collation(old) != get_collation(new)
+    yield AlteredColumn(
+        table=table,
+        name=name,
+        old=old,
+        new=new,
+        is_renamed=get_column(name, old) != get_column(name, new),
+        is_referenced=is_stored_differently and is_referenced(name, old, model, state),
+    )
+    if is_retyped and old.unique:
+        for referring_table in _find_referring_tables(name, old, model, state):
+            yield RetypedReference(referring_table, table)
+
+
+def _find_referring_tables(
+    name: str, field: Field, model: ModelKey, state: ProjectState
+) -> Iterator[str]:
+    """Yield the tables with a column that has the type of a unique field."""
+    models = state.models
+    for model_state, other_name, other, _ in get_references(
+        state, model, (name, field)
+    ):
+        owner = model_state.app_label, model_state.name_lower
+        if other.many_to_many or not has_table(model_state.options):
+            continue
+        yield get_table(owner, models)
+        if other.primary_key and owner != model:
+            yield from _find_referring_tables(other_name, other, owner, state)
+    if field.primary_key:
+        yield from find_join_tables(model, state)
+
+
+def is_referenced(
+    name: str, field: Field, model: ModelKey, state: ProjectState
+) -> bool:
+    """Return whether an index, a constraint or a foreign key may refer to a field."""
+    options = state.models[model].options
+    # The name may be anywhere in an expression or a condition, so search their text.
+    definitions = [index.deconstruct() for index in options["indexes"]]
+    definitions += [constraint.deconstruct() for constraint in options["constraints"]]
+    unique_together = options.get("unique_together")
+    text = f"{definitions} {unique_together}"
+    if re.search(rf"\b{name}(\b|__)", text):
+        return True
+    return field_is_referenced(state, model, (name, field))

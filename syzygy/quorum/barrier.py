@@ -1,0 +1,186 @@
+"""Wait for the quorum of ``migrate --quorum``, and then for the migration lock."""
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from hashlib import sha256
+from typing import NamedTuple
+
+from django.core.management import CommandError
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.recorder import MigrationRecorder
+
+from syzygy import conf
+from syzygy.backends import get_backend
+from syzygy.journal.lock import LockUnavailable, migration_lock
+from syzygy.quorum.backends.cache import CacheQuorum
+from syzygy.quorum.membership import Party, QuorumFailed
+from syzygy.utils.diagnosis import summarize
+
+POLL_INTERVAL = 0.2  # Seconds.
+_ADVISE_ON_CACHE = """\
+--quorum needs a cache that all clusters share. For Redis, install django-redis, and \
+add to the settings:
+CACHES = {
+    # If the project has caches already, keep them, and add only "quorum".
+    "default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"},
+    "quorum": {
+        "BACKEND": "django_redis.cache.RedisCache",
+        "LOCATION": "redis://HOST:6379",
+    },
+}
+MIGRATION_QUORUM_BACKEND = {
+    "backend": "syzygy.quorum.backends.cache.CacheQuorum",
+    "alias": "quorum",
+}"""
+
+
+class Quorum(NamedTuple):
+    """The options of ``migrate --quorum``."""
+
+    # How many processes have to wait at the same time.
+    size: int = 1
+    # For how many seconds each of them waits.
+    timeout: float = 600
+    # The other options of the command. Processes only count each other if these are the
+    # same.
+    goal: object = None
+    # Whether the command was started at the command line. Otherwise the other parties
+    # may be threads, as in a test, and these can share a cache in memory.
+    is_own_process: bool = False
+
+
+class QuorumTimeout(CommandError, RuntimeError):
+    """Too few processes joined before the timeout. The exit status is 3."""
+
+
+@contextmanager
+def waiting_for_turn(
+    connection: BaseDatabaseWrapper,
+    quorum: Quorum,
+    is_done: Callable[[], bool],
+    say: Callable[[str], None],
+) -> Iterator[None]:
+    """Wait for the quorum, and then hold the migration lock during the block.
+
+    The block has to make a new plan, because another process may have migrated in the
+    meantime. ``is_done`` returns whether nothing is pending, in which case the quorum
+    isn't waited for. ``say`` prints a line of progress.
+
+    Raises :class:`QuorumTimeout`, :class:`QuorumFailed`, and ``CommandError`` for wrong
+    settings.
+    """
+    if quorum.size < 1:
+        message = f"--quorum has to be at least 1, not {quorum.size}."
+        raise CommandError(message, returncode=2)
+    if quorum.size == 1:
+        with _locking_if_needed(connection, is_done, say):
+            yield
+        return
+
+    party = _create_party(connection, quorum)
+    if not is_done():
+        if not connection.in_atomic_block:
+            connection.close()  # The server may close the connection while it is idle.
+        _wait_for_quorum(party, quorum, is_done, say)
+    with migration_lock(connection, say):
+        # Raises QuorumFailed if the previous holder of the lock has failed.
+        party.check_in()
+        try:
+            yield
+        except Exception as error:
+            reason = _describe_error(error)
+            party.notify(reason)
+            raise QuorumFailed(reason, returncode=4) from error
+        party.notify()  # Release the parties that joined after the quorum was complete.
+
+
+@contextmanager
+def _locking_if_needed(
+    connection: BaseDatabaseWrapper,
+    is_done: Callable[[], bool],
+    say: Callable[[str], None],
+) -> Iterator[None]:
+    """Hold the migration lock. With nothing pending, do without a file to lock."""
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(migration_lock(connection, say))
+        except LockUnavailable:
+            # A server may lack a connection just because another process is migrating.
+            if not get_backend(connection).migration_lock.is_file or not is_done():
+                raise
+        yield
+
+
+def _describe_error(error: Exception) -> str:
+    """Return the class and the explanation of an error, on one line."""
+    class_name = type(error).__name__
+    words = summarize(error).split()
+    message = " ".join(words)
+    return f"{class_name}: {message}"
+
+
+def _create_party(connection: BaseDatabaseWrapper, quorum: Quorum) -> Party:
+    if not conf.get("MIGRATION_LOCK"):
+        raise CommandError(
+            "--quorum needs the migration lock. Remove MIGRATION_LOCK = False."
+        )
+    backend = conf.get_quorum_backend()
+    if not isinstance(backend, CacheQuorum):
+        raise CommandError(_ADVISE_ON_CACHE)
+    if backend.warning and quorum.is_own_process:
+        raise CommandError(
+            f"{backend.warning} Nothing was applied.\n{_ADVISE_ON_CACHE}"
+        )
+    return Party(
+        backend=backend,
+        database=_identify_database(connection),
+        fingerprint=_make_fingerprint(quorum),
+        size=quorum.size,
+    )
+
+
+def _identify_database(connection: BaseDatabaseWrapper) -> str:
+    """Return a name for the database that is the same in all clusters."""
+    # The host won't do, because each cluster may have its own name for the server. The
+    # time of the first migration distinguishes databases of the same name, such as
+    # staging and production.
+    records = MigrationRecorder(connection).applied_migrations()
+    times = [record.applied for record in records.values()]
+    first_applied = min(times, default=None)
+    name = connection.settings_dict["NAME"]
+    return f"{name} {first_applied}"
+
+
+def _make_fingerprint(quorum: Quorum) -> str:
+    """Return a hash of the options and migration names that all parties must share."""
+    migrations = sorted(MigrationLoader(None).disk_migrations)
+    fingerprint = f"{quorum.size} {quorum.goal} {migrations}"
+    return sha256(fingerprint.encode()).hexdigest()
+
+
+def _wait_for_quorum(
+    party: Party,
+    quorum: Quorum,
+    is_done: Callable[[], bool],
+    say: Callable[[str], None],
+) -> None:
+    deadline = time.monotonic() + quorum.timeout
+    reported_status = ""
+    while True:
+        party.check_in()
+        if party.has_quorum:
+            return
+        if time.monotonic() >= deadline:
+            if is_done():  # Another process has migrated without a quorum.
+                return
+            raise QuorumTimeout(
+                f"Only {len(party.present)} of {quorum.size} clusters joined within "
+                f"{quorum.timeout:.0f} seconds. {party.status}",
+                returncode=3,
+            )
+        if party.status != reported_status:
+            say(f"Waiting for a quorum of {quorum.size}. {party.status}")
+            reported_status = party.status
+        time.sleep(POLL_INTERVAL)

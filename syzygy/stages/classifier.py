@@ -1,0 +1,498 @@
+"""The stage classifier: a migration is pre-deploy, post-deploy, mixed or unsafe.
+
+The settings take precedence, then the migration's own declaration, and then the
+verdicts on its operations.
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from django.db.migrations import (
+    AlterField,
+    AlterUniqueTogether,
+    DeleteModel,
+    Migration,
+    RemoveConstraint,
+    RenameField,
+)
+from django.db.migrations.graph import MigrationGraph
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ModelState, ProjectState
+
+from syzygy import conf
+from syzygy.analysis.description import Description, FieldOrModel, describe, get_parts
+from syzygy.analysis.graph import MigrationKey, get_ancestry, get_migration
+from syzygy.analysis.table_changes import TableChange, find_table_changes
+from syzygy.constants import Stage
+from syzygy.stages.declarations import find_declared
+from syzygy.stages.drops import Drop, find_drops
+from syzygy.stages.new_release import NewRelease
+from syzygy.stages.old_release import OldRelease
+from syzygy.stages.ordering import can_swap
+from syzygy.stages.replacements import Replacement, find_replacements
+from syzygy.stages.rules.registry import judge
+from syzygy.stages.rules.verdicts import (
+    ADD_FIELD,
+    AMBIGUOUS,
+    CONVERT,
+    DELETE_MODEL,
+    FALLBACK,
+    NO_EFFECT,
+    OPAQUE,
+    PREPARE,
+    SPLIT,
+    UNIQUE_BY_SQL,
+    SafeIn,
+    Trait,
+    Verdict,
+    combine,
+    unsafe,
+)
+from syzygy.states import ModelKey, State, copy_models
+
+# For a file that the project can edit, lint/splits.py replaces this with the details.
+SPLIT_BY_STAGE = "Split the migration, so that each stage has a file of its own."
+
+
+class JudgedOperation(NamedTuple):
+    """An operation at its position in a migration, with its verdict."""
+
+    description: Description
+    verdict: Verdict
+    # What the operation drops that the old release writes to.
+    drops: Sequence[Drop] = ()
+    # What the operation adds to tables or alters in them.
+    table_changes: Sequence[TableChange] = ()
+
+    @property
+    def operation(self) -> Operation:
+        """The operation itself."""
+        return self.description.operation
+
+    @property
+    def is_expandable(self) -> bool:
+        """Whether the new release works while the operation is postponed."""
+        if self.verdict.needs is not Stage.PRE_DEPLOY:
+            return True
+        if not self.verdict.has_only(Trait.EXPANDABLE):
+            return False
+        if isinstance(self.operation, AlterField):
+            field = self.operation.field
+            has_default_target = field.is_relation and field.has_db_default()
+            return not (field.primary_key or has_default_target)
+        return isinstance(self.operation, RemoveConstraint | AlterUniqueTogether)
+
+
+class JudgedMigration(NamedTuple):
+    """A migration with its verdict, and the verdicts on its operations."""
+
+    migration: Migration
+    operations: list[JudgedOperation]
+    # The declared stage, or else the stage that the operations need. The verdict is
+    # unsafe if no stage is safe and the settings have no fallback.
+    verdict: Verdict
+    # If the migration runs in two parts: the positions of the pre-deploy operations.
+    first_part: list[int]
+    # The models as they are before the migration, and the models that it creates.
+    models: Mapping[ModelKey, ModelState]
+    # How the new release differs from the old. It is complete once all migrations of
+    # the rollout are judged.
+    new_release: NewRelease
+    # The rollout's replacements whose removal or addition is in this migration.
+    replacements: list[Replacement]
+
+    @property
+    def key(self) -> tuple[str, str]:
+        """The app label and the name of the migration."""
+        return self.migration.app_label, self.migration.name
+
+    @property
+    def parts(self) -> list[Description]:
+        """The operations, with those that are nested in them."""
+        return get_parts(judged.description for judged in self.operations)
+
+    @property
+    def has_chosen_stage(self) -> bool:
+        """Whether the stage of the migration is declared, or is a fallback."""
+        return self.verdict.is_declared or self.verdict.code == FALLBACK
+
+    @property
+    def refusals(self) -> list[Verdict]:
+        """Each reason why no stage is safe. ``verdict`` is the first of them."""
+        if self.verdict.safe:
+            return []
+        if find_declared(self.migration):  # The declared stage doesn't exist.
+            return [self.verdict]
+        return list(_explain_refusals(self.migration, self.operations))
+
+    @property
+    def needs_splitting(self) -> bool:
+        """Whether the migration is refused with the advice to split it by stage."""
+        return any(Trait.MIXED in verdict.traits for verdict in self.refusals)
+
+    def with_operations(self, operations: list[JudgedOperation]) -> "JudgedMigration":
+        """Return the migration with the stage that follows from other verdicts."""
+        verdict, first_part = _decide(self.migration, operations)
+        return self._replace(
+            operations=operations, verdict=verdict, first_part=first_part
+        )
+
+
+def judge_migrations(
+    migrations: Iterable[Migration], state: ProjectState | None
+) -> list[JudgedMigration]:
+    """Return the migrations of one rollout, each with its verdicts.
+
+    ``state`` is the state before the migrations. If it is ``None``, all models are
+    treated as unknown.
+    """
+    known = None if state is None else copy_models(state)
+    return _judge_and_apply(list(migrations), known)
+
+
+def _judge_and_apply(
+    migrations: list[Migration], known: ProjectState | None
+) -> list[JudgedMigration]:
+    """Judge the migrations of one rollout, and apply them to the state ``known``."""
+    state = known or ProjectState()
+    new_release = NewRelease(old_release=OldRelease(known, migrations))
+    all_replacements = find_replacements(migrations, lambda: state) if known else []
+    may_be_postponed = False
+    rollout = []
+    for migration in migrations:
+        models_before = dict(state.models)
+        descriptions = describe(migration.operations, migration.app_label)
+        deleted_models = _get_deleted_models(descriptions)
+        converted_fields = _get_converted_fields(descriptions)
+        operations = []
+        for description in descriptions:
+            judged = _judge_operation(description, state, new_release)
+            if description.model in deleted_models:
+                judged = _revise_for_deleted_model(judged)
+            elif description.added in converted_fields:
+                judged = _revise_for_conversion(judged)
+            operations.append(judged)
+            new_release.add(description, state)
+            if known:
+                description.operation.state_forwards(migration.app_label, state)
+
+        replacements = [
+            each for each in all_replacements if migration in each.migrations
+        ]
+        operations = _postpone_removals(operations, replacements)
+        for position in _find_preparations(operations, new_release):
+            operations[position] = operations[position]._replace(verdict=PREPARE)
+
+        verdict, first_part = _decide(migration, operations)
+        # A migration that follows a postponed one may be postponed with it.
+        if first_part or verdict.stage is Stage.POST_DEPLOY:
+            may_be_postponed = True
+        if may_be_postponed:
+            new_release.old_release.forget_removed_constraints(state)
+        rollout.append(
+            JudgedMigration(
+                migration=migration,
+                operations=operations,
+                verdict=verdict,
+                first_part=first_part,
+                models={**state.models, **models_before},
+                new_release=new_release,
+                replacements=replacements,
+            )
+        )
+    return rollout
+
+
+def judge_rollouts(
+    graph: MigrationGraph, checked: Collection[MigrationKey], *, each_alone: bool
+) -> Iterator[list[JudgedMigration]]:
+    """Yield the ``checked`` migrations with their verdicts, in one list per rollout.
+
+    The old release is assumed to have all other migrations of the graph. With
+    ``each_alone``, each checked migration is a rollout of its own. Otherwise they are
+    all deployed together.
+    """
+    state = State()
+    deployed_together = []
+    for key in get_ancestry(graph, graph.leaf_nodes()):
+        migration = get_migration(graph, key)
+        if key not in checked:
+            migration.mutate_state(state, preserve=False)
+        elif each_alone:
+            yield _judge_and_apply([migration], state)
+        else:
+            deployed_together.append(migration)
+    yield _judge_and_apply(deployed_together, state)
+
+
+def _judge_operation(
+    description: Description, state: ProjectState, new_release: NewRelease
+) -> JudgedOperation:
+    return JudgedOperation(
+        description=description,
+        verdict=judge(description.operation, description.app_label, state, new_release),
+        drops=find_drops(description, state, new_release),
+        table_changes=list(find_table_changes(description, state)),
+    )
+
+
+def _revise_for_deleted_model(judged: JudgedOperation) -> JudgedOperation:
+    # Since Django 6.1, the constraints of a model are removed before it is deleted.
+    verdict = DELETE_MODEL
+    if judged.verdict.code in {ADD_FIELD.code, NO_EFFECT.code}:
+        # Only a data migration can have a use for a new field of the model.
+        verdict = judged.verdict._replace(safe_in=SafeIn.EITHER_STAGE)
+    drops = judged.drops if isinstance(judged.operation, DeleteModel) else ()
+    return judged._replace(verdict=verdict, drops=drops)
+
+
+def _revise_for_conversion(judged: JudgedOperation) -> JudgedOperation:
+    if Trait.NEEDS_DISTINCT_VALUES in judged.verdict.traits:
+        return judged._replace(verdict=ADD_FIELD)
+    return judged
+
+
+def _get_deleted_models(descriptions: Iterable[Description]) -> set[ModelKey]:
+    drops = [description.dropped for description in descriptions]
+    return {drop.model for drop in drops if drop and not drop.name}
+
+
+def _get_converted_fields(descriptions: Iterable[Description]) -> set[FieldOrModel]:
+    """Return the new fields that a ``ConvertFields`` computes."""
+    fields = set()
+    for description in descriptions:
+        fields.update(description.converted_fields)
+    return fields
+
+
+def _postpone_removals(
+    operations: list[JudgedOperation], replacements: Iterable[Replacement]
+) -> list[JudgedOperation]:
+    """Let each removal prefer the stage of a post-deploy replacement in its file.
+
+    The two then stay in one file, whose stage the project can declare.
+    """
+    revised = list(operations)
+    for replacement in replacements:
+        if not replacement.is_in_one_file:
+            continue
+        removal = operations[replacement.removal.position]
+        addition = operations[replacement.addition.position]
+        stages = removal.verdict.needs, addition.verdict.needs
+        if stages != (Stage.PRE_DEPLOY, Stage.POST_DEPLOY):
+            continue
+        if removal.is_expandable:
+            verdict = removal.verdict._replace(
+                stage=Stage.POST_DEPLOY,
+                safe_in=SafeIn.EITHER_STAGE,
+                reason="A post-deploy operation replaces the constraint.",
+            )
+            revised[replacement.removal.position] = removal._replace(verdict=verdict)
+    return revised
+
+
+def _find_preparations(
+    operations: list[JudgedOperation], new_release: NewRelease
+) -> list[int]:
+    """Return the positions of the data migrations that prepare rows for a restriction.
+
+    Such a data migration directly precedes a post-deploy restriction, and has to be
+    postponed with it. The exception is a restriction on a model that gains a field in
+    the same rollout: the data migration may be there to backfill that field.
+    """
+    models_with_new_fields = {
+        (label, model_name) for label, model_name, _ in new_release.fields
+    }
+    # A constraint that the old release obeys is postponed with the other operations.
+    is_post_deploy = any(
+        judged.verdict.needs is Stage.POST_DEPLOY for judged in operations
+    )
+    positions = []
+    precedes_restriction = False
+    for position in reversed(range(len(operations))):
+        description = operations[position].description
+        verdict = operations[position].verdict
+        is_obeyed = verdict.has(Trait.OBEYED)
+        if precedes_restriction and verdict.code == OPAQUE.code:
+            positions.append(position)
+        elif verdict.code == UNIQUE_BY_SQL.code and verdict.required:
+            # The operation names no model, so any new field counts.
+            precedes_restriction = not models_with_new_fields
+        elif is_post_deploy_restriction(verdict) or (is_post_deploy and is_obeyed):
+            precedes_restriction = description.model not in models_with_new_fields
+        else:
+            precedes_restriction = False
+    return positions
+
+
+def is_post_deploy_restriction(verdict: Verdict) -> bool:
+    """Return whether the rows of the old release may make an operation fail."""
+    if verdict.needs is not Stage.POST_DEPLOY:
+        return False
+    return verdict.has(Trait.RESTRICTS)
+
+
+def _decide(
+    migration: Migration, operations: list[JudgedOperation]
+) -> tuple[Verdict, list[int]]:
+    """Return the ``verdict`` and the ``first_part`` of a :class:`JudgedMigration`.
+
+    A migration that needs both stages runs in two parts if it converts fields, or if it
+    belongs to a third-party app, whose files the project can't change.
+    """
+    declared = find_declared(migration)
+    if declared:
+        return declared, []
+
+    combined = combine_verdicts(operations)
+    if combined and combined.safe:
+        return combined, []
+
+    app_label = migration.app_label
+    is_third_party = conf.is_third_party(app_label)
+    fallback = conf.get_fallback(app_label, migration.name)
+    staged = operations
+    if is_third_party and fallback:
+        # A rename is no reason to run the other operations in the wrong stage.
+        staged = [_with_fallback_for_rename(judged, fallback) for judged in operations]
+    needs_both_stages = combine_verdicts(staged) is None
+    may_split = is_third_party or has_conversion(operations)
+    first_part: list[int] = []
+    if needs_both_stages and may_split:
+        first_part = find_first_part(staged) or []
+    if first_part and not is_third_party:
+        return SPLIT, first_part
+
+    verdict = next(_explain_refusals(migration, operations))
+    if fallback:
+        verdict = verdict._replace(
+            code=FALLBACK, stage=fallback, safe_in=SafeIn.ONE_STAGE
+        )
+    return verdict, first_part
+
+
+def _with_fallback_for_rename(
+    judged: JudgedOperation, fallback: Stage
+) -> JudgedOperation:
+    """Return an unsafe ``RenameField`` as if it required the fallback's stage."""
+    verdict = judged.verdict
+    if verdict.safe or not isinstance(judged.operation, RenameField):
+        return judged
+    return judged._replace(
+        verdict=verdict._replace(stage=fallback, safe_in=SafeIn.ONE_STAGE)
+    )
+
+
+def combine_verdicts(operations: list[JudgedOperation]) -> Verdict | None:
+    """Return the verdict on all operations, or ``None`` if they need both stages."""
+    return combine([judged.verdict for judged in operations])
+
+
+def has_conversion(operations: list[JudgedOperation]) -> bool:
+    """Return whether one of the operations is a ``ConvertFields``."""
+    codes = {judged.verdict.code for judged in operations}
+    return CONVERT.code in codes
+
+
+def find_first_part(operations: list[JudgedOperation]) -> list[int] | None:
+    """Return the positions of the operations that can run before the rollout.
+
+    Return ``None`` if a pre-deploy operation depends on a post-deploy operation.
+    """
+    preferred_stages = [judged.verdict.stage for judged in operations]
+    positions = _divide(operations, preferred_stages)
+    if positions is not None:
+        return positions
+    # The operation that is depended on may only prefer the post-deploy stage.
+    required_stages = [judged.verdict.needs for judged in operations]
+    return _divide(operations, required_stages)
+
+
+def _divide(
+    operations: list[JudgedOperation], stages: list[Stage | None]
+) -> list[int] | None:
+    """Return the positions of the operations that aren't postponed.
+
+    An operation is postponed if its entry in ``stages`` is post-deploy, or if it
+    depends on a postponed operation. Return ``None`` if such an operation is required
+    before the rollout.
+    """
+    positions = []
+    postponed: list[Description] = []
+    for position, item in enumerate(operations):
+        if stages[position] is Stage.POST_DEPLOY:
+            can_run_first = False
+        else:
+            can_run_first = can_swap([item.description], postponed)
+
+        if can_run_first:
+            positions.append(position)
+        elif item.verdict.needs is Stage.PRE_DEPLOY:
+            return None
+        else:
+            postponed.append(item.description)
+    return positions
+
+
+def _explain_refusals(
+    migration: Migration, operations: list[JudgedOperation]
+) -> Iterator[Verdict]:
+    """Yield a verdict on each unsafe operation, and one if the others conflict."""
+    for item in operations:
+        if not item.verdict.safe:
+            subject = item.operation.describe()
+            reason = f"{subject}: no stage is safe. {item.verdict.reason}"
+            fix = advise_on_file(item.verdict, migration)
+            yield item.verdict._replace(reason=reason, fix=fix)
+    safe_operations = [judged for judged in operations if judged.verdict.safe]
+    # The fix for these replaces the removal, or is a split of its own.
+    if any(
+        judged.verdict.traits & (Trait.MIXED | Trait.NAME_TAKEN)
+        for judged in operations
+    ):
+        return
+    if combine_verdicts(safe_operations) is None:
+        yield _explain_conflict(migration, operations)
+
+
+def advise_on_file(verdict: Verdict, migration: Migration) -> str:
+    """Return the fix for an unsafe operation that is already in a migration's file.
+
+    The rules word most fixes for ``makemigrations``, which hasn't written a file yet.
+    """
+    app_label = migration.app_label
+    if Trait.FIXED_IN_FILE in verdict.traits or conf.is_third_party(app_label):
+        return verdict.fix
+    earlier = [name for label, name in migration.dependencies if label == app_label]
+    target = min(earlier, default="zero")
+    reverting = f'revert it with "migrate {app_label} {target}"'
+    if Trait.NAME_TAKEN in verdict.traits:
+        # The removal may be in an earlier file.
+        reverting = "revert all migrations whose files you delete"
+    return (
+        f"{verdict.fix}\n"
+        "A fix in models.py doesn't change a migration that exists. Unless it is "
+        "deployed, delete its file and those that depend on it before you run "
+        "makemigrations. Keep a copy of any operations that were written by hand.\n"
+        f"If a development database has applied it, first {reverting}."
+    )
+
+
+def _explain_conflict(
+    migration: Migration, operations: list[JudgedOperation]
+) -> Verdict:
+    """Return the verdict on operations that need both stages."""
+    last_by_stage = {judged.verdict.needs: judged for judged in operations}
+    pre_deploy = last_by_stage[Stage.PRE_DEPLOY]
+    post_deploy = last_by_stage[Stage.POST_DEPLOY]
+    requirement = "has to run before the rollout"
+    if pre_deploy.verdict.code == OPAQUE.code:
+        requirement = "runs before the rollout, because it declares no stage"
+    reason = (
+        f'"{pre_deploy.operation.describe()}" {requirement}; '
+        f'"{post_deploy.operation.describe()}" has to run after the rollout.'
+    )
+    fix = SPLIT_BY_STAGE
+    if migration.replaces:
+        fix = "Squash the migrations that it replaces only after they are deployed."
+    return unsafe(AMBIGUOUS, reason, fix, traits=Trait.FIXED_IN_FILE | Trait.MIXED)

@@ -1,0 +1,392 @@
+"""Which models and fields the Python code or SQL of a data migration mentions.
+
+Nothing is run. Python code is read as it is compiled, so comments and the names of
+local variables don't count. The two directions of an operation are read separately.
+``analysis/dynamic_code.py`` recognizes those that may use more than they mention.
+"""
+
+import ast
+import inspect
+import re
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from textwrap import dedent
+from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import cast
+
+from django.db.migrations import Migration, RunPython
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ModelState
+from django.db.models import Model, Q
+from django.db.models.expressions import Combinable
+
+from syzygy import conf
+from syzygy.analysis import dynamic_code
+from syzygy.analysis.description import Description
+from syzygy.analysis.dynamic_code import Explanation, Reach
+from syzygy.analysis.fields import (
+    get_column,
+    get_join_table,
+    get_related_model,
+    get_table,
+)
+from syzygy.sql.text import parse
+from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.drops import Drop
+from syzygy.states import ModelKey
+from syzygy.utils.provenance import get_package
+
+Models = Mapping[ModelKey, ModelState]
+
+# These aren't the fields "order" and "group".
+_CLAUSES = re.compile(r"\b(?:ORDER|GROUP)\s+BY\b", re.IGNORECASE)
+# The columns in "SET a = 1, b = 2", "SET (a, b) = ..." and "INSERT INTO t (a, b)".
+_ASSIGNED_COLUMNS = re.compile(
+    r"(?:\bset\s|,)\s*([\w.\"`]+)\s*=|\b(?:set|into\s+[^\s(]+)\s*\(([^)]*)"
+)
+# The calls whose keyword arguments only select rows.
+_FILTERS = {"Q", "When", "exclude", "filter", "get"}
+_LIBRARIES = {"django", "syzygy", *sys.stdlib_module_names}
+_METHOD_TYPES = (FunctionType, cached_property, classmethod, property, staticmethod)
+
+
+@dataclass
+class Mentions:
+    """The text of a data migration."""
+
+    # The attributes and the global names in its Python code.
+    names: set[str] = field(default_factory=set)
+    # Its strings and SQL statements, in lower case.
+    strings: set[str] = field(default_factory=set)
+    # The names, and the words of the strings and of lookups, in lower case.
+    words: set[str] = field(default_factory=set)
+    # Why the data migration may use more than it mentions, or "" if it is readable.
+    obstacle: str = ""
+    # The models that the obstacle concerns.
+    reach: Reach = Reach.ALL_MODELS
+    # Its Python functions and their helpers.
+    functions: list[FunctionType] = field(default_factory=list)
+
+    def has_drop(self, drop: Drop, models: Models) -> bool:
+        """Return whether a dropped model is mentioned, or a field and its model."""
+        if drop.field is None:
+            return self.has_model(drop.model, models)
+        if self._has_word(get_join_table(drop.name, drop.field, drop.model, models)):
+            return True
+        names = [drop.name, get_column(drop.name, drop.field)]
+        if drop.field.remote_field:
+            reverse_names = _get_reverse_names(drop.model, drop.field.remote_field)
+            target = get_related_model(drop.field, drop.model)
+            if self._has_word(*reverse_names) and self._names_model(target, models):
+                return True
+        return self._has_word(*names) and self.has_model(drop.model, models)
+
+    def has_model(self, model: ModelKey, models: Models) -> bool:
+        """Return whether a model is named, or is reached from a model that is named."""
+        if self._names_model(model, models):
+            return True
+        return any(
+            self._names_model(origin, models)
+            for origin in self._find_origins(model, models)
+        )
+
+    def may_hide_use(self, model: ModelKey, models: Models) -> bool:
+        """Return whether the code may use a model's fields without mentioning them."""
+        if self.reach is Reach.ALL_MODELS:
+            return bool(self.obstacle)
+        if not any(self._names_model(other, models) for other in models):
+            return True  # It gets its models in a way that Syzygy doesn't know.
+        # A computed name may also be that of a relation.
+        neighbors = {model}
+        for owner, model_state in models.items():
+            for relation in model_state.fields.values():
+                if relation.remote_field:
+                    ends = {owner, get_related_model(relation, owner)}
+                    if model in ends:
+                        neighbors |= ends
+        return any(self.has_model(neighbor, models) for neighbor in neighbors)
+
+    def find_assigned(self) -> set[str]:
+        """Return the names that evidently get a value, in lower case."""
+        names = []
+        for text in self.strings:
+            for column, columns in _ASSIGNED_COLUMNS.findall(text):
+                names += re.findall(r"\w+", column or columns)
+        for function in self.functions:
+            names += _find_assigned(function)
+        return {name.lower() for name in names}
+
+    def _find_origins(self, model: ModelKey, models: Models) -> Iterator[ModelKey]:
+        """Yield a model's subclasses, and the other ends of its mentioned relations."""
+        for owner, model_state in models.items():
+            if ".".join(model) in model_state.bases:
+                yield owner
+            for name, relation in model_state.fields.items():
+                if not relation.remote_field:
+                    continue
+                target = get_related_model(relation, owner)
+                if target == model and self._has_word(name):
+                    yield owner
+                reverse_names = _get_reverse_names(owner, relation.remote_field)
+                if owner == model and self._has_word(*reverse_names):
+                    yield target
+
+    def _names_model(self, model: ModelKey, models: Models) -> bool:
+        app_label, name = model
+        if self._has_word(get_table(model, models)):
+            return True
+        if f"{app_label}.{name}" in self.strings:
+            return True
+        is_imported = model in models and models[model].name in self.names
+        if name not in self.strings and not is_imported:
+            return False
+        # Several apps may have a model of this name.
+        labels = {label for label, other_name in models if other_name == name}
+        return app_label in self.strings or self.strings.isdisjoint(labels)
+
+    def _has_word(self, *words: str) -> bool:
+        return any(word.lower() in self.words for word in words)
+
+    def add_string(self, text: str) -> None:
+        """Add a string of Python code, or an SQL statement."""
+        self.strings.add(text.lower())
+        for word in re.findall(r"\w+", _CLAUSES.sub(" ", text).lower()):
+            self.words.update([word, *word.split("__")])
+        self.words.discard("")
+
+    def add_names(self, names: Iterable[str]) -> None:
+        """Add attributes or global names."""
+        for name in names:
+            self.names.add(name)
+            self.words.add(name.lower())
+
+
+def _find_assigned(function: FunctionType) -> Iterator[str]:
+    """Yield the attributes, keyword arguments and keys that may get a copied value."""
+    try:
+        tree = ast.parse(dedent(inspect.getsource(function)))
+    except (OSError, SyntaxError):
+        return  # Only bytecode is shipped, or a lambda's lines are no statement.
+    for node in ast.walk(tree):
+        match node:
+            case ast.Attribute(ctx=ast.Store()):
+                yield node.attr
+            case ast.Call() if ast.unparse(node.func).split(".")[-1] not in _FILTERS:
+                yield from (
+                    keyword.arg
+                    for keyword in node.keywords
+                    if keyword.arg and not isinstance(keyword.value, ast.Constant)
+                )
+            case ast.Dict(keys=keys):
+                yield from (str(k.value) for k in keys if isinstance(k, ast.Constant))
+
+
+def _get_reverse_names(owner: ModelKey, relation: object) -> list[str]:
+    """Return the names by which a relation of ``owner`` is followed backwards."""
+    _, model_name = owner
+    related_name = getattr(relation, "related_name", None)
+    if related_name:
+        return [related_name]
+    return [f"{model_name}_set", model_name]
+
+
+def read_mentions(
+    description: Description,
+    judged: JudgedMigration,
+    *,
+    only_copies: bool = False,
+    is_backward: bool = False,
+) -> Mentions:
+    """Return the text of a ``RunSQL``, a ``RunPython`` or a custom operation.
+
+    ``judged`` is its migration. With ``only_copies``, leave out the SQL statements that
+    can't copy a value. With ``is_backward``, read what reverts the operation.
+    """
+    operation = description.operation
+    if description.is_sql:
+        sql = description.reverse_sql if is_backward else description.sql
+        mentions = Mentions(obstacle=dynamic_code.explain_sql(sql))
+        for statement in parse(sql):
+            if not only_copies or statement.search(dynamic_code.COPIES):
+                mentions.add_string(statement.sql)
+        return mentions
+    reader = _Reader(get_package(type(judged.migration)))
+    other_direction = "code" if is_backward else "reverse_code"
+    for name, value in vars(operation).items():
+        # Django keeps all arguments once more, for deconstruct().
+        if name != other_direction and not name.startswith("_constructor"):
+            reader.read(value)
+    cls = type(operation)
+    if cls is not RunPython:
+        reader.read(cls.database_backwards if is_backward else cls.database_forwards)
+        reader.read(operation)
+    explanation = reader.explain_unreadable(_get_field_names(judged))
+    # A Backfill may have the path of its function.
+    from_row = getattr(operation, "from_row", None)
+    if isinstance(from_row, str):
+        explanation = Explanation(f"it imports {from_row} when it runs")
+    reader.mentions.obstacle, reader.mentions.reach = explanation
+    return reader.mentions
+
+
+def read_names(function: object) -> set[str]:
+    """Return the name of a callable, and the names that it and its helpers use."""
+    reader = _Reader(package="")
+    reader.read(function)
+    if isinstance(function, partial):
+        function = function.func
+    return {getattr(function, "__name__", ""), *reader.mentions.names}
+
+
+def read_words(description: Description, migration: Migration) -> set[str]:
+    """Return the ``words`` that apply a ``RunPython`` or a ``RunSQL``."""
+    reader = _Reader(get_package(type(migration)))
+    reader.read([description.sql, getattr(description.operation, "code", None)])
+    return reader.mentions.words
+
+
+def _get_field_names(judged: JudgedMigration) -> set[str]:
+    """Return the names of all fields in the app of a migration."""
+    names: set[str] = set()
+    for (app_label, _), model_state in judged.models.items():
+        if app_label == judged.migration.app_label:
+            names.update(model_state.fields)
+    return names
+
+
+class _Reader:
+    """Collects the text of functions, and of the helpers and constants they use.
+
+    ``package`` is the top-level package of the migration. It counts as the project's
+    code even if it is installed.
+    """
+
+    def __init__(self, package: str) -> None:
+        self.package = package
+        self.mentions = Mentions()
+        # By id(). The values are kept, so that no id is used again.
+        self._seen: dict[int, object] = {}
+
+    def explain_unreadable(self, field_names: set[str]) -> Explanation:
+        """Return why the project's code that was read may use more than it mentions."""
+        codes: list[CodeType] = []
+        for value in self._seen.values():
+            if type(value) is FunctionType and self._is_own(value.__module__):
+                codes += _get_code_objects(value.__code__)
+        used_names = {name for code in codes for name in code.co_names}
+        for value in self._seen.values():
+            for name in self._find_unread(value, used_names):
+                return Explanation(f"it uses {name}, which Syzygy doesn't read")
+        return dynamic_code.explain_python(codes, self._is_own, field_names)
+
+    def _find_unread(self, value: object, used_names: set[str]) -> Iterator[str]:
+        """Yield the names of the project's code in a value that :meth:`read` skips."""
+        kind = type(value)
+        if kind is ModuleType:
+            name = cast("ModuleType", value).__name__
+            if self._is_own(name):
+                yield name
+        elif kind.__module__ == "functools" and hasattr(value, "__wrapped__"):
+            # A cached function.
+            if self._is_own(value.__wrapped__.__module__):
+                yield value.__wrapped__.__name__
+        else:
+            # The methods of models, of operations, and of the base classes of helpers.
+            cls = cast("type", value) if issubclass(kind, type) else kind
+            for base in cls.__mro__:
+                for name in used_names.intersection(vars(base)):
+                    method = vars(base)[name]
+                    is_method = isinstance(method, _METHOD_TYPES)
+                    is_unread = is_method and id(method) not in self._seen
+                    if is_unread and self._is_own(base.__module__):
+                        yield f"{base.__name__}.{name}"
+
+    def _is_own(self, module_name: str | None) -> bool:
+        """Return whether a module is the project's, or is unknown."""
+        if _is_library(module_name):
+            return False
+        package, _, _ = str(module_name).partition(".")
+        return package == self.package or not conf.is_third_party_package(package)
+
+    def read(self, value: object) -> None:
+        if id(value) in self._seen:
+            return
+        self._seen[id(value)] = value
+        # Unlike isinstance(), this doesn't evaluate a lazy object.
+        kind = type(value)
+        if issubclass(kind, str):
+            self.mentions.add_string(str(value))
+        elif issubclass(kind, Combinable | Q):
+            self.mentions.add_string(repr(value))
+        elif kind.__module__ != "django.utils.functional":
+            for item in self._get_contents(value):
+                self.read(item)
+
+    def _get_contents(self, value: object) -> Iterable[object]:
+        match value:
+            case list() | tuple() | set() | frozenset():
+                return value
+            case dict():
+                return value.items()
+            case partial():
+                return [value.func, value.args, value.keywords]
+            case MethodType() | staticmethod() | classmethod():
+                return [value.__func__, getattr(value, "__self__", None)]
+            case FunctionType():
+                return self._read_function(value)
+        return _get_attributes(value)
+
+    def _read_function(self, function: FunctionType) -> Iterator[object]:
+        """Add the names in a function, and yield the values that it uses."""
+        # A decorator, even one of Django's, has the function in its closure.
+        yield from _get_closure(function)
+        if _is_library(function.__module__):
+            return
+        self.mentions.functions.append(function)
+        yield function.__defaults__
+        yield function.__kwdefaults__
+        for code in _get_code_objects(function.__code__):
+            self.mentions.add_names(code.co_names)
+            yield [value for value in code.co_consts if value != function.__doc__]
+            for name in code.co_names:
+                value = function.__globals__.get(name)
+                if type(value) is not ModuleType:
+                    yield value
+                elif not _is_library(value.__name__):
+                    yield [vars(value).get(other) for other in code.co_names]
+
+
+def _get_code_objects(code: CodeType) -> Iterator[CodeType]:
+    """Yield the code object of a function, and those of its nested functions."""
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _get_code_objects(constant)
+
+
+def _get_closure(function: FunctionType) -> Iterator[object]:
+    for cell in function.__closure__ or ():
+        try:
+            yield cell.cell_contents
+        except ValueError:  # The variable has no value.
+            continue
+
+
+def _get_attributes(value: object) -> list[object]:
+    """Return the attributes of a helper class, or of its instance. A model is none."""
+    cls = value if isinstance(value, type) else type(value)
+    if _is_library(cls.__module__) or issubclass(cls, Model | Operation):
+        return []
+    attributes = {**vars(cls), **getattr(value, "__dict__", {})}
+    return [
+        attribute
+        for name, attribute in attributes.items()
+        if name not in {"__doc__", "__module__", "__qualname__"}
+    ]
+
+
+def _is_library(module_name: str | None) -> bool:
+    package, _, _ = str(module_name).partition(".")
+    return package in _LIBRARIES

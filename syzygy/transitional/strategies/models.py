@@ -1,0 +1,22 @@
+"""``DeleteModel``. Only the old release uses the table."""
+
+from syzygy.transitional.elements import Elements, field_key
+from syzygy.transitional.strategies.base import RelaxContext, Strategy
+from syzygy.transitional.strategies.remove_field import make_optional
+
+
+class DeleteModelStrategy(Strategy):
+    """Drops a table after the rollout, as Django does."""
+
+    def relax(self, context: RelaxContext) -> Elements:
+        """Drop the model's foreign key constraints.
+
+        The new release deletes the referenced rows without querying this table.
+        """
+        fields = context.get_declared_fields(self.model)
+        elements: Elements = {}
+        for name, field in fields.items():
+            if field.remote_field:
+                key = field_key(self.model, name)
+                elements[key] = make_optional(field, context.connection)
+        return elements
