@@ -227,8 +227,9 @@ def _with_related_objects(rows: list[Model], updates: _UpdateBuffer) -> Iterator
 def _copy_row(row: Model, alias: str) -> Model:
     # deepcopy() would return an instance of the installed model, not of the historical.
     names = [field.attname for field in row._meta.concrete_fields]
-    values = {name: _detach(vars(row)[name]) for name in names if name in vars(row)}
-    return type(row).from_db(alias, list(values), list(values.values()))
+    loaded = [name for name in names if name in vars(row)]
+    values = [_detach(vars(row)[name]) for name in loaded]
+    return type(row).from_db(alias, loaded, values)
 
 
 def _detach(value: object) -> object:

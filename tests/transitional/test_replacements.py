@@ -43,6 +43,7 @@ from tests.support.books import (
     migrate,
     only_mysql,
     only_postgresql,
+    rename_by_conversion,
 )
 from tests.support.changes import changed
 from tests.support.fields import char, refer
@@ -563,3 +564,13 @@ def test_column_that_is_relaxed_and_restricted_again_is_a_warning(books: Books) 
     assert "[constraint-gap]" in migrate("--pre-deploy")
     migrate()
     assert "[constraint-gap]" in migrate("--pre-deploy", "--undo")
+
+
+def test_null_in_a_converted_field_stops_the_second_stage(books: Books) -> None:
+    deploy(books, meta())
+    books.add(*rename_by_conversion("n", "size", IntegerField(default=0)))
+    migrate("--pre-deploy")
+    execute(f"{INSERT} ('t', 'd', NULL)")
+    with pytest.raises(CommandError, match="NULL"):
+        migrate()
+    assert column("n") == [1, None]
