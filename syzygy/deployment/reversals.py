@@ -5,6 +5,8 @@ and may not even change the database, so the journal gets an entry with its targ
 ``--undo`` has such an entry only until its first stage has succeeded.
 """
 
+from dataclasses import replace
+
 from syzygy.constants import Stage
 from syzygy.journal.records import Entry, EntryKey, EntryKind, EntryStatus, Status
 from syzygy.journal.tables import Journal
@@ -81,7 +83,14 @@ def _record(
     if target and journal.exists():
         key = EntryKey(EntryKind.REVERSAL, "", target[0])
         definition = {"fake": planner.request.is_fake, "in_first_stage": in_first_stage}
-        journal.add_entry(Entry(key, target, definition, EntryStatus.DONE))
+        entry = Entry(key, target, definition, EntryStatus.DONE)
+        # A command that is killed and repeated mustn't add an entry each time.
+        existing = next((each for each in earlier if each.key == key), None)
+        if existing:
+            journal.save_entry(replace(entry, id=existing.id))
+            earlier.remove(existing)
+        else:
+            journal.add_entry(entry)
     journal.delete_entries(earlier)
 
 
