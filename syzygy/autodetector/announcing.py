@@ -44,7 +44,8 @@ def describe_stages(
 
 
 def _make_schedule(migrations: Sequence[Migration]) -> Schedule:
-    graph = Loader(None).graph
+    # A package in MIGRATION_MODULES doesn't exist until its first file is written.
+    graph = Loader(None, ignore_no_migrations=True).graph
     for migration in migrations:
         # The autodetector's attribute isn't written to the file.
         written = copy(migration)

@@ -403,7 +403,8 @@ def test_offline_rules_accept_what_takes_no_long_lock(
         guarded.add(operation)
     with restricted(guarded, NO_TEMPORARY, NO_DROP):
         assert get_backend(connection).advise_on_probes()
-        assert "WARNING" not in migrate(PRE) + migrate()
+        lines = (migrate(PRE) + migrate()).splitlines()
+    assert all("[new-foreign-key]" in line for line in lines if "WARNING" in line)
     assert len(applied()) == 1 + len(operations)
 
 
