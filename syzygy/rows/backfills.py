@@ -1,24 +1,28 @@
 """Backfills: they set a field or a column of existing rows, in batches.
 
-After an interruption, call the same function again: it continues with the remaining
-rows. :mod:`~syzygy.rows.batches` divides the rows, and takes their locks.
+After an interruption, call the same function again. No position is stored: it processes
+the rows that meet the conditions then. :mod:`~syzygy.rows.batches` divides the rows,
+and takes their locks.
 """
 
+import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
+from inspect import getattr_static
 from typing import Any
 from uuid import UUID
 
 from django.apps.registry import Apps
 from django.core.management import CommandError
-from django.db import connections, models
+from django.db import connections, models, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.operations.base import Operation
 from django.db.models import ExpressionWrapper, Field, Model
 from django.db.models.functions import Random
+from django.db.models.query_utils import DeferredAttribute
 
 from syzygy.backends import get_backend
 from syzygy.rows.batches import (
@@ -85,6 +89,26 @@ class _UpdateBuffer:
                 self.changed_count += cursor.rowcount
 
 
+class _WatchedFunction:
+    """Computes the values of a field, and notices if the function reads that field."""
+
+    def __init__(self, compute: Callable[[Model], object], field: Field) -> None:
+        self.compute = compute
+        self.name = field.attname
+        # A custom descriptor may be unable to load a deferred value.
+        descriptor = getattr_static(field.model, self.name)
+        self.may_read_field = not isinstance(descriptor, DeferredAttribute)
+
+    def __call__(self, row: Model) -> object:
+        if self.may_read_field:
+            return self.compute(row)
+        # Django loads a deferred value when it is read.
+        del vars(row)[self.name]
+        value = self.compute(row)
+        self.may_read_field = self.name in vars(row)
+        return value
+
+
 # Backfills of a model's field.
 
 
@@ -97,27 +121,31 @@ def backfill(
 ) -> None:
     """Set the field ``name`` to a constant or an expression, in batches.
 
-    Raises ``CommandError`` if the session can't see all rows, or if the database
-    rejects a row or leaves it unchanged.
+    Raises ``CommandError`` if the session can't see all rows, if the database rejects a
+    row or leaves it unchanged, or if a second run would change a row again.
     """
     _require_visible_rows(rows, name)
     set_field = partial(_set_value, rows, name=name, value=value)
     run_in_batches(rows, set_field, within=within, before_batch=before_batch)
 
 
-def backfill_each(
+def backfill_each(  # noqa: PLR0913 - all but the first three are optional
     rows: Rows,
     name: str,
     compute: Callable[[Model], object],
     within: KeyRange = ALL_KEYS,
     before_batch: Callable[[], None] = lambda: None,
+    *,
+    overwrites: bool = False,
 ) -> None:
     """Set the field ``name`` to what ``compute`` returns for each row, in batches.
 
-    Raises the same errors as :func:`backfill`, and ``CommandError`` if ``compute``
-    returns an expression.
+    Set ``overwrites`` unless the field is NULL in all ``rows``. Raises the same errors
+    as :func:`backfill`, and ``CommandError`` if ``compute`` returns an expression.
     """
     _require_visible_rows(rows, name)
+    if overwrites:
+        compute = _WatchedFunction(compute, get_field(rows.model, name))
     set_field = partial(_set_computed_values, rows, name=name, compute=compute)
     run_in_batches(rows, set_field, within=within, before_batch=before_batch)
 
@@ -149,7 +177,11 @@ def _set_value(selection: Rows, batch: Rows, name: str, value: object) -> None:
     locked_rows = select_for_update(batch, name)
     assignments = _read_assignments(locked_rows, name, value)
     changed_count = update(batch, {name: value})
-    _require_changed(batch & selection, name, changed_count, assignments)
+    still_selected = batch & selection
+    _require_changed(still_selected, name, changed_count, assignments)
+    if _may_read_field(batch, name, value):
+        repeated = _read_assignments(still_selected, name, value)
+        _require_repeatable(batch, name, assignments, repeated)
 
 
 def _read_assignments(rows: Rows, name: str, value: Any) -> list[_Assignment]:
@@ -189,7 +221,7 @@ def _set_computed_values(
     deadline = time.monotonic() + COMPUTING_SECONDS
     with connection.execute_wrapper(updates):
         for row in _with_related_objects(rows, updates):
-            old_value = getattr(row, field.attname)
+            old_value = _detach(getattr(row, field.attname))
             _assign(row, field, compute(row))
             updates.add(row)
             new_value = getattr(row, field.attname)
@@ -197,7 +229,11 @@ def _set_computed_values(
             if time.monotonic() >= deadline:
                 break
     updates.flush()
-    _require_changed(batch & selection, name, updates.changed_count, assignments)
+    still_selected = batch & selection
+    _require_changed(still_selected, name, updates.changed_count, assignments)
+    if isinstance(compute, _WatchedFunction) and compute.may_read_field:
+        repeated = _compute_one_again(still_selected, field, compute, assignments)
+        _require_repeatable(batch, name, assignments, repeated)
     if len(assignments) < len(rows):
         return PartialBatch([assignment.key for assignment in assignments])
     return None
@@ -351,6 +387,63 @@ def _is_different(field: Field, old: object, new: object) -> bool:
         return False
     # A field may normalize the value that it stores.
     return old != new and old != field.get_prep_value(new)
+
+
+def _may_read_field(rows: Rows, name: str, value: Any) -> bool:
+    """Return whether a value is an expression whose SQL names the field's column."""
+    if not hasattr(value, "resolve_expression"):
+        return False
+    expression = ExpressionWrapper(value, output_field=Field())
+    query = rows.model._base_manager.order_by().values_list(expression).query
+    sql, _ = query.get_compiler(rows.db).as_sql()
+    column = re.escape(get_column(get_field(rows.model, name)))
+    return bool(re.search(rf"\b{column}\b", sql))
+
+
+def _compute_one_again(
+    rows: Rows,
+    field: Field,
+    compute: Callable[[Model], object],
+    assignments: Sequence[_Assignment],
+) -> list[_Assignment]:
+    """Return what a second run would do to the first changed row that it selects.
+
+    One row has to do, because the function may be slow or call another service.
+    """
+    changed = {each.key for each in assignments if each.new_value != each.old_value}
+    for row in rows.order_by("pk"):
+        if row.pk in changed:
+            old_value = _detach(getattr(row, field.attname))
+            with transaction.atomic(rows.db):
+                _assign(row, field, compute(row))
+                transaction.set_rollback(True, rows.db)
+            return [_Assignment(row.pk, old_value, getattr(row, field.attname))]
+    return []
+
+
+def _require_repeatable(
+    batch: Rows,
+    name: str,
+    assignments: Sequence[_Assignment],
+    repeated: Sequence[_Assignment],
+) -> None:
+    """Raise ``CommandError`` if the ``repeated`` assignments would change a row again.
+
+    After an interruption, ``n * 100`` would be applied twice to some of the rows.
+    """
+    first_values = {each.key: each.new_value for each in assignments}
+    for again in repeated:
+        if again.key not in first_values:
+            continue  # A client has inserted the row meanwhile.
+        # The stored value may differ from the computed one, if the column rounds it.
+        if again.new_value not in (again.old_value, first_values[again.key]):
+            raise CommandError(
+                f"Row {format_key(again.key)} of {get_db_table(batch)} would get yet "
+                "another value if the backfill were interrupted and run again, because "
+                f"{name} is computed from itself. The row's batch is rolled back.\n"
+                'Backfill a new field instead, or pass a "where" that no row meets '
+                "once it has its new value."
+            )
 
 
 # Backfills without a model.

@@ -1,7 +1,6 @@
 """Updates rows in batches, so that no client has to wait long for a row lock.
 
-Each batch has its own transaction. After an interruption, call the same function again:
-it continues with the remaining rows.
+Each batch has its own transaction, so an interruption keeps the finished batches.
 
 A batch never waits for a row while it holds others. That could be a deadlock, of which
 the server may make the client the victim. So a batch that meets a locked row is rolled
