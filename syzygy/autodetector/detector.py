@@ -76,9 +76,11 @@ _CHOICES = {
 class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
     """Django's autodetector, which writes the two stages to separate files.
 
-    It raises :class:`Refused` for a change that is safe in no stage, unless the
-    questioner chooses a stage for it. The argument ``style`` is ignored: projects
-    written for 1.x pass it.
+    It raises :exc:`~syzygy.exceptions.Refused` for a change that is safe in no stage.
+    An interactive questioner is first asked for the stage of a rename or of an altered
+    field. A non-interactive questioner takes a possible rename for a rename, where
+    Django would remove one field and add another. The argument ``style`` is ignored:
+    projects written for 1.x pass it.
     """
 
     # With --update, the operations join those of the last migration. They are neither

@@ -48,9 +48,9 @@ def register_values(key: str | type[Field]) -> Callable[[ValueMaker], ValueMaker
     """Return a decorator for a function that makes a field's values in ``rehearse``.
 
     ``key`` is the label of a field, such as ``"shop.Book.isbn"``, or a field class. A
-    label takes precedence over a class, and a subclass over its base class. The
-    function receives the field and a positive integer, and must return a different
-    value for each integer.
+    label takes precedence over the field's ``choices``, these over a class, and a
+    subclass over its base class. The function receives the field and a positive
+    integer, and must return a different value for each integer.
     """
     if isinstance(key, str):
         key = key.lower()

@@ -13,6 +13,11 @@ Patches in other modules:
 - ``steps/resume/tracking.py`` replaces a schema editor's ``execute()``.
 - ``steps/`` and ``states/binding.py`` replace methods on copies of operations.
 - ``analysis/field_copies.py`` and ``operations.py`` set the ``__class__`` of fields.
+  The former also sets their ``creation_counter``, and attributes of ``remote_field``.
+- ``autodetector/renames.py`` changes ``old_field_keys`` and ``remote_field.model``.
+- ``states/`` sets a state's ``apps`` and ``is_delayed``, and a model's ``_meta.apps``.
+- ``backends/postgresql/editor.py`` changes the ``parts`` of a deferred ``Statement``.
+- ``backends/sqlite/editor.py`` adds fields to a model class while its table is copied.
 - Commands get another ``autodetector``, and loaders another ``graph`` and other
   ``applied_migrations``.
 
@@ -22,16 +27,23 @@ Undocumented details that other modules rely on:
   some, and ``online/`` recognizes statements by them. Also its ``deferred_sql``,
   ``collected_sql``, ``atomic_migration``, and the form of the names that it generates.
 - The texts "Apply all migrations" and "No migrations to apply.", in ``migrate.py``.
-- The local variables ``migration`` and ``operation``, in ``utils/diagnosis.py``.
+- The local variables ``migration``, ``operation`` and ``self``, in
+  ``utils/diagnosis.py``, and the local pool of django-tenants, in ``tenants/``.
 - An operation's ``_constructor_args``, in ``stages/references.py``.
 - The attributes of ``ProjectState``, ``ModelState`` and ``StateApps``, such as
-  ``_relations`` and the cached ``apps``, in ``states/``.
+  ``_relations``, ``all_models``, ``bulk_update()`` and the cached ``apps``, in
+  ``states/``.
 - ``Query``, ``UpdateQuery`` and their compilers, mostly in ``rows/``.
-- A connection's ``execute_wrappers``, ``in_atomic_block`` and ``needs_rollback``.
-- The methods of the autodetector, executor, graph, loader, recorder and writer, and of
-  the commands that Syzygy extends.
-- ``db.migrations.utils``, ``db.backends.utils``, ``is_psycopg3``, ``OrderWrt``,
-  ``RenameContentType`` and ``emit_post_migrate_signal()``.
+- A connection's ``execute_wrappers``, ``in_atomic_block``, ``needs_rollback`` and
+  ``copy()``, and the driver's own ``connection``.
+- The methods and attributes of the autodetector, executor, graph, loader, recorder and
+  writer, and of the commands that Syzygy extends.
+- A parser's ``called_from_command_line``, which decides the default of ``--wait``.
+- ``core.files.locks``, ``db.migrations.utils``, ``db.backends.ddl_references`` and
+  ``db.backends.utils``.
+- ``DeferredAttribute``, ``FieldOperation``, ``ModelBase``, ``OrderWrt``,
+  ``RenameContentType``, ``is_psycopg3``, ``emit_post_migrate_signal()`` and
+  ``normalize_together()``.
 """
 
 import logging

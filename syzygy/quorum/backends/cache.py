@@ -19,7 +19,8 @@ class CacheQuorum(QuorumBase):
     """Keeps the state of a quorum in a cache that all parties can reach.
 
     ``alias`` is the name of the cache in ``CACHES``, and ``version`` the version of its
-    keys. A counter expires ``timeout`` seconds after its first use.
+    keys. A counter expires ``timeout`` seconds after its first use. How long
+    ``migrate`` waits is up to ``--quorum-timeout``.
 
     The constructor raises ``ImproperlyConfigured`` for an unknown alias. The methods
     raise ``CommandError`` if the cache is unavailable.

@@ -59,7 +59,10 @@ class Context(NamedTuple):
         return find_field(self.state, app_label, model_name, name)
 
     def is_new(self, name: str) -> bool:
-        """Return whether only the new release has this field of the model."""
+        """Return whether an earlier operation of the rollout has added this field.
+
+        The fields of a ``CreateModel`` don't count. Under :func:`judge`, no field does.
+        """
         return (*self.model, name) in self.new.fields
 
 
@@ -76,6 +79,11 @@ def rule(*classes: type[Operation]) -> Callable[[Rule], Rule]:
 
     A rule is a function that takes the operation and a :class:`Context`. It returns a
     :class:`Verdict`, or an iterable of verdicts if the operation makes several changes.
+    Verdicts that need both stages make the operation unsafe.
+
+    A rule replaces an earlier rule for the same class. It doesn't decide if the
+    operation declares a stage. If the same rollout creates the model, the old release
+    doesn't use the table, so an unsafe or post-deploy verdict becomes pre-deploy.
     """
 
     def register(function: Rule) -> Rule:
@@ -97,6 +105,7 @@ def judge(
     ``app_label`` is the app of its migration, and ``state`` the state before it.
     ``new``, which isn't public, has recorded the earlier operations of the rollout.
     Neither is modified. An unsafe operation raises no error: see ``Verdict.safe``.
+    Anything but an operation raises ``TypeError``.
     """
     description = Description(operation, app_label)
     try:

@@ -140,7 +140,11 @@ def post(code: str, reason: str, *, traits: Trait = Trait.NONE) -> Verdict:
 def either(
     code: str, stage: Stage, reason: str, *, traits: Trait = Trait.NONE
 ) -> Verdict:
-    """Return the verdict that both stages are safe, and that ``stage`` is preferred."""
+    """Return the verdict that both stages are safe, and that ``stage`` is preferred.
+
+    An unknown ``stage`` raises ``ValueError``.
+    """
+    stage = Stage(stage)
     return Verdict(code, stage, reason, safe_in=SafeIn.EITHER_STAGE, traits=traits)
 
 
