@@ -382,6 +382,12 @@ def test_backfill_needs_exactly_one_source_of_values(options: dict[str, Any]) ->
         Backfill("Product", "slug", **options)
 
 
+@pytest.mark.parametrize("stage", ["", "later"])
+def test_backfill_rejects_an_unknown_stage(stage: Any) -> None:
+    with pytest.raises(ValueError, match="not a valid Stage"):
+        Backfill("Product", "slug", "x", stage=stage)
+
+
 def test_optimizer_removes_no_field_before_its_conversion() -> None:
     steps = [
         django.AddField("book", "old", SIZE),

@@ -1,4 +1,4 @@
-"""All server-specific SQL: catalog queries, locks, online DDL, triggers and replicas.
+"""Server-specific SQL: catalog queries, locks, online DDL, triggers and replicas.
 
 The other packages ask :func:`get_backend` for a ``Backend``. Begin with ``base.py``,
 which documents the questions that each server has to answer, some of them in parts such

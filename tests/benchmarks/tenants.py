@@ -7,8 +7,8 @@ database. The exit code is 1 if a deployment exceeds its limit. Elapsed time inc
 the server's work. CPU time doesn't, but a busy machine has less effect on it.
 
 The deployment with a change takes longer than django-tenants alone. Two plain commands
-already take almost twice as long as one, and a tenant's journal is read anew after each
-step. Its limit is a third above the ratio that was measured.
+already take almost twice as long as one, and each tenant gets a journal and a lock.
+The limit is a third above the ratio that was measured, which is 2.9 to 3.0.
 """
 
 import argparse
@@ -34,7 +34,7 @@ MIGRATIONS = 100
 # journal.
 DEPLOYMENTS = [
     ("Nothing to do", "old", 0.3),
-    ("A field is added, and one removed", "new", 7.0),
+    ("A field is added, and one removed", "new", 4.0),
     ("Nothing to do after that", "new", 0.3),
 ]
 PLAIN_SETTINGS = """

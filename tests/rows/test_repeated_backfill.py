@@ -140,7 +140,7 @@ def test_additional_call_leaves_no_trace(books: Books) -> None:
 
 def make_token(book: Any) -> str:
     CALLS.append(book.pk)
-    return uuid4().hex
+    return uuid4().hex[:20]
 
 
 def test_function_that_ignores_its_field_is_called_once_for_each_row(

@@ -396,8 +396,14 @@ def test_backfill_may_depend_on_its_own_field(books: Books) -> None:
     books.deploy("'a', 0", "'b', NULL", "'c', 1", n=IntegerField(null=True))
     value = Case(When(n=0, then=None), default=1, output_field=IntegerField())
     books.add(Backfill("Book", "n", value, where=Q()), atomic=False)
+    # A second run would turn the first row's NULL into 1.
+    with pytest.raises(CommandError, match="would get yet another value"):
+        migrate()
+    assert column("n") == [0, None, 1]
+
+    books.correct(Backfill("Book", "n", value, where=Q(n__isnull=False)), atomic=False)
     migrate()
-    assert column("n") == [None, 1, 1]
+    assert column("n") == [None, None, 1]
 
 
 def test_backfill_may_compute_null(books: Books) -> None:

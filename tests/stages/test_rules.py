@@ -35,7 +35,7 @@ from django.db.models import (
 
 from syzygy import Stage
 from syzygy.stages.new_release import NewRelease
-from syzygy.stages.rules import judge, post, rule
+from syzygy.stages.rules import either, judge, post, rule
 from tests.support.fields import char
 
 # What a verdict comes to: before, after, either one of them, never; "-" for no effect.
@@ -436,6 +436,12 @@ def test_on_delete_action_of_the_database_stays_for_the_old_release() -> None:
     before.models["shop", "product"].fields["brand"] = cascading
     operation = alter("brand", ForeignKey("shop.Brand", CASCADE))
     assert judge(operation, "shop", before).needs is Stage.POST_DEPLOY
+
+
+def test_verdict_for_either_stage_rejects_an_unknown_stage() -> None:
+    stage: Any = "later"
+    with pytest.raises(ValueError, match="not a valid Stage"):
+        either("archive", stage, "No release reads old rows.")
 
 
 def test_custom_operation_can_have_a_rule() -> None:
