@@ -7,7 +7,7 @@ and takes their locks.
 
 import re
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
@@ -20,7 +20,7 @@ from django.core.management import CommandError
 from django.db import connections, models, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.operations.base import Operation
-from django.db.models import ExpressionWrapper, Field, Model
+from django.db.models import ExpressionWrapper, F, Field, Model
 from django.db.models.functions import Random
 from django.db.models.query_utils import DeferredAttribute
 
@@ -144,8 +144,10 @@ def backfill_each(  # noqa: PLR0913 - all but the first three are optional
     as :func:`backfill`, and ``CommandError`` if ``compute`` returns an expression.
     """
     _require_visible_rows(rows, name)
-    if overwrites:
-        compute = _WatchedFunction(compute, get_field(rows.model, name))
+    field = get_field(rows.model, name)
+    # A function may move a file, and a rollback wouldn't undo that.
+    if overwrites and not isinstance(field, models.FileField):
+        compute = _WatchedFunction(compute, field)
     set_field = partial(_set_computed_values, rows, name=name, compute=compute)
     run_in_batches(rows, set_field, within=within, before_batch=before_batch)
 
@@ -180,7 +182,7 @@ def _set_value(selection: Rows, batch: Rows, name: str, value: object) -> None:
     still_selected = batch & selection
     _require_changed(still_selected, name, changed_count, assignments)
     if _may_read_field(batch, name, value):
-        repeated = _read_assignments(still_selected, name, value)
+        repeated = _evaluate_again(still_selected, name, value)
         _require_repeatable(batch, name, assignments, repeated)
 
 
@@ -232,7 +234,7 @@ def _set_computed_values(
     still_selected = batch & selection
     _require_changed(still_selected, name, updates.changed_count, assignments)
     if isinstance(compute, _WatchedFunction) and compute.may_read_field:
-        repeated = _compute_one_again(still_selected, field, compute, assignments)
+        repeated = _compute_again(still_selected, field, compute, assignments)
         _require_repeatable(batch, name, assignments, repeated)
     if len(assignments) < len(rows):
         return PartialBatch([assignment.key for assignment in assignments])
@@ -400,32 +402,42 @@ def _may_read_field(rows: Rows, name: str, value: Any) -> bool:
     return bool(re.search(rf"\b{column}\b", sql))
 
 
-def _compute_one_again(
+def _evaluate_again(rows: Rows, name: str, value: Any) -> list[_Assignment]:
+    """Return what a second run of an expression would do to the rows."""
+    # Django converts neither value, so that the two can be compared.
+    old = ExpressionWrapper(F(name), output_field=Field())
+    new = ExpressionWrapper(value, output_field=Field())
+    return [_Assignment(*result) for result in rows.values_list("pk", old, new)]
+
+
+def _compute_again(
     rows: Rows,
     field: Field,
     compute: Callable[[Model], object],
     assignments: Sequence[_Assignment],
-) -> list[_Assignment]:
-    """Return what a second run would do to the first changed row that it selects.
-
-    One row has to do, because the function may be slow or call another service.
-    """
+) -> Iterator[_Assignment]:
+    """Yield what a second run of a function would do to the rows that have changed."""
     changed = {each.key for each in assignments if each.new_value != each.old_value}
     for row in rows.order_by("pk"):
-        if row.pk in changed:
-            old_value = _detach(getattr(row, field.attname))
+        if row.pk not in changed:
+            continue
+        old_value = _detach(getattr(row, field.attname))
+        try:
             with transaction.atomic(rows.db):
                 _assign(row, field, compute(row))
                 transaction.set_rollback(True, rows.db)
-            return [_Assignment(row.pk, old_value, getattr(row, field.attname))]
-    return []
+        except (AttributeError, LookupError, TypeError, ValueError):
+            # The function accepts only old values. A second run would stop with this
+            # error, and not change the row.
+            continue
+        yield _Assignment(row.pk, old_value, getattr(row, field.attname))
 
 
 def _require_repeatable(
     batch: Rows,
     name: str,
     assignments: Sequence[_Assignment],
-    repeated: Sequence[_Assignment],
+    repeated: Iterable[_Assignment],
 ) -> None:
     """Raise ``CommandError`` if the ``repeated`` assignments would change a row again.
 
@@ -440,7 +452,8 @@ def _require_repeatable(
             raise CommandError(
                 f"Row {format_key(again.key)} of {get_db_table(batch)} would get yet "
                 "another value if the backfill were interrupted and run again, because "
-                f"{name} is computed from itself. The row's batch is rolled back.\n"
+                f"{name} is computed from itself. The row's batch is rolled back, but "
+                "the rows of earlier batches keep their new values.\n"
                 'Backfill a new field instead, or pass a "where" that no row meets '
                 "once it has its new value."
             )

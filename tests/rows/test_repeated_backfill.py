@@ -12,14 +12,16 @@ from django.db import migrations as m
 from django.db.models import (
     CASCADE,
     CharField,
+    DateTimeField,
     F,
+    FileField,
     ForeignKey,
     IntegerField,
     JSONField,
     Q,
 )
 from django.db.models.expressions import RawSQL
-from django.db.models.functions import Abs, Cast, Least, Now
+from django.db.models.functions import Abs, Cast, Coalesce, Least, Now
 
 from syzygy.operations import Backfill
 from syzygy.rows import batches
@@ -38,6 +40,10 @@ def to_cents_after_first(book: Any) -> int:
     return 0 if book.pk == 1 else to_cents(book)
 
 
+def renumber(book: Any) -> int:
+    return {0: 10, 2: 3, 3: 4}.get(book.n, int(book.n))
+
+
 def make_positive(book: Any) -> int:
     return int(abs(book.n))
 
@@ -51,6 +57,7 @@ def make_positive(book: Any) -> int:
         {"from_row": to_cents, "where": Q()},
         {"from_row": to_cents, "where": Q(title="a")},
         {"from_row": to_cents_after_first, "where": Q()},
+        {"from_row": renumber, "where": Q()},
     ],
 )
 def test_backfill_that_would_change_a_row_twice_is_refused(
@@ -62,6 +69,19 @@ def test_backfill_that_would_change_a_row_twice_is_refused(
         migrate()
     assert column("n") == [0, 2, 3]
     assert applied() == ["0001"]
+
+
+def test_refusal_says_that_earlier_batches_are_kept(books: Books) -> None:
+    books.deploy("'a', 20", "'b', 5", n=IntegerField())
+    books.add(Backfill("Book", "n", F("n") * 100, where=Q(n__lt=1000)), atomic=False)
+    books.monkeypatch.setattr(batches, "SMALLEST_BATCH", 1)
+    with pytest.raises(CommandError, match="earlier batches keep their new values"):
+        migrate()
+    assert column("n") == [2000, 5]
+
+    books.correct(Backfill("Book", "n", F("n") * 100, where=Q(n__lt=100)), atomic=False)
+    migrate()
+    assert column("n") == [2000, 500]
 
 
 def wrap_first_item(book: Any) -> list[Any]:
@@ -159,6 +179,39 @@ def test_expression_that_ignores_its_field_may_vary(books: Books) -> None:
     books.add(Backfill("Book", "stamp", value, where=Q()), atomic=False)
     migrate()
     assert column("stamp") != [""]
+
+
+def test_expression_may_keep_a_time_or_take_the_current_one(books: Books) -> None:
+    books.deploy("'a', NULL", "'b', '2020-01-01 00:00:00'", n=DateTimeField(null=True))
+    old_time = column("n")[1]
+    books.add(Backfill("Book", "n", Coalesce("n", Now()), where=Q()), atomic=False)
+    migrate()
+    assert column("n")[0] > column("n")[1] == old_time
+
+
+def spell_out(book: Any) -> str:
+    return {"d": "draft", "p": "published"}[book.title]
+
+
+def test_function_may_accept_only_old_values(books: Books) -> None:
+    books.deploy("'d'", "'p'")
+    books.add(Backfill("Book", "title", from_row=spell_out, where=Q()), atomic=False)
+    migrate()
+    assert column("title") == ["draft", "published"]
+
+
+def move_cover(book: Any) -> str:
+    CALLS.append(book.pk)
+    return f"covers/{book.cover.name}"
+
+
+def test_function_for_a_file_is_called_once_for_each_row(books: Books) -> None:
+    books.deploy("'a', 'a.png'", "'b', 'b.png'", cover=FileField())
+    books.add(Backfill("Book", "cover", from_row=move_cover, where=Q()), atomic=False)
+    CALLS.clear()
+    migrate()
+    assert CALLS == [1, 2]
+    assert column("cover") == ["covers/a.png", "covers/b.png"]
 
 
 def test_value_that_the_column_rounds_is_accepted(books: Books) -> None:
