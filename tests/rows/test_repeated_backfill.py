@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 from uuid import uuid4
 
@@ -185,7 +186,9 @@ def test_expression_may_keep_a_time_or_take_the_current_one(books: Books) -> Non
     books.deploy("'a', NULL", "'b', '2020-01-01 00:00:00'", n=DateTimeField(null=True))
     old_time = column("n")[1]
     books.add(Backfill("Book", "n", Coalesce("n", Now()), where=Q()), atomic=False)
-    migrate()
+    # The clock advances between the statements.
+    with before_statement(r"UPDATE .shop_book.", lambda: time.sleep(0.01)):
+        migrate()
     assert column("n")[0] > column("n")[1] == old_time
 
 
