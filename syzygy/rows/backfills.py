@@ -20,8 +20,8 @@ from django.core.management import CommandError
 from django.db import connections, models, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.operations.base import Operation
-from django.db.models import ExpressionWrapper, F, Field, Model
-from django.db.models.functions import Random
+from django.db.models import ExpressionWrapper, Field, Model
+from django.db.models.functions import Coalesce, Random
 from django.db.models.query_utils import DeferredAttribute
 
 from syzygy.backends import get_backend
@@ -404,8 +404,9 @@ def _may_read_field(rows: Rows, name: str, value: Any) -> bool:
 
 def _evaluate_again(rows: Rows, name: str, value: Any) -> list[_Assignment]:
     """Return what a second run of an expression would do to the rows."""
-    # Django converts neither value, so that the two can be compared.
-    old = ExpressionWrapper(F(name), output_field=Field())
+    # Neither value is converted, so that the two can be compared. SQLite's driver would
+    # convert a bare column.
+    old = Coalesce(name, name, output_field=Field())
     new = ExpressionWrapper(value, output_field=Field())
     return [_Assignment(*result) for result in rows.values_list("pk", old, new)]
 

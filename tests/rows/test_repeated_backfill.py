@@ -12,10 +12,15 @@ from django.db import connection
 from django.db import migrations as m
 from django.db.models import (
     CASCADE,
+    BooleanField,
     CharField,
+    DateField,
     DateTimeField,
+    DecimalField,
     F,
+    Field,
     FileField,
+    FloatField,
     ForeignKey,
     IntegerField,
     JSONField,
@@ -142,6 +147,26 @@ def test_interrupted_backfill_of_a_field_from_itself_gives_the_same_rows(
     assert column("n") == [expected[0], -2, 3]
     migrate()
     assert column("n") == expected
+
+
+@pytest.mark.parametrize(
+    ("field", "sql"),
+    [
+        (BooleanField(), "TRUE"),
+        (DateField(), "'2020-01-01'"),
+        (DecimalField(max_digits=5, decimal_places=2), "1.10"),
+        (FloatField(), "0.1"),
+        (JSONField(), "'[1]'"),
+    ],
+)
+def test_expression_that_keeps_a_value_is_accepted(
+    books: Books, field: Field, sql: str
+) -> None:
+    books.deploy(f"'a', {sql}", n=field)
+    values = column("n")
+    books.add(Backfill("Book", "n", F("n"), where=Q()), atomic=False)
+    migrate()
+    assert column("n") == values
 
 
 def log_and_make_positive(book: Any) -> int:
