@@ -151,10 +151,13 @@ class Journal:
         return [f"DROP TABLE {self.qualify(table)}" for table in self.tables]
 
     def drop_tables_if_empty(self) -> None:
-        """Drop the tables, unless they have a row, or this user may not drop them."""
+        """Drop the tables, unless they have a row, or this user may not drop them.
+
+        A reversal doesn't count: the rollback that ends with this step still has one.
+        """
         if not self.exists():
             return
-        if self._read(self._rollouts()) or self._read(self._entries()):
+        if self._read(self._rollouts()) or self.get_entries():
             return
         backend = get_backend(self.connection)
         try:

@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from django.db import connections, models
+from django.db import connection, connections, models
 from django.db import migrations as m
 from django.db.migrations.executor import MigrationExecutor
 
@@ -137,6 +137,16 @@ def test_table_with_null_is_dropped(books: Books) -> None:
     books.add(creation, m.AddConstraint("book", CHECK))
     books.add(ALLOW_NULL)
     go_back(books, "0001_step")
+
+
+@only_servers
+def test_rollback_drops_the_journal_that_it_has_created(books: Books) -> None:
+    books.deploy()
+    books.add(m.AddField("book", "n", models.IntegerField(null=True)))
+    MigrationExecutor(connection).migrate([("shop", "0002_step")])
+    execute("INSERT INTO shop_book (title) VALUES ('a')")
+    assert "Drop the journal, which is empty... OK" in migrate("shop", "0001")
+    assert "syzygy_rollout" not in connection.introspection.table_names()
 
 
 def test_constraint_that_rows_violate_is_tried_once(books: Books) -> None:
