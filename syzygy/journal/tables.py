@@ -153,7 +153,8 @@ class Journal:
     def drop_tables_if_empty(self) -> None:
         """Drop the tables, unless they have a row, or this user may not drop them.
 
-        A reversal doesn't count: the rollback that ends with this step still has one.
+        The entry that names the target of a rollback doesn't count. It would be deleted
+        only after this step, which is the last one of that rollback.
         """
         if not self.exists():
             return

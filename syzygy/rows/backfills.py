@@ -418,9 +418,13 @@ def _compute_again(
     assignments: Sequence[_Assignment],
 ) -> Iterator[_Assignment]:
     """Yield what a second run of a function would do to the rows that have changed."""
-    changed = {each.key for each in assignments if each.new_value != each.old_value}
+    changed_keys = {
+        assignment.key
+        for assignment in assignments
+        if assignment.new_value != assignment.old_value
+    }
     for row in rows.order_by("pk"):
-        if row.pk not in changed:
+        if row.pk not in changed_keys:
             continue
         old_value = _detach(getattr(row, field.attname))
         try:
@@ -444,7 +448,7 @@ def _require_repeatable(
 
     After an interruption, ``n * 100`` would be applied twice to some of the rows.
     """
-    first_values = {each.key: each.new_value for each in assignments}
+    first_values = {assignment.key: assignment.new_value for assignment in assignments}
     for again in repeated:
         if again.key not in first_values:
             continue  # A client has inserted the row meanwhile.
