@@ -832,6 +832,10 @@ class Backend:
         """Return the SQL that collects statistics for a new index on an expression."""
         return []
 
+    def get_isolation_sql(self, level: str) -> list[str]:
+        """Return the SQL that sets the isolation level of a migration's transaction."""
+        return []
+
     # Backfills.
 
     def prepare_backfill(self) -> None:

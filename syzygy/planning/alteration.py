@@ -260,7 +260,7 @@ class AlterationPlanner:
         """
         migration = self.alteration.migration
         descriptions = describe(migration.operations, migration.app_label)
-        if not descriptions or self.database.connection.vendor != "postgresql":
+        if not descriptions:
             return []
         if self.alteration.is_backward:
             sql = descriptions[-1].reverse_sql
@@ -269,7 +269,7 @@ class AlterationPlanner:
         level = find_isolation_level(sql)
         if not level or find_conversions([migration]):
             return []
-        return [f"SET TRANSACTION ISOLATION LEVEL {level}"]
+        return self.database.backend.get_isolation_sql(level)
 
     # What a preview has to know about the steps that it doesn't run.
 

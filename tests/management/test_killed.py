@@ -106,7 +106,8 @@ KINDS = [
     m.RemoveField("Product", "similar"),
     m.DeleteModel("Note"),
 ]
-# On MySQL, only the user knows how far these have come. See tests/steps/test_kills.py.
+# On MySQL, only the user knows how far these have come.
+# See tests/steps/resume/test_kills.py.
 CODE = [
     m.RunPython(add_row, m.RunPython.noop),
     m.RunSQL("INSERT INTO shop_brand (name) VALUES ('by SQL')", m.RunSQL.noop),

@@ -312,6 +312,9 @@ class PostgreSQLBackend(Backend):
     def get_analyze_sql(self, table: str) -> list[str]:
         return [f"ANALYZE {self.quote(table)}"]
 
+    def get_isolation_sql(self, level: str) -> list[str]:
+        return [f"SET TRANSACTION ISOLATION LEVEL {level}"]
+
     def _can_use_read_committed(self) -> bool:
         return True
 
