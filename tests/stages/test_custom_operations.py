@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from django.core.management import CommandError, call_command
 from django.db import connection
 
 from tests.support.books import Books, execute, migrate
@@ -61,6 +62,19 @@ def test_removal_with_a_rule_needs_no_declared_stage(books: Books) -> None:
     write(books, 2, "Drop()", head=OPERATION + RULE.format("pre"))
     migrate("--pre-deploy")
     assert "titles" not in connection.introspection.table_names()
+
+
+@pytest.mark.parametrize("result", ["None", "[]", "Stage.POST_DEPLOY", "'post'"])
+def test_rule_without_a_verdict_is_an_error(books: Books, result: str) -> None:
+    rule = f"rule(Drop)(lambda operation, context: {result})"
+    write(books, 2, "Drop()", head=OPERATION + rule)
+    message = r"The rule for Drop in \S+0002\w+ returned no verdict"
+    for command in ["check", "--tag=syzygy"], ["check_migrations"]:
+        with pytest.raises(CommandError, match=message):
+            call_command(*command)
+    with pytest.raises(CommandError, match=message):
+        migrate("--pre-deploy")
+    assert "titles" in connection.introspection.table_names()
 
 
 @pytest.mark.parametrize("is_new", [False, True])

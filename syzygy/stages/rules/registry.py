@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple, TypeAlias
 
+from django.core.exceptions import ImproperlyConfigured
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
@@ -79,7 +80,8 @@ def rule(*classes: type[Operation]) -> Callable[[Rule], Rule]:
 
     A rule is a function that takes the operation and a :class:`Context`. It returns a
     :class:`Verdict`, or an iterable of verdicts if the operation makes several changes.
-    Verdicts that need both stages make the operation unsafe.
+    Verdicts that need both stages make the operation unsafe. If a rule returns no
+    verdict, :func:`judge` raises ``ImproperlyConfigured``.
 
     A rule replaces an earlier rule for the same class. It doesn't decide if the
     operation declares a stage. If the same rollout creates the model, the old release
@@ -178,7 +180,15 @@ def _apply_rule(operation: Operation, context: Context) -> list[Verdict]:
     result = function(operation, context)
     if isinstance(result, Verdict):
         return [result]
-    return list(result)
+    verdicts = list(result) if isinstance(result, Iterable) else []
+    # Syzygy's own rules yield nothing for an operation that has no effect.
+    is_missing = not verdicts and has_project_rule(operation)
+    if is_missing or not all(isinstance(verdict, Verdict) for verdict in verdicts):
+        raise ImproperlyConfigured(
+            f"The rule for {type(operation).__name__} in {function.__module__} "
+            "returned no verdict. Return pre(), post(), either() or unsafe()."
+        )
+    return verdicts
 
 
 def _judge_both_stages(operation: Operation, verdicts: Iterable[Verdict]) -> Verdict:
