@@ -58,6 +58,7 @@ PRELOADED_MODULES = [
     "django.test.signals",
     "django.utils.translation.trans_null",
     "syzygy.apps",
+    "syzygy.backends.sqlite.backend",
     "syzygy.management.commands.backfill",
     "syzygy.management.commands.makemigrations",
     "syzygy.management.commands.migrate",
@@ -123,6 +124,7 @@ def preload() -> None:
         importlib.import_module(module)
     # On SQLite, Django parses the definition of a table each time that it looks at it.
     sqlparse.parse = functools.cache(sqlparse.parse)
+    sqlparse.parse("SELECT 1")  # It compiles the patterns of the lexer.
     # A garbage collection would copy all pages of memory that the processes share.
     gc.collect()
     gc.freeze()

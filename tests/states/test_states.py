@@ -29,7 +29,9 @@ seen: list[set[str]] = []
 
 
 def count_models(apps: Any, editor: Any) -> None:
-    assert len(list(apps.get_models())) == 1
+    # Syzygy reads all that this function refers to. With "assert", that is pytest.
+    if len(list(apps.get_models())) != 1:
+        raise AssertionError("Exactly one model should be left.")
 
 
 WIDEN_KEY = m.AlterField("Head", "id", models.BigAutoField(primary_key=True))

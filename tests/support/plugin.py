@@ -11,6 +11,7 @@ A test is left out for one of three reasons:
 
 from __future__ import annotations
 
+import gc
 import os
 from contextlib import ExitStack
 from importlib.util import find_spec
@@ -28,6 +29,11 @@ from tests.support.servers import ServerUnavailable, database_server, find_progr
 pytest.register_assert_rewrite(
     "tests.support.books", "tests.support.example_shop", "tests.support.rollout"
 )
+# Each command makes model classes, which only the garbage collector frees. By default,
+# it runs so often that it looks at each of them several times.
+gc.set_threshold(50_000)
+# The tests start hundreds of processes, and each would compile what it imports.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 IN_CI = os.environ.get("CI", "").lower() not in {"", "0", "false"}
 NOT_INSTALLED = "Not installed: "
@@ -90,6 +96,11 @@ def pytest_collection_modifyitems(
         selected = sample.select(selected)
     config.hook.pytest_deselected(items=list(set(items) - set(selected)))
     items[:] = selected
+
+
+def pytest_collection_finish() -> None:
+    """Spare the garbage collector the modules and the tests, which stay to the end."""
+    gc.freeze()
 
 
 def applies(item: pytest.Item) -> bool:

@@ -18,21 +18,26 @@ from pathlib import Path
 
 import django
 
-from tests.settings import DATABASES
+from tests.settings import DATABASES, VENDOR
 
 # It does what "manage.py" does.
 MANAGE = f"{Path(django.__file__).parent}/__main__.py"
 # Prints the number of each process, and notes the exit code in a file of that name.
 PROGRAM = """
-import importlib, json, os, runpy, signal, sys
-import django.urls
-importlib.import_module(sys.argv[2])
+import atexit, functools, gc, importlib, json, os, runpy, signal, sys
+import django.contrib.auth, django.db.models.sql.compiler, django.urls
+import django.views.csrf, sqlparse
+for module in sys.argv[2:]:
+    importlib.import_module(module)
 from syzygy.management.commands import (
-    check_migrations, makemigrations, migrate, rehearse
+    backfill, check_migrations, makemigrations, migrate, rehearse
 )
 # As in tests/settings.py, for the projects that have settings of their own.
 from syzygy import conf
 conf.NEWEST_TESTED_DJANGO = max(conf.NEWEST_TESTED_DJANGO, django.VERSION[:2])
+# As in tests/conftest.py. The first call compiles the patterns of the lexer.
+sqlparse.parse = functools.cache(sqlparse.parse)
+sqlparse.parse("SELECT 1")
 
 def note(*_):
     try:
@@ -42,6 +47,11 @@ def note(*_):
     except ChildProcessError:
         pass
 
+# A garbage collection would copy all pages of memory that the processes share.
+# Those at the end of a process take longer than most commands.
+gc.freeze()
+gc.set_threshold(50_000)
+atexit.register(gc.freeze)
 signal.signal(signal.SIGCHLD, note)
 for line in sys.stdin:
     if child := os.fork():
@@ -135,6 +145,7 @@ def fork_server() -> Iterator[ForkServer]:
                 PROGRAM,
                 codes,
                 f"{DATABASES['default']['ENGINE']}.base",
+                f"syzygy.backends.{VENDOR}.backend",
             ],
             env={
                 key: value for key, value in os.environ.items() if key[:6] != "DJANGO"

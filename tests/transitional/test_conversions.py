@@ -56,7 +56,9 @@ def _few_apps(settings: Any, database: None) -> None:
 
 def expect_amounts(apps: Any, editor: Any) -> None:
     """Code that runs after the conversion finds all rows converted."""
-    assert None not in values(apps.get_model("shop", "Product").objects, "amount")
+    # Syzygy reads all that this function refers to. With "assert", that is pytest.
+    if None in values(apps.get_model("shop", "Product").objects, "amount"):
+        raise AssertionError("A row isn't converted.")
 
 
 CENTS = [
