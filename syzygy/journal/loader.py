@@ -14,10 +14,12 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
 
+from syzygy.analysis.description import Effect, describe_parts
 from syzygy.analysis.graph import MigrationKey, get_ancestry
-from syzygy.journal.records import RolloutMigration
+from syzygy.constants import Stage
+from syzygy.journal.records import RolloutMigration, Status
 from syzygy.journal.tables import Journal
-from syzygy.stages.ordering import may_overtake
+from syzygy.stages.ordering import can_swap, may_overtake
 from syzygy.stages.skipping import has_overtaken, restore_skipped
 from syzygy.stages.split import (
     FirstPart,
@@ -184,9 +186,37 @@ class Loader(MigrationLoader):
                 if later_key not in applied:
                     continue
                 later = self.get_node(later_key)
-                if not may_overtake(later, pending, self.graph):
+                if may_overtake(later, pending, self.graph):
+                    continue
+                if not self._is_clean_up(key, later_key):
                     return True
         return False
+
+    def _is_clean_up(self, key: MigrationKey, later_key: MigrationKey) -> bool:
+        """Return whether only a data migration was added before an overtaken migration.
+
+        That is the repair for a postponed constraint that has failed. The journal has
+        to confirm that ``migrate --pre-deploy`` let ``later_key`` overtake.
+        """
+        pre_deployed = set()
+        postponed = set()
+        for rollout in self.journal.get_open():
+            for recorded_key, recorded in rollout.migrations.items():
+                pre_deployed.add(get_first_part_key(recorded_key))
+                if recorded.stage is not Stage.PRE_DEPLOY:
+                    postponed.add(recorded_key)
+                elif recorded_key == key and rollout.status is Status.EXPANDED:
+                    return False  # It has run, and its record is missing.
+                else:
+                    pre_deployed.add(recorded_key)
+        overtaken = postponed.intersection(
+            self.graph.backwards_plan(key), self.graph.forwards_plan(later_key)
+        )
+        if later_key not in pre_deployed or overtaken <= self.applied_migrations.keys():
+            return False
+        parts = describe_parts(self.get_node(key))
+        schema_changes = [part for part in parts if part.effect is not Effect.DATA_ONLY]
+        return can_swap(describe_parts(self.get_node(later_key)), schema_changes)
 
 
 def _make_edited_error(key: MigrationKey, recorded: RolloutMigration) -> CommandError:

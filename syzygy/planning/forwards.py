@@ -34,7 +34,7 @@ from syzygy.transitional.schema import TransitionalSchema
 from syzygy.transitional.strategies.adapter import Adapter
 from syzygy.transitional.strategies.alter_field import find_early_defaults
 from syzygy.transitional.strategies.base import StrategyContext
-from syzygy.transitional.strategies.data import with_historical_models
+from syzygy.transitional.strategies.data import fit_to_tables, with_historical_models
 from syzygy.transitional.translation import find_temporary_changes
 
 
@@ -169,13 +169,15 @@ class Applier:
         """Return a migration whose functions get the models that Django would pass."""
         if not any(part.is_python for part in describe_parts(migration)):
             return migration
-        historical = self._get_historical_state(migration)
+        historical = self._get_historical_state(migration, state)
         if self.stage is Stage.PRE_DEPLOY or historical != state:
             return with_historical_models(migration, historical)
         return migration
 
-    def _get_historical_state(self, migration: Migration) -> ProjectState:
-        """Return the state before a migration, as if none had overtaken another."""
+    def _get_historical_state(
+        self, migration: Migration, actual: ProjectState
+    ) -> ProjectState:
+        """Return the state before a migration in Django's order, fit for the tables."""
         graph = self.loader.graph
         key = get_graph_key(migration)
         # Both lists include the migration itself, so it ends up reverted.
@@ -183,7 +185,11 @@ class Applier:
         descendants = map(self.loader.get_node, graph.backwards_plan(key))
         applying = [(ancestor, False) for ancestor in ancestors]
         reverting = [(descendant, True) for descendant in descendants]
-        return self.history.get_state(applying + reverting)
+        historical = self.history.get_state(applying + reverting)
+        if self.loader.applied_migrations.keys() & graph.backwards_plan(key):
+            current = self.history.get_state([*applying, (migration, True)])
+            fit_to_tables(historical, current, actual)
+        return historical
 
     def _set_early_defaults(
         self, migration: Migration, state: ProjectState

@@ -7,10 +7,11 @@ from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
+from django.db.migrations.utils import field_is_referenced
 from django.db.models import NOT_PROVIDED
 
 from syzygy.analysis.field_copies import with_options
-from syzygy.analysis.fields import get_column
+from syzygy.analysis.fields import find_field, get_column
 from syzygy.journal.records import EntryKind
 from syzygy.sql.actions import find_altered_defaults
 from syzygy.states import copy_models, with_own_state
@@ -76,6 +77,31 @@ def with_historical_models(migration: Migration, state: ProjectState) -> Migrati
     app_label = migration.app_label
     adapted.operations = _bind_operations(migration.operations, app_label, state)
     return adapted
+
+
+def fit_to_tables(
+    historical: ProjectState, current: ProjectState, actual: ProjectState
+) -> None:
+    """Change ``historical`` so that its models can insert and delete rows now.
+
+    ``current`` also has the migrations that have overtaken, and ``actual`` has the
+    temporary defaults. A new column with a default stays unknown, as to the old
+    release: even a foreign key, along which a deletion could cascade to all rows.
+    """
+    for key, model in current.models.items():
+        fields = historical.models.setdefault(key, model).fields
+        # Columns are compared, because a renamed field keeps its column.
+        known = {get_column(name, field): name for name, field in fields.items()}
+        names = {get_column(name, field): name for name, field in model.fields.items()}
+        for column in known.keys() - names.keys():
+            del fields[known[column]]
+        for column in sorted(names.keys() - known.keys()):
+            name = names[column]
+            field = find_field(actual, *key, name) or model.fields[name]
+            has_value = field.has_db_default() or field.generated
+            is_needed = not has_value and (field.is_relation or not field.null)
+            if is_needed or field_is_referenced(current, key, (name, field)):
+                fields[name] = field
 
 
 def _bind_operations(
