@@ -5,14 +5,7 @@ from collections.abc import Collection
 from typing import NamedTuple, cast
 
 from django.db import DEFAULT_DB_ALIAS, connections
-from django.db.models import (
-    AutoField,
-    BigIntegerField,
-    DecimalField,
-    Field,
-    GeneratedField,
-    Value,
-)
+from django.db.models import AutoField, BigIntegerField, Field, GeneratedField, Value
 
 from syzygy.analysis.field_copies import get_class, with_options, with_type
 
@@ -84,6 +77,11 @@ def get_internal_type(field: Field) -> str:
     return field.get_internal_type()
 
 
+def get_size(field: Field, option: str) -> int:
+    """Return an option such as ``max_length``, or 0. Django also accepts it as text."""
+    return int(getattr(field, option, None) or 0)
+
+
 def _get_capacity(field: Field) -> _Capacity:
     internal_type = get_internal_type(field)
     if field.generated:
@@ -101,14 +99,12 @@ def _get_capacity(field: Field) -> _Capacity:
         # The max_length of a TextField only applies to forms.
         if internal_type == "TextField" or not field.max_length:
             return _Capacity("text", (math.inf,))
-        return _Capacity("text", (field.max_length,))
+        return _Capacity("text", (get_size(field, "max_length"),))
 
-    if internal_type == "DecimalField":
-        decimal = cast("DecimalField", field)
-        if decimal.max_digits:
-            places = decimal.decimal_places
-            whole_digits = decimal.max_digits - places
-            return _Capacity("decimal", (whole_digits, places))
+    if internal_type == "DecimalField" and get_size(field, "max_digits"):
+        places = get_size(field, "decimal_places")
+        whole_digits = get_size(field, "max_digits") - places
+        return _Capacity("decimal", (whole_digits, places))
 
     base_field = getattr(field, "base_field", None)
     if isinstance(base_field, Field):  # An ArrayField.

@@ -38,7 +38,7 @@ class Restriction(Enum):
 def find_restrictions(old: Field, new: Field) -> set[Restriction]:
     """Return the ways in which the column of ``new`` is stricter than ``old``."""
     restrictions = set()
-    if old.null and not new.null:
+    if old.null and not new.null and not new.many_to_many:
         restrictions.add(Restriction.NOT_NULL)
     if new.unique and not old.unique:
         restrictions.add(Restriction.UNIQUE)

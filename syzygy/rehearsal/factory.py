@@ -12,6 +12,7 @@ from django.db import DatabaseError, router, transaction
 from django.db.models import AutoField, BaseConstraint, Field, ForeignKey, Model
 from django.db.models.fields.proxy import OrderWrt
 
+from syzygy.analysis.column_types import get_size
 from syzygy.rehearsal.constraints import (
     get_constraints,
     get_field_names,
@@ -274,7 +275,7 @@ def _vary(field: Field, seed: object, number: int) -> Iterator[object]:
 
 def _pad(field: Field, text: str, number: int) -> Iterator[str]:
     """Yield a text followed by a zero-padded number, unless the text is too long."""
-    max_length = field.max_length or MAX_PADDED_LENGTH
+    max_length = get_size(field, "max_length") or MAX_PADDED_LENGTH
     length = min(max_length, MAX_PADDED_LENGTH)
     padding_length = length - len(text)
     if padding_length > 0:

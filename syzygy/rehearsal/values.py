@@ -14,6 +14,8 @@ from django.core.exceptions import ValidationError
 from django.db import connection
 from django.db.models import DateField, DecimalField, Field, JSONField, Value
 
+from syzygy.analysis.column_types import get_size
+
 if TYPE_CHECKING:
     from django.contrib.gis.db.models import GeometryField, RasterField
     from django.contrib.postgres.fields import ArrayField, RangeField
@@ -102,9 +104,11 @@ def fits(field: Field, value: object) -> bool:
         if kind == "GenericIPAddressField" and isinstance(value, str):
             validators.validate_ipv46_address(value)
         elif isinstance(field, DecimalField) and isinstance(value, Decimal):
-            validators.DecimalValidator(field.max_digits, field.decimal_places)(value)
+            if digits := get_size(field, "max_digits"):
+                places = get_size(field, "decimal_places")
+                validators.DecimalValidator(digits, places)(value)
         elif field.max_length and isinstance(value, str) and kind != "UUIDField":
-            return len(value) <= field.max_length
+            return len(value) <= get_size(field, "max_length")
     except ValidationError:
         return False
     return True
@@ -133,7 +137,7 @@ def _get_label(field: Field) -> str:
 
 def _make_text(field: Field, number: int) -> str:
     # Use digits, because a migration may convert the text to a number or to JSON.
-    length = field.max_length or DEFAULT_SIZE
+    length = get_size(field, "max_length") or DEFAULT_SIZE
     return str(number)[-length:]
 
 
@@ -148,11 +152,11 @@ def _make_integer(field: Field, number: int) -> int:
 
 
 def _make_decimal(field: DecimalField, number: int) -> Decimal:
-    max_digits = min(field.max_digits or DEFAULT_SIZE, DEFAULT_SIZE)
+    max_digits = min(get_size(field, "max_digits") or DEFAULT_SIZE, DEFAULT_SIZE)
     limit = 10**max_digits
     # Unlike the % operator, fmod() keeps the sign.
     digits = int(math.fmod(number, limit))
-    decimal_places = field.decimal_places or 0
+    decimal_places = get_size(field, "decimal_places")
     return Decimal(digits).scaleb(-decimal_places)
 
 
@@ -191,7 +195,7 @@ def _make_json(field: JSONField, number: int) -> object:
 
 def _make_array(field: "ArrayField", number: int) -> list[object]:
     item = value_for(field.base_field, number)
-    return [item] * (field.size or 1)
+    return [item] * (get_size(field, "size") or 1)
 
 
 def _make_range(field: "RangeField[Any]", number: int) -> object:

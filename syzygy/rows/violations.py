@@ -3,7 +3,7 @@
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any
 
 from django.core.exceptions import (
     EmptyResultSet,
@@ -20,7 +20,6 @@ from django.db.models import (
     BaseConstraint,
     CheckConstraint,
     Count,
-    DecimalField,
     Expression,
     F,
     Field,
@@ -32,7 +31,7 @@ from django.db.models import (
 )
 from django.db.models.functions import Cast, Length, Round
 
-from syzygy.analysis.column_types import can_store, get_kind
+from syzygy.analysis.column_types import can_store, get_kind, get_size
 from syzygy.analysis.constraints import Constraint
 from syzygy.analysis.description import flatten
 from syzygy.backends import get_backend
@@ -156,7 +155,7 @@ def _is_decimal(field: Field) -> bool:
 
 
 def _get_decimal_places(field: Field) -> int:
-    return cast("DecimalField", field).decimal_places
+    return get_size(field, "decimal_places")
 
 
 def _get_violations(operation: Operation, model: type[Model]) -> Iterator[Violation]:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
+from syzygy import conf
 from syzygy.analysis.graph import MigrationKey
 from syzygy.constants import Stage
 from syzygy.exceptions import AmbiguousStage
@@ -83,6 +84,8 @@ def _runs_too_early(squashed: JudgedMigration, original: JudgedMigration) -> boo
         is_by_rule = item.verdict.code not in {DECLARED, PREPARE.code}
         if item.verdict.needs is Stage.POST_DEPLOY and not is_by_rule:
             return True
+    if conf.is_third_party(squashed.migration.app_label):
+        return False  # The project can't edit it, so the fallback decides, and warns.
     # The rules still recognize the other operations, unless the optimizer removed them.
     positions = squashed.first_part or range(len(squashed.operations))
     stages = {squashed.operations[position].verdict.stage for position in positions}
@@ -99,4 +102,6 @@ def _make_error(squashed: Migration, original: Migration) -> AmbiguousStage:
         "replaces are deployed. A migration that depends on it has to depend on the "
         "last of those instead."
     )
+    if conf.is_third_party(squashed.app_label):
+        fix = "Give the squashed migration a stage in MIGRATION_STAGES_OVERRIDE."
     return AmbiguousStage(squashed, reason, fix)

@@ -141,7 +141,8 @@ def _describe_type(field: Field) -> Definition:
     definition: Definition = {"type": field.get_internal_type()}
     for name in _SIZES:
         if hasattr(field, name):
-            definition[name] = getattr(field, name)
+            size = getattr(field, name)
+            definition[name] = None if size is None else int(size)
     if hasattr(field, "base_field"):
         definition["base_field"] = _describe_type(field.base_field)
     return definition

@@ -335,6 +335,28 @@ def test_squashed_migration_may_declare_its_stage(books: Books, settings: Any) -
     assert column("n") == [2]
 
 
+def test_third_party_squash_runs_by_the_fallback(books: Books) -> None:
+    write(books, 2, "m.AlterField('book', 'n', models.IntegerField(default=0))")
+    write(books, 3, UPDATE)
+    squash("0002", "0003")
+    books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    assert "WARNING: shop.0002_squashed" in migrate("--pre-deploy")
+    assert column("n") == [2]
+
+
+def test_third_party_squash_does_not_lose_a_declared_stage(
+    books: Books, settings: Any
+) -> None:
+    write(books, 2, REDUNDANT)
+    write(books, 3, UPDATE, POST)
+    squash("0002", "0003")
+    books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    assert "Give the squashed migration a stage" in refusal()
+    settings.MIGRATION_STAGES_OVERRIDE = {"shop.0002_squashed": Stage.POST_DEPLOY}
+    migrate("--pre-deploy")
+    assert column("n") == [1]
+
+
 def test_squash_runs_if_its_post_deploy_operations_are_gone(books: Books) -> None:
     write(books, 2, CREATE)
     write(books, 3, ADD)

@@ -37,6 +37,7 @@ from tests.support.books import (
 )
 from tests.support.fields import char, money
 from tests.support.schema import schema
+from tests.support.sources import check_migrations
 
 PRE = "--pre-deploy"
 NOOP = m.RunPython.noop
@@ -416,3 +417,48 @@ def test_temporary_change_keeps_a_column_that_the_model_lacks(books: Books) -> N
     migrate()
     assert column("extra") == [7]
     books.assert_same_as_django()
+
+
+@both_pipelines
+@pytest.mark.parametrize(
+    ("field_class", "old", "new"),
+    [
+        (models.CharField, {"max_length": "30"}, {"max_length": 30}),
+        (models.CharField, {"max_length": "9"}, {"max_length": "10"}),
+        (models.CharField, {"max_length": 10}, {"max_length": "9"}),
+        (
+            DecimalField,
+            {"max_digits": "12", "decimal_places": "10"},
+            {"max_digits": "12", "decimal_places": 9},
+        ),
+    ],
+)
+def test_sizes_may_be_text(
+    books: Books, first_step: list[str], field_class: Any, old: Any, new: Any
+) -> None:
+    books.deploy("'a', 1", n=field_class(null=True, **old))
+    # NOT NULL is postponed, so a larger size is a temporary change.
+    books.add(m.AlterField("Book", "n", field_class(**new)))
+    books.count_as_large()
+    check_migrations("--all")
+    migrate(*first_step, "--plan")
+    migrate(*first_step)
+    migrate()
+    books.assert_same_as_django()
+    migrate(*first_step, "--undo")
+
+
+@pytest.mark.parametrize("is_deployed", [False, True])
+def test_null_of_a_many_to_many_field_has_no_effect(
+    books: Books, *, is_deployed: bool
+) -> None:
+    books.deploy()
+    nullable: Any = models.ManyToManyField("shop.Book", null=True)
+    books.add(m.AddField("Book", "links", nullable))
+    if is_deployed:
+        migrate()
+    books.add(m.AlterField("Book", "links", models.ManyToManyField("shop.Book")))
+    books.add(m.AlterField("Book", "links", nullable))
+    assert "NULL" not in check_migrations("--all")
+    migrate(PRE)
+    assert applied() == ["0001", "0002", "0003", "0004"]

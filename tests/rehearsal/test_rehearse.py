@@ -887,3 +887,13 @@ def test_deployed_migration_that_fails_gives_its_first_error(books: Books) -> No
     books.add()
     with pytest.raises(CommandError, match="NOT NULL constraint failed"):
         rehearse(start=["shop.0002"])
+
+
+@anywhere
+def test_length_of_the_old_release_may_be_text(books: Books) -> None:
+    length: Any = "30"
+    books.deploy(code=char(length))
+    books.add(m.AlterField("Book", "code", char(30)))
+    report = rehearse(start=["shop.0001"])
+    assert not report.findings
+    assert "Not tested" not in as_text(report)

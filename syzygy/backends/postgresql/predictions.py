@@ -11,6 +11,7 @@ from syzygy.analysis.column_types import (
     can_store,
     get_internal_type,
     get_kind,
+    get_size,
     has_check,
     has_same_type,
 )
@@ -133,7 +134,8 @@ def _rewrites_column(old: Field, new: Field) -> bool:
     if has_same_type(old, new):
         return False
     if isinstance(old, DecimalField) and isinstance(new, DecimalField):
-        return old.decimal_places != new.decimal_places or not can_store(new, old)
+        places = get_size(old, "decimal_places")
+        return places != get_size(new, "decimal_places") or not can_store(new, old)
     if get_kind(new) == "text":
         return not can_store(new, old)
     # Dropping the check of a positive integer keeps the type.

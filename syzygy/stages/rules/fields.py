@@ -95,7 +95,7 @@ def _get_db_default(field: Field) -> list[object]:
 
 _COLUMN_PROPERTIES = [
     _ColumnProperty(
-        get_value=lambda field: field.null,
+        get_value=lambda field: field.null and not field.many_to_many,
         added=pre(
             "null",
             "The new release may write NULL.",
@@ -324,7 +324,7 @@ def _alter_field(operation: ops.AlterField, context: Context) -> Iterator[Verdic
     elif context.is_new(name):
         yield from _alter_new_field(name, old, new, context)
     else:
-        becomes_required = old.null and not new.null
+        becomes_required = old.null and not new.null and not new.many_to_many
         if becomes_required and new.has_default():
             # Django replaces the existing NULLs with the default.
             yield post(
@@ -351,7 +351,7 @@ def _alter_new_field(
     The INSERTs of the old release omit the column of such a field.
     """
     becomes_unique = new.unique and not old.unique
-    becomes_required = old.null and not new.null
+    becomes_required = old.null and not new.null and not new.many_to_many
     has_default_value = old.has_default() or old.has_db_default() or not old.null
 
     if becomes_unique and has_default_value:

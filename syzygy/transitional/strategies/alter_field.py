@@ -1,13 +1,11 @@
 """``AlterField``. During the rollout, the column accepts both releases' writes."""
 
-from typing import cast
-
 from django.db.migrations import AlterField, Migration
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
-from django.db.models import DecimalField, Field
+from django.db.models import Field
 
-from syzygy.analysis.column_types import find_common, get_kind, widen
+from syzygy.analysis.column_types import find_common, get_kind, get_size, widen
 from syzygy.analysis.field_copies import with_options
 from syzygy.analysis.fields import find_field
 from syzygy.journal.records import DefaultPurpose
@@ -103,9 +101,7 @@ def _loses_values(old: Field, new: Field) -> bool:
     old_kind = get_kind(old)
     new_kind = get_kind(new)
     if old_kind == new_kind == "decimal":
-        old_places = cast("DecimalField", old).decimal_places
-        new_places = cast("DecimalField", new).decimal_places
-        return new_places < old_places
+        return get_size(new, "decimal_places") < get_size(old, "decimal_places")
     return new_kind not in {old_kind, "text"}
 
 
