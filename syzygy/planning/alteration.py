@@ -313,10 +313,13 @@ class AlterationPlanner:
         """
         alteration = self.alteration
         defaults = self.database.known_defaults
+        only_table = "" if alteration.migration_run else self._find_table()
         for key in alteration.before.keys() | alteration.after.keys():
             if key.kind is not EntryKind.TEMPORARY_DEFAULT:
                 continue
             column = key.table, key.column
+            if only_table and key.table != only_table and column in defaults:
+                continue  # A rollout can have hundreds of temporary changes.
             defaults.pop(column, None)
             state = self.runner.resulting_state
             if key not in alteration.after:

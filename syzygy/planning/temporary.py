@@ -171,44 +171,44 @@ def relax(
         schema, keep_constraints(needed_elements, kept, models)
     )
     can_index_text = database.backend.can_index_text
+    owners: dict[ElementKey, MigrationKey] = {}
     for key, element in target_elements.items():
         if not can_index_text and is_indexed_as_text(models, key, element):
             # Either a migration of this command is about to drop the index, or this is
             # a rollback. See refuse_index_on_text() for the other cases.
             continue
         for app_operation in schema.compare({key: element}):
-            owner = _find_owner(
-                database, postponed, models, key=key, needed=needed_elements[key]
-            )
-            yield from alter(database, schema, app_operation, owner)
+            if not owners:
+                owners = _find_owners(database, postponed, models, needed_elements)
+            yield from alter(database, schema, app_operation, owners[key])
 
 
-def _find_owner(
+def _find_owners(
     database: Database,
     postponed: Sequence[Migration],
     models: ProjectState,
-    key: ElementKey,
-    needed: Element | None,
-) -> MigrationKey:
-    """Return the first postponed migration that needs an element fully relaxed.
+    needed: Elements,
+) -> dict[ElementKey, MigrationKey]:
+    """Return the first postponed migration that needs each element fully relaxed.
 
-    ``needed`` is the element ``key`` as all postponed migrations together need it.
+    ``needed`` has the elements as all postponed migrations together need them.
     """
-    app_migrations = [
-        migration for migration in postponed if migration.app_label == key.app_label
-    ]
     final_schema = TransitionalSchema(database.journal, models, known_defaults={})
-    final_schema.assume({key: needed})
-    for count, migration in enumerate(app_migrations, start=1):
-        migrations_so_far = app_migrations[:count]
-        elements = strategies.relax(migrations_so_far, models, database.connection)
-        if key not in elements:
+    final_schema.assume(needed)
+    last_by_app = {migration.app_label: migration for migration in postponed}
+    owners = {key: get_key(last_by_app[key.app_label]) for key in needed}
+    undecided = set(needed)
+    for count, migration in enumerate(postponed, start=1):
+        app_label = migration.app_label
+        if not undecided or migration is last_by_app[app_label]:
             continue
-        element_so_far = elements[key]
-        app_operations = final_schema.compare({key: element_so_far})
-        if not any(app_operations):
-            return get_key(migration)
-    return get_key(app_migrations[-1])
+        so_far = [each for each in postponed[:count] if each.app_label == app_label]
+        elements = strategies.relax(so_far, models, database.connection)
+        for key in undecided.intersection(elements):
+            if not any(final_schema.compare({key: elements[key]})):
+                owners[key] = get_key(migration)
+                undecided.remove(key)
+    return owners
 
 
 def _with_existing_changes(

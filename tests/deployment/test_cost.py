@@ -72,3 +72,14 @@ def test_rollout_keeps_its_limits(
         migrate("--wait=0")
     assert 0 < counts["trips"] <= trips, counts
     assert 0 < counts["models"] <= models, counts
+
+
+def test_each_removed_field_renders_only_its_own_model(books: Books) -> None:
+    names = [f"model{number}" for number in range(20)]
+    books.add(*[m.CreateModel(name, [ID, ("code", char())]) for name in names])
+    books.deploy()
+    books.add(*[m.RemoveField(name, "code") for name in names])
+    books.add(m.RemoveField("Book", "title"))
+    with counting() as counts:
+        migrate("--pre-deploy")
+    assert counts["models"] <= 10 * len(names), counts

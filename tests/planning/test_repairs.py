@@ -183,7 +183,9 @@ def run_broken(books: Books, *arguments: str) -> CompletedProcess[str]:
     """Run a command in a process in which Syzygy's analysis crashes."""
     script = books.project.folder / "broken.py"
     script.write_text(BROKEN)
-    return books.project.run(*arguments, script=str(script))
+    return books.project.run(
+        *arguments, script=str(script), SYZYGY_TEST_APPS="syzygy tests.shop"
+    )
 
 
 def run_djangos_migrate(books: Books) -> CompletedProcess[str]:
