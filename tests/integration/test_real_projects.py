@@ -24,6 +24,7 @@ from tests.support.real_projects import (
     OSCAR_SETTINGS,
     PRETALX_SETTINGS,
     PRETIX_SETTINGS,
+    RELEASED_APPS,
     WAGTAIL_SETTINGS,
 )
 from tests.support.schema import JOURNAL, snapshot
@@ -209,3 +210,20 @@ def test_wagtail_6_0_keeps_serving_during_its_upgrade(tmp_path: Path) -> None:
 
     assert with_syzygy.schema() == plain.schema()
     assert with_syzygy.rows() == plain.rows()
+
+
+@pytest.mark.parametrize(
+    "module", [pytest.param(name, marks=only_with(name)) for name in RELEASED_APPS]
+)
+def test_released_app_is_upgraded_in_both_stages(module: str, tmp_path: Path) -> None:
+    plain, with_syzygy = install_twice(tmp_path, RELEASED_APPS[module])
+    plain.run("tests.support.first_release", module)
+    copy_database(source=plain.alias, target=with_syzygy.alias)
+    old_schema = plain.schema()
+
+    # The apps' checks ask for settings that only requests need.
+    with_syzygy.migrate("--skip-checks", "--pre-deploy")
+    with_syzygy.migrate("--skip-checks", "--wait=0")
+    plain.migrate("--skip-checks")
+
+    assert with_syzygy.schema() == plain.schema() != old_schema

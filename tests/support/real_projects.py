@@ -47,3 +47,69 @@ import os
 os.environ["DATA_DIR"] = os.getcwd()
 from pretix.settings import *
 """
+
+
+def install(*apps: str, **settings: object) -> str:
+    """Return the settings of a project that has these apps, and Django's usual ones."""
+    contrib = ["auth", "contenttypes", "sessions", "sites"]
+    installed = [*(f"django.contrib.{name}" for name in contrib), *apps]
+    settings = {"INSTALLED_APPS": installed, "SITE_ID": 1, **settings}
+    return "".join(f"{name} = {value!r}\n" for name, value in settings.items())
+
+
+def install_with_cms(*apps: str) -> str:
+    """Return the settings of a project that has these apps, and django CMS."""
+    admin = "django.contrib.admin.apps.SimpleAdminConfig"
+    templates = {
+        "BACKEND": "django.template.backends.django.DjangoTemplates",
+        "OPTIONS": {
+            "context_processors": ["django.template.context_processors.request"]
+        },
+    }
+    return install(
+        admin,
+        "cms",
+        "menus",
+        "sekizai",
+        "treebeard",
+        *apps,
+        LANGUAGE_CODE="en",
+        LANGUAGES=[("en", "English")],
+        TEMPLATES=[templates],
+    )
+
+
+# The settings for each package of the dependency group "released-apps".
+RELEASED_APPS = {
+    "admin_interface": install("admin_interface", "colorfield"),
+    "auditlog": install("auditlog"),
+    "axes": install("axes"),
+    "cities_light": install("cities_light"),
+    "cms": install_with_cms(),
+    "django_celery_beat": install("django_celery_beat"),
+    "django_ledger": install("django_ledger"),
+    "django_mailbox": install("django_mailbox"),
+    "django_q": install("django_q"),
+    "django_yubin": install("django_yubin"),
+    "djangocms_link": install_with_cms("djangocms_link", "easy_thumbnails", "filer"),
+    "djangocms_versioning": install_with_cms("djangocms_versioning"),
+    "easyaudit": install("easyaudit", DJANGO_EASY_AUDIT_WATCH_MODEL_EVENTS=False),
+    "filer": install("easy_thumbnails", "filer"),
+    "helpdesk": install("helpdesk", HELPDESK_TEAMS_MODE_ENABLED=False),
+    "hordak": install("hordak", "mptt"),
+    "knox": install("knox"),
+    "linkcheck": install("linkcheck"),
+    "oauth2_provider": install("oauth2_provider"),
+    "oscar": OSCAR_SETTINGS,
+    "paypal": install("paypal.pro", "paypal.standard.ipn"),
+    "photologue": install("photologue", "sortedm2m"),
+    "plans": install("ordered_model", "plans", "sequences", PLANS_CURRENCY="EUR"),
+    "post_office": install("post_office"),
+    "push_notifications": install("push_notifications"),
+    "rest_framework_simplejwt": install("rest_framework_simplejwt.token_blacklist"),
+    "rest_framework_tracking": install("rest_framework_tracking"),
+    "schedule": install("schedule"),
+    "silk": install("silk"),
+    "todo": install("todo"),
+    "viewflow": install("viewflow", "viewflow.workflow"),
+}
