@@ -69,8 +69,9 @@ OVERTAKING = {
 
 @pytest.fixture(autouse=True)
 def _deploy(books: Books) -> None:
-    fields = {"n": IntegerField(), "old": IntegerField(null=True)}
-    books.deploy("'a', 1, 0", "'b', 1, 0", options={}, **fields)
+    books.deploy(
+        "'a', 1, 0", "'b', 1, 0", n=IntegerField(), old=IntegerField(null=True)
+    )
 
 
 def fail_after_overtaking(books: Books, operations: str) -> None:

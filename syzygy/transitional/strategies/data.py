@@ -11,7 +11,7 @@ from django.db.migrations.utils import field_is_referenced
 from django.db.models import NOT_PROVIDED
 
 from syzygy.analysis.field_copies import with_options
-from syzygy.analysis.fields import find_field, get_column
+from syzygy.analysis.fields import get_column
 from syzygy.journal.records import EntryKind
 from syzygy.sql.actions import find_altered_defaults
 from syzygy.states import copy_models, with_own_state
@@ -97,7 +97,7 @@ def fit_to_tables(
             del fields[known[column]]
         for column in sorted(names.keys() - known.keys()):
             name = names[column]
-            field = find_field(actual, *key, name) or model.fields[name]
+            field = actual.models.get(key, model).fields.get(name, model.fields[name])
             has_value = field.has_db_default() or field.generated
             is_needed = not has_value and (field.is_relation or not field.null)
             if is_needed or field_is_referenced(current, key, (name, field)):
