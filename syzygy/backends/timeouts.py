@@ -30,7 +30,7 @@ from syzygy.backends.base import Backend
 from syzygy.sql.locks import locks_shared_table, locks_table
 from syzygy.sql.text import matches
 from syzygy.sql.transactions import Scope, TransactionControl, get_control
-from syzygy.stages.split_advice import RISK_WITHOUT_LOCK
+from syzygy.stages.recipes import RISK_WITHOUT_LOCK
 from syzygy.utils import internals
 from syzygy.utils.output import say
 

@@ -8,13 +8,15 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TypeVar
 
 from django.core.management.base import OutputWrapper
-from django.db import DatabaseError, IntegrityError
-from django.db.migrations import Migration
+from django.db import DatabaseError
+from django.db.migrations import AlterField, Migration
 
 from syzygy import signals
+from syzygy.analysis.description import FieldOrModel, describe_parts
 from syzygy.analysis.graph import MigrationKey
 from syzygy.backends import errors, timeouts
 from syzygy.deployment import progress
+from syzygy.operations import is_backfill_of
 from syzygy.planning.planner import Planner
 from syzygy.preview.dry_run import PlannedStep
 from syzygy.rows.violations import describe_violations
@@ -221,8 +223,24 @@ class Reporter:
         if step.migration_run and code in errors.ALREADY_DONE:
             yield self._advise_on_existing_change(step.migration_run)
         is_running = migration in self.planner.schedule.running
-        if is_running and isinstance(error, IntegrityError):
+        if is_running and errors.is_caused_by_rows(error):
             yield from self._name_violating_rows(migration)
+            if not self.planner.schedule.is_backward:
+                yield from self._advise_on_backfills(migration)
+
+    def _advise_on_backfills(self, migration: Migration) -> Iterator[str]:
+        """Yield how to repeat the backfill of each field that a migration requires."""
+        *ancestors, _ = self.loader.graph.forwards_plan(get_key(migration))
+        for field in _find_required_fields(migration):
+            for earlier in map(self.loader.get_node, reversed(ancestors)):
+                if any(is_backfill_of(part, field) for part in describe_parts(earlier)):
+                    yield (
+                        f"The Backfill of {field} in {earlier} doesn't run again. If "
+                        "clients have written NULL since, let the release fill the "
+                        "field in save(). Then repeat the Backfill in a new migration, "
+                        f"between {migration} and its dependencies."
+                    )
+                    break
 
     def _advise_on_existing_change(self, run: MigrationRun) -> str:
         """Return what to do if the database already has a change of a migration."""
@@ -279,6 +297,17 @@ class _StatementLog:
 
     def as_text(self) -> str:
         return "".join(f"\n{statement};" for statement in self.statements)
+
+
+def _find_required_fields(migration: Migration) -> Iterator[FieldOrModel]:
+    for part in describe_parts(migration):
+        operation = part.operation
+        if (
+            part.model
+            and isinstance(operation, AlterField)
+            and not operation.field.null
+        ):
+            yield FieldOrModel(part.model, operation.name)
 
 
 def _get_title(step: Step) -> str:

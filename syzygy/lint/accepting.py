@@ -30,7 +30,7 @@ _DROPPED_IN_USE = (
 _WRITES_REJECTED = "The database may reject writes of the old release."
 # What a project gives up by ignoring an error that isn't about an operation's stage.
 _RISKS_BY_CODE = {
-    COPY_THEN_DROP: "What the old release writes after a data migration is lost.",
+    COPY_THEN_DROP: "What a release writes to the copied data may be lost.",
     "default-hides-rows": "The rows that the old release inserts keep the default.",
     "nulls-not-filled": 'An INSERT of the old release fails, or makes "migrate" fail.',
     "undeclared-stage": (

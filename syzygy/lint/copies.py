@@ -1,132 +1,72 @@
-"""Find the data migrations that miss the rows which the old release writes later."""
+"""Find the data migrations that miss or overwrite what a release writes."""
 
 from collections.abc import Iterator
-from difflib import get_close_matches
 from typing import NamedTuple
 
 from django.db.migrations import AlterField
 
-from syzygy.analysis.column_types import can_compute
 from syzygy.analysis.fields import find_model
 from syzygy.constants import Stage
 from syzygy.lint.operation import LintedOperation
 from syzygy.lint.source import is_ignored
 from syzygy.sql.actions import find_unique_indexes
 from syzygy.stages.drops import Drop
+from syzygy.stages.recipes import EXPLAIN_RECIPES
 from syzygy.stages.references import read_mentions
 from syzygy.stages.rules.verdicts import Trait
 from syzygy.states import ModelKey
 
 COPY_THEN_DROP = "copy-then-drop"
-
-
-_SECOND_COPY = (
-    "copy only the rows that have no copy yet. That misses the old release's updates "
-    "to the other rows. Don't run the first copy again: it would overwrite what the "
-    "new release has written."
+WAYS_TO_MOVE = (
+    "There are three ways to move the values:\n"
+    "  - ConvertFields takes one rollout, but needs sync triggers, and SQL on one row "
+    "for both directions.\n"
+    "  - Any move works in three releases, of which the first two write both forms.\n"
+    "  - If nobody changes the data during a rollout, copy it before the rollout, with "
+    f'"# syzygy: ignore[{COPY_THEN_DROP}]". What is written meanwhile is lost.\n'
+    f'"{EXPLAIN_RECIPES}" has their steps and conditions. If nothing is copied, the '
+    "comment is enough."
 )
 
 
-class LostCopy(NamedTuple):
-    """A pre-deploy data migration, and the drop of something that it mentions."""
+class Use(NamedTuple):
+    """A data migration that mentions a field or a model."""
 
-    copy: LintedOperation
-    dropping: LintedOperation
-    drop: Drop
-    # If the data migration only may use what is dropped: why Syzygy can't read it.
+    subject: LintedOperation
+    # If the data migration only may use it: why Syzygy can't read the code.
     obstacle: str = ""
 
-    @property
-    def reason(self) -> str:
-        """Which values are lost."""
-        if self.obstacle:
-            return (
-                f"Syzygy can't tell whether {self.copy.migration} copies {self.drop} "
-                f"before the rollout, because {self.obstacle}. A copy misses what the "
-                "old release writes afterwards, and the drop destroys these values."
-            )
-        return (
-            f"{self.copy.migration} uses {self.drop} before the rollout, so it misses "
-            "what the old release writes afterwards. The drop destroys these values."
-        )
 
-    @property
-    def warning(self) -> str:
-        """The reason, and what a project can do that can't edit the migrations."""
-        if self.dropping.stage is Stage.PRE_DEPLOY:
-            return self.reason
-        when = "If it is a copy, then before" if self.obstacle else "Before"
-        return f'{self.reason}\n{when} you run "migrate", {_SECOND_COPY}'
+def find_lost_copies(subject: LintedOperation, drop: Drop) -> list[Use]:
+    """Return the data migrations that may copy what an operation drops.
 
-    @property
-    def fix(self) -> str:
-        """What to write instead."""
-        return self._describe_fix(self.copy.migration.name, str(self.drop))
-
-    @property
-    def general_fix(self) -> str:
-        """The fix, in words that also suit other lost copies."""
-        return self._describe_fix("the data migration", "what is dropped")
-
-    def _describe_fix(self, copy: str, dropped: str) -> str:
-        second_copy = (
-            "a migration with stage = Stage.POST_DEPLOY before the drop, and there "
-            f"{_SECOND_COPY} That migration has to name {dropped} in code that "
-            "Syzygy can read."
-        )
-        if self.obstacle:
-            return (
-                f"If {copy} copies {dropped}, add {second_copy}\n"
-                f'If it doesn\'t, write "# syzygy: ignore[{COPY_THEN_DROP}]" in it.'
-            )
-        new_name = self._find_new_field()
-        if not new_name:
-            return f"Add {second_copy}"
-        _, model_name = self.drop.model
-        return (
-            "Remove the data migration, and put this from syzygy.operations before the "
-            "drop, with an expression for each direction:\n"
-            f'ConvertFields("{model_name}", forwards={{"{new_name}": ...}}, '
-            f'backwards={{"{self.drop.name}": ...}})\n'
-            f"If SQL can't compute the values, add {second_copy}"
-        )
-
-    def _find_new_field(self) -> str:
-        """Return a new field of the same model to which the copy may write, or ""."""
-        old_field = self.drop.field
-        if old_field is None:
-            return ""
-        words = read_mentions(self.copy.description, self.copy.judged).words
-        # A later migration may have altered or removed a new field.
-        fields = self.dropping.judged.models[self.drop.model].fields
-        candidates = []
-        for other in self.copy.earlier:
-            added = other.description.added
-            if added is None or added.model != self.drop.model:
-                continue
-            if added.name not in fields or added.name.lower() not in words:
-                continue
-            if can_compute(old_field, fields[added.name]):
-                candidates.append(added.name)
-        # A data migration may copy several fields, usually to similar names.
-        closest = get_close_matches(self.drop.name, candidates, n=1, cutoff=0)
-        return closest[0] if closest else ""
+    Neither stage suits such a copy. Those with an ignore comment are left out.
+    """
+    uses = [
+        use
+        for use in _find_uses(subject, drop)
+        if not is_ignored(COPY_THEN_DROP, use.subject.migration, use.subject.position)
+    ]
+    certain = [use for use in uses if not use.obstacle]
+    # Otherwise each of them needs a decision.
+    return certain[-1:] or uses
 
 
-def find_lost_copies(subject: LintedOperation) -> Iterator[LostCopy]:
-    """Yield the lost copies of what an operation drops, except for ignored ones."""
+def describe_lost_copies(subject: LintedOperation) -> Iterator[str]:
+    """Yield which values each of an operation's drops may lose."""
     for drop in subject.drops:
-        lost_copies = [
-            lost
-            for lost in _find_unrepeated(subject, drop)
-            if not is_ignored(COPY_THEN_DROP, lost.copy.migration, lost.copy.position)
-        ]
-        certain = [lost for lost in lost_copies if not lost.obstacle]
-        if certain:
-            yield certain[-1]
-        else:
-            # Each of them needs a decision.
-            yield from lost_copies
+        for copy, obstacle in find_lost_copies(subject, drop):
+            if obstacle:
+                fact = (
+                    f"Syzygy can't tell whether {copy.migration} copies {drop}, "
+                    f"because {obstacle}."
+                )
+            else:
+                fact = f"{copy.migration} uses {drop}, which this rollout drops."
+            yield (
+                f"{fact}\nA copy before the rollout misses what the old release writes "
+                "later. A copy after it overwrites what the new release has written."
+            )
 
 
 def describe_missed_rows(subject: LintedOperation) -> str | None:
@@ -154,7 +94,7 @@ def _describe_missed_nulls(subject: LintedOperation) -> str | None:
     if not backfills or not subject.table:
         return None
     backfill = backfills[-1]
-    migration = backfill.copy.migration
+    migration = backfill.subject.migration
     verb = "may backfill" if backfill.obstacle else "backfills"
     return (
         f"{migration} {verb} {field} before the rollout, so it misses the "
@@ -169,7 +109,7 @@ def _describe_missed_violations(subject: LintedOperation) -> str | None:
         preparations = _find_unrepeated(subject, table, only_copies=False)
         if preparations:
             return (
-                f"{preparations[-1].copy.migration} may prepare the rows of {table} "
+                f"{preparations[-1].subject.migration} may prepare the rows of {table} "
                 "before the rollout, so it misses the rows that the old release writes "
                 'afterwards. "migrate" fails if they violate this restriction.\n'
                 'Before you run "migrate", correct these rows.'
@@ -188,38 +128,45 @@ def _find_restricted_models(subject: LintedOperation) -> Iterator[ModelKey]:
 
 
 def _find_unrepeated(
-    subject: LintedOperation, drop: Drop, *, only_copies: bool = True
-) -> list[LostCopy]:
-    """Return the earlier pre-deploy data migrations that may use a field or a model.
+    subject: LintedOperation, target: Drop, *, only_copies: bool = True
+) -> list[Use]:
+    """Return the pre-deploy uses, unless a post-deploy one sees the remaining rows."""
+    pre_deploy = []
+    for use in _find_uses(subject, target, only_copies=only_copies):
+        if use.subject.stage is Stage.PRE_DEPLOY:
+            pre_deploy.append(use)
+        elif not use.obstacle:
+            return []
+    return pre_deploy
 
-    Return none if a post-deploy operation takes care of the remaining rows. A data
-    migration that Syzygy can't read may use all that it can reach in its app, and never
-    counts as that operation.
+
+def _find_uses(
+    subject: LintedOperation, target: Drop, *, only_copies: bool = True
+) -> Iterator[Use]:
+    """Yield the data migrations up to an operation that may use a field or a model.
+
+    One that Syzygy can't read may use all that it can reach in its app.
     """
-    app_label, _ = drop.model
+    app_label, _ = target.model
     app_labels = {app_label, subject.migration.app_label}
     models = subject.judged.models
-    copies = []
-    for other in subject.earlier:
+    candidates = list(subject.earlier)
+    if subject.description.sql_drops:
+        candidates.append(subject)  # One script can copy a column, and drop it.
+    for other in candidates:
         conversion = other.description.conversion
         if conversion:
-            if other.model != drop.model or drop.name not in conversion.backwards:
+            if other.model != target.model or target.name not in conversion.backwards:
                 continue
-            if other.stage is Stage.POST_DEPLOY or other.migration is subject.migration:
-                return []
-            # A conversion that ends before the rollout is only a copy.
-            copies.append(LostCopy(other, subject, drop))
+            is_same_file = other.migration is subject.migration
+            if other.stage is Stage.PRE_DEPLOY and not is_same_file:
+                yield Use(other)  # It ends before the rollout, so it is only a copy.
         elif other.is_data_migration:
             mentions = read_mentions(
                 other.description, other.judged, only_copies=only_copies
             )
-            has_drop = mentions.has_drop(drop, models)
-            may_have_drop = mentions.may_hide_use(drop.model, models)
-            if other.stage is Stage.POST_DEPLOY:
-                if has_drop and not mentions.obstacle:
-                    return []
-            elif has_drop:
-                copies.append(LostCopy(other, subject, drop))
-            elif may_have_drop and other.migration.app_label in app_labels:
-                copies.append(LostCopy(other, subject, drop, mentions.obstacle))
-    return copies
+            is_in_app = other.migration.app_label in app_labels
+            if mentions.has_drop(target, models):
+                yield Use(other)
+            elif is_in_app and mentions.may_hide_use(target.model, models):
+                yield Use(other, mentions.obstacle)

@@ -22,9 +22,6 @@ class Finding:
     # The identifier for "--explain" and for ignore comments, such as "long-lock". The
     # linter sets the check's identifier, unless the check has set another one.
     code: str = ""
-    # The fix with general terms in place of names, if it has any. A text report uses it
-    # to give one piece of advice for several findings.
-    general_fix: str = ""
     # Whether values are changed without an error. A declared stage doesn't accept that.
     rounds_values: bool = False
 
@@ -114,18 +111,14 @@ def describe_by_cause(findings: Iterable[Finding]) -> Iterator[str]:
     for finding in sorted(findings, key=attrgetter("is_error", "path", "line")):
         causes.setdefault((finding.is_error, finding.code), []).append(finding)
     for similar in causes.values():
-        is_general = len({finding.fix for finding in similar}) > 1
-        places = [_get_place(finding, is_general=is_general) for finding in similar]
-        for texts in group_places(places):
+        for texts in group_places(map(_get_place, similar)):
             yield "\n".join(texts)
 
 
-def _get_place(finding: Finding, *, is_general: bool) -> Occurrence:
+def _get_place(finding: Finding) -> Occurrence:
     heading = f"{finding.level}[{finding.code}] {finding.operation}"
     if finding.path:
         heading = f"{shorten_path(finding.path)}:{finding.line}: {heading}"
-    if is_general and finding.general_fix:
-        return Occurrence(heading, finding.reason, finding.general_fix)
     return Occurrence(heading, finding.reason, finding.fix)
 
 

@@ -206,7 +206,7 @@ class _Review:
         if judged.needs_splitting:
             # The remedy for a lock may be another split. The new files will show that.
             findings = [finding for finding in findings if not finding.locked_table]
-        self.report.findings.extend(_without_repeated_fixes(findings))
+        self.report.findings.extend(findings)
         summary = MigrationSummary(
             migration=str(judged.migration),
             stage=_describe_stage(verdict),
@@ -222,17 +222,6 @@ class _Review:
         if table not in self.existing_tables:
             return False
         return not get_backend(self.connection).is_large(table)
-
-
-def _without_repeated_fixes(findings: Sequence[Finding]) -> Iterator[Finding]:
-    """Yield the findings of a migration. Of several checks, one shows a common fix."""
-    for finding in findings:
-        others = [other for other in findings if finding.fix in other.fix]
-        longest = max(others, key=lambda other: len(other.fix))
-        if finding.fix and longest.code != finding.code:
-            yield replace(finding, fix=f"Follow the advice of [{longest.code}].")
-        else:
-            yield finding
 
 
 def _describe_stage(verdict: Verdict) -> str:

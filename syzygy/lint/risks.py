@@ -14,7 +14,11 @@ from syzygy import conf
 from syzygy.analysis.fields import get_table
 from syzygy.backends import get_backend
 from syzygy.constants import Stage
-from syzygy.lint.copies import COPY_THEN_DROP, describe_missed_rows, find_lost_copies
+from syzygy.lint.copies import (
+    COPY_THEN_DROP,
+    describe_lost_copies,
+    describe_missed_rows,
+)
 from syzygy.lint.foreign_keys import (
     NEW_FOREIGN_KEY,
     describe_failing_deletions,
@@ -152,23 +156,25 @@ def _find_risks_of_reversal(
     if verdict.stage is Stage.PRE_DEPLOY and find_reversed_code(judged.migration):
         reason = "A migration that it depends on has to be reverted now."
         if verdict.code == UNDO_CODE:
-            reason = (
-                f"{verdict.reason} The new release's later writes aren't copied back. "
-                "To keep them, stop that release first."
-            )
+            reason = verdict.reason
         yield Risk(
             judged.migration,
             "This data migration is reverted before the old release starts, while the "
             f"new release is still running. {reason}",
+            "The reverse may delete what the new release reads, and that release's "
+            "later writes aren't copied back. To avoid both, stop that release first.",
         )
 
 
 def _describe_missed_rows(subject: LintedOperation) -> Iterator[str]:
     """Yield the risks for rows that are written after a data migration."""
     migration = subject.migration
-    for lost in find_lost_copies(subject):
+    for loss in describe_lost_copies(subject):
         if not is_ignored(COPY_THEN_DROP, migration, subject.position):
-            yield lost.warning
+            yield (
+                f"{loss}\nIf clients change this data, stop the old release, and run "
+                '"migrate" before you start the new one.'
+            )
     if conf.is_third_party(migration.app_label):
         warning = describe_missed_rows(subject)
         if warning:

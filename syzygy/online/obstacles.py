@@ -3,15 +3,10 @@
 from django.db.migrations import Migration
 
 from syzygy import conf
-from syzygy.analysis.description import describe, is_schema_only
+from syzygy.analysis.description import Effect, describe, describe_parts, is_schema_only
 from syzygy.backends.statements import Obstacle
-from syzygy.stages.backfill_advice import describe_backfills, suggest_backfills
-from syzygy.stages.split_advice import (
-    RISK_WITHOUT_LOCK,
-    describe_files,
-    runs_as_written,
-    separate,
-)
+from syzygy.stages.recipes import RISK_WITHOUT_LOCK
+from syzygy.stages.split_advice import describe_files, runs_as_written, separate
 
 # The remedy of a lock that no change to the migration avoids.
 ACCEPT_LOCK = 'Migrate with "--allow-long-locks" while few clients use the table.'
@@ -36,10 +31,8 @@ def find_obstacle(migration: Migration) -> Obstacle | None:
         return None
     positions = range(len(migration.operations))
     files = separate(migration, positions)
-    backfills = suggest_backfills(migration)
-    if backfills and migration.atomic:
-        remedy = describe_backfills(backfills)
-    elif len(files) > 1:
+    effects = {part.effect for part in describe_parts(migration) if not part.conversion}
+    if len(files) > 1 and Effect.DATA_ONLY not in effects:
         remedy = f"{describe_files(migration, files)}\n{_SAME_STAGE}"
     elif runs_as_written(migration, positions):
         remedy = _MOVE_SCHEMA_CHANGE

@@ -126,7 +126,7 @@ def backfill(
     """
     _require_visible_rows(rows, name)
     set_field = partial(_set_value, rows, name=name, value=value)
-    run_in_batches(rows, set_field, within=within, before_batch=before_batch)
+    _run_passes(rows, name, set_field, within, before_batch)
 
 
 def backfill_each(  # noqa: PLR0913 - all but the first three are optional
@@ -149,7 +149,7 @@ def backfill_each(  # noqa: PLR0913 - all but the first three are optional
     if overwrites and not isinstance(field, models.FileField):
         compute = _WatchedFunction(compute, field)
     set_field = partial(_set_computed_values, rows, name=name, compute=compute)
-    run_in_batches(rows, set_field, within=within, before_batch=before_batch)
+    _run_passes(rows, name, set_field, within, before_batch)
 
 
 def backfill_defaults(
@@ -164,6 +164,36 @@ def backfill_defaults(
     rows = model._base_manager.using(connection.alias)
     null_rows = filter_nulls(rows, [name])
     backfill_each(null_rows, name, lambda row: field.get_default())
+
+
+def _run_passes(
+    rows: Rows,
+    name: str,
+    set_field: Callable[[Rows], PartialBatch | None],
+    within: KeyRange,
+    before_batch: Callable[[], None],
+) -> None:
+    """Set a field in all rows, and once more if clients have written NULL meanwhile.
+
+    ``save()`` does that to a row that was loaded before its batch.
+    """
+    if within != ALL_KEYS or not get_field(rows.model, name).null:
+        run_in_batches(rows, set_field, within=within, before_batch=before_batch)
+        return
+    null_rows = filter_nulls(rows, [name])
+    computed_nulls = 0
+
+    def set_and_count(batch: Rows) -> PartialBatch | None:
+        nonlocal computed_nulls
+        partial_batch = set_field(batch)
+        if partial_batch:
+            batch = batch.filter(pk__lte=partial_batch.keys[-1])
+        computed_nulls += (batch & null_rows).count()
+        return partial_batch
+
+    run_in_batches(rows, set_and_count, before_batch=before_batch)
+    if null_rows.count() > computed_nulls:
+        run_in_batches(null_rows, set_field, before_batch=before_batch)
 
 
 def _require_visible_rows(rows: Rows, name: str) -> None:
@@ -416,26 +446,30 @@ def _compute_again(
     field: Field,
     compute: Callable[[Model], object],
     assignments: Sequence[_Assignment],
-) -> Iterator[_Assignment]:
-    """Yield what a second run of a function would do to the rows that have changed."""
+) -> list[_Assignment]:
+    """Return what a second run of a function would do to the rows that have changed."""
     changed_keys = {
         assignment.key
         for assignment in assignments
         if assignment.new_value != assignment.old_value
     }
-    for row in rows.order_by("pk"):
-        if row.pk not in changed_keys:
-            continue
-        old_value = _detach(getattr(row, field.attname))
-        try:
-            with transaction.atomic(rows.db):
+    repeated = []
+    with transaction.atomic(rows.db):
+        for row in rows.order_by("pk"):
+            if row.pk not in changed_keys:
+                continue
+            old_value = _detach(getattr(row, field.attname))
+            try:
                 _assign(row, field, compute(row))
-                transaction.set_rollback(True, rows.db)
-        except (AttributeError, LookupError, TypeError, ValueError):
-            # The function accepts only old values. A second run would stop with this
-            # error, and not change the row.
-            continue
-        yield _Assignment(row.pk, old_value, getattr(row, field.attname))
+            except (AttributeError, LookupError, TypeError, ValueError):
+                # The function accepts only old values. A second run would stop with
+                # this error, and not change the row. If a save() has raised the error,
+                # Django would refuse the queries for the other rows.
+                transaction.set_rollback(False, rows.db)
+                continue
+            repeated.append(_Assignment(row.pk, old_value, getattr(row, field.attname)))
+        transaction.set_rollback(True, rows.db)
+    return repeated
 
 
 def _require_repeatable(
@@ -460,7 +494,8 @@ def _require_repeatable(
                 f"{name} is computed from itself. The row's batch is rolled back, but "
                 "the rows of earlier batches keep their new values.\n"
                 'Backfill a new field instead, or pass a "where" that no row meets '
-                "once it has its new value."
+                "once it has its new value, and that also excludes what the new "
+                "release writes."
             )
 
 

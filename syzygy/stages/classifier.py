@@ -318,14 +318,14 @@ def _find_preparations(
         elif verdict.code == UNIQUE_BY_SQL.code and verdict.required:
             # The operation names no model, so any new field counts.
             precedes_restriction = not models_with_new_fields
-        elif is_post_deploy_restriction(verdict) or (is_post_deploy and is_obeyed):
+        elif _is_post_deploy_restriction(verdict) or (is_post_deploy and is_obeyed):
             precedes_restriction = description.model not in models_with_new_fields
         else:
             precedes_restriction = False
     return positions
 
 
-def is_post_deploy_restriction(verdict: Verdict) -> bool:
+def _is_post_deploy_restriction(verdict: Verdict) -> bool:
     """Return whether the rows of the old release may make an operation fail."""
     if verdict.needs is not Stage.POST_DEPLOY:
         return False

@@ -12,6 +12,7 @@ from django.db.migrations.graph import MigrationGraph
 from syzygy.analysis.description import FieldOrModel, describe_parts
 from syzygy.analysis.graph import get_migration
 from syzygy.exceptions import StageError
+from syzygy.stages.recipes import EXPLAIN_RECIPES
 from syzygy.stages.split import get_key
 
 
@@ -42,15 +43,9 @@ def find_kept_fields(
             f"{conversion.describe()}: the new release keeps {names}, which the "
             "conversion would overwrite."
         )
-        backfills = "\n".join(
-            f'Backfill("{conversion.model_name_lower}", "{name}", value=...)'
-            for name in conversion.forwards
-        )
         fix = (
             f"To replace {names}, add a RemoveField after the conversion.\n"
-            "To compute a field from one that stays, add it with null=True and no "
-            "default, and let the new release write both. Replace the conversion with "
-            "this from syzygy.operations, in a migration of its own with "
-            f"atomic = False:\n{backfills}"
+            "To compute a field from one that stays, replace the conversion with the "
+            f'Backfill of "Derive" in "{EXPLAIN_RECIPES}".'
         )
         yield StageError(migration, reason, fix)

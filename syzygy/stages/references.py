@@ -16,7 +16,7 @@ from textwrap import dedent
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import cast
 
-from django.db.migrations import Migration, RunPython
+from django.db.migrations import RunPython
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ModelState
 from django.db.models import Model, Q
@@ -238,13 +238,6 @@ def read_names(function: object) -> set[str]:
     if isinstance(function, partial):
         function = function.func
     return {getattr(function, "__name__", ""), *reader.mentions.names}
-
-
-def read_words(description: Description, migration: Migration) -> set[str]:
-    """Return the ``words`` that apply a ``RunPython`` or a ``RunSQL``."""
-    reader = _Reader(get_package(type(migration)))
-    reader.read([description.sql, getattr(description.operation, "code", None)])
-    return reader.mentions.words
 
 
 def _get_field_names(judged: JudgedMigration) -> set[str]:

@@ -9,15 +9,8 @@ from django.db.migrations import operations as ops
 from syzygy.analysis.description import describe, is_schema_only
 from syzygy.constants import Stage
 
-CONSTRAINT_REMOVALS = ops.RemoveConstraint, ops.AlterUniqueTogether
+_CONSTRAINT_REMOVALS = ops.RemoveConstraint, ops.AlterUniqueTogether
 _CONSTRAINT_ADDITIONS = ops.AddConstraint, ops.AlterUniqueTogether
-# It belongs to any advice that takes a data migration out of a schema change's lock.
-RISK_WITHOUT_LOCK = (
-    "In a file of its own, a data migration doesn't lock its table, so clients "
-    "write meanwhile. It may miss or overwrite their changes, and save() inserts "
-    "deleted rows again. Use Backfill, or update() only the fields that change. Before "
-    "the rollout, it also misses all later writes of the old release."
-)
 
 
 class SuggestedFile(NamedTuple):
@@ -25,29 +18,16 @@ class SuggestedFile(NamedTuple):
 
     positions: Sequence[int]
     advice: str
-    # An operation that the project has yet to write.
-    new_operation: str = ""
 
 
-def describe_files(
-    migration: Migration, files: Sequence[SuggestedFile], advice_on_data: str = ""
-) -> str:
-    """Return the advice to split a migration, with the operations of each file.
-
-    ``advice_on_data`` replaces the warning about its data migrations.
-    """
+def describe_files(migration: Migration, files: Sequence[SuggestedFile]) -> str:
+    """Return the advice to split a migration, with the operations of each file."""
     lines = ["Split the migration into these files, each depending on the one before:"]
     for number, file in enumerate(files, start=1):
         lines.append(f"  File {number}, {file.advice}:")
         for position in file.positions:
             description = migration.operations[position].describe()
             lines.append(f"    operation {position + 1}: {description}")
-        if file.new_operation:
-            lines.append(f"    new: {file.new_operation}")
-    if advice_on_data:
-        lines.append(advice_on_data)
-    elif migration.atomic and not is_schema_only(migration):
-        lines.append(RISK_WITHOUT_LOCK)
     return "\n".join(lines)
 
 
@@ -94,7 +74,7 @@ def _may_replace(migration: Migration, file: list[int], later: Sequence[int]) ->
     """Return whether later operations may replace a constraint that a file removes."""
     removing, adding = set(), set()
     for position, each in enumerate(describe(migration.operations, "")):
-        if position in file and isinstance(each.operation, CONSTRAINT_REMOVALS):
+        if position in file and isinstance(each.operation, _CONSTRAINT_REMOVALS):
             removing.add(each.model)
         elif position in later and isinstance(each.operation, _CONSTRAINT_ADDITIONS):
             adding.add(each.model)

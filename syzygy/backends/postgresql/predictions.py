@@ -23,6 +23,7 @@ from syzygy.analysis.table_changes import (
     TableChange,
 )
 from syzygy.backends.statements import Obstacle
+from syzygy.stages.recipes import EXPLAIN_RECIPES
 
 # These changes have no online form.
 EXCLUSION = Obstacle(
@@ -31,7 +32,7 @@ EXCLUSION = Obstacle(
 )
 STORED_COLUMN = Obstacle(
     "PostgreSQL computes a stored generated column for each row",
-    "Add an ordinary field with null=True instead, and run a Backfill on it.",
+    f'Add an ordinary field instead, and follow "Derive" in "{EXPLAIN_RECIPES}".',
 )
 VOLATILE_DEFAULT = Obstacle(
     "PostgreSQL computes the default of the new column for each row",

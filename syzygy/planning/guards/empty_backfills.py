@@ -6,18 +6,20 @@ from itertools import chain
 from django.db.migrations import AddField, Migration
 from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.utils import resolve_relation
-from django.db.models import NOT_PROVIDED
+from django.db.models import NOT_PROVIDED, Field, ForeignKey
 
 from syzygy.analysis.description import flatten
 from syzygy.analysis.fields import get_options, has_table
 from syzygy.analysis.graph import MigrationKey, get_ancestry, get_migration
 from syzygy.exceptions import StageError
 from syzygy.operations import Backfill
+from syzygy.stages.recipes import EXPLAIN_RECIPES
 from syzygy.states import ModelKey, State
 
-_NEEDS_WHERE = (
-    'Without "where", only NULLs are filled. Pass a condition, or where=models.Q() to '
-    "overwrite the field in all rows."
+_ONLY_NULLS = (
+    'Without "where", only NULLs are filled. To initialize the field, add it with '
+    "null=True and no default. To derive it from other fields, pass where=models.Q(), "
+    f'which overwrites all rows. "{EXPLAIN_RECIPES}" has the conditions of both.'
 )
 
 
@@ -48,8 +50,13 @@ def _find_fix(backfill: Backfill, app_label: str, state: State) -> str | None:
     model = app_label, backfill.model_name.lower()
     if not has_table(get_options(model, state.models)):
         return "Migrations skip proxy and unmanaged models. Name a managed model."
-    if backfill.where is None and _is_not_null(model, backfill.name, state):
-        return f"The field is NOT NULL. {_NEEDS_WHERE}"
+    field = _find_field(model, backfill.name, state)
+    if field is None:
+        return None  # It may be inherited from an app that isn't loaded.
+    if not _has_writable_column(field):
+        return f'The field has no column to write. For links, see "{EXPLAIN_RECIPES}".'
+    if backfill.where is None and not field.null:
+        return f"The field is NOT NULL. {_ONLY_NULLS}"
     return None
 
 
@@ -70,18 +77,23 @@ def _find_fix_for_default(
             each is not None and each is not NOT_PROVIDED for each in defaults
         )
         if has_value and operation.model_name_lower == backfill.model_name.lower():
-            return f"The rows get the default of the new field. {_NEEDS_WHERE}"
+            return f"The rows get the default of the new field. {_ONLY_NULLS}"
     return None
 
 
-def _is_not_null(model: ModelKey, name: str, state: State) -> bool:
+def _has_writable_column(field: Field) -> bool:
+    if field.is_relation:
+        return isinstance(field, ForeignKey)
+    return not field.generated
+
+
+def _find_field(model: ModelKey, name: str, state: State) -> Field | None:
+    """Return a field of a model or of its parents, also by the name of its column."""
     if model not in state.models:
-        return False
-    fields, bases = state.models[model].fields, state.models[model].bases
+        return None
+    fields = state.models[model].fields
     field = fields.get(name) or fields.get(name.removesuffix("_id"))
-    if field:
-        return not field.null
-    parents = [
-        resolve_relation(base, *model) for base in bases if isinstance(base, str)
-    ]
-    return any(_is_not_null(parent, name, state) for parent in parents)
+    for base in state.models[model].bases:
+        if field is None and isinstance(base, str):
+            field = _find_field(resolve_relation(base, *model), name, state)
+    return field

@@ -250,10 +250,15 @@ def refuse_irreversible(selection: Selection) -> None:
                 lines.append(f"{migration}: {description} is irreversible.")
     if not lines:
         return
-    outcome = "Nothing was undone."
+    lines.append(
+        "Nothing was undone. To keep the effect of such an operation, give it "
+        "reverse_code=RunPython.noop or reverse_sql=RunSQL.noop."
+    )
     if selection.undo:
-        outcome += " To keep their effects, and undo the rest, add --fake."
-    lines.append(outcome)
+        lines.append(
+            "If you can't edit it, add --fake. That keeps the whole file, with its "
+            "schema changes, on which the old release and the next deployment may fail."
+        )
     raise IrreversibleError("\n".join(lines))
 
 

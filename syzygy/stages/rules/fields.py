@@ -21,6 +21,7 @@ from syzygy.analysis.fields import (
     has_through_model,
 )
 from syzygy.constants import Stage
+from syzygy.stages.recipes import EXPLAIN_RECIPES
 from syzygy.stages.rules.constraints import judge_unique
 from syzygy.stages.rules.models import (
     TABLE_IS_RENAMED,
@@ -48,9 +49,7 @@ from syzygy.stages.rules.verdicts import (
 
 # The fix for changes that no SQL expression can convert.
 _CONVERT_IN_APPLICATION = (
-    "Add another field, write to both, and backfill the existing rows. "
-    "Read only the new field in the next release, "
-    "and remove the old field in the release after that."
+    f'Add another field, and follow "Move in three releases" in "{EXPLAIN_RECIPES}".'
 )
 _OVERRIDE_TYPE = (
     "If both releases can use the same column, use syzygy.operations.AlterField."

@@ -1,0 +1,89 @@
+"""What Syzygy says about data migrations.
+
+Whether one is right depends on what both releases write, which no file shows. So a
+message only states facts, and leaves the choice of a recipe to the author. The recipes
+summarize ``docs/data-migrations.rst``, whose code the tests deploy.
+"""
+
+EXPLAIN_RECIPES = "check_migrations --explain recipes"
+CHOOSE_RECIPE = f'Choose the recipe for its purpose from "{EXPLAIN_RECIPES}".'
+EFFECTS_OF_STAGES = (
+    "Before the rollout, a data migration misses what the old release writes later. "
+    "After the rollout, it also meets what the new release has written."
+)
+# It belongs to any advice that takes a data migration out of a schema change's lock.
+RISK_WITHOUT_LOCK = (
+    "The lock is what keeps save() safe: without it, a data migration may miss or "
+    f"overwrite what clients write.\n{CHOOSE_RECIPE}"
+)
+
+RECIPES = """\
+Recipes for data migrations. The conditions are part of each recipe.
+
+Each number is a file. Import Stage from syzygy, and Backfill and ConvertFields from
+syzygy.operations. A Backfill runs after the rollout, and its file needs atomic = False.
+It takes an expression, or from_row=function. It has to be idempotent, and can't keep a
+counter in memory, which would start again after an interruption.
+Whatever a release's save() has to do, its update() and bulk_create() have to do too.
+
+Seed: create rows.
+  1. A RunPython with get_or_create(), by a field that clients don't change, and
+      stage = Stage.PRE_DEPLOY
+
+Mark: flag the old release's rows.
+  1.  AddField("product", "is_old", BooleanField(default=True))
+  2.  AlterField("product", "is_old", BooleanField(default=False))
+      stage = Stage.POST_DEPLOY
+  Don't use db_default, and don't merge the files before they are deployed.
+
+Initialize: give a first value to a new field, which then lives on its own.
+  1.  AddField("product", "position", IntegerField(null=True))
+  2.  Backfill("product", "position", F("id"))
+  3.  AlterField("product", "position", IntegerField())
+  The AddField has no default. The new release never means NULL as a value, copes with
+  None, and fills it in save().
+
+Derive: compute a field, such as a total or a count, from others that stay.
+  1.  AddField("product", "cents", IntegerField(null=True))
+  2.  Backfill("product", "cents", F("price") * 100, where=Q())
+  The new release computes the field in every save(), even if the source is unchanged,
+  and copes with a missing or stale value.
+
+Rewrite: replace values, such as a choice. Another unit or meaning is a move.
+  1.  Backfill("product", "status", "open", where=Q(status="draft"))
+  Both releases read both forms, so deploy the code that reads them one release earlier.
+  The new release's save() writes the new form, even if it has loaded the old one.
+
+Move: copy values, and drop their source. If SQL on one row computes both directions:
+  1.  AddField("product", "cents", IntegerField(null=True))
+      ConvertFields("product", {"cents": F("price") * 100}, {"price": F("cents") / 100})
+      RemoveField("product", "price")
+
+Move in three releases: any other move. Finish each rollout with "migrate".
+  Release 1 uses the old field, and adds and derives the new one, as in "Derive".
+  Release 2 uses the new field, and computes the old one from it in every write.
+  Release 3 removes the old field. Until then, write only values that both can hold.
+  For another model or a many-to-many field, release 1 calls update_or_create() or set()
+  in the transaction of every save(), never get_or_create() or add(). In place of the
+  Backfill, it has a RunPython with atomic = False and stage = Stage.POST_DEPLOY:
+      for pk in Product.objects.values_list("pk", flat=True):
+          with transaction.atomic():
+              for product in Product.objects.select_for_update().filter(pk=pk):
+                  product.tags.set([product.tag] if product.tag else [])
+
+Move unchanging data, such as settings. What clients write during the rollout is lost.
+  1. The new field or model.
+  2. The copy, with a reverse that copies back, or else a rollback loses the values, and
+      stage = Stage.PRE_DEPLOY
+      # syzygy: ignore[copy-then-drop]
+  3. The removal.
+
+Clean up: correct rows for a constraint.
+  1. The RunPython or RunSQL, and
+      stage = Stage.POST_DEPLOY
+  2. The constraint.
+  The new release obeys the constraint, even when it saves a row that it has loaded.
+
+To roll back after "migrate", always run "migrate --pre-deploy --undo". Otherwise the
+next rollout doesn't repeat the data migration.
+For the code of each release, see "Data migrations" in the documentation."""

@@ -1,0 +1,240 @@
+"""Each recipe of ``data-migrations.rst`` keeps all rows right. No wrong form does."""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import replace
+
+import pytest
+from django.core.management import CommandError
+
+from tests.support.books import Books, migrate, query
+from tests.support.recipes import PAGE, Deployment, Recipe, Release, Write, read_release
+from tests.support.sources import check_migrations
+
+# Each further turn has five times as many rows.
+TURNS = int(os.environ.get("SYZYGY_TEST_TURNS", "2"))
+
+OLD = Release()
+UNAWARE = Release(read="", write="row.save()")
+NOT_NULL = [Write.VALUE, Write.ZERO]
+CENTS = {
+    "read": "row.cents and row.cents // 100",
+    "write": "row.cents = value and value * 100; row.save()",
+}
+
+
+def at_once(release: Release) -> Release:
+    """Return a release that also runs its backfill before the rollout."""
+    addition, backfill, *others = release.files
+    early = backfill.replace(")]", ", stage=Stage.PRE_DEPLOY)]")
+    return replace(release, files=[addition, early, backfill, *others])
+
+
+def mark(new: Release) -> Recipe:
+    return Recipe([UNAWARE, new], values=[Write.ZERO], initial=lambda key: True)
+
+
+def initialize(new: Release) -> Recipe:
+    return Recipe([UNAWARE, new], values=NOT_NULL, initial=lambda key: key)
+
+
+def derive(new: Release) -> Recipe:
+    return Recipe([OLD, new], result=CENTS["read"])
+
+
+def rewrite(new: Release) -> Recipe:
+    """The value 0 stands for "draft" in the old release, and for "open" in the new."""
+    old = Release((), IS_OPEN, new.read, new.write.replace("open", "draft"))
+    return Recipe([old, new], result=f"-1 if row.status == 'draft' else {new.read}")
+
+
+def clean_up(new: Release) -> Recipe:
+    """The old release writes -1 in place of 0."""
+    old = Release(
+        read="0 if row.price == -1 else row.price",
+        write="row.price = -1 if value == 0 else value; row.save()",
+    )
+    return Recipe([old, new])
+
+
+def move_to_model(first: Release) -> Recipe:
+    second = read_release(
+        "Move to another model",
+        block=1,
+        read="row.offer.price",
+        write="row.offer = Offer(price=value); row.save()",
+    )
+    methods = second.methods.replace("self.price = self.offer.price", "")
+    third = replace(second, files=REMOVE_PRICE.files, methods=methods)
+    return Recipe([OLD, first, second, third], has_new_foreign_key=True)
+
+
+def move_to_links(method: str) -> Recipe:
+    """Return the move to another model, as the page adapts it to links."""
+    [set_tags] = re.findall(r"product\.tags\.set.*", PAGE)
+    _, copy = DERIVE_OFFER.files
+    copy = re.sub(r" +Offer = .*\n", "", copy)
+    call = r"Offer\.objects\.update_or_create.*"
+    old = Release(read="row.tag_id", write="row.tag_id = value; row.save()")
+    first = replace(
+        old,
+        files=[
+            'operations = [AddField("product", "tags", ManyToManyField("shop.Tag"))]',
+            re.sub(call, set_tags.replace("set(", method), copy),
+        ],
+        methods=re.sub(call, set_tags.replace("product", "self"), DERIVE_OFFER.methods),
+    )
+    third = Release(
+        files=REMOVE_PRICE.edited("price", "tag").files,
+        read="sum(tag.pk for tag in row.tags.all()) if row.tags.all() else None",
+        write="row.save(); row.tags.set({value} - {None})",
+    )
+    second = Release(read=third.read, write=f"row.tag_id = value; {third.write}")
+    return Recipe([old, first, second, third], has_new_foreign_key=True)
+
+
+SEED = read_release("Seed")
+MARK = read_release("Mark", read="row.is_old", write="row.is_old = value; row.save()")
+INITIALIZE = read_release(
+    "Initialize", read="row.position", write="row.position = value; row.save()"
+)
+DERIVE = read_release("Derive")
+REWRITE = read_release(
+    "Rewrite",
+    read="0 if row.is_open() else row.status and int(row.status)",
+    write="row.status = 'open' if value == 0 else value; row.save()",
+)
+IS_OPEN, _, _ = REWRITE.methods.partition("def save")
+COPY = read_release("Move unchanging data", 0, **CENTS)
+LATE_COPY = COPY.edited("PRE_DEPLOY", "POST_DEPLOY")
+COPY_OF_NULLS = LATE_COPY.edited("* 100", "* 100 WHERE cents IS NULL")
+DERIVE_PRICE = read_release("Move in three releases", 0, **CENTS)
+REMOVE_PRICE = read_release("Move in three releases", 1, **CENTS)
+DERIVE_OFFER = read_release("Move to another model")
+CLEAN_UP = read_release("Clean up")
+
+RECIPES = {
+    "mark": mark(MARK),
+    "initialize": initialize(INITIALIZE),
+    "initialize at once": initialize(at_once(INITIALIZE)),
+    "derive": derive(DERIVE),
+    "derive at once": derive(at_once(DERIVE)),
+    "rewrite": rewrite(REWRITE),
+    "move unchanging data": Recipe([OLD, COPY], has_writes_during_rollout=False),
+    "move": Recipe([OLD, read_release("Move", 0, **CENTS)]),
+    "move in three releases": Recipe([OLD, DERIVE, DERIVE_PRICE, REMOVE_PRICE]),
+    "move to another model": move_to_model(DERIVE_OFFER),
+    "move to many-to-many": move_to_links("set("),
+    "clean up": clean_up(CLEAN_UP),
+}
+MARK_ALL = (
+    'atomic = False; operations = [Backfill("product", "is_old", True, where=Q())]'
+)
+# By the words that follow "Wrong:" on the page.
+WRONG_FORMS = {
+    "a backfill": mark(replace(MARK, files=[*MARK.files, MARK_ALL])),
+    "backfilling a default": initialize(
+        INITIALIZE.edited("null=True", "default=0").edited(
+            'F("id")', 'F("id"), where=Q(position=0)'
+        )
+    ),
+    "omitting ``where``": derive(DERIVE.edited(", where=Q()", "")),
+    "rewriting before the rollout": rewrite(
+        REWRITE.edited("where=", "stage=Stage.PRE_DEPLOY, where=")
+    ),
+    "omitting ``save()``": rewrite(replace(REWRITE, methods=IS_OPEN)),
+    "data that changes": Recipe([OLD, COPY]),
+    "copying after the rollout": Recipe([OLD, LATE_COPY]),
+    "a second copy of the NULLs": Recipe(
+        [OLD, replace(COPY, files=[*COPY.files[:2], *COPY_OF_NULLS.files[1:]])]
+    ),
+    "skipping release 2": Recipe([OLD, DERIVE, REMOVE_PRICE]),
+    "``get_or_create()``": move_to_model(DERIVE_OFFER.edited("update_or", "get_or")),
+    "``add()``": move_to_links("add(*"),
+}
+
+
+def deploy_with_rollback(books: Books, recipe: Recipe) -> Deployment:
+    deployment = Deployment(books, recipe, TURNS)
+    for release in recipe.releases[1:]:
+        deployment.develop(release)
+        deployment.roll_out()
+        deployment.begin_rollback()
+        deployment.end_rollback()
+        deployment.roll_out()
+    return deployment
+
+
+@pytest.mark.parametrize("name", RECIPES)
+def test_recipe_keeps_every_write(books: Books, name: str) -> None:
+    assert not deploy_with_rollback(books, RECIPES[name]).wrong_rows
+
+
+@pytest.mark.parametrize("name", RECIPES)
+def test_recipe_keeps_every_write_if_commands_are_called_off(
+    books: Books, name: str
+) -> None:
+    recipe = RECIPES[name]
+    deployment = Deployment(books, recipe, TURNS - 1)
+    for release in recipe.releases[1:]:
+        deployment.develop(release)
+        deployment.begin_rollout()
+        deployment.begin_rollback()
+        deployment.end_rollback()
+        deployment.roll_out()
+        deployment.begin_rollback()
+        deployment.roll_out()
+    assert not deployment.wrong_rows
+
+
+@pytest.mark.parametrize("name", WRONG_FORMS)
+def test_wrong_form_has_a_wrong_row(books: Books, name: str) -> None:
+    recipe = WRONG_FORMS[name]
+    deployment = Deployment(books, recipe, turns=2)
+    for release in recipe.releases[1:3]:
+        deployment.develop(release)
+        deployment.roll_out()
+    assert deployment.wrong_rows
+
+
+@pytest.mark.parametrize(("call", "count"), [("get_or_create", 1), ("create", 2)])
+def test_seed_exists_once_unless_it_uses_create(
+    books: Books, call: str, count: int
+) -> None:
+    seed = SEED
+    if call == "create":
+        seed = SEED.edited("get_or_", "").edited("defaults=", "**")
+    assert not deploy_with_rollback(books, Recipe([OLD, seed])).wrong_rows
+    assert query("SELECT price FROM shop_product WHERE name != ''") == [(10,)] * count
+
+
+def test_clean_up_before_the_rollout_misses_rows(books: Books) -> None:
+    early = CLEAN_UP.edited("POST_DEPLOY", "PRE_DEPLOY")
+    deployment = Deployment(books, clean_up(early), turns=2)
+    deployment.develop(early)
+    with pytest.raises(CommandError, match="Rows violating positive"):
+        deployment.roll_out()
+
+
+def test_rollback_without_undo_leaves_stale_values(books: Books) -> None:
+    deployment = Deployment(books, derive(DERIVE), turns=2)
+    deployment.develop(OLD)
+    migrate()
+    deployment.develop(DERIVE)
+    migrate()
+    deployment.roll_out()
+    assert deployment.wrong_rows
+
+
+def test_each_wrong_form_of_the_page_is_tested() -> None:
+    tested = {*WRONG_FORMS, "``create()``", "cleaning up before the rollout"}
+    assert set(re.findall(r"Wrong: (.+?)[,.] ", PAGE)) == tested
+
+
+def test_explained_recipes_have_the_code_of_the_page() -> None:
+    explanation = check_migrations("--explain", "recipes")
+    code = re.findall(r"^  (?:\d\.|  )  +(.+)", explanation, flags=re.MULTILINE)
+    assert len(code) > 10
+    assert [line for line in code if line not in PAGE] == []
