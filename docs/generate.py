@@ -44,7 +44,7 @@ from django.core.management import (  # noqa: E402
 )
 
 from syzygy import checks, conf, operations  # noqa: E402
-from syzygy.lint.checks import get_explanations  # noqa: E402
+from syzygy.lint.review import get_explanations  # noqa: E402
 from syzygy.stages import rules  # noqa: E402
 from syzygy.stages.rules.verdicts import AMBIGUOUS  # noqa: E402
 

@@ -110,6 +110,13 @@ class Description:
             return None  # The operation has another use for the attribute.
         return Stage(declaration)
 
+    def is_instance(self, *class_names: str) -> bool:
+        """Return whether the operation is of a class that has one of these names.
+
+        The classes of ``django.contrib.postgres`` can't be imported without psycopg.
+        """
+        return any(cls.__name__ in class_names for cls in type(self.operation).__mro__)
+
     # Nested operations.
 
     @cached_property

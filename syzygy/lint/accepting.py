@@ -8,7 +8,7 @@ from django.db.migrations.loader import MigrationLoader
 from syzygy import conf
 from syzygy.analysis.graph import MigrationKey
 from syzygy.constants import Stage
-from syzygy.lint.checks import ATOMIC_BACKFILL
+from syzygy.lint.checks.backfills import ATOMIC_BACKFILL
 from syzygy.lint.copies import COPY_THEN_DROP
 from syzygy.lint.findings import Acceptance, Finding, group_by_migration, shorten_path
 from syzygy.lint.linter import lint, select_own

@@ -15,19 +15,10 @@ from django.db.migrations import Migration
 from syzygy.analysis.graph import MigrationKey
 from syzygy.lint.findings import Finding
 from syzygy.lint.git import ChangedFile, find_changed
+from syzygy.lint.registry import check
 from syzygy.lint.source import locate
 
 FINDING_CODE = "edited-migration"
-EXPLANATION = """\
-The operations of an existing migration were edited, or its file was renamed or deleted.
-
-A database that has already applied the migration never gets the edit, so it differs
-from a new database. Restore the migration, and make the change in a new one.
-
-The check runs with ``--since``. It compares the operations, and the functions and
-constants in the same file that they use. Imports, comments, formatting,
-``dependencies`` and ``stage`` may change. You can delete the migrations that a squashed
-migration replaces."""
 
 # How many characters of an operation a finding quotes, in total and before the first
 # difference.
@@ -35,12 +26,19 @@ EXCERPT_LENGTH = 90
 EXCERPT_CONTEXT = 40
 
 
+@check(FINDING_CODE, per_operation=False)
 def find_edited_migrations(
     migrations: Mapping[MigrationKey, Migration], ref: str
 ) -> Iterator[Finding]:
-    """Yield a warning for each migration edited or deleted since the commit ``ref``.
+    """An existing migration has other operations, or was renamed or deleted.
 
-    ``migrations`` are the migrations on disk. Only their apps are examined.
+    A database that has already applied the migration never gets the edit, so it differs
+    from a new database. Restore the migration, and make the change in a new one.
+
+    The check runs with ``--since``. It compares the operations, and the functions and
+    constants in the same file that they use. Imports, comments, formatting,
+    ``dependencies`` and ``stage`` may change. You can delete the migrations that a
+    squashed migration replaces.
     """
     changed_files = find_changed(migrations, ref)
     old_versions = _parse_old_versions(changed_files)

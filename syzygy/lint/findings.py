@@ -82,6 +82,8 @@ class Report:
     summaries: list[MigrationSummary]
     # What has to be written to accept the errors.
     acceptances: list[Acceptance] = field(default_factory=list)
+    # The old release's tables to which new foreign keys refer.
+    referenced_tables: set[str] = field(default_factory=set)
 
     @property
     def errors(self) -> list[Finding]:

@@ -7,7 +7,10 @@ from django.db.migrations.state import ProjectState
 from django.db.models import PROTECT, Field
 
 from syzygy.analysis import fields
+from syzygy.lint.registry import check
+from syzygy.lint.source import is_ignored
 from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.schedule import Schedule
 from syzygy.states import ModelKey
 
 NEW_FOREIGN_KEY = "new-foreign-key"
@@ -21,7 +24,44 @@ def describe_failing_deletions(tables: set[str]) -> str:
     )
 
 
-def _find_referenced_tables(judged: JudgedMigration, position: int) -> set[str]:
+@check(NEW_FOREIGN_KEY, per_operation=False)
+def find_referenced_tables(schedule: Schedule) -> set[str]:
+    """The old release can't delete a row that a new foreign key refers to.
+
+    It doesn't know the key, so it can't apply ``on_delete``, and gets an
+    ``IntegrityError``. No data is lost, so this is no warning, but one closing line.
+
+    Bad, if brands are often deleted::
+
+        key = models.ForeignKey("shop.Brand", models.SET_NULL, null=True)
+        operations = [migrations.AddField("product", "brand", key)]
+
+    Good, if post-deploy migrations clean up the orphans and add the constraint::
+
+        key = models.ForeignKey(
+            "shop.Brand", models.SET_NULL, null=True, db_constraint=False
+        )
+        operations = [migrations.AddField("product", "brand", key)]
+    """
+    tables: set[str] = set()
+    for judged in schedule.judged:
+        for position in range(len(judged.operations)):
+            referenced = _find_tables(judged, position)
+            if not referenced:
+                continue
+            is_running = schedule.is_running(judged, position)
+            if schedule.is_backward:
+                is_reported = not is_running
+            elif is_ignored(NEW_FOREIGN_KEY, judged.migration, position):
+                break  # The comment also accepts the later keys of its file.
+            else:
+                is_reported = is_running
+            if is_reported:
+                tables |= referenced
+    return tables
+
+
+def _find_tables(judged: JudgedMigration, position: int) -> set[str]:
     """Return the old release's tables to which an operation adds such a key."""
     targets = set()
     for model, field in _find_new_fields(judged, position):
@@ -38,21 +78,6 @@ def _find_referenced_tables(judged: JudgedMigration, position: int) -> set[str]:
             targets.add(model)
     old_targets = targets - judged.new_release.models
     return {fields.get_table(model, judged.models) for model in old_targets}
-
-
-def find_tables_of_file(judged: JudgedMigration, position: int) -> set[str]:
-    """Return the referenced tables of a whole migration at its first such operation.
-
-    That operation has the one finding, and its ignore comment. Others get no tables.
-    """
-    if not _find_referenced_tables(judged, position):
-        return set()
-    tables: set[str] = set()
-    for other in range(len(judged.operations)):
-        tables |= _find_referenced_tables(judged, other)
-        if tables and other < position:
-            return set()
-    return tables
 
 
 def _find_new_fields(

@@ -7,6 +7,7 @@ from collections.abc import Callable, Container, Sequence
 
 from syzygy.lint.accepting import describe_acceptances
 from syzygy.lint.findings import Finding, MigrationSummary, Report, describe_by_cause
+from syzygy.lint.foreign_keys import NEW_FOREIGN_KEY, describe_failing_deletions
 from syzygy.utils.output import pluralize
 
 
@@ -15,6 +16,11 @@ def as_text(report: Report) -> str:
     paragraphs = list(describe_by_cause(report.findings))
     if report.acceptances:
         paragraphs.append(describe_acceptances(report.acceptances))
+    if report.referenced_tables:
+        paragraphs.append(
+            f"{describe_failing_deletions(report.referenced_tables)}. If that matters, "
+            f'see "Add a foreign key" in the documentation. [{NEW_FOREIGN_KEY}]'
+        )
     migrations = pluralize(len(report.summaries), "migration")
     errors = pluralize(len(report.errors), "error")
     warnings = pluralize(len(report.warnings), "warning")

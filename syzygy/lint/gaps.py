@@ -7,6 +7,7 @@ from django.db.migrations import AlterField
 
 from syzygy.constants import Stage
 from syzygy.lint.findings import Finding
+from syzygy.lint.registry import check
 from syzygy.lint.source import is_ignored, locate
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.drops import Drop
@@ -14,13 +15,6 @@ from syzygy.stages.replacements import CONSTRAINT_GAP, ConstraintChange, Replace
 from syzygy.stages.rules.verdicts import DECLARED, Trait, Verdict
 from syzygy.stages.schedule import Schedule, make_schedule
 
-EXPLANATION = """\
-A rollout replaces a constraint, and for a time the table has neither of the two.
-
-Rows that both releases forbid can then get in, and ``migrate`` fails on them. A removal
-and an addition count as a replacement if they share a field or the name. Declare the
-stage in which one migration exchanges the two, or ignore the finding to accept the gap.
-For a check constraint and in a third-party app, the finding is only a warning."""
 _CONSEQUENCE = (
     "  The {holding} constraint holds during the rollout, so the {failing} release may "
     "get an IntegrityError."
@@ -40,10 +34,18 @@ def find_gaps(schedule: Schedule) -> Iterator[Replacement]:
             yield replacement
 
 
+@check(CONSTRAINT_GAP, per_operation=False)
 def report_gaps(
     schedule: Schedule, checked: Iterable[JudgedMigration]
 ) -> Iterator[Finding]:
-    """Yield a finding for each gap that ends in one of the ``checked`` migrations."""
+    """A rollout replaces a constraint, and for a time the table has neither of the two.
+
+    Rows that both releases forbid can then get in, and ``migrate`` fails on them. A
+    removal and an addition count as a replacement if they share a field or the name.
+    Declare the stage in which one migration exchanges the two, or ignore the finding to
+    accept the gap. For a check constraint and in a third-party app, the finding is only
+    a warning.
+    """
     # The operations of a refused migration have no stages yet.
     migrations = [judged.migration for judged in checked if judged.verdict.safe]
     for replacement in find_gaps(schedule):

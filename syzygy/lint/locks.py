@@ -77,17 +77,10 @@ def _find_affected_tables(steps: Sequence[PlannedStep]) -> Iterator[str]:
 
 
 def _make_finding(lock: LongLock) -> Finding:
-    fix = lock.remedy
+    reason = lock.sentence
     if lock.is_refused:
-        fix += (
-            '\nAt the current size of the table, migrate requires "--allow-long-locks".'
-        )
-    return Finding(
-        reason=lock.sentence,
-        fix=fix,
-        locked_table=lock.table,
-        code="long-lock",
-    )
+        reason += ' At its current size, migrate requires "--allow-long-locks".'
+    return Finding(reason, lock.remedy, locked_table=lock.table, code="long-lock")
 
 
 def _find_position(judged: JudgedMigration, table: str) -> int | None:

@@ -15,19 +15,13 @@ from django.utils import translation
 
 from syzygy import conf
 from syzygy.lint.findings import Finding
+from syzygy.lint.registry import check
 from syzygy.lint.source import find_ignored_codes
+from syzygy.stages.rules.registry import judge
+from syzygy.stages.rules.verdicts import NO_EFFECT
 from syzygy.states import model_key
 
 FINDING_CODE = "missing-migration"
-EXPLANATION = """\
-A model has changes that aren't in any migration.
-
-The new release would use tables or columns that don't match the database. Run
-``makemigrations``, and commit the result. ``rehearse`` reports this error as well.
-
-The check finds the same changes as ``makemigrations --check``, but skips third-party
-apps and apps without a ``models`` module. To ignore it for one model, put the ignore
-comment in the model's class."""
 
 
 @dataclass(frozen=True)
@@ -39,12 +33,20 @@ class _ModelSource:
     lines: list[str]
 
 
+@check(FINDING_CODE, per_operation=False)
 def find_missing_migrations() -> Iterator[Finding]:
-    """Yield an error for each operation that ``makemigrations`` would write.
+    """A model has changes that aren't in any migration.
 
-    Needs no database.
+    The new release would use tables or columns that don't match the database. Run
+    ``makemigrations``, and commit the result. ``rehearse`` reports this error as well.
+
+    Unlike ``makemigrations --check``, it skips the changes that don't affect the
+    database, such as a help text, as well as third-party apps and apps without a
+    ``models`` module. To ignore it for one model, put the comment in the model's class.
     """
-    for app_label, migrations in _detect_changes().items():
+    loader = MigrationLoader(None)
+    state = loader.project_state()
+    for app_label, migrations in _detect_changes(loader, state.clone()).items():
         app_config = apps.app_configs.get(app_label)
         if app_config is None or app_config.models_module is None:
             continue
@@ -52,20 +54,20 @@ def find_missing_migrations() -> Iterator[Finding]:
             continue
         for migration in migrations:
             for operation in migration.operations:
-                yield from _report(operation, app_config)
+                if judge(operation, app_label, state).code != NO_EFFECT.code:
+                    yield from _report(operation, app_config)
 
 
-def _detect_changes() -> dict[str, list[Migration]]:
+def _detect_changes(
+    loader: MigrationLoader, from_state: ProjectState
+) -> dict[str, list[Migration]]:
     # Projects and third-party apps can give makemigrations an autodetector of their
     # own.
     app_name = get_commands()["makemigrations"]
     command = load_command_class(app_name, "makemigrations")
     autodetector_class = getattr(command, "autodetector", MigrationAutodetector)
-    # Like makemigrations, turn translation off, so that a translated verbose_name isn't
-    # a change.
+    # Like makemigrations, turn translation off, so that a lazy text isn't a change.
     with translation.override(None):
-        loader = MigrationLoader(None)
-        from_state = loader.project_state()
         to_state = ProjectState.from_apps(apps)
         autodetector = autodetector_class(from_state, to_state)
         return autodetector.changes(graph=loader.graph)

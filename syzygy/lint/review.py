@@ -17,17 +17,17 @@ from syzygy.constants import Stage
 from syzygy.exceptions import StageError
 from syzygy.lint import locks
 from syzygy.lint.accepting import find_acceptances
-from syzygy.lint.checks import EMPTY_BACKFILL, THIRD_PARTY
+from syzygy.lint.checks.backfills import report_empty_backfills
 from syzygy.lint.edited import find_edited_migrations
 from syzygy.lint.findings import Finding, MigrationSummary, Report, group_by_migration
-from syzygy.lint.foreign_keys import NEW_FOREIGN_KEY
+from syzygy.lint.foreign_keys import find_referenced_tables
 from syzygy.lint.gaps import report_gaps
 from syzygy.lint.git import find_new
 from syzygy.lint.linter import lint
 from syzygy.lint.problems import report_problems
+from syzygy.lint.registry import CHECKS, check
 from syzygy.lint.risks import Risk, find_risks
 from syzygy.lint.source import locate
-from syzygy.planning.guards.empty_backfills import find_empty_backfills
 from syzygy.planning.pre_deploy import PreDeployPlanner
 from syzygy.planning.request import Request
 from syzygy.preview.dry_run import PlannedStep
@@ -36,6 +36,14 @@ from syzygy.stages.destructive_sql import find_destructive_sql
 from syzygy.stages.kept_fields import find_kept_fields
 from syzygy.stages.rules.verdicts import CONVERT, SPLIT, Verdict
 from syzygy.stages.schedule import make_schedule
+
+THIRD_PARTY = "third-party"
+_ONE_FOR_EACH_FIX = {"irreversible", "long-lock", "undeclared-stage"}
+
+
+def get_explanations() -> dict[str, str]:
+    """Return the documentation of every check, in reStructuredText, by finding code."""
+    return {code: each.explanation for code, each in CHECKS.items()}
 
 
 def review_pending(connection: BaseDatabaseWrapper) -> Report:
@@ -59,15 +67,19 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
             review.planned_steps = locks.read_steps(planner)
         review.report.findings.extend(_review_third_party(planner))
     report = review.run(checked, each_alone=False)
-    if has_old_release:
-        return report
-    # The tables of third-party apps are new as well.
-    findings = [each for each in report.findings if each.code != NEW_FOREIGN_KEY]
-    return replace(report, findings=findings)
+    if not has_old_release:
+        report.referenced_tables.clear()  # Those of third-party apps are new as well.
+    return report
 
 
+@check(THIRD_PARTY, per_operation=False)
 def _review_third_party(planner: PreDeployPlanner) -> Iterator[Finding]:
-    """Yield a warning for each third-party migration that may break a release."""
+    """A pending migration of a third-party app may break a release.
+
+    By default, ``migrate --pre-deploy`` warns of such a migration, and applies it. Only
+    ``check_migrations`` with a database finds it: ``--since`` and ``--all`` can't see
+    which migrations the upgrade of a dependency brings.
+    """
     risks = list(find_risks(planner.schedule, planner.connection))
     for problem in planner.schedule.problems:
         refusal = '"migrate --pre-deploy" refuses it.'
@@ -165,13 +177,12 @@ class _Review:
                 for error in find_kept_fields(self.graph, judged.migration)
             ]
             findings += locate(kept, judged.migration, may_ignore=False)
-        for error in find_empty_backfills(self.graph, [each.key for each in rollout]):
-            empty = Finding(error.reason, error.fix, is_error=True, code=EMPTY_BACKFILL)
-            findings += locate([empty], error.migration, may_ignore=False)
+        findings += report_empty_backfills(self.graph, rollout)
         problems = list(schedule.problems)
         if self.has_old_release:
             problems += find_destructive_sql(schedule)
             findings += list(report_problems(problems, findings, may_ignore=True))
+        self.report.referenced_tables.update(find_referenced_tables(schedule))
         self._add_migrations(rollout, schedule.verdicts, findings)
         if any(finding.is_error for finding in findings):
             schedule = schedule._replace(problems=problems)
@@ -203,10 +214,10 @@ class _Review:
         else:
             findings = list(locks.revise_findings(judged, findings, steps))
             lock_lines = locks.describe_planned_locks(steps)
-        if judged.needs_splitting:
-            # The remedy for a lock may be another split. The new files will show that.
+        if judged.needs_splitting or any(finding.is_error for finding in findings):
+            # The corrected files will show which locks remain.
             findings = [finding for finding in findings if not finding.locked_table]
-        self.report.findings.extend(findings)
+        self.report.findings.extend(_merge_by_fix(findings))
         summary = MigrationSummary(
             migration=str(judged.migration),
             stage=_describe_stage(verdict),
@@ -222,6 +233,19 @@ class _Review:
         if table not in self.existing_tables:
             return False
         return not get_backend(self.connection).is_large(table)
+
+
+def _merge_by_fix(findings: Sequence[Finding]) -> Iterator[Finding]:
+    """Yield the findings of a migration. Those with one remedy become one finding."""
+    groups: dict[tuple[str, str, str], list[Finding]] = defaultdict(list)
+    for finding in findings:
+        if finding.code in _ONE_FOR_EACH_FIX:
+            groups[finding.code, finding.level, finding.fix].append(finding)
+        else:
+            yield finding
+    for group in groups.values():
+        reasons = dict.fromkeys(finding.reason for finding in group)
+        yield replace(group[0], reason="\n".join(reasons))
 
 
 def _describe_stage(verdict: Verdict) -> str:

@@ -22,7 +22,7 @@ from syzygy.lint.copies import (
 from syzygy.lint.foreign_keys import (
     NEW_FOREIGN_KEY,
     describe_failing_deletions,
-    find_tables_of_file,
+    find_referenced_tables,
 )
 from syzygy.lint.gaps import find_gaps
 from syzygy.lint.linter import is_overruled, run_checks
@@ -55,20 +55,7 @@ def describe_risks(schedule: Schedule, connection: BaseDatabaseWrapper) -> list[
 
 def _describe_new_keys(schedule: Schedule) -> Iterator[str]:
     """Yield one line with all tables in which the old release may fail to delete."""
-    tables: set[str] = set()
-    for judged in schedule.judged:
-        for position in range(len(judged.operations)):
-            referenced = find_tables_of_file(judged, position)
-            if not referenced:
-                continue
-            is_running = schedule.is_running(judged, position)
-            if schedule.is_backward:
-                is_reported = not is_running
-            else:
-                is_accepted = is_ignored(NEW_FOREIGN_KEY, judged.migration, position)
-                is_reported = is_running and not is_accepted
-            if is_reported:
-                tables |= referenced
+    tables = find_referenced_tables(schedule)
     if tables and schedule.is_backward:
         yield f"{describe_failing_deletions(tables)}, until the undo is finished."
     elif tables:

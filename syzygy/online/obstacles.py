@@ -1,5 +1,7 @@
 """Why the work of a migration can't be done online, and what changes that."""
 
+from enum import StrEnum
+
 from django.db.migrations import Migration
 
 from syzygy import conf
@@ -11,15 +13,36 @@ from syzygy.stages.split_advice import describe_files, runs_as_written, separate
 # The remedy of a lock that no change to the migration avoids.
 ACCEPT_LOCK = 'Migrate with "--allow-long-locks" while few clients use the table.'
 
-# The causes that both a plan and check_migrations find in the other operations of a
-# migration. Their remedy is suggest_separate_files().
-ALSO_RENAMES = "its migration also renames a table or a column"
-ALSO_CREATES_TARGET = "its migration also creates {table}, which it refers to"
-
 _SAME_STAGE = "Declare in each file the stage in which this migration runs."
 _MOVE_SCHEMA_CHANGE = (
     f"Move the change to the schema to a migration of its own.\n{RISK_WITHOUT_LOCK}"
 )
+
+
+class Conflict(StrEnum):
+    """How one operation of a migration keeps another from running online.
+
+    A plan finds these causes in the SQL, and ``check_migrations`` in the operations.
+    Their remedy is :func:`suggest_separate_files`.
+    """
+
+    EXTENSION = "its migration also creates an extension"
+    RENAME = "its migration also renames a table or a column"
+    INDEX_RENAME = "its migration also renames an index"
+    READDED_COLUMN = "its migration drops a column and adds it again"
+    DEPENDENT_BACKFILL = "its backfill depends on another statement of the migration"
+    NEW_TARGET = "its migration also creates the target of its foreign key"
+
+
+# For a cause: the classes of the operations that can't share a file with slow work. For
+# the other causes, that may be any operation.
+_RENAMES = ["AlterModelTable", "RenameField", "RenameIndex", "RenameModel"]
+_KEPT_APART: dict[str, list[str]] = {
+    Conflict.EXTENSION: ["CreateExtension", *_RENAMES],
+    Conflict.RENAME: _RENAMES,
+    Conflict.INDEX_RENAME: ["RenameIndex"],
+    Conflict.NEW_TARGET: [],
+}
 
 
 def find_obstacle(migration: Migration) -> Obstacle | None:
@@ -56,9 +79,12 @@ def find_obstacle_in_reverse(migration: Migration) -> Obstacle | None:
     )
 
 
-def suggest_separate_files(migration: Migration) -> str:
+def suggest_separate_files(migration: Migration, cause: str) -> str:
     """Return the remedy if one operation keeps another one from running online."""
-    files = separate(migration, range(len(migration.operations)), each_alone=True)
+    positions = range(len(migration.operations))
+    files = separate(migration, positions, apart=_KEPT_APART.get(cause, ["Operation"]))
+    if len(files) == 1:
+        files = separate(migration, positions, apart=["Operation"])
     if len(files) == 1:
         return ACCEPT_LOCK
     return f"{describe_files(migration, files)}\n{_SAME_STAGE}"

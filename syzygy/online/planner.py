@@ -28,7 +28,7 @@ from syzygy.backends.postgresql.shadow_columns import ColumnSwap
 from syzygy.backends.statements import Obstacle, QuotedColumn, Statement
 from syzygy.online.building import Builder
 from syzygy.online.null_backfills import NullBackfills
-from syzygy.online.obstacles import ACCEPT_LOCK, ALSO_CREATES_TARGET, ALSO_RENAMES
+from syzygy.online.obstacles import ACCEPT_LOCK, Conflict
 from syzygy.online.prebuilt import PrebuiltObjects, drop_prebuilt
 from syzygy.online.swaps import SwapSteps
 from syzygy.online.takeover import Substitute, Takeover
@@ -88,15 +88,14 @@ class OnlinePlanner:
         ]
         if any(map(self._creates_extension, collected.statements)):
             # The work may need the types or the operator classes of the extension.
-            cause = "its migration also creates an extension"
-            return Takeover(obstacle=Obstacle(cause, remedy=""))
+            return Takeover(obstacle=Obstacle(Conflict.EXTENSION, remedy=""))
         # In a preview, an operation may fail only because earlier steps haven't run.
         if collected.failure and not self.forecast.statements:
             cause = f"its SQL isn't known in advance: {collected.failure}"
             return Takeover(obstacle=Obstacle(cause, remedy=""))
         renames = {self.editor.sql_rename_column, self.editor.sql_rename_table}
         if any(statement.template in renames for statement in self._statements):
-            return Takeover(obstacle=Obstacle(ALSO_RENAMES, remedy=""))
+            return Takeover(obstacle=Obstacle(Conflict.RENAME, remedy=""))
         self._block_replaced_tables()
         swaps = list(self._find_swaps())
         yield from self._select_backfills(state)
@@ -204,8 +203,7 @@ class OnlinePlanner:
             elif statement.template == self.editor.sql_delete_table:
                 self._blocked.add(key.table)
             elif is_added and key in dropped_columns:
-                obstacle = f"its migration drops {key.column} and adds it again"
-                self._block(key.table, obstacle)
+                self._block(key.table, Conflict.READDED_COLUMN)
 
     # New types.
 
@@ -220,7 +218,7 @@ class OnlinePlanner:
             if not self._is_online(table):
                 continue
             if renames_index:
-                self._block(table, "its migration also renames an index")
+                self._block(table, Conflict.INDEX_RENAME)
                 continue
             try:
                 swap = shadow_columns.find_column_swap(
@@ -314,8 +312,7 @@ class OnlinePlanner:
                 reason = "it has no primary key, by which a backfill finds its batches"
                 self._block(table, reason, "Give the table a primary key first.")
             elif values is None:
-                reason = "its backfill depends on another statement of the migration"
-                self._block(table, reason)
+                self._block(table, Conflict.DEPENDENT_BACKFILL)
             else:
                 yield from self._check_constraints(table, values)
             if table not in self._blocked:
@@ -391,9 +388,7 @@ class OnlinePlanner:
             return
         referenced = statement.get_placeholder("to_table")
         if referenced and self._is_created(referenced):
-            self._obstacle = Obstacle(
-                ALSO_CREATES_TARGET.format(table=unquote(referenced)), remedy=""
-            )
+            self._obstacle = Obstacle(Conflict.NEW_TARGET, remedy="")
             return
         try:
             yield from self._prebuild(statement)

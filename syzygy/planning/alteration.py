@@ -196,7 +196,9 @@ class AlterationPlanner:
         """Return an obstacle that advises separate files, unless it has a remedy."""
         if obstacle is None or obstacle.remedy:
             return obstacle
-        remedy = suggest_separate_files(self.alteration.written_migration)
+        remedy = suggest_separate_files(
+            self.alteration.written_migration, obstacle.cause
+        )
         return Obstacle(obstacle.cause, remedy)
 
     def _make_step(

@@ -1,16 +1,32 @@
 """The advice on how to divide a migration into several files by hand."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from django.db.migrations import Migration
 from django.db.migrations import operations as ops
+from django.db.migrations.operations.base import Operation
+from django.db.models import ForeignKey
 
-from syzygy.analysis.description import describe, is_schema_only
+from syzygy.analysis.column_types import has_check
+from syzygy.analysis.description import (
+    Description,
+    FieldOrModel,
+    describe,
+    is_schema_only,
+)
+from syzygy.analysis.fields import get_related_model, has_constraint, has_db_index
 from syzygy.constants import Stage
 
 _CONSTRAINT_REMOVALS = ops.RemoveConstraint, ops.AlterUniqueTogether
 _CONSTRAINT_ADDITIONS = ops.AddConstraint, ops.AlterUniqueTogether
+_SLOW_OPERATIONS = (
+    *_CONSTRAINT_ADDITIONS,
+    ops.AddIndex,
+    ops.AlterField,
+    ops.AlterIndexTogether,
+    ops.SeparateDatabaseAndState,
+)
 
 
 class SuggestedFile(NamedTuple):
@@ -36,16 +52,17 @@ def separate(
     positions: Sequence[int],
     stage: Stage | None = None,
     *,
-    each_alone: bool = False,
+    apart: Collection[str] = (),
 ) -> list[SuggestedFile]:
     """Return files for some operations, so that none keeps another from online DDL.
 
-    Even with ``each_alone``, a removed constraint stays with its replacement.
+    ``apart`` names further classes of operations that can't share a file with slow
+    work. A removed constraint always stays with its replacement.
     """
     groups = [[position] for position in positions[:1]]
     for index, position in enumerate(positions[1:], start=1):
         group = groups[-1]
-        needs_file = each_alone or _needs_new_file(migration, group, position)
+        needs_file = _needs_new_file(migration, [*group, position], apart)
         if needs_file and not _may_replace(migration, group, positions[index:]):
             groups.append([position])
         else:
@@ -60,14 +77,49 @@ def separate(
     return files
 
 
-def _needs_new_file(migration: Migration, file: list[int], position: int) -> bool:
-    if runs_as_written(migration, [*file, position]):
+def _needs_new_file(
+    migration: Migration, file: list[int], apart: Collection[str]
+) -> bool:
+    """Return whether the last operation of a file conflicts with an earlier one."""
+    if runs_as_written(migration, file):
         return True
-    # A foreign key can't be built online before its target exists.
-    *earlier, operation = [migration.operations[each] for each in [*file, position]]
-    if isinstance(operation, ops.AddField) and operation.field.is_relation:
-        return any(isinstance(each, ops.CreateModel) for each in earlier)
+    descriptions = describe(migration.operations, migration.app_label)
+    *earlier, last = [descriptions[position] for position in file]
+    created = {
+        each.added.model for each in descriptions if each.added and not each.added.name
+    }
+    slow = [
+        each
+        for each in descriptions
+        if each.model not in created and _may_be_slow(each.operation)
+    ]
+    for other in earlier:
+        if other in slow and last.is_instance(*apart):
+            return True
+        if last in slow and (other.is_instance(*apart) or creates_target(other, last)):
+            return True
     return False
+
+
+def _may_be_slow(operation: Operation) -> bool:
+    """Return whether an operation may have work that online DDL does."""
+    if isinstance(operation, ops.AddField):
+        field = operation.field
+        is_key = isinstance(field, ForeignKey)
+        return is_key or field.unique or has_db_index(field) or has_check(field)
+    return isinstance(operation, _SLOW_OPERATIONS)
+
+
+def creates_target(earlier: Description, later: Description) -> bool:
+    """Return whether a later operation's foreign key refers to an earlier new model."""
+    operation = later.operation
+    if not later.model or not isinstance(operation, ops.AddField | ops.AlterField):
+        return False
+    if not has_constraint(operation.field):
+        return False
+    return earlier.added == FieldOrModel(
+        get_related_model(operation.field, later.model)
+    )
 
 
 def _may_replace(migration: Migration, file: list[int], later: Sequence[int]) -> bool:

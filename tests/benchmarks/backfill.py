@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Callable
 from statistics import median
-from typing import Any
+from typing import Any, NamedTuple
 
 import django
 from django.db import connection, migrations, models, transaction
@@ -20,11 +20,21 @@ from django.db.migrations.state import ProjectState
 
 ROWS, SHELVES, RUNS = 2000, 100, 5
 REQUIRED_RATIO = 2
-Function = Callable[[Any], int]
-FUNCTIONS: dict[str, Function] = {
-    "sends no query": lambda book: book.pk * 2,
-    "follows a foreign key": lambda book: book.shelf.pk,
-    "sends a query": lambda book: type(book).objects.filter(pk=book.pk).count(),
+
+
+class Function(NamedTuple):
+    compute: Callable[[Any], object]
+    field: str = "n"
+    where: models.Q | None = None
+
+
+FUNCTIONS = {
+    "sends no query": Function(lambda book: book.pk * 2),
+    "reads its own field": Function(lambda book: book.name.strip(), "name", models.Q()),
+    "follows a foreign key": Function(lambda book: book.shelf.pk),
+    "sends a query": Function(
+        lambda book: type(book).objects.filter(pk=book.pk).count()
+    ),
 }
 
 
@@ -38,6 +48,7 @@ def create_books() -> ProjectState:
                 ("id", models.AutoField(primary_key=True)),
                 ("shelf", models.ForeignKey("shop.Shelf", models.CASCADE)),
                 ("n", models.IntegerField(null=True)),
+                ("name", models.CharField(max_length=50)),
             ],
         ),
     ]
@@ -52,14 +63,17 @@ def create_books() -> ProjectState:
 def loop(state: ProjectState, function: Function) -> None:
     with transaction.atomic():
         for book in state.apps.get_model("shop.Book").objects.order_by("pk"):
-            book.n = function(book)
+            setattr(book, function.field, function.compute(book))
             book.save()
 
 
 def backfill(state: ProjectState, function: Function) -> None:
     from syzygy.operations import Backfill
 
-    Backfill("Book", "n", from_row=function).update_rows(connection, "shop", state)
+    operation = Backfill(
+        "Book", function.field, from_row=function.compute, where=function.where
+    )
+    operation.update_rows(connection, "shop", state)
 
 
 def measure_ratio(state: ProjectState, function: Function) -> float:
@@ -67,11 +81,11 @@ def measure_ratio(state: ProjectState, function: Function) -> float:
     books = state.apps.get_model("shop.Book").objects
     seconds, values = {}, {}
     for fill in (loop, backfill):
-        books.update(n=None)
+        books.update(n=None, name=" Emma ")
         started = time.perf_counter()
         fill(state, function)
         seconds[fill] = time.perf_counter() - started
-        values[fill] = dict(books.values_list("pk", "n"))
+        values[fill] = dict(books.values_list("pk", function.field))
     assert values[loop] == values[backfill]
     return seconds[loop] / seconds[backfill]
 
@@ -86,7 +100,7 @@ def measure() -> None:
             f"The function {name}: {medians[name]:.1f} times as fast "
             f"({min(ratios):.1f} to {max(ratios):.1f}).\n"
         )
-    if medians["sends no query"] < REQUIRED_RATIO:
+    if min(medians["sends no query"], medians["reads its own field"]) < REQUIRED_RATIO:
         sys.exit(f"Without queries, it has to be {REQUIRED_RATIO} times as fast.")
 
 

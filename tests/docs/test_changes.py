@@ -15,6 +15,7 @@ from tests.settings import VENDOR
 from tests.support import ROOT
 from tests.support.example_shop import Shop, find_blocks, follow_story, succeed
 from tests.support.processes import ForkServer
+from tests.support.recipes import MIGRATION, read_release
 
 pytestmark = pytest.mark.skipif(VENDOR != "sqlite", reason="The shop uses SQLite.")
 
@@ -139,82 +140,23 @@ def test_each_product_gets_a_slug_of_its_own(releases: Releases) -> None:
     assert evaluate(new, slugs) == "lamp-1 chair-2 lamp-3 lamp-4 desk"
 
 
-def test_stale_values_are_computed_again(releases: Releases) -> None:
-    old, new = releases.old, releases.new
-    releases.pre_deploy(read_page(".. _stale-data:"))
-    evaluate(old, "Order.objects.filter(pk=1).update(quantity=3)")
-    evaluate(old, "Order.objects.create(customer_id=1, product_id=2)")
-    evaluate(new, "Order.objects.create(customer_id=1, product_id=1, total=20)")
-    evaluate(old, "Order.objects.filter(pk=2).delete()")
-    totals = "*Order.objects.order_by('pk').values_list('total', flat=True)"
-    assert evaluate(new, totals) == "40 None 20"
-
-    succeed(new, "migrate")
-    assert evaluate(new, totals) == "60 60 20"
-
-
-MIGRATION = """\
-from django.db import migrations
-from django.db.models import F
-from syzygy import Stage
-from syzygy.operations import Backfill, ConvertFields
-class Migration(migrations.Migration):
-    dependencies = [("shop", "0002_cents")]
-"""
 PRODUCT = """\
 class Product(models.Model):
     name = models.CharField(max_length=100)
+    price = models.IntegerField()
     cents = models.IntegerField(null=True)
-    {}
 """
-PRICE = "price = models.IntegerField()"
-
-
-def write_right_form(new: Shop, heading: str) -> None:
-    """Add the field "cents", and then the data migration of a section."""
-    new.write("shop/models.py", PRODUCT.format(PRICE))
-    succeed(new, "makemigrations --name cents")
-    _, _, body = next(find_blocks(PAGE[PAGE.index(f"{heading}\n---") :]))
-    new.write("shop/migrations/0003_data.py", MIGRATION + indent(body, "    "))
-
-
-@pytest.mark.parametrize(
-    ("heading", "price", "field", "expected"),
-    [
-        ("Seed rows", PRICE, "price", "7 10 -1"),
-        ("Fill a new field", PRICE, "cents", "700 -100"),
-        ("Copy a field", "", "cents", "700 -100"),
-        (
-            "Clean up for a constraint",
-            "price = models.PositiveIntegerField()",
-            "price",
-            "7 0",
-        ),
-    ],
-)
-def test_data_migration_keeps_the_writes_of_the_old_release(
-    releases: Releases, heading: str, price: str, field: str, expected: str
-) -> None:
-    old, new = releases.old, releases.new
-    write_right_form(new, heading)
-    new.write("shop/models.py", PRODUCT.format(price))
-    succeed(new, "makemigrations")
-    assert "0 errors, 0 warnings" in succeed(new, "check_migrations")
-    succeed(new, "migrate --pre-deploy")
-    evaluate(
-        old,
-        "Product.objects.create(name='Desk', price=-1), "
-        "Product.objects.filter(pk=1).update(price=7), "
-        "Product.objects.get(pk=2).delete()",
-    )
-    succeed(new, "migrate")
-    values = f"*Product.objects.order_by('pk').values_list('{field}', flat=True)"
-    assert evaluate(new, values) == expected
 
 
 def test_example_of_a_test_passes(releases: Releases) -> None:
     new = releases.new
-    write_right_form(new, "Fill a new field")
+    new.write("shop/models.py", PRODUCT)
+    succeed(new, "makemigrations --name cents")
+    _, body = read_release("Derive").files
+    backfill = MIGRATION.format(
+        dependencies=[("shop", "0002_cents")], body=indent(body, "    ")
+    )
+    new.write("shop/migrations/0003_data.py", backfill)
     follow_story(new, PAGE[PAGE.index("Test a data migration\n") :])
     command = [sys.executable, "-m", "pytest", "--ds=config.settings"]
     subprocess.run(command, cwd=new.folder, check=True)

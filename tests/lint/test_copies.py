@@ -1,4 +1,4 @@
-"""A copy before the rollout, and a drop after it."""
+"""A copy of what the same rollout drops."""
 
 from __future__ import annotations
 
@@ -8,14 +8,12 @@ import pytest
 from django.db.migrations import RunSQL
 from django.db.models import IntegerField
 
-from tests.support.books import Books, column, execute, migrate, query
+from tests.support.books import Books, column, execute, migrate
 from tests.support.sources import check_migrations, refusal, write
 
 PRE = "stage = Stage.PRE_DEPLOY"
 POST = "stage = Stage.POST_DEPLOY"
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
-WITH_DB_DEFAULT = ADD.replace("null=True", "db_default=0")
-SET_DB_DEFAULT = WITH_DB_DEFAULT.replace("AddField", "AlterField")
 DROP = 'm.RemoveField("book", "pages")'
 COPY = 'm.RunSQL("UPDATE shop_book SET total = pages", "")'
 CREATE_NOTE = """m.CreateModel("Note", [
@@ -234,8 +232,8 @@ def test_drop_after_a_copy_is_refused(shop: Books, copy: str, drop: str) -> None
     write(shop, 3, drop)
     for message in (check_migrations(), refusal()):
         assert "error[copy-then-drop]" in message
-        assert "misses the old release's updates" in message
-        assert "Don't run the first copy again" in message
+        for way_out in ("ConvertFields", "three releases", "ignore[copy-then-drop]"):
+            assert way_out in message
 
 
 RELATIONS = """
@@ -339,75 +337,44 @@ def test_unreadable_code_counts_in_the_app_of_the_table_and_in_that_of_the_drop(
     assert "error[copy-then-drop]" in refusal()
 
 
-CONVERT = "ConvertFields({0!r}, {{{2!r}: models.F({1!r})}}, {{{1!r}: models.F({2!r})}})"
+CONVERT = (
+    "ConvertFields('book', {'total': models.F('pages')}, {'pages': models.F('total')})"
+)
 
 
 @pytest.mark.parametrize(
-    "operation",
+    "operations",
     [
-        "m.RunPython(other_field)",
-        "m.RunPython(imports_and_copies)",
-        "Backfill('book', 'title', '')",
-        "m.RunSQL('UPDATE shop_book SET title = trim(title)')",
-        "m.RunSQL('DELETE FROM shop_book WHERE pages IS NULL')",
-        CONVERT.format("book", "title", "name"),
-        CONVERT.format("note", "pages", "size"),
+        f"{COPY}, {DROP}",
+        f"m.RunPython(copy), {DROP}",
+        f"m.RunPython(imports), {DROP}",
+        f"Backfill('book', 'total', models.F('pages')), {DROP}",
+        f"Backfill('book', 'total', from_row=lambda book: book.pages), {DROP}",
+        "m.RunSQL('UPDATE shop_book SET total = pages; "
+        "ALTER TABLE shop_book DROP COLUMN pages')",
     ],
 )
-def test_other_work_is_no_second_copy(shop: Books, operation: str) -> None:
-    write(shop, 2, f"{CREATE_NOTE}, m.RunPython(copy)", PRE, FUNCTIONS)
-    write(shop, 3, operation, f"{POST}; atomic = False", FUNCTIONS)
-    write(shop, 4, DROP)
+def test_copy_after_the_rollout_is_refused(shop: Books, operations: str) -> None:
+    write(shop, 2, f"{CREATE_NOTE}, {ADD}")
+    write(shop, 3, operations, f"{POST}; atomic = False", FUNCTIONS)
+    for message in (check_migrations(), refusal()):
+        assert message.count("error[") == message.count("error[copy-then-drop]") == 1
+    migrate()
+
+
+@pytest.mark.parametrize(
+    "later", [COPY.replace("pages", "pages WHERE total IS NULL"), CONVERT]
+)
+def test_later_work_does_not_lift_the_refusal(shop: Books, later: str) -> None:
+    write(shop, 2, f"{CREATE_NOTE}, {ADD}, m.RunPython(copy)", PRE, FUNCTIONS)
+    write(shop, 3, f"{later}, {DROP}", POST)
     assert "error[copy-then-drop]" in refusal()
 
 
-@pytest.mark.parametrize("operations", [WITH_DB_DEFAULT, f"{ADD}, {SET_DB_DEFAULT}"])
-def test_conversion_is_not_recommended_for_a_db_default(
-    shop: Books, operations: str
-) -> None:
-    write(shop, 2, f"{operations}, {COPY}", PRE)
-    write(shop, 3, DROP)
-    message = refusal()
-    assert "error[copy-then-drop]" in message
-    assert "ConvertFields" not in message
-
-
-@pytest.mark.parametrize("stage", ["", PRE])
-def test_second_copy_saves_the_rows_of_the_old_release(shop: Books, stage: str) -> None:
-    write(shop, 2, f"{CREATE_NOTE}, m.RunPython(copy)", stage, FUNCTIONS)
-    write(shop, 3, "m.RunPython(other_model)", stage, FUNCTIONS)
-    write(shop, 4, DROP)
-    message = refusal()
-    assert "Add a migration with stage = Stage.POST_DEPLOY before the drop" in message
-    assert "ConvertFields" not in message
-    write(shop, 3, "m.RunPython(other_model)", POST, FUNCTIONS)
-    assert "copy-then-drop" in refusal()
-
-    write(shop, 3, "m.RunPython(copy)", POST, FUNCTIONS)
-    migrate("--pre-deploy")
-    execute("INSERT INTO shop_book (title, pages) VALUES ('b', 2)")
-    execute("UPDATE shop_note SET size = 10")
-    migrate()
-    assert query("SELECT size FROM shop_note ORDER BY item_id") == [(10,), (2,)]
-
-
-def test_undeclared_copy_leads_to_a_conversion(shop: Books) -> None:
+def test_undeclared_copy_has_one_error(shop: Books) -> None:
     write(shop, 2, f"{ADD}, {COPY}")
     write(shop, 3, DROP)
-    message = refusal()
-    advice = 'ConvertFields("book", forwards={"total": ...}, backwards={"pages": ...})'
-    assert "error[undeclared-stage]" in message
-    assert message.count(advice) == 2
-    assert "set Stage.POST_DEPLOY" not in message
-
-    conversion = advice.replace("...", "models.F('pages')", 1)
-    conversion = conversion.replace("...", "models.F('total')")
-    write(shop, 2, ADD)
-    write(shop, 3, f"{conversion}, {DROP}")
-    migrate("--pre-deploy")
-    execute("INSERT INTO shop_book (title, pages) VALUES ('b', 2)")
-    migrate()
-    assert column("total") == [1, 2]
+    assert refusal().count("error[") == 1
 
 
 @pytest.mark.parametrize("place", [2, 3])
@@ -433,8 +400,8 @@ def test_third_party_app_gets_a_warning_of_the_drop(
     write(shop, 2, f"{ADD}, {COPY}, {DROP}")
     for option in ("--plan", "--verbosity=0"):
         output = migrate("--pre-deploy", option)
-        assert "shop.0002_step uses shop.book.pages before the rollout" in output
-        assert 'Before you run "migrate", copy only the rows that have no' in output
+        assert "shop.0002_step uses shop.book.pages, which this rollout" in output
+        assert 'stop the old release, and run "migrate" before' in output
 
 
 def test_third_party_app_gets_a_warning_of_the_required_field(

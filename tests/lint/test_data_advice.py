@@ -1,4 +1,4 @@
-"""The advice on data migrations keeps the rows right while a client writes."""
+"""Messages about data migrations state facts, and name the recipes."""
 
 import re
 from typing import Any
@@ -8,8 +8,8 @@ from django.core.management import call_command
 from django.core.management.base import SystemCheckError
 from django.db.models import CheckConstraint, IntegerField, Q
 
-from tests.support.books import Books, column, execute, migrate, only_postgresql
-from tests.support.sources import check_migrations, refusal, split_as_advised, write
+from tests.support.books import Books, migrate, only_postgresql
+from tests.support.sources import check_migrations, refusal, write
 
 ADD = 'm.AddField("book", "size", models.IntegerField(null=True))'
 REQUIRE = 'm.AlterField("book", "size", models.IntegerField())'
@@ -17,6 +17,8 @@ DROP = 'm.RemoveField("book", "pages")'
 RUN = "m.RunPython(code, m.RunPython.noop)"
 LOOP = "for row in Book.objects.all(): row.size = len(row.title); row.save()"
 CHECK = "models.CheckConstraint(condition=~models.Q(title=''), name='has_title')"
+POINTER = '"check_migrations --explain recipes"'
+CREATE = 'm.CreateModel("Shelf", [("id", models.AutoField(primary_key=True))])'
 
 
 def define(body: str) -> str:
@@ -37,69 +39,48 @@ def shop(books: Books) -> Books:
     return books
 
 
-def deploy_beside_client() -> None:
-    assert "0 errors" in check_migrations()
-    migrate("--pre-deploy")
-    execute("UPDATE shop_book SET title = 'bb' WHERE id = 2")
-    execute("DELETE FROM shop_book WHERE id = 3")
-    execute("INSERT INTO shop_book (title, pages) VALUES ('', 4)")
-    migrate()
+@pytest.mark.parametrize("operations", [RUN, f"{ADD}, {RUN}", f"{CREATE}, {RUN}"])
+def test_undeclared_stage_gets_both_facts_and_no_guess(
+    shop: Books, operations: str
+) -> None:
+    write(shop, 2, operations, head=define("Book.objects.update(size=1)"))
+    report = check_migrations()
+    assert "warning[undeclared-stage]" in report
+    assert "misses what the old release writes" in report
+    assert "meets what the new release has written" in report
+    assert POINTER in report
+    assert not re.search("Backfill|where|_DEPLOY", report)
+
+
+def test_seed_of_a_new_model_needs_no_stage(shop: Books) -> None:
+    head = "def code(apps, editor): apps.get_model('shop.Shelf').objects.create()"
+    write(shop, 2, f"{CREATE}, {RUN}", head=head)
+    assert "0 errors, 0 warnings" in check_migrations()
+
+
+@pytest.mark.parametrize("last", [REQUIRE, DROP, f'm.AddConstraint("book", {CHECK})'])
+def test_split_does_not_place_a_data_migration(shop: Books, last: str) -> None:
+    write(shop, 2, f"{ADD}, {RUN}, {last}", head=define(LOOP))
+    with pytest.raises(SystemCheckError) as error:
+        call_command("check", tags=["syzygy"])
+    for message in (str(error.value), check_migrations(), refusal()):
+        stages = re.findall(r"^ +\d\. .*: (.*)", message, flags=re.MULTILINE)
+        assert stages == ["pre-deploy", "depends on its purpose", "post-deploy"]
+        assert POINTER in message
 
 
 @pytest.mark.parametrize(
-    ("options", "later"),
-    [
-        ("null=True", ""),
-        ("default=7", ""),
-        ("null=True, default=7", ""),
-        ("null=True", REQUIRE),
-    ],
+    "code", ["undeclared-stage", "copy-then-drop", "empty-backfill"]
 )
-def test_new_field_gets_one_backfill_that_fills_all_rows(
-    shop: Books, options: str, later: str
-) -> None:
-    add = ADD.replace("null=True", options)
-    write(shop, 2, f"{add}, {RUN}, {later}", head=define(LOOP))
-    report = check_migrations()
-    [backfill] = re.findall(r"Backfill\(.*", report)
-    assert ("where" in backfill) == ("default" in options)
-    assert ("File 1" in report) == bool(later)
-    assert "arrive after the rollout" in report
-
-    write(shop, 2, add)
-    backfill = backfill.replace("...", "lambda row: len(row.title)")
-    write(shop, 3, backfill, "stage = Stage.POST_DEPLOY; atomic = False")
-    write(shop, 4, later)
-    deploy_beside_client()
-    assert column("title") == ["a", "bb", ""]
-    assert column("size") == [1, 2, 0]
+def test_explanation_ends_with_the_recipes(code: str) -> None:
+    recipes = check_migrations("--explain", "recipes")
+    assert check_migrations("--explain", code).endswith(recipes)
 
 
-@pytest.mark.parametrize("default", ["7", "os.getpid"])
-def test_advised_backfill_keeps_what_the_new_release_sets(
-    shop: Books, default: str
-) -> None:
-    add = ADD.replace("null=True", f"default={default}")
-    write(shop, 2, f"{add}, {RUN}", head=f"import os\n{define(LOOP)}")
-    report = check_migrations()
-    [backfill] = re.findall(r"Backfill\(.*", report)
-    write(shop, 2, ADD if "null=True and no default" in report else add)
-    write(shop, 3, backfill.replace("...", "lambda row: 1"), "atomic = False")
-    write(shop, 4, add.replace("AddField", "AlterField"), head="import os")
-    migrate("--pre-deploy")
-    execute("UPDATE shop_book SET size = 99 WHERE id = 2")
-    execute("INSERT INTO shop_book (title) VALUES ('d')")
-    migrate()
-    assert column("size") == [1, 99, 1, 1]
-
-
-def test_cleanup_does_not_hide_the_advice_on_a_new_field(shop: Books) -> None:
-    cleanup = 'm.RunSQL("DELETE FROM shop_book WHERE pages < 0", "")'
-    constraint = f'm.AddConstraint("book", {CHECK})'
-    write(shop, 2, f"{ADD}, {RUN}, {cleanup}, {constraint}", head=define(LOOP))
-    message = refusal()
-    assert 'Backfill("book", "size"' in message
-    assert re.search(r"POST_DEPLOY:\n +operation 2", message)
+def test_file_has_one_finding_for_each_remedy(shop: Books) -> None:
+    operations = 2 * "m.RunPython(code), m.RunSQL('SELECT 1'), "
+    write(shop, 2, operations, "stage = Stage.PRE_DEPLOY", define("pass"))
+    assert check_migrations("--format", "github").count("title=irreversible") == 2
 
 
 @pytest.mark.parametrize("stage", ["PRE_DEPLOY", "POST_DEPLOY"])
@@ -118,7 +99,7 @@ def test_only_a_plain_save_of_a_loaded_row_is_reported(shop: Books, stage: str) 
         write(shop, 3, RUN, f"stage = Stage.{stage}", define(body))
         report = check_migrations()
         assert ("[stale-save]" in report) == expected, body
-        assert ('Backfill("book", "size"' in report) == (body == LOOP)
+        assert ("select_for_update()" in report) == expected
 
 
 @only_postgresql
@@ -126,17 +107,17 @@ def test_code_under_the_lock_of_a_small_table_is_reported(shop: Books) -> None:
     write(shop, 2, f"{ADD}, {RUN}", head=define("pass"))
     report = check_migrations()
     assert "lock shop_book for a long time if the code is slow" in report
-    assert "miss or overwrite their changes" in report
+    assert "The lock is what keeps save() safe" in report
     assert "POST_DEPLOY" not in report
 
 
 @only_postgresql
-def test_refused_lock_gets_the_same_backfill(shop: Books, settings: Any) -> None:
+def test_refused_lock_names_the_recipes(shop: Books, settings: Any) -> None:
     shop.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 0
     write(shop, 2, f"{ADD}, {RUN}", head=define(LOOP))
     for message in (check_migrations(), refusal()):
-        assert message.count('Backfill("book", "size", from_row=...)') == 1
+        assert POINTER in message
         assert "File 1" not in message
 
 
@@ -146,36 +127,3 @@ def test_plan_does_not_rule_out_the_locks_of_code(shop: Books) -> None:
     for stage in ("PRE_DEPLOY", "POST_DEPLOY"):
         write(shop, 3, RUN, f"stage = Stage.{stage}", define("pass"))
         assert "for long:\n    unknown" in migrate("--pre-deploy", "--plan")
-
-
-def test_cleanup_goes_with_its_constraint_in_its_own_file(shop: Books) -> None:
-    head = define("Book.objects.filter(title='').delete()")
-    remove = 'm.RemoveConstraint("book", "has_any")'
-    operations = [ADD, remove, RUN, DROP, f'm.AddConstraint("book", {CHECK})']
-    write(shop, 2, ", ".join(operations), head=head)
-    message = refusal()
-    assert re.search(r"POST_DEPLOY:\n +operation 3: .*\n +File", message)
-    assert "holds until after the rollout" in message
-    split_as_advised(shop, message, operations, head)
-    deploy_beside_client()
-    assert column("title") == ["a", "bb"]
-
-
-def test_split_of_the_system_check_has_the_second_copy(books: Books) -> None:
-    books.deploy("'a', 1", "'b', 2", "'c', 3", pages=IntegerField(null=True))
-    head = define("Book.objects.filter(size=None).update(size=models.F('pages'))")
-    operations = [ADD, RUN, DROP]
-    write(books, 2, ", ".join(operations), head=head)
-    with pytest.raises(SystemCheckError, match="a second copy") as error:
-        call_command("check", tags=["syzygy"])
-    split_as_advised(books, str(error.value), operations, head, new=RUN)
-    deploy_beside_client()
-    assert column("size") == [1, 2, 4]
-
-
-def test_working_field_of_a_deleted_model_fits_one_rollout(shop: Books) -> None:
-    operations = [ADD, RUN, 'm.DeleteModel("book")']
-    head = "def code(apps, editor): pass"
-    write(shop, 2, ", ".join(operations), head=head)
-    split_as_advised(shop, refusal(), operations, head)
-    deploy_beside_client()

@@ -45,7 +45,7 @@ DROP = 'm.RemoveField("book", "X")'
             f"{COPY}, {DROP}",
             "stage = Stage.PRE_DEPLOY",
             "copy-then-drop",
-            "Don't run the first copy again",
+            "three ways to move",
         ),
     ],
 )
@@ -109,7 +109,7 @@ def test_acceptance_says_what_it_gives_up(shop: Books) -> None:
     _, _, consequences = refusal().partition("You then accept these consequences:")
     assert "dropped while the old release uses it" in consequences
     assert "shop.0002_step: shop.book.a\n" in consequences
-    assert "writes after a data migration is lost" in consequences
+    assert "writes to the copied data may be lost" in consequences
 
 
 def test_warnings_of_migrate_give_their_advice_once(
@@ -119,5 +119,5 @@ def test_warnings_of_migrate_give_their_advice_once(
     write(shop, 2, ", ".join(COPY.replace("X", name) for name in NAMES))
     write(shop, 3, ", ".join(DROP.replace("X", name) for name in NAMES))
     output = migrate("--pre-deploy")
-    assert output.count("The drop destroys these values.") == 4
-    assert output.count("Don't run the first copy again") == 1
+    assert output.count("which this rollout drops.") == 4
+    assert output.count("three ways to move") == 1

@@ -67,6 +67,8 @@ def test_new_key_to_an_old_table_is_reported_once(shop: Books, case: str) -> Non
         assert output.count("[new-foreign-key]") == bool(tables)
         assert (f"delete rows of {tables} that" in output) == bool(tables)
     assert "WARNING" not in migrate("--plan")
+    assert "0 errors, 0 warnings" in check_migrations()
+    assert "::" not in check_migrations("--format", "github")
 
 
 def test_rollback_warns_of_a_new_key_despite_a_comment(shop: Books) -> None:

@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import inspect
 import json
 import re
 import subprocess
@@ -16,7 +15,7 @@ from django.db import IntegrityError, connection, migrations, models
 from pytest_django.fixtures import Settings
 
 import syzygy
-from syzygy.lint.checks import CHECKS
+from syzygy.lint.review import get_explanations
 from tests.support.plugin import require_program
 from tests.support.project import Project
 
@@ -43,7 +42,7 @@ DEPLOYED_FIELDS = {
 ADD_INDEX = (
     'operations = [migrations.AddIndex("product", models.Index("name", name="i"))]'
 )
-UNSAFE = {*re.findall("``([a-z-]+)``", inspect.getdoc(CHECKS["unsafe"]) or "")}
+UNSAFE = {*re.findall("``([a-z-]+)``", get_explanations()["unsafe"])}
 RENAME = 'operations = [migrations.RenameField("product", "name", "title")]'
 
 
@@ -114,9 +113,10 @@ def codes(*arguments: str, status: int = 0) -> set[str]:
 def examples() -> list[Any]:
     """The blocks of code after "Bad" and "Good" in the documentation of each check."""
     cases = []
-    for code, check in CHECKS.items():
+    for code, doc in get_explanations().items():
+        if "\nBad" not in doc:
+            continue
         if connection.vendor != "sqlite" or code != "long-lock":
-            doc = inspect.getdoc(check) or ""
             _, *parts = re.split(r"^(?:Bad|Good)\b", doc, flags=re.MULTILINE)
             for kind, text in zip(("bad", "good"), parts, strict=True):
                 blocks = re.findall(r"::\n\n((?:    .*\n?|\n)+)", text)
@@ -152,9 +152,11 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
     assert counts.count("\n") == 1
     if kind == "bad" and is_error and code != "atomic-backfill":
         assert findings.pop().startswith("To accept these risks")
+    if "[new-foreign-key]" in report:
+        assert findings.pop().startswith("The old release can't delete")
     for finding in findings:
         assert re.match(r"shop_\w+/000\d_change\.py:\d+: (error|warning)\[", finding)
-        assert finding.count("\n") in {2, 3, 4, 5}
+        assert 2 <= finding.count("\n") <= (7 if "copy-then-drop" in finding else 5)
 
 
 def test_each_unsafe_code_of_the_rules_is_explained() -> None:
@@ -669,7 +671,7 @@ def test_each_code_has_an_explanation_in_plain_text() -> None:
     assert run("--explain", "irreversible").startswith(
         "The migration can't be reverted"
     )
-    for code in [*CHECKS, *UNSAFE]:
+    for code in [*get_explanations(), *UNSAFE]:
         report = run("--explain", code)
         assert "\nBad" in report
         assert not re.search("::|``", report)

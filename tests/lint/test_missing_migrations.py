@@ -65,3 +65,20 @@ def test_translated_text_is_not_a_change(shop: Shop) -> None:
     shop.run("python manage.py makemigrations")
     output, status = shop.run("python manage.py check_migrations --all")
     assert status == 0, output
+
+
+@pytest.mark.parametrize(
+    ("options", "is_reported"),
+    [
+        ("help_text='Mobile', blank=True", False),
+        ("help_text='Mobile', null=True", True),
+        ("db_comment='Mobile'", True),
+    ],
+)
+def test_only_a_change_to_the_database_is_reported(
+    shop: Shop, options: str, is_reported: bool
+) -> None:
+    customer = CUSTOMER.format("class Meta: ordering = ['name']")
+    shop.write("shop/models.py", customer.replace("=20", f"=20, {options}"))
+    output, _ = shop.run("python manage.py check_migrations --all")
+    assert output.count("error[missing-migration]") == is_reported

@@ -59,8 +59,7 @@ def test_system_check_reports_all_problems_of_a_migration(shop: Books) -> None:
     "operations",
     [
         [DROP, ADD],
-        [ADD, UPDATE, DROP],
-        [UPDATE, REQUIRE, 'm.AddIndex("book", models.Index("id", name="i"))'],
+        [REQUIRE, 'm.AddIndex("book", models.Index("id", name="i"))'],
     ],
 )
 def test_migration_deploys_once_it_is_split_as_advised(
@@ -88,15 +87,6 @@ def test_new_field_takes_the_name_of_a_dropped_one_as_advised(shop: Books) -> No
 
     field = 'models.IntegerField(null=True, db_column="total")'
     write(shop, 4, f'm.AlterField("book", "total", {field}), {rename}')
-    migrate("--pre-deploy")
-    migrate()
-    shop.assert_same_as_django()
-
-
-def test_data_migration_deploys_once_it_is_postponed_as_advised(shop: Books) -> None:
-    write(shop, 2, f"{UPDATE}, {DROP}")
-    assert "add stage = Stage.POST_DEPLOY to this migration instead" in refusal()
-    write(shop, 2, f"{UPDATE}, {DROP}", "stage = Stage.POST_DEPLOY")
     migrate("--pre-deploy")
     migrate()
     shop.assert_same_as_django()

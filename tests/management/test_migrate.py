@@ -583,7 +583,9 @@ def test_undo_reverts_the_migrations_since_a_time_or_says_why_it_cannot(
         r"Rollout 1 began at (.+): .*shop\.0003_add", capsys.readouterr().out
     )
     assert time >= start[:19]
-    with pytest.raises(CommandError, match=r"shop\.0004_sql: .*\n.*add --fake"):
+    with pytest.raises(
+        CommandError, match=r"shop\.0004_sql: .*\n.*noop.\n.*whole file"
+    ):
         migrate(PRE, undo=start)
     assert applied() == ["0001", "0002", "0003", "0004"]
     migrate(PRE, undo=start, fake=True, verbosity=1)

@@ -8,8 +8,10 @@ from typing import Any
 import pytest
 from django.core.management import CommandError
 from django.db import connection, transaction
-from django.db.models import IntegerField
+from django.db import migrations as m
+from django.db.models import Index, IntegerField, UniqueConstraint
 
+from syzygy.online.obstacles import Conflict
 from tests.support.books import (
     Books,
     column,
@@ -22,6 +24,7 @@ from tests.support.books import (
 from tests.support.interference import after_each_statement, other_session
 from tests.support.schema import schema
 from tests.support.sources import check_migrations, refusal, split_as_advised, write
+from tests.support.splits import read_files
 
 pytestmark = only_postgresql
 
@@ -114,7 +117,7 @@ def deploy() -> None:
             (f'm.AddField("book", "total", {GENERATED})', ""),
             "a stored generated column",
             "Add an ordinary field",
-            [(ADD, ""), (BACKFILL, NOT_ATOMIC)],
+            [(ADD, ""), (BACKFILL.replace('"))', '"), where=models.Q())'), NOT_ATOMIC)],
         ),
         (
             (f'm.AddConstraint("book", {EXCLUSION})', ""),
@@ -181,7 +184,6 @@ def test_migration_accepts_the_lock_of_a_prebuilt_column(shop: Books) -> None:
 @pytest.mark.parametrize(
     ("operations", "attributes"),
     [
-        ([ADD, PYTHON, INDEX], ""),
         ([INDEX, sql("CREATE INDEX CONCURRENTLY i ON shop_book (id)")], NOT_ATOMIC),
         (
             [
@@ -193,7 +195,7 @@ def test_migration_accepts_the_lock_of_a_prebuilt_column(shop: Books) -> None:
         ),
         ([ADD, 'm.RenameField("book", "total", "sum")', INDEX], ""),
     ],
-    ids=["python", "concurrent", "reference", "rename"],
+    ids=["concurrent", "reference", "rename"],
 )
 def test_migration_deploys_once_it_is_split_as_advised(
     shop: Books, operations: list[str], attributes: str
@@ -291,6 +293,68 @@ def test_remedy_for_several_locks_is_given_once(shop: Books, settings: Any) -> N
 
 
 def test_mixed_migration_with_a_long_lock_gets_one_split(shop: Books) -> None:
-    write(shop, 2, f'm.RemoveField("book", "pages"), {ADD}, {PYTHON}')
+    write(shop, 2, f'm.RemoveField("book", "pages"), {ADD}, {INDEX}', NOT_ATOMIC)
     for message in (check_migrations(), refusal()):
         assert message.count("File 1") == 1
+
+
+def test_refused_migration_gets_no_warning_of_its_locks(shop: Books) -> None:
+    write(shop, 2, f"{ADD}, {INDEX}, {BACKFILL}", "stage = Stage.POST_DEPLOY")
+    report = check_migrations("--all")
+    assert "error[atomic-backfill]" in report
+    assert "long-lock" not in report
+
+
+NOTE = ADD.replace("total", "note")
+SHELF = 'm.CreateModel("Shelf", [("id", models.AutoField(primary_key=True))])'
+KEY = (
+    'm.AddField("book", "shelf", models.ForeignKey("shelf", models.PROTECT, null=True))'
+)
+REQUIRE = 'm.AlterField("book", "{}", models.IntegerField(default=0))'
+CONFLICTS = {
+    Conflict.EXTENSION: [
+        ["TrigramExtension()", ADD, INDEX, INDEX.replace("by_title", "again"), NOTE],
+        [INDEX, "TrigramExtension()", ADD],
+    ],
+    Conflict.RENAME: [[ADD, 'm.RenameField("book", "total", "sum")', NOTE, INDEX]],
+    Conflict.INDEX_RENAME: [[ADD, 'm.RenameIndex("book", "new", "old")', WIDEN, NOTE]],
+    Conflict.READDED_COLUMN: [
+        [
+            ADD,
+            'm.RemoveField("book", "total")',
+            ADD.replace("null", "unique=True, null"),
+        ]
+    ],
+    Conflict.DEPENDENT_BACKFILL: [
+        [NOTE, ADD, REQUIRE.format("total")],
+        ['m.RemoveConstraint("book", "once")', REQUIRE.format("pages")],
+        ['m.AlterUniqueTogether("book", set())', REQUIRE.format("pages")],
+    ],
+    Conflict.NEW_TARGET: [[SHELF, ADD, KEY, NOTE, INDEX]],
+}
+
+
+@pytest.mark.parametrize(
+    ("conflict", "operations"),
+    [(conflict, each) for conflict in Conflict for each in CONFLICTS[conflict]],
+)
+def test_conflict_is_found_without_a_database_and_takes_two_files(
+    shop: Books, conflict: Conflict, operations: list[str]
+) -> None:
+    shop.add(
+        m.AddIndex("book", Index("id", name="old")),
+        m.AddConstraint("book", UniqueConstraint(fields=["title"], name="once")),
+        m.AlterUniqueTogether("book", {("id", "title")}),
+    )
+    migrate()
+    head = "from django.contrib.postgres.operations import TrigramExtension"
+    write(shop, 3, ", ".join(operations), "stage = Stage.PRE_DEPLOY", head)
+    report = check_migrations("--all")
+    assert report.count("[long-lock]") == 1
+    message = refusal()
+    assert conflict in report
+    assert conflict in message
+    assert read_files(report) == read_files(message)
+    for number, (_, positions) in zip([3, 4], read_files(message), strict=True):
+        write(shop, number, ", ".join(operations[each] for each in positions), "", head)
+    migrate()

@@ -18,6 +18,7 @@ from django.db.models import (
     ForeignKey,
     IntegerField,
     JSONField,
+    ManyToManyField,
     Max,
     OneToOneField,
     Q,
@@ -397,20 +398,82 @@ def test_backfill_routes_only_the_reads_of_its_own_thread(books: Books) -> None:
     assert not router.routers
 
 
+def restore_null() -> None:
+    execute("UPDATE shop_book SET n = NULL WHERE id = 1")
+
+
 @pytest.mark.parametrize("where", [None, Q()])
-def test_backfill_counts_the_nulls_that_a_client_has_restored(
-    books: Books, where: Q | None
+@pytest.mark.parametrize("options", [{"from_row": seven}, {"value": 7}])
+def test_second_pass_fills_the_nulls_that_a_client_has_restored(
+    books: Books, where: Q | None, options: dict[str, Any]
 ) -> None:
     books.deploy(*["'a', NULL"] * 3, n=IntegerField(null=True))
-    books.add(Backfill("Book", "n", from_row=seven, where=where), atomic=False)
+    books.add(Backfill("Book", "n", where=where, **options), atomic=False)
+    books.add(m.AlterField("Book", "n", IntegerField()))
     books.monkeypatch.setattr(backfills, "COMPUTING_SECONDS", 0)
+    books.monkeypatch.setattr("syzygy.rows.batches.SMALLEST_BATCH", 2)
+    with before_statement(r"SELECT .*shop_book...id. > ", restore_null):
+        assert "NULL" not in migrate()
+    assert column("n") == [7, 7, 7]
 
-    def save() -> None:
-        execute("UPDATE shop_book SET n = NULL WHERE id = 1")
 
-    with before_statement(r"SELECT .*shop_book...id. > ", save):
-        assert "Book.n is still NULL in 1 row." in migrate()
-    assert column("n") == [None, 7, 7]
+SEEN: list[int] = []
+
+
+def only_odd(book: Any) -> int | None:
+    SEEN.append(book.pk)
+    return book.pk % 2 or None
+
+
+def test_computed_nulls_need_no_second_pass(books: Books) -> None:
+    books.deploy(*["'a', NULL"] * 3, n=IntegerField(null=True))
+    books.add(Backfill("Book", "n", from_row=only_odd), atomic=False)
+    SEEN.clear()
+    assert "Book.n is still NULL in 1 row." in migrate()
+    assert SEEN == [1, 2, 3]
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+def test_null_after_the_backfill_is_filled_as_advised(
+    books: Books, is_large: bool
+) -> None:
+    books.deploy("'a'", "'b'")
+    fill = Backfill("Book", "n", from_row=seven)
+    books.add(m.AddField("Book", "n", IntegerField(null=True)))
+    books.add(fill, atomic=False)
+    books.add(m.AlterField("Book", "n", IntegerField()))
+    books.add(m.AddField("Book", "later", IntegerField(default=0)))
+    if is_large:
+        books.count_as_large()
+    migrate("--pre-deploy")
+    with (
+        before_statement("INSERT INTO .django_migrations", restore_null),
+        pytest.raises(CommandError, match="repeat the Backfill in a new migration"),
+    ):
+        migrate()
+
+    earlier = [("shop", "0003_step")]
+    books.project.add("shop", "0003_again", [fill], atomic=False, dependencies=earlier)
+    path = books.project.path("shop", "0004_step")
+    path.write_text(path.read_text().replace("0003_step", "0003_again"))
+    books.project.forget("shop", "0004_step")
+    migrate("--pre-deploy")
+    execute("UPDATE shop_book SET n = 0 WHERE id = 2")
+    migrate()
+    assert column("n") == [7, 0]
+
+
+@pytest.mark.parametrize("where", [None, Q()])
+def test_backfill_of_a_field_without_a_column_is_refused(
+    books: Books, where: Q | None
+) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "links", ManyToManyField("shop.Book")))
+    books.add(Backfill("Book", "links", 1, where=where), atomic=False)
+    for command in ("check --tag syzygy", "migrate --pre-deploy", "migrate"):
+        with pytest.raises(CommandError, match="no column to write"):
+            call_command(*command.split())
+    assert applied() == ["0001"]
 
 
 @pytest.mark.parametrize("model", ["Book", "Novel", "Proxy"])

@@ -28,6 +28,7 @@ from django.db.models import (
 )
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Abs, Cast, Coalesce, Least, Now
+from django.test.utils import CaptureQueriesContext
 
 from syzygy.operations import Backfill
 from syzygy.rows import batches
@@ -248,3 +249,28 @@ def test_value_that_the_column_rounds_is_accepted(books: Books) -> None:
     books.add(Backfill("Book", "n", value, where=Q()), atomic=False)
     migrate()
     assert applied() == ["0001", "0002"]
+
+
+def test_second_call_sends_no_statement_for_each_row(books: Books) -> None:
+    books.deploy(*["'a', -1"] * 90, n=IntegerField())
+    books.add(Backfill("Book", "n", from_row=make_positive, where=Q()), atomic=False)
+    with CaptureQueriesContext(connection) as queries:
+        migrate()
+    assert sum(each["sql"].startswith("SAVEPOINT") for each in queries) < 45
+    assert column("n") == [1] * 90
+
+
+def fail_to_save_finished(book: Any) -> int:
+    type(book).objects.count()
+    if book.n > 0:
+        type(book)(n="no number").save()
+    return make_positive(book)
+
+
+def test_failed_save_of_a_second_call_does_not_affect_other_rows(books: Books) -> None:
+    books.deploy("'a', -1", "'b', -2", n=IntegerField())
+    books.add(
+        Backfill("Book", "n", from_row=fail_to_save_finished, where=Q()), atomic=False
+    )
+    migrate()
+    assert column("n") == [1, 2]

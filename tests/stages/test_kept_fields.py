@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from django.core.management import CommandError
 
-from tests.support.books import Books, column, execute, migrate
+from tests.support.books import Books, column, migrate
 from tests.support.sources import check_migrations, refusal, write
 
 ADD = 'm.AddField("book", "label", models.CharField(max_length=50, null=True))'
@@ -14,22 +14,15 @@ CONVERT = (
 )
 
 
-def test_conversion_of_a_kept_field_leads_to_a_backfill(books: Books) -> None:
+def test_conversion_of_a_kept_field_is_refused(books: Books) -> None:
     books.deploy("'Emma'", "'Dune'")
     write(books, 2, ADD)
     write(books, 3, CONVERT)
-    advice = 'Backfill("book", "label", value=...)'
+    advice = 'the Backfill of "Derive"'
     assert advice in refusal()
     assert advice in check_migrations("--all")
     with pytest.raises(CommandError, match="the new release keeps title"):
         migrate()
-
-    write(books, 3, advice.replace("...", "models.F('title')"), "atomic = False")
-    migrate("--pre-deploy")
-    execute("UPDATE shop_book SET label = 'On sale' WHERE title = 'Emma'")
-    migrate()
-    assert column("title") == ["Emma", "Dune"]
-    assert column("label") == ["On sale", "Dune"]
 
 
 def test_later_migration_may_remove_the_old_field(books: Books) -> None:

@@ -6,7 +6,6 @@ sequence of their writes, and a ledger has the value that each product should ha
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
@@ -177,7 +176,7 @@ class Deployment:
         self.write_files(files)
         self.old, self.new = self.new, Client(release)
         report = check_migrations()
-        assert not re.search(r"(error|warning)\[(?!new-foreign-key)", report), report
+        assert "0 errors, 0 warnings" in report, report
 
     def begin_rollout(self) -> None:
         self.take_turns(self.old, self.new, "--pre-deploy")

@@ -53,14 +53,11 @@ def refusal() -> str:
 
 
 def split_as_advised(
-    books: Books, message: str, operations: list[str], head: str = "", new: str = ""
+    books: Books, message: str, operations: list[str], head: str = ""
 ) -> None:
-    """Replace the second migration with the files that a message lists.
-
-    ``new`` is the operation that the message says to write.
-    """
+    """Replace the second migration with the files that a message lists."""
     files = read_files(message)
     assert files, message
     for number, (attributes, positions) in enumerate(files, start=2):
         selected = ", ".join(operations[position] for position in positions)
-        write(books, number, selected or new, "; ".join(attributes), head)
+        write(books, number, selected, "; ".join(attributes), head)

@@ -12,17 +12,15 @@ from unittest import mock
 
 import django
 from django.db import connection
-from django.db.migrations import Migration, RunSQL
+from django.db.migrations import Migration
 from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 
 from syzygy import Stage
-from syzygy.analysis.fields import get_table
 from syzygy.analysis.graph import get_ancestry, get_migration
 from syzygy.lint.gaps import report_gaps
 from syzygy.lint.linter import lint
-from syzygy.operations import Backfill
 from syzygy.stages.classifier import judge_migrations
 from syzygy.stages.schedule import make_schedule
 from syzygy.states import State
@@ -31,27 +29,17 @@ from syzygy.states import State
 def read_files(message: str) -> list[tuple[list[str], list[int]]]:
     """Return the attributes of each advised file, and its operations' positions."""
     files = []
-    pattern = r"File \d+, (.*):\n((?: +(?:operation|new:) .*\n?)+)"
+    pattern = r"File \d+, (.*):\n((?: +operation .*\n?)+)"
     for remark, lines in re.findall(pattern, message):
         positions = [int(each) - 1 for each in re.findall(r"operation (\d+):", lines)]
         files.append((re.findall(r"\w+ = [\w.]+", remark), positions))
     return files
 
 
-def write_files(
-    whole: Migration, advice: str, state: ProjectState
-) -> Iterator[Migration]:
-    """Yield the advised files, with stand-ins for what the project has to write."""
-    new_operations = iter(re.findall(r"new: (.*)", advice))
+def write_files(whole: Migration, advice: str) -> Iterator[Migration]:
+    """Yield the advised files."""
     for number, (attributes, positions) in enumerate(read_files(advice)):
         operations = [whole.operations[position] for position in positions]
-        new = "" if positions else next(new_operations)
-        for app_label, model, field in re.findall(r"(\w+)\.(\w+)\.?(\w*),", new):
-            table = get_table((app_label, model), state.models)
-            operations.append(RunSQL(f"UPDATE {table} SET copy = {field or 1}"))
-        for position in re.findall(r"Backfill .* operation (\d+)", new):
-            altered = vars(whole.operations[int(position) - 1])
-            operations.append(Backfill(altered["model_name"], altered["name"], 1))
         is_pre_deploy = "stage = Stage.PRE_DEPLOY" in attributes
         body = {
             "__module__": whole.__module__,
@@ -93,13 +81,11 @@ def try_splits() -> Iterator[tuple[Migration, str]]:
             continue
         findings = lint([judged], {}, connection)
         [advice] = [each.fix for each in findings if each.code == "ambiguous-stage"]
-        files = list(write_files(migration, advice, before))
+        files = list(write_files(migration, advice))
         if not files:
             yield migration, f"no split: {advice}"
         elif refusals := find_refusals(files, before):
             yield migration, f"refused: {refusals}"
-        elif "new: " in advice:
-            yield migration, "accepted with the advised new file"
         else:
             yield migration, "accepted"
 

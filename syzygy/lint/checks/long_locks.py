@@ -1,4 +1,4 @@
-"""Predicts the long locks of an operation, without a query."""
+"""The ``long-lock`` check, which predicts the locks without a query."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -7,16 +7,16 @@ from typing import NamedTuple
 
 from django.db.models import NOT_PROVIDED
 
-from syzygy.analysis.description import FieldOrModel
+from syzygy.analysis.column_types import has_same_type
 from syzygy.analysis.field_copies import with_options
-from syzygy.analysis.fields import get_related_model, get_table, has_constraint
 from syzygy.analysis.table_changes import AlteredColumn, NewColumn, TableChange
 from syzygy.backends.statements import Obstacle, Statement
+from syzygy.lint.findings import Finding
 from syzygy.lint.operation import LintedOperation
+from syzygy.lint.registry import check
 from syzygy.online.obstacles import (
     ACCEPT_LOCK,
-    ALSO_CREATES_TARGET,
-    ALSO_RENAMES,
+    Conflict,
     find_obstacle,
     suggest_separate_files,
 )
@@ -24,6 +24,8 @@ from syzygy.sql.actions import find_created_tables, get_plain_name
 from syzygy.sql.locks import Blocks
 from syzygy.sql.text import parse
 from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.rules.verdicts import REMOVE_CONSTRAINT
+from syzygy.stages.split_advice import creates_target
 
 _SLOW_SQL = Obstacle("its SQL scans or rewrites the table", ACCEPT_LOCK)
 
@@ -35,7 +37,53 @@ class PredictedLock(NamedTuple):
     obstacle: Obstacle
 
 
-def predict_long_locks(subject: LintedOperation) -> list[PredictedLock]:
+@check("long-lock")
+def check_long_lock(subject: LintedOperation) -> Iterator[Finding]:
+    """The table is locked while the database scans or rewrites all its rows.
+
+    MySQL and MariaDB copy a table for most new types, for a check constraint, and for a
+    foreign key that has rows to check. MySQL also does so for some new columns.
+    PostgreSQL needs a long lock for an exclusion constraint, a stored generated column,
+    a volatile default, and a new collation of an indexed column. For its other slow
+    work ``migrate`` has online DDL, unless the migration contains ``RunPython`` or
+    ``RunSQL``, has ``atomic = False``, renames something, or creates an extension or
+    the target of a new foreign key. A ``RunPython`` also holds the locks of earlier
+    operations in its transaction, which can take long even if the table is small.
+
+    The finding names the cause and its remedy. If the lock depends on something that
+    only the server knows, such as its version or a character set, the finding says so.
+
+    This finding is only a warning, but ``migrate`` refuses the lock if the table is
+    larger than ``MIGRATION_LONG_LOCK_LIMIT``. To accept the lock, run
+    ``migrate --allow-long-locks``, or set ``allow_long_locks = True`` in the migration.
+
+    Bad::
+
+        atomic = False
+        operations = [
+            migrations.AlterField("product", "stock", models.BigIntegerField()),
+        ]
+
+    Good::
+
+        operations = [
+            migrations.AlterField("product", "name", models.CharField(max_length=200)),
+        ]
+    """
+    runs_python = subject.description.is_python
+    condition = "the code is slow" if runs_python else "it is large"
+    for table, obstacle in dict.fromkeys(_predict_long_locks(subject)):
+        reason = (
+            f"This can lock {table} for a long time if {condition}: {obstacle.cause}."
+        )
+        if obstacle.depends_on:
+            reason += f"\nThat depends on {obstacle.depends_on}."
+        yield Finding(
+            reason, obstacle.remedy, locked_table=table, runs_python=runs_python
+        )
+
+
+def _predict_long_locks(subject: LintedOperation) -> list[PredictedLock]:
     """Return the locks of an operation that are long if their tables are large."""
     unavoidable = [*_find_locks_of_changes(subject), *_find_locks_of_sql(subject)]
     return unavoidable or list(_find_locks_without_online_ddl(subject))
@@ -117,13 +165,39 @@ def _find_tables_for_online_ddl(subject: LintedOperation) -> Iterator[str]:
 
 def _find_other_operation(subject: LintedOperation) -> Obstacle | None:
     """Return how another operation of the migration rules out online DDL, if at all."""
-    if _renames(subject.judged):
-        cause = ALSO_RENAMES
-    elif table := _find_created_target(subject):
-        cause = ALSO_CREATES_TARGET.format(table=table)
-    else:
-        return None
-    return Obstacle(cause, suggest_separate_files(subject.migration))
+    for conflict in Conflict:
+        if _has_conflict(subject, conflict):
+            return Obstacle(
+                conflict, suggest_separate_files(subject.migration, conflict)
+            )
+    return None
+
+
+def _has_conflict(subject: LintedOperation, conflict: Conflict) -> bool:
+    parts = subject.judged.parts
+    earlier = [other.description for other in subject.earlier_in_migration]
+    match conflict:
+        case Conflict.EXTENSION:
+            return any(part.is_instance("CreateExtension") for part in parts)
+        case Conflict.RENAME:
+            return _renames(subject.judged)
+        case Conflict.INDEX_RENAME:
+            columns = subject.altered_columns
+            keeps_types = all(has_same_type(each.old, each.new) for each in columns)
+            return not keeps_types and any(
+                part.is_instance("RenameIndex") for part in parts
+            )
+        case Conflict.READDED_COLUMN:
+            added = subject.description.added
+            return added is not None and any(
+                other.dropped == added for other in earlier
+            )
+        case Conflict.DEPENDENT_BACKFILL:
+            return any(
+                _waits_to_fill(subject, each) for each in subject.altered_columns
+            )
+        case Conflict.NEW_TARGET:
+            return any(creates_target(other, subject.description) for other in earlier)
 
 
 def _renames(judged: JudgedMigration) -> bool:
@@ -134,13 +208,21 @@ def _renames(judged: JudgedMigration) -> bool:
     return any(item.verdict.renamed_tables for item in judged.operations)
 
 
-def _find_created_target(subject: LintedOperation) -> str:
-    """Return the table of a new foreign key's target, if the migration creates it."""
-    model = subject.model
-    added = [other.description.added for other in subject.earlier_in_migration]
-    for change in subject.table_changes:
-        if model and isinstance(change, NewColumn) and has_constraint(change.field):
-            target = get_related_model(change.field, model)
-            if FieldOrModel(target) in added:
-                return get_table(target, subject.judged.models)
-    return ""
+def _waits_to_fill(subject: LintedOperation, column: AlteredColumn) -> bool:
+    """Return whether a default replaces NULLs only after an earlier operation."""
+    new = column.new
+    if (
+        new.null
+        or not column.old.null
+        or not (new.has_default() or new.has_db_default())
+    ):
+        return False
+    for other in [*subject.earlier_in_migration, subject]:
+        added = other.description.added
+        adds_column = added is not None and added.name == column.name
+        codes = {change.code for change in other.verdict.changes}
+        if other.model == subject.model and (
+            adds_column or REMOVE_CONSTRAINT.code in codes
+        ):
+            return True
+    return False
