@@ -13,7 +13,7 @@ from syzygy.stages.split_advice import describe_files, runs_as_written, separate
 # The remedy of a lock that no change to the migration avoids.
 ACCEPT_LOCK = 'Migrate with "--allow-long-locks" while few clients use the table.'
 
-_SAME_STAGE = "Declare in each file the stage in which this migration runs."
+_SAME_STAGE = "Declare for each schema change the stage in which this migration runs."
 _MOVE_SCHEMA_CHANGE = (
     f"Move the change to the schema to a migration of its own.\n{RISK_WITHOUT_LOCK}"
 )
@@ -55,7 +55,8 @@ def find_obstacle(migration: Migration) -> Obstacle | None:
     positions = range(len(migration.operations))
     files = separate(migration, positions)
     effects = {part.effect for part in describe_parts(migration) if not part.conversion}
-    if len(files) > 1 and Effect.DATA_ONLY not in effects:
+    locks_for_data_migration = migration.atomic and Effect.DATA_ONLY in effects
+    if len(files) > 1 and not locks_for_data_migration:
         remedy = f"{describe_files(migration, files)}\n{_SAME_STAGE}"
     elif runs_as_written(migration, positions):
         remedy = _MOVE_SCHEMA_CHANGE

@@ -120,4 +120,4 @@ def test_warnings_of_migrate_give_their_advice_once(
     write(shop, 3, ", ".join(DROP.replace("X", name) for name in NAMES))
     output = migrate("--pre-deploy")
     assert output.count("which this rollout drops.") == 4
-    assert output.count("three ways to move") == 1
+    assert output.count("If clients change this data") == 1

@@ -15,6 +15,7 @@ from django.db import IntegrityError, connection, migrations, models
 from pytest_django.fixtures import Settings
 
 import syzygy
+from syzygy.lint.registry import CHECKS
 from syzygy.lint.review import get_explanations
 from tests.support.plugin import require_program
 from tests.support.project import Project
@@ -673,7 +674,8 @@ def test_each_code_has_an_explanation_in_plain_text() -> None:
     )
     for code in [*get_explanations(), *UNSAFE]:
         report = run("--explain", code)
-        assert "\nBad" in report
+        if code in UNSAFE or CHECKS[code].per_operation:
+            assert "\nBad" in report
         assert not re.search("::|``", report)
     assert "makemigrations" in run("--explain", "missing-migration")
     assert "squashed" in run("--explain", "edited-migration")

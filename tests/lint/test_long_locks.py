@@ -306,7 +306,9 @@ def test_check_without_a_database_agrees_with_the_plan(
     books.add(*(case.create_model(f"t{n}") for n, case in enumerate(cases)))
     migrate()
     for number, case in enumerate(cases):
-        books.add(case.make_operation(f"t{number}"))
+        # A migration with an error gets no warning of its locks.
+        comment = "# syzygy: ignore[add-unique-field, alter-type]"
+        books.add(case.make_operation(f"t{number}"), comment=comment)
     # Even an empty table counts as large.
     monkeypatch.setattr(base, "LARGE_TABLE_BYTES", -1)
 

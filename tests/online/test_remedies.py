@@ -154,7 +154,7 @@ def test_lock_of_a_new_auto_field_can_only_be_accepted(shop: Books) -> None:
     write(shop, 2, operations)
     assert "Keep the old primary key." in refusal()
     stage = 'stage = "post_deploy"'
-    write(shop, 2, operations, stage)
+    write(shop, 2, operations, f"{stage}  # syzygy: ignore[primary-key]")
     with pytest.raises(CommandError) as error:
         migrate()
     for text in (str(error.value), migrate("--plan"), check_migrations()):
@@ -345,6 +345,7 @@ def test_conflict_is_found_without_a_database_and_takes_two_files(
         m.AddIndex("book", Index("id", name="old")),
         m.AddConstraint("book", UniqueConstraint(fields=["title"], name="once")),
         m.AlterUniqueTogether("book", {("id", "title")}),
+        stage="post_deploy",
     )
     migrate()
     head = "from django.contrib.postgres.operations import TrigramExtension"
