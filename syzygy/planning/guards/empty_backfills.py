@@ -92,7 +92,7 @@ def _find_field(model: ModelKey, name: str, state: State) -> Field | None:
     if model not in state.models:
         return None
     fields = state.models[model].fields
-    field = fields.get(name) or fields.get(name.removesuffix("_id"))
+    field: Field | None = fields.get(name) or fields.get(name.removesuffix("_id"))
     for base in state.models[model].bases:
         if field is None and isinstance(base, str):
             field = _find_field(resolve_relation(base, *model), name, state)
