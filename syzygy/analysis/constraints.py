@@ -6,6 +6,7 @@ they can be compared. Only their arguments are compared, not their meaning.
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
+from itertools import zip_longest
 from typing import Any, TypeAlias
 
 from django.db.migrations.state import ProjectState
@@ -63,6 +64,16 @@ class Constraint:
         """Whether it is a check constraint, which doesn't compare rows."""
         return issubclass(self.constraint_class, CheckConstraint)
 
+    @property
+    def terms(self) -> list[object]:
+        """The parts of the condition that all have to be true."""
+        condition = self.condition
+        if condition is None:
+            return []
+        if isinstance(condition, Q) and condition.connector == Q.AND:
+            return [condition] if condition.negated else list(condition.children)
+        return [condition]
+
     def has_identity_of(self, other: "Constraint") -> bool:
         """Return whether the same operation would remove either constraint."""
         return self.table == other.table and self.identity == other.identity
@@ -76,7 +87,7 @@ class Constraint:
     def implies(self, other: "Constraint") -> bool:
         """Return whether another constraint is equal, or evidently looser.
 
-        It is looser if it has further keys, or applies to fewer rows.
+        It is looser if it has further keys or choices, or applies to fewer rows.
         """
         if self.table != other.table:
             return False
@@ -89,20 +100,20 @@ class Constraint:
         if self.options != other_options:
             return False
         if self.is_check:
-            return self.condition == other.condition
+            pairs = zip_longest(self.terms, other.terms)
+            return all(old == new or _gains_choices(old, new) for old, new in pairs)
         if not all(key in other.keys for key in self.keys):
             return False
-        other_terms = _get_terms(other.condition)
-        return all(term in other_terms for term in _get_terms(self.condition))
+        return all(term in other.terms for term in self.terms)
 
 
-def _get_terms(condition: object) -> list[object]:
-    """Return the parts of a condition that all have to be true."""
-    if condition is None:
-        return []
-    if isinstance(condition, Q) and condition.connector == Q.AND:
-        return [condition] if condition.negated else list(condition.children)
-    return [condition]
+def _gains_choices(old: object, new: object) -> bool:
+    """Return whether two terms are one ``__in`` lookup, which loses no value."""
+    match old, new:
+        case (str(path), [*old_values]), (new_path, [*new_values]):
+            is_same_lookup = path == new_path and path.endswith("__in")
+            return is_same_lookup and all(each in new_values for each in old_values)
+    return False
 
 
 def find_constraints(model: ModelKey, state: ProjectState) -> Iterator[Constraint]:

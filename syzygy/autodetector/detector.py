@@ -5,13 +5,14 @@ from enum import IntEnum
 from graphlib import TopologicalSorter
 from typing import Any
 
-from django.db.migrations import Migration
+from django.db.migrations import AddIndex, AlterField, Migration, RemoveIndex
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.questioner import (
     InteractiveMigrationQuestioner,
     NonInteractiveMigrationQuestioner,
 )
 from django.db.migrations.state import ProjectState
+from django.db.models import TextField
 
 from syzygy import operations
 from syzygy.analysis.description import Description, get_parts
@@ -152,6 +153,7 @@ class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
             _place_constraint(judged, is_replacement=position in replacing)
             for position, judged in enumerate(judged_operations)
         ]
+        judged_operations = [_place_index(each, whole) for each in judged_operations]
         files = _split_by_stage(judged_operations)
         if files is None:
             self._refuse_order(judged_operations, app_label)
@@ -369,6 +371,24 @@ def _place_constraint(
     )
 
 
+def _place_index(judged: JudgedOperation, whole: JudgedMigration) -> JudgedOperation:
+    """Keep the removal of an index with a pre-deploy operation that may need it."""
+    operations = whole.migration.operations
+    names = {each.index.name for each in operations if isinstance(each, AddIndex)}
+    # MySQL can't index a text column.
+    becomes_text = any(
+        isinstance(each.operation, AlterField)
+        and isinstance(each.operation.field, TextField)
+        and each.description.model == judged.description.model
+        and each.verdict.needs is Stage.PRE_DEPLOY
+        for each in whole.operations
+    )
+    removal = judged.operation
+    if isinstance(removal, RemoveIndex) and (removal.name in names or becomes_text):
+        return judged._replace(verdict=judged.verdict._replace(stage=Stage.PRE_DEPLOY))
+    return judged
+
+
 def _split_by_stage(
     judged_operations: list[JudgedOperation],
 ) -> list[list[JudgedOperation]] | None:
@@ -382,7 +402,9 @@ def _split_by_stage(
         # other operations.
         is_post_deploy = verdict.stage is Stage.POST_DEPLOY
         postpones_rename = is_post_deploy and _has_rename(judged_operations)
-        if not postpones_rename:
+        indexes = [each for each in judged_operations if each.verdict.has(Trait.INDEX)]
+        suits_indexes = all(each.verdict.stage is verdict.stage for each in indexes)
+        if suits_indexes and not postpones_rename:
             return [judged_operations]
 
     first_part = find_first_part(judged_operations)
@@ -403,7 +425,7 @@ def _split_by_stage(
             pre_deploy.append(judged)
         else:
             post_deploy.append(judged)
-    return [pre_deploy, post_deploy]
+    return [each for each in (pre_deploy, post_deploy) if each]
 
 
 def _has_rename(judged_operations: list[JudgedOperation]) -> bool:

@@ -128,12 +128,14 @@ class SyncedSide:
 
     ``assignments`` computes the columns from those of the other release.
     ``was_written`` is the condition that an UPDATE has written the columns, and
-    ``is_missing`` is the condition that an INSERT has omitted them.
+    ``is_missing`` is the condition that an INSERT has omitted them. ``is_erased`` is
+    the condition that an UPDATE has set a required one to NULL.
     """
 
     assignments: str
     was_written: str
     is_missing: str
+    is_erased: str
 
 
 class FilePosition(NamedTuple):

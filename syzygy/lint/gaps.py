@@ -3,8 +3,7 @@
 from collections.abc import Iterable, Iterator
 from itertools import chain
 
-from django.db.migrations import AlterField
-
+from syzygy.analysis.fields import get_column
 from syzygy.constants import Stage
 from syzygy.lint.findings import Finding
 from syzygy.lint.registry import check
@@ -104,49 +103,28 @@ def _get_stages(schedule: Schedule, replacement: Replacement) -> tuple[Stage, St
 
 
 def _has_gap(schedule: Schedule, replacement: Replacement) -> bool:
-    """Return whether neither constraint exists, or NULLs defeat the only one."""
+    """Return whether neither constraint exists, or a default defeats the only one."""
     removal_stage, addition_stage = _get_stages(schedule, replacement)
     if replacement.has_gap(removal_stage, addition_stage):
         return True
     if removal_stage is Stage.PRE_DEPLOY:
-        return _has_unfilled_key(schedule, replacement)
+        adding = _get_judged(schedule, replacement.addition)
+        return adding.new_release.old_release.evades(replacement.old)
     if addition_stage is Stage.POST_DEPLOY:
         return _find_abandoned_key(schedule, replacement) is not None
     return False
 
 
 def _find_abandoned_key(schedule: Schedule, replacement: Replacement) -> Drop | None:
-    """Return a field of the old constraint that is NULL in the new release's rows."""
+    """Return a field of the old constraint that the new release doesn't write."""
     old = replacement.old
     operations = [item for judged in schedule.judged for item in judged.operations]
     for drop in chain.from_iterable(item.drops for item in operations):
         if drop.field is None or drop.model != old.model:
             continue
-        if drop.name in old.columns and (drop.field.null or drop.field.is_relation):
+        if get_column(drop.name, drop.field) in old.sources:
             return drop
     return None
-
-
-def _has_unfilled_key(schedule: Schedule, replacement: Replacement) -> bool:
-    """Return whether a new key of the constraint becomes required after the rollout.
-
-    Until then the old release leaves it NULL, and such rows are never duplicates.
-    """
-    new = replacement.new
-    names = new.columns.keys() - replacement.old.columns.keys()
-    for judged in schedule.judged:
-        for position, item in enumerate(judged.operations):
-            operation = item.operation
-            if (
-                not isinstance(operation, AlterField)
-                or item.description.model != new.model
-            ):
-                continue
-            becomes_required = item.verdict.has(Trait.FORBIDS_NULL)
-            is_postponed = not schedule.is_running(judged, position)
-            if operation.name in names and becomes_required and is_postponed:
-                return True
-    return False
 
 
 def _offer_choices(schedule: Schedule, replacement: Replacement) -> Iterator[str]:
@@ -157,7 +135,7 @@ def _offer_choices(schedule: Schedule, replacement: Replacement) -> Iterator[str
     _, addition_stage = _get_stages(schedule, replacement)
     if abandoned := _find_abandoned_key(schedule, replacement):
         yield f"- Keep {abandoned} until a later release, and then choose a stage."
-        yield "  The new release leaves it NULL, which defeats the old constraint."
+        yield "  The new release's rows would all have NULL, or the same default."
     elif not replacement.is_continuous and not adding.migration.atomic:
         yield "- Put the addition before the removal, and give it a name of its own."
         yield "  Unless it is equal or looser, then choose a stage."
@@ -178,7 +156,10 @@ def _offer_choices(schedule: Schedule, replacement: Replacement) -> Iterator[str
         yield _CONSEQUENCE.format(holding="old", failing="new")
         yield '  "migrate" fails on rows that violate the new constraint.'
     advanced = _declare(schedule, adding, Stage.PRE_DEPLOY)
-    if advanced and not _has_gap(advanced, replacement):
+    # All rows of the old release have the same value in a new field.
+    omitted = adding.new_release.old_release.find_omitted_fields(replacement.new.model)
+    has_new_key = any(name in omitted for name in replacement.new.columns)
+    if advanced and not has_new_key and not _has_gap(advanced, replacement):
         yield f"- In {adding.migration}, set stage = Stage.PRE_DEPLOY."
         yield _CONSEQUENCE.format(holding="new", failing="old")
     yield f'- In {adding.migration}, add "# syzygy: ignore[{CONSTRAINT_GAP}]".'

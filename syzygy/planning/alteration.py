@@ -30,6 +30,7 @@ from syzygy.steps.alteration import Alteration
 from syzygy.steps.collecting import CollectedSQL, Collector
 from syzygy.steps.concerned_tables import may_concern_large_table
 from syzygy.steps.database import Database
+from syzygy.steps.gaps import QUEUEING, find_gaps, guarding
 from syzygy.steps.running import Runner
 from syzygy.steps.step import Step, StepKind, Steps, StepsToState
 from syzygy.transitional.elements import get_state_field
@@ -68,7 +69,9 @@ class AlterationPlanner:
         is_online = has_large_table and can_run_online
         options = self._get_editor_options(is_online=is_online)
         collect_sql = partial(self._collect_sql, options)
-        yield from resumption.steps(entries, collect_sql)
+        gaps = find_gaps(database, alteration)
+        with guarding(database, gaps):
+            yield from resumption.steps(entries, collect_sql)
         # Collecting the SQL takes as long as running it on small tables.
         if database.is_preview or has_large_table or has_leftovers:
             collected = collect_sql(resumption.get_remaining())
@@ -89,7 +92,9 @@ class AlterationPlanner:
             step = self._make_step(
                 collected, online_planner, options, takeover, entries
             )
-            yield replace(step, may_concern_large_table=has_large_table)
+            step = replace(step, warnings=[QUEUEING] if gaps else [])
+            with guarding(database, gaps):
+                yield replace(step, may_concern_large_table=has_large_table)
         except (Exception, KeyboardInterrupt) as error:
             yield from online_planner.abort(error)
             raise

@@ -24,6 +24,7 @@ from syzygy.planning import replaced_constraints, temporary
 from syzygy.planning.alteration import AlterationPlanner
 from syzygy.planning.conversions import Synchronizer
 from syzygy.planning.migration_steps import make_alteration, make_fake_step
+from syzygy.planning.replaced_constraints import check_rows
 from syzygy.planning.selection import Selection
 from syzygy.stages.replacements import Replacement, put_additions_first
 from syzygy.stages.split import get_first_part_key, get_graph_key, get_key
@@ -154,7 +155,7 @@ class Reverter:
             if self._may_restore(replacement):
                 schema = self.database.read_schema(advance(state, migration))
                 yield from replaced_constraints.restore(
-                    self.database, schema, replacement
+                    self.database, schema, replacement, self.stage
                 )
 
     def _may_restore(self, replacement: Replacement) -> bool:
@@ -189,7 +190,7 @@ class Reverter:
             and replacement.removal.migration == migration
             and self._may_restore(replacement)
         ]
-        kept = yield from replaced_constraints.check_rows(database, current, exchanges)
+        kept = yield from check_rows(database, current, exchanges, self.stage)
         earlier.assume(keep_constraints(relaxed_elements, kept, earlier.state))
         returning_fields = self._relax_returning_fields(migration, state)
         earlier.assume(returning_fields)

@@ -118,7 +118,8 @@ class PreDeployPlanner(Planner):
         """Yield the steps after which both releases can write to all columns."""
         postponed = self._get_postponed()
         kept = replaced_constraints.find_kept(self.history, self.schedule)
-        yield from temporary.relax(self.database, schema, postponed, kept)
+        known = self.loader.disk_migrations.values()
+        yield from temporary.relax(self.database, schema, postponed, kept, known)
         keys = self.synchronizer.find_keys_to_backfill(schema)
         # The old release keeps inserting rows without these fields, so "--check" can't
         # wait for the last such row.

@@ -7,6 +7,7 @@ last in a rollback. ``stages/replacements.py`` finds the replacements.
 from collections.abc import Generator, Iterable, Iterator
 from itertools import product
 
+from django.core.management import CommandError
 from django.db import IntegrityError
 from django.db.migrations.operations.base import Operation
 
@@ -17,7 +18,7 @@ from syzygy.journal.loader import History
 from syzygy.journal.records import Entry, EntryKind
 from syzygy.planning import temporary
 from syzygy.planning.selection import Selection
-from syzygy.rows.violations import CannotCheck, find_rows_against
+from syzygy.rows.violations import CannotCheck, find_rows_against, get_sql
 from syzygy.stages.replacements import (
     CONSTRAINT_GAP,
     ConstraintChange,
@@ -25,8 +26,10 @@ from syzygy.stages.replacements import (
     find_replacements,
     get_declarations,
 )
+from syzygy.stages.reverse_copies import find_reversed_code
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_key
+from syzygy.stages.unsupported import is_unsupported
 from syzygy.states import get_model
 from syzygy.steps.database import Database
 from syzygy.steps.step import Step, Steps, make_check_step
@@ -111,7 +114,10 @@ def _describe_converted(history: History, schedule: Schedule) -> Iterator[str]:
 
 
 def restore(
-    database: Database, schema: TransitionalSchema, replacement: Replacement
+    database: Database,
+    schema: TransitionalSchema,
+    replacement: Replacement,
+    stage: Stage,
 ) -> Steps:
     """Restore an old constraint that is temporarily dropped, if the rows allow it."""
     keys = locate_constraints([replacement.old], schema.changed_keys, schema.models)
@@ -122,15 +128,19 @@ def restore(
     elements = schema.get_restored_elements(is_ending)
     rejected = yield from temporary.restore(database, schema, elements)
     if rejected:
-        _warn(database, replacement, f"Rows violate {replacement.old}.")
+        yield from check_rows(database, schema, [replacement], stage)
 
 
 def check_rows(
-    database: Database, schema: TransitionalSchema, exchanges: Iterable[Replacement]
+    database: Database,
+    schema: TransitionalSchema,
+    exchanges: Iterable[Replacement],
+    stage: Stage,
 ) -> Generator[Step, None, list[Constraint]]:
     """Return the old constraints that reverting a migration can create at once.
 
-    The others are restored last, so that the rollback doesn't fail on them.
+    The others are restored last, so that the rollback doesn't fail on them. But the
+    second command raises ``CommandError`` for duplicates, to keep the replacement.
     """
     satisfied = []
     for replacement in exchanges:
@@ -138,8 +148,19 @@ def check_rows(
         try:
             yield from _check_constraint(database, schema, replacement)
         except IntegrityError as error:
-            _warn(database, replacement, str(error))
-            continue
+            if stage is Stage.PRE_DEPLOY or old.is_check:
+                _warn(database, replacement, str(error))
+                continue
+            migration = replacement.addition.migration
+            # Reverse code may correct the rows, in the transaction of the exchange.
+            is_atomic = migration.atomic and database.backend.can_enclose_migrations()
+            has_code = replacement.is_in_one_file and find_reversed_code(migration)
+            if not (is_atomic and has_code):
+                raise CommandError(
+                    f"{migration} stays applied, or {old.table} would be left without "
+                    f"a constraint. {error}\nCorrect them, and run the command again."
+                ) from error
+            say(f"Reverting {migration} fails unless it corrects the rows. {error}")
         except CannotCheck:
             if not replacement.new.implies(old):
                 _warn(database, replacement, f"Rows may violate {old}.")
@@ -153,6 +174,8 @@ def _check_constraint(
 ) -> Iterator[Step]:
     """Yield a step that raises ``IntegrityError`` if the old constraint would."""
     old = replacement.old
+    if is_unsupported(old.declaration, database.connection):
+        return
     if replacement.new.model not in schema.state.models:
         raise CannotCheck(str(old))
     model = get_model(schema.state, replacement.new.model)
@@ -163,7 +186,8 @@ def _check_constraint(
 
     def run() -> None:
         if violating_rows.exists():
-            raise IntegrityError(f"Rows violate {old}.")
+            query = get_sql(violating_rows, database.connection)
+            raise IntegrityError(f"Rows violate {old}. This query finds them: {query}")
 
     database.forecast.add_caveat(temporary.NOT_RESTORED)
     description = f"Check that the rows of {old.table} satisfy {old}"

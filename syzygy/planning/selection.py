@@ -14,6 +14,7 @@ from syzygy.journal.loader import History, Loader
 from syzygy.planning.request import Goal, Request
 from syzygy.planning.undo import Undo, plan_undo
 from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.rules.verdicts import SafeIn
 from syzygy.stages.schedule import Schedule, make_schedule
 from syzygy.stages.split import get_key
 from syzygy.stages.squashed import find_early_squashes
@@ -159,6 +160,10 @@ def _keep_postponed(
     pre-deploy stage, they may see no more reason to postpone a constraint.
     """
     verdict = judged.verdict
+    is_exchange = any(each.is_in_one_file for each in judged.replacements)
+    is_expandable = all(each.is_expandable for each in judged.operations)
+    if is_exchange and is_expandable and verdict.safe and not verdict.is_declared:
+        verdict = verdict._replace(safe_in=SafeIn.EITHER_STAGE)
     # A migration has no stage at all if its only operation is skipped.
     may_advance = not verdict.required and verdict.stage is not Stage.POST_DEPLOY
     if not may_advance or judged.key not in postponed:

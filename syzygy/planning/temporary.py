@@ -159,6 +159,7 @@ def relax(
     schema: TransitionalSchema,
     postponed: Sequence[Migration],
     kept: Collection[Constraint],
+    known: Collection[Migration],
 ) -> Steps:
     """Yield the steps that make the temporary changes for postponed migrations.
 
@@ -166,7 +167,7 @@ def relax(
     is updated after each change.
     """
     models = schema.models
-    needed_elements = strategies.relax(postponed, models, database.connection)
+    needed_elements = strategies.relax(postponed, models, database.connection, known)
     target_elements = _with_existing_changes(
         schema, keep_constraints(needed_elements, kept, models)
     )

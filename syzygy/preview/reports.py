@@ -40,7 +40,7 @@ def as_text(plan: Sequence[PlannedStep], *, is_complete: bool) -> Iterator[str]:
     for number, planned in enumerate(plan, start=1):
         step = planned.step
         label = f"  {number:{number_width}}."
-        if not is_complete and not planned.concerns_large_table:
+        if not (is_complete or planned.concerns_large_table or step.warnings):
             yield f"{label} {_get_short_title(step)}"
             for caveat in planned.caveats:
                 numbers_by_caveat[caveat].append(number)
@@ -172,6 +172,7 @@ def _describe_step(
             yield describe_effect(effect)
     for lock in planned.long_locks:
         yield from _describe_long_lock(lock, shown_remedies)
+    yield from step.warnings
     if planned.is_refused:
         yield "WARNING: migrate refuses this step without --allow-long-locks."
     if step.is_destructive:

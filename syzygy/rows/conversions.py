@@ -190,10 +190,16 @@ class Conversion:
         assignments = self._get_assignments(
             side, backend.triggers.sql_assign, alias="new"
         )
+        required = [field for field in self.get_fields(side) if not field.null]
+        erasures = [
+            f"NEW.{column} IS NULL AND OLD.{column} IS NOT NULL"
+            for column in map(self._quote_column, required)
+        ]
         return SyncedSide(
             assignments=backend.triggers.sql_assignment_separator.join(assignments),
             was_written=self._get_was_written_sql(side),
             is_missing=is_missing,
+            is_erased=" OR ".join(erasures) or "FALSE",
         )
 
     def _get_was_written_sql(self, side: Side) -> str:

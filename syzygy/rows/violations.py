@@ -115,7 +115,7 @@ def describe_violation(
     """Yield a line with the number of rows and their query, unless there are none."""
     table = violation.rows.model._meta.db_table
     try:
-        query = _get_sql(violation.rows, connection)
+        query = get_sql(violation.rows, connection)
     except EmptyResultSet:  # The condition matches no row.
         return
     count = _describe_count(query, connection)
@@ -325,7 +325,7 @@ def find_duplicates(
     return counted_groups.filter(syzygy_count__gt=1)
 
 
-def _get_sql(rows: Rows, connection: BaseDatabaseWrapper) -> str:
+def get_sql(rows: Rows, connection: BaseDatabaseWrapper) -> str:
     """Return the SQL of a query, unordered and with its parameters in place."""
     unordered_rows = rows.using(connection.alias).order_by()
     compiler = unordered_rows.query.get_compiler(connection=connection)

@@ -155,8 +155,10 @@ def _judge_and_apply(
 ) -> list[JudgedMigration]:
     """Judge the migrations of one rollout, and apply them to the state ``known``."""
     state = known or ProjectState()
-    new_release = NewRelease(old_release=OldRelease(known, migrations))
     all_replacements = find_replacements(migrations, lambda: state) if known else []
+    pairs = [(each.old, each.new) for each in all_replacements]
+    old_release = OldRelease(known, migrations, pairs)
+    new_release = NewRelease(old_release=old_release)
     may_be_postponed = False
     rollout = []
     for migration in migrations:
@@ -188,7 +190,7 @@ def _judge_and_apply(
         if first_part or verdict.stage is Stage.POST_DEPLOY:
             may_be_postponed = True
         if may_be_postponed:
-            new_release.old_release.forget_removed_constraints(state)
+            old_release.forget_removed_constraints(state)
         rollout.append(
             JudgedMigration(
                 migration=migration,

@@ -15,6 +15,7 @@ from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import (
+    NOT_PROVIDED,
     BaseConstraint,
     CheckConstraint,
     F,
@@ -54,13 +55,17 @@ _SETS_COLUMN = re.compile(r"\b(?:DEFAULT|FUNCTION|RULE|TRIGGER)\b", re.IGNORECAS
 class OldRelease:
     """What is certain about the rows that the old release writes during a rollout.
 
-    ``state`` is the state before the ``migrations`` of the rollout. Without arguments,
-    nothing is certain.
+    ``state`` is the state before the ``migrations`` of the rollout. ``replacements``
+    pairs old constraints with new ones. Without arguments, nothing is certain.
     """
 
     def __init__(
-        self, state: ProjectState | None = None, migrations: Sequence[Migration] = ()
+        self,
+        state: ProjectState | None = None,
+        migrations: Sequence[Migration] = (),
+        replacements: Sequence[tuple[Constraint, Constraint]] = (),
     ) -> None:
+        self._replacements = replacements
         self._migrations = migrations
         self._parts = [
             part for migration in migrations for part in describe_parts(migration)
@@ -114,6 +119,8 @@ class OldRelease:
         ``state`` is the state before the operation that adds the new constraint.
         """
         new = read_constraint(declaration, model, state)
+        if any(each == new and self.evades(old) for old, each in self._replacements):
+            return False
         for old_model, constraints in self._constraints.items():
             if not any(old.implies(new) for old in constraints):
                 continue
@@ -126,6 +133,34 @@ class OldRelease:
                 if name in old_fields
             )
         return False
+
+    def evades(self, replaced: Constraint) -> bool:
+        """Return whether new fields exempt its rows from a constraint's successors."""
+        # A second constraint may be there for the rows that have NULL.
+        return all(
+            _exempts(old, new, self.find_omitted_fields(new.model))
+            for old, new in self._replacements
+            if old is replaced
+        )
+
+    def find_omitted_fields(self, model: ModelKey) -> dict[str, Field]:
+        """Return the fields that are new or become required, as its rows have them."""
+        old_fields = self._models[model].fields if model in self._models else {}
+        fields = {}
+        for part in self._parts:
+            operation = part.operation
+            if part.model != model:
+                continue
+            if isinstance(operation, ops.AddField) and not operation.field.generated:
+                fields[operation.name] = operation.field
+            elif isinstance(operation, ops.AlterField) and operation.name in old_fields:
+                if old_fields[operation.name].null and not operation.field.null:
+                    fields[operation.name] = old_fields[operation.name]
+            elif part.renamed and part.renamed.old.name in fields:
+                fields[part.renamed.new.name] = fields.pop(part.renamed.old.name)
+            for converted in part.converted_fields:
+                fields.pop(converted.name, None)
+        return fields
 
     def obeys_check(self, model: ModelKey, constraint: BaseConstraint) -> bool:
         """Return whether a constraint is a check that the old release can't violate."""
@@ -166,6 +201,23 @@ class OldRelease:
             if _names_model(part, model) and _may_set_field(part, name):
                 return True
         return False
+
+
+def _exempts(old: Constraint, new: Constraint, fields: dict[str, Field]) -> bool:
+    """Return whether a new constraint may ignore the rows that omit these fields."""
+    if new.is_check:
+        return False
+    for name, field in fields.items():
+        default = field.db_default if field.has_db_default() else field.default
+        is_null = field.null and default in (None, NOT_PROVIDED)
+        is_key = get_column(name, field) in new.sources - old.sources
+        if is_key and is_null and new.options.get("nulls_distinct") is not False:
+            return True
+        harmless = [(name, None if is_null else default), (f"{name}__isnull", is_null)]
+        other_terms = [term for term in new.terms if term not in harmless + old.terms]
+        if name in Q(*other_terms).referenced_base_fields:
+            return True
+    return False
 
 
 def _compares_equally(name: str, old: Field, current: Field | None) -> bool:

@@ -67,10 +67,15 @@ def _find_omitted(
             else:
                 continue
             # A subclass of either may have SQL of its own.
-            if part.is_custom or type(constraint) is not UniqueConstraint:
-                continue
-            if not internals.supports_unique_constraint(connection, constraint):
+            if not part.is_custom and is_unsupported(constraint, connection):
                 yield part
+
+
+def is_unsupported(declaration: object, connection: BaseDatabaseWrapper) -> bool:
+    """Return whether Django omits a constraint on the server of a connection."""
+    if type(declaration) is not UniqueConstraint:
+        return False
+    return not internals.supports_unique_constraint(connection, declaration)
 
 
 def _revise(judged: JudgedMigration, omitted: set[Description]) -> JudgedMigration:

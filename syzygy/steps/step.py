@@ -60,6 +60,7 @@ class Step:
     may_concern_large_table: bool = False
     # Why the SQL may differ when the step runs.
     caveats: Sequence[str] = ()
+    warnings: Sequence[str] = ()
     # Why the step can't run online.
     obstacle: Obstacle | None = None
     migration_run: MigrationRun | None = None

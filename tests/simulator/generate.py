@@ -592,13 +592,27 @@ class ReplacingTeam(Team):
                 names = sorted({*_get_names(removal), *_get_names(addition)})
                 stage = self.random.choice(list(DeclaredStage))
                 decision.append(changes.DecideReplacement(removal.model, stage, names))
-            if addition in removals or not self._try([removal, addition, *decision]):
+            new_fields = self._draw_new_fields(addition)
+            exchange = [*new_fields, removal, addition, *decision]
+            if addition in removals or not self._try(exchange):
                 continue
             self._remember(addition)
+            # A declared stage is not for the file that adds a field.
+            before: list[PullRequest] = [[field] for field in new_fields]
             if self.random.random() < 0.25:
-                return [[removal, *decision], [addition, *decision]]
-            return [[removal, addition, *decision]]
+                return [*before, [removal, *decision], [addition, *decision]]
+            return [*before, [removal, addition, *decision]]
         return []
+
+    def _draw_new_fields(self, addition: FieldChange) -> PullRequest:
+        """Return the changes that add those fields of a constraint that are missing."""
+        existing = self.design.models[addition.model].fields
+        initial = self.random.choice([Initial.NULL, Initial.NULL, Initial.DEFAULT])
+        return [
+            changes.AddField(addition.model, name, Kind.INTEGER, initial)
+            for name in _get_names(addition)[1:]
+            if name not in existing
+        ]
 
     def _get_removals(self) -> list[FieldChange]:
         """Return for each constraint the change that removes it."""

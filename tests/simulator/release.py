@@ -10,7 +10,7 @@ for one number, so that rows with different numbers satisfy all unique constrain
 import itertools
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -249,11 +249,15 @@ class Release:
             for name, field in model.fields.items()
             if _takes_any_value(field)
         }
-        known = [
-            restriction
-            for restriction in restrictions
-            if restriction.fields | restriction.condition <= names.keys()
-        ]
+        own = {field.identity for field in model.fields.values()}
+        known = []
+        for restriction in restrictions:
+            fields, condition = restriction.fields, restriction.condition
+            if restriction.violation is Violation.DUPLICATE:
+                # A duplicate is also forbidden if it omits the other release's fields.
+                fields, condition = fields & own, condition & own
+            if fields and fields | condition <= names.keys():
+                known.append(replace(restriction, fields=fields))
         if not known:
             return []
         gaps = []

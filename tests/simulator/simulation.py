@@ -401,6 +401,7 @@ class Simulation:
         is_killed = report.status is Status.KILLED
         self.is_half_applied = is_killed and self.database.vendor == "mysql"
         self.traffic.step = _describe(command)
+        self.traffic.note_warnings(report.output)  # The command may have had no step.
         logger.info("[%s] $ %s", command.folder.name, " ".join(command.arguments))
         logger.info("%s%s", report.output, report.error)
         if "may have to run again" in report.error and not command.kill_at:

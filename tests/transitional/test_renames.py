@@ -251,3 +251,17 @@ def test_conversion_renames_columns_while_both_releases_write(project: Project) 
     both.begin_undo()
     both.end_undo()
     assert values(both.old, "name", "data") == rows
+
+
+def test_new_field_that_is_renamed_gets_a_default_in_a_rollback(books: Books) -> None:
+    books.deploy()
+    books.add(m.AddField("book", "a", char(default="x")))
+    books.add(
+        m.AlterField("book", "a", char(default="x", db_column="a")),
+        m.RenameField("book", "a", "b"),
+    )
+    books.add(m.RenameField("book", "b", "c"))
+    migrate()
+    migrate("--pre-deploy", "--undo")
+    execute("INSERT INTO shop_book (title) VALUES ('t')")
+    migrate("--undo")

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from io import StringIO
+from itertools import pairwise
 from typing import Any
 from unittest.mock import patch
 
@@ -31,6 +32,7 @@ from django.db.models import (
     Value,
 )
 from django.db.models.functions import Abs, Lower, Upper
+from django.test.utils import CaptureQueriesContext
 
 from syzygy import conf
 from syzygy.operations import Backfill, ConvertFields
@@ -43,9 +45,10 @@ from tests.support.books import (
     migrate,
     only_mysql,
     only_postgresql,
+    query,
     rename_by_conversion,
 )
-from tests.support.changes import changed
+from tests.support.changes import changed, develop
 from tests.support.fields import char, refer
 from tests.support.interference import before_statement, other_session
 from tests.support.planned import migrate_as_planned
@@ -377,8 +380,9 @@ def test_two_files_with_one_name_have_a_gap(books: Books) -> None:
     roll_out_and_back(books)
 
 
-def test_removed_key_defeats_the_old_constraint(books: Books) -> None:
-    books.deploy(options=meta(unique("title", "parent")), parent=refer("shop.Book"))
+@pytest.mark.parametrize("field", [refer("shop.Book"), char()], ids=["null", "default"])
+def test_removed_key_defeats_the_old_constraint(books: Books, field: Any) -> None:
+    books.deploy(options=meta(unique("title", "parent")), parent=field)
     operations = REMOVE, m.RemoveField("book", "parent"), add("title")
     books.add(*operations)
     advice = refuse()
@@ -484,21 +488,106 @@ def test_exclusion_constraint_needs_a_decision(books: Books) -> None:
     roll_out_and_back(books)
 
 
-def test_rollback_warns_if_rows_violate_the_old_constraint(books: Books) -> None:
-    deploy(books, meta(unique("code")))
+@pytest.mark.parametrize("shape", ["field", "together", "one-name", "two-files"])
+def test_rollback_keeps_the_replacement_while_there_are_duplicates(
+    books: Books, shape: str
+) -> None:
+    old = {"field": None, "together": meta(together=("code",))}
+    deploy(books, old.get(shape, meta(unique("code"))))
     before = schema()
-    books.add(REMOVE, add("code", "n"))
+    books.add(m.AddField("book", "pages", IntegerField(default=0)))
+    if shape == "two-files":
+        books.add(REMOVE)
+        books.add(add("code", "n", name="v"))
+    else:
+        make(meta(unique("code", "n")))
     migrate("--pre-deploy")
     execute(f"{INSERT} ('t', 'c', 2)")
-    migrate("--undo", "--pre-deploy")
-    output = migrate("--undo")
-    assert "[constraint-gap] Rows violate u." in output
-    assert "Not restored" in output
+    migrate()
+    for _ in range(2):
+        migrate("--undo", "--pre-deploy")
+        with pytest.raises(CommandError, match="stays applied") as stop:
+            migrate("--undo")
+        [sql] = re.findall("This query finds them: (.*)", str(stop.value))
+        assert query(sql) == [("c", 2)]
+        assert not accepts(ROW)
+    assert accepts("'t', 'd', 1")  # This also deletes the duplicate.
+    with (
+        before_statement("(ALTER|CREATE) (?=.*shop_book).*UNIQUE", sys.exit),
+        pytest.raises(SystemExit),
+    ):
+        migrate("--undo")
+    migrate("--undo")
     assert applied() == ["0001", "0002"]
-    assert column("n") == [1, 2]
-    execute("DELETE FROM shop_book WHERE n = 2")
-    migrate("shop", "0002")
-    assert schema() == before
+    assert not accepts("'t', 'c', 2")
+    if shape != "field":  # Django gives that constraint another name.
+        assert schema() == before
+
+
+def test_first_command_of_a_rollback_only_warns_of_duplicates(books: Books) -> None:
+    deploy(books, meta(unique("code")))
+    books.add(REMOVE, add("code", "n"), stage="post_deploy")
+    migrate()
+    execute(f"{INSERT} ('t', 'c', 2)")
+    assert "[constraint-gap] Rows violate u." in migrate("--undo", "--pre-deploy")
+    assert "Not restored" in migrate("--undo")
+
+
+@pytest.mark.skipif(VENDOR == "mysql", reason="MySQL can't roll back the exchange.")
+def test_reverse_code_may_remove_the_duplicates(books: Books) -> None:
+    deploy(books, meta(unique("code")))
+    reverse = m.RunSQL("", "DELETE FROM shop_book WHERE n = 2")
+    books.add(REMOVE, add("code", "n"), reverse)
+    migrate()
+    execute(f"{INSERT} ('t', 'c', 2), ('t', 'c', 3)")
+    with pytest.raises(CommandError, match=r"(?i)unique"):
+        migrate("--undo")
+    assert not accepts(ROW)
+    execute("DELETE FROM shop_book WHERE n = 3")
+    migrate("--undo")
+    assert not accepts("'t', 'c', 2")
+
+
+@only_mysql
+def test_only_the_gap_has_no_lock_timeout(books: Books) -> None:
+    books.deploy(options=meta(together=("code", "n")), code=char(), n=IntegerField())
+    books.add(
+        m.AlterUniqueTogether("book", set()),
+        m.AddField("book", "a", char(null=True)),
+        add("code", "n"),
+        m.AddField("book", "b", char(null=True)),
+    )
+    assert "Clients may queue" in migrate("--pre-deploy", "--plan")
+    with CaptureQueriesContext(connection) as queries:
+        migrate("--pre-deploy")
+        migrate("--undo")
+    # A statement is logged right after the one that resets its timeout.
+    limits = [
+        "SET SESSION lock_wait_timeout" in previous["sql"]
+        for previous, each in pairwise(queries)
+        if each["sql"].startswith("ALTER TABLE `shop_book`")
+    ]
+    assert limits == [True, False, False, True, True, True, False, False]
+
+
+@only_mysql
+def test_failure_in_the_gap_names_the_missing_constraint(books: Books) -> None:
+    deploy(books, meta(together=("code",)))
+    books.add(m.AlterUniqueTogether("book", {("code", "n")}))
+    missing = r"constraint is missing now.* neither UNIQUE \(code\) nor"
+    with (
+        other_session() as client,
+        before_statement(
+            "ALTER TABLE `shop_book` ADD", lambda: client(f"{INSERT} ({ROW})")
+        ),
+        pytest.raises(CommandError, match=missing),
+    ):
+        migrate("--pre-deploy")
+    with pytest.raises(CommandError, match=missing):
+        migrate("--pre-deploy")
+    execute("DELETE FROM shop_book WHERE id > 1")
+    migrate("--pre-deploy")
+    books.assert_same_as_django()
 
 
 @only_mysql
@@ -574,3 +663,89 @@ def test_null_in_a_converted_field_stops_the_second_stage(books: Books) -> None:
     with pytest.raises(CommandError, match="NULL"):
         migrate()
     assert column("n") == [1, None]
+
+
+def test_required_field_of_a_conversion_is_not_updated_to_null(books: Books) -> None:
+    deploy(books, meta())
+    books.add(*rename_by_conversion("n", "size", IntegerField(default=0)))
+    for options in [], ["--undo"]:
+        migrate("--pre-deploy", *options)
+        for name in "n", "size":
+            with pytest.raises(IntegrityError, match="NULL"):
+                execute(f"UPDATE shop_book SET {name} = NULL")
+        migrate(*options)
+    assert column("n") == [1]
+
+
+@pytest.mark.parametrize("choice", ["POST_DEPLOY", "ignore"])
+@pytest.mark.parametrize(
+    "new",
+    [
+        pytest.param(meta(together=("code", "note")), id="key"),
+        pytest.param(
+            meta(unique("code", condition=Q(note="x"))), id="condition", marks=not_mysql
+        ),
+    ],
+)
+def test_new_nullable_field_needs_a_decision(
+    books: Books, new: Any, choice: str
+) -> None:
+    deploy(books, None)
+    assert "needs a decision" in make(new)
+    advice = refuse()
+    assert "PRE_DEPLOY" not in advice
+    follow(books, advice, choice)
+    migrate("--pre-deploy")
+    migrate("--pre-deploy", "--check")
+    assert accepts(ROW) == (choice == "ignore")
+    migrate()
+    books.assert_same_as_django()
+
+
+@not_mysql
+def test_constraint_for_the_null_rows_needs_no_decision(books: Books) -> None:
+    deploy(books, None)
+    for_nulls = unique("code", name="v", condition=Q(note__isnull=True))
+    make(meta(unique("code", "note"), for_nulls))
+    roll_out_and_back(books)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_looser"),
+    [
+        (Q(n__in=[1, 3]), Q(n__in=(1, 2, 3)), True),
+        (Q(n__in=[1, 3]), Q(n__in=[1, 2]), False),
+        (~Q(n__in=[9]), ~Q(n__in=[8, 9]), False),
+    ],
+)
+def test_check_that_gains_a_choice_is_looser(
+    books: Books, old: Q, new: Q, is_looser: bool
+) -> None:
+    deploy(books, meta(CheckConstraint(condition=old, name="u")))
+    make(meta(CheckConstraint(condition=new, name="u")))
+    assert ("constraint-gap" not in migrate("--pre-deploy")) == is_looser
+    assert accepts("'t', 'c', 2")
+    assert accepts("'t', 'c', 9") != is_looser
+
+
+@pytest.mark.parametrize(("old", "new"), LOOSER[:4])
+def test_looser_constraint_beside_a_conversion(
+    books: Books, old: Any, new: Any
+) -> None:
+    deploy(books, old)
+    fields: Any = [
+        ("id", IntegerField(primary_key=True)),
+        ("n", IntegerField(null=True)),
+    ]
+    books.add(m.CreateModel("Author", fields))
+    migrate()
+    step = {
+        "Author.n": char(null=True, db_column="text"),
+        "Book": new or meta(),
+        "Book.code": char(unique=not new),
+    }
+    state = MigrationLoader(None).project_state()
+    develop(books.project, state, step, disable_syzygy=False)
+    for options in ["--pre-deploy"], [], ["--pre-deploy", "--undo"], ["--undo"]:
+        assert "constraint-gap" not in migrate(*options)
+        assert not accepts(ROW)

@@ -105,7 +105,9 @@ _CREATE_INSERT_TRIGGER = (
 )
 _CREATE_UPDATE_TRIGGER = (
     "CREATE TRIGGER {name} BEFORE UPDATE ON {table} FOR EACH ROW "
-    "IF {old.was_written} THEN SET {new.assignments}; "
+    "IF {old.is_erased} OR {new.is_erased} THEN SIGNAL SQLSTATE '23000' SET "
+    "MYSQL_ERRNO = 1048, MESSAGE_TEXT = 'A required column cannot be set to NULL.'; "
+    "ELSEIF {old.was_written} THEN SET {new.assignments}; "
     "ELSEIF {new.was_written} THEN SET {old.assignments}; "
     "END IF"
 )

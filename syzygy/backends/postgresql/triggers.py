@@ -33,6 +33,8 @@ _REFRESH = (
 )
 # The body of a sync trigger. ``old`` and ``new`` are each a SyncedSide.
 _SYNC_TRIGGER_CODE = (
+    "IF {old.is_erased} OR {new.is_erased} THEN RAISE not_null_violation "
+    "USING MESSAGE = 'A required column cannot be set to NULL.'; END IF; "
     "IF (CASE TG_OP WHEN 'INSERT' THEN {new.is_missing} ELSE {old.was_written} END) "
     "THEN {new.assignments}; "
     "ELSIF (CASE TG_OP WHEN 'INSERT' THEN {old.is_missing} ELSE {new.was_written} END) "

@@ -42,6 +42,8 @@ _CREATE_INSERT_TRIGGER = (
 )
 _CREATE_UPDATE_TRIGGER = (
     "CREATE TRIGGER {name} AFTER UPDATE ON {table} BEGIN "
+    "SELECT RAISE(ABORT, 'A required column cannot be set to NULL.') "
+    "WHERE {old.is_erased} OR {new.is_erased}; "
     "UPDATE {table} SET {new.assignments} "
     "WHERE rowid = NEW.rowid AND {old.was_written}; "
     "UPDATE {table} SET {old.assignments} "

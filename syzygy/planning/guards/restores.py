@@ -36,6 +36,7 @@ from syzygy.steps.resume import interrupted
 from syzygy.transitional.schema import TransitionalSchema
 from syzygy.utils.output import format_migration, name_shell
 
+_NOT_RESTORED = "After the SQL below, no command restores these constraints if missing:"
 _SAFEST_FIX = (
     "Nothing was changed. If you have restored a backup, restore the apps' tables, "
     "django_migrations and the journal from the same one. If you have changed a table "
@@ -189,7 +190,11 @@ def describe_mismatch(loader: Loader, schema: TransitionalSchema) -> str | None:
     statements = _get_forgetting_sql(journal, {part.key for part in parts})
     if stale:
         statements.append(journal.get_delete_sql([entry for entry, _ in stale]))
-    return _format_message(problems, _advise(loader, statements))
+    advice = _advise(loader, statements)
+    lost = [each.describe() for each, _ in stale if "DROPPED" in each.key.kind.name]
+    if lost:
+        advice = f"{_NOT_RESTORED} {'; '.join(lost)}.\n{advice}"
+    return _format_message(problems, advice)
 
 
 def _format_message(problems: Iterable[str], advice: str) -> str:

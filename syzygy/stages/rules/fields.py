@@ -121,7 +121,10 @@ _COLUMN_PROPERTIES = [
             "add-index",
             Stage.PRE_DEPLOY,
             "The new release may be slow without the index.",
-            traits=Trait.TOLERABLE | Trait.EXPANDABLE | Trait.ADDS_CONSTRAINT,
+            traits=Trait.TOLERABLE
+            | Trait.EXPANDABLE
+            | Trait.ADDS_CONSTRAINT
+            | Trait.INDEX,
         ),
         removed=REMOVE_INDEX,
     ),

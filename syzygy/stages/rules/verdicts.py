@@ -36,6 +36,8 @@ class Trait(Flag):
     RESTRICTS = auto()
     # It only adds a constraint or an index, and is skipped if that is removed again.
     ADDS_CONSTRAINT = auto()
+    # It adds or drops an index, so makemigrations heeds the stage that it prefers.
+    INDEX = auto()
     # The old release can't violate the constraint.
     OBEYED = auto()
     # A column becomes NOT NULL. Django may fill its NULLs, or only a backfill can.
@@ -288,7 +290,7 @@ REMOVE_INDEX = either(
     "remove-index",
     Stage.POST_DEPLOY,
     "The old release may be slow without the index.",
-    traits=Trait.EXPANDABLE,
+    traits=Trait.EXPANDABLE | Trait.INDEX,
 )
 CONVERT = post(
     "convert-fields",

@@ -21,7 +21,7 @@ ConvertFields     adds and backfills the    sync triggers compute    drops the o
 ================  ========================  =======================  =================
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from django.core.management import CommandError
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -30,7 +30,7 @@ from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
-from syzygy.analysis.description import Description, flatten
+from syzygy.analysis.description import Description, describe, flatten, get_parts
 from syzygy.operations import ConvertFields
 from syzygy.states import ModelKey, get_model, model_key
 from syzygy.transitional.elements import Elements
@@ -52,7 +52,7 @@ from syzygy.transitional.strategies.constraints import (
 )
 from syzygy.transitional.strategies.convert_fields import ConvertFieldsStrategy
 from syzygy.transitional.strategies.data import RunSQLStrategy
-from syzygy.transitional.strategies.models import DeleteModelStrategy
+from syzygy.transitional.strategies.models import DeleteModelStrategy, is_moved
 from syzygy.transitional.strategies.remove_field import RemoveFieldStrategy
 
 _STRATEGIES: dict[type[Operation], type[Strategy]] = {
@@ -115,18 +115,24 @@ def relax(
     migrations: Iterable[Migration],
     models: ProjectState,
     connection: BaseDatabaseWrapper,
+    known: Collection[Migration] = (),
 ) -> Elements:
     """Return the fields and constraints that migrations change, for both releases.
 
     Each element is relaxed so that it accepts the writes of both releases while the
     migrations are postponed. ``models`` is the state after the applied migrations.
-    Models that a router excludes from the connection's database are skipped.
+    Models that a router excludes from the connection's database are skipped. So is the
+    removal of a model that one of the ``known`` migrations moves to another app.
     """
-    operations: list[tuple[str, Operation]] = []
+    descriptions: list[Description] = []
     for migration in migrations:
-        app_label = migration.app_label
-        flattened = flatten(migration.operations)
-        operations += [(app_label, operation) for operation in flattened]
+        descriptions += describe(migration.operations, migration.app_label)
+    nested = [part for each in descriptions for part in each.state_operations]
+    drops = [part.dropped for part in nested if part.dropped and not part.dropped.name]
+    moved = {drop.model for drop in drops if is_moved(drop.model, models, known)}
+    moving = {part for part in nested if part.model in moved}
+    parts = [part for part in get_parts(descriptions) if part not in moving]
+    operations = [(part.app_label, part.operation) for part in parts]
     located_operations = follow_renamed_models(operations, models)
     follow_renamed_fields(located_operations, models)
     # Conversions come last, so that no other operation overrides their fields.

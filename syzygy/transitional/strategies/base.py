@@ -18,7 +18,8 @@ from django.db.migrations.operations.fields import FieldOperation
 from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import Field
 
-from syzygy.analysis.fields import find_field
+from syzygy.analysis.field_copies import with_options
+from syzygy.analysis.fields import find_field, get_column
 from syzygy.constants import Stage
 from syzygy.operations import LocatedConversion
 from syzygy.states import ModelKey, model_key
@@ -215,4 +216,10 @@ def follow_renamed_fields(
         for other in operations:
             operation = other.operation
             if other.model == located.model and isinstance(operation, FieldOperation):
+                if isinstance(operation, AddField) and operation.name in replacements:
+                    # The renamed field may have kept its column with db_column.
+                    column = get_column(operation.name, operation.field)
+                    if any(each.db_column == column for each in fields.values()):
+                        pinned = with_options(operation.field, db_column=column)
+                        operation.field = pinned
                 operation.name = replacements.get(operation.name, operation.name)

@@ -1,0 +1,62 @@
+"""A model that leaves the state keeps its keys only if it moves to another app."""
+
+import re
+from typing import Any
+
+import pytest
+from django.core.management import CommandError
+from django.db import IntegrityError
+from django.db import migrations as m
+from django.db.models import IntegerField
+
+from tests.support.books import Books, execute, migrate
+from tests.support.fields import refer
+
+FIELDS: Any = [("id", IntegerField(primary_key=True)), ("book", refer("shop.Book"))]
+ORPHAN = "INSERT INTO shop_note (id, book_id) VALUES (1, 9)"
+
+
+def remove_from_state(books: Books, *in_database: Any) -> None:
+    books.deploy()
+    books.add(m.CreateModel("Note", FIELDS))
+    migrate()
+    in_state = [m.RemoveField("Note", "book"), m.DeleteModel("Note")]
+    separate = m.SeparateDatabaseAndState(list(in_database), in_state)
+    books.add(separate, stage="post_deploy")
+
+
+@pytest.mark.parametrize(
+    ("table", "dependency"), [("shop_note", "0002_step"), ("press_note", "0003_step")]
+)
+def test_postponed_move_keeps_the_keys(
+    books: Books, table: str, dependency: str
+) -> None:
+    remove_from_state(books, m.AlterModelTable("Note", table))
+    creation = m.CreateModel("Note", FIELDS, {"db_table": table})
+    books.project.add(
+        "press",
+        "0001_note",
+        [m.SeparateDatabaseAndState(state_operations=[creation])],
+        dependencies=[("shop", dependency)],
+    )
+    for options in [], ["--undo"]:
+        migrate("--pre-deploy", *options)
+        with pytest.raises(IntegrityError):
+            execute(ORPHAN)
+        migrate(*options)
+
+
+def test_model_without_a_successor_loses_its_keys(books: Books) -> None:
+    remove_from_state(books)
+    migrate("--pre-deploy")
+    execute(ORPHAN)
+
+
+def test_advice_names_the_constraints_that_are_not_restored(books: Books) -> None:
+    remove_from_state(books)
+    migrate("--pre-deploy")
+    execute("ALTER TABLE shop_note RENAME TO press_note")
+    with pytest.raises(CommandError, match=r"no command restores .*book_id") as stop:
+        migrate()
+    execute(re.findall("DELETE FROM [^;]*", str(stop.value))[0])
+    migrate()
