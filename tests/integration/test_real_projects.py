@@ -127,6 +127,16 @@ def mask(row: str) -> str:
     return CURRENT_TIME.sub("<current time>", row)
 
 
+def mask_key_names(schema: list[str]) -> list[str]:
+    """Remove the suffix that Django omits when it alters the target of a foreign key.
+
+    The operation that runs last names the constraint, and overtaking changes the order.
+    """
+    return sorted(
+        re.sub(r"_fk\w* FOREIGN KEY", " FOREIGN KEY", line) for line in schema
+    )
+
+
 def install_twice(directory: Path, settings: str) -> tuple[Installation, Installation]:
     """Return a project with plain Django, and the same project with Syzygy."""
     plain = Installation(directory / "plain", "other", settings)
@@ -226,4 +236,5 @@ def test_released_app_is_upgraded_in_both_stages(module: str, tmp_path: Path) ->
     with_syzygy.migrate("--skip-checks", "--wait=0")
     plain.migrate("--skip-checks")
 
-    assert with_syzygy.schema() == plain.schema() != old_schema
+    assert plain.schema() != old_schema
+    assert mask_key_names(with_syzygy.schema()) == mask_key_names(plain.schema())

@@ -98,7 +98,7 @@ RELEASED_APPS = {
     "helpdesk": install("helpdesk", HELPDESK_TEAMS_MODE_ENABLED=False),
     "hordak": install("hordak", "mptt"),
     "knox": install("knox"),
-    "linkcheck": install("linkcheck"),
+    "linkcheck": install("linkcheck", SITE_DOMAIN="example.com"),
     "oauth2_provider": install("oauth2_provider"),
     "oscar": OSCAR_SETTINGS,
     "paypal": install("paypal.pro", "paypal.standard.ipn"),
